@@ -19,6 +19,7 @@ import { HttpInterface } from "./api/http/http-interface.ts";
 import { TokenFile } from "./api/http/token-file.ts";
 import { Visitors } from "./api/http/visitors.ts";
 import { apiHandlers } from "./api/methods.ts";
+import { BusyRestarts } from "./api/migrations/busy-restarts.ts";
 import { MigrationBook } from "./api/migrations/migration-book.ts";
 import { domainElsewhere } from "./api/names.ts";
 import { ControlServer } from "./api/server.ts";
@@ -101,6 +102,8 @@ type DaemonDeps = {
   guards: Failover;
   commands: CommandSender;
   reader: FarReader;
+  /** Resolved by `buildApi`: a restart shuts down and starts its VM by the methods of the API. */
+  restarts: PromiseWithResolvers<BusyRestarts>;
   moves: DomainMoves;
   watchers: ProgressWatchers;
   migrations: MigrationBook;
@@ -179,6 +182,7 @@ function buildDeps(host: Host): DaemonDeps {
   events.follow(eventLog);
   network.onAddresses(() => tellAddresses(cluster, gossip));
   const links = buildLinks(host, gossip);
+  const restarts = Promise.withResolvers<BusyRestarts>();
   const data = new DataProcess(
     {
       log,
@@ -191,6 +195,7 @@ function buildDeps(host: Host): DaemonDeps {
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
       lendLease: (domain, destination) => guards.lendLease(domain, destination),
+      restartBusy: async (request) => (await restarts.promise).restart(request),
     },
     {
       config,
@@ -227,7 +232,7 @@ function buildDeps(host: Host): DaemonDeps {
     },
   });
   const counts = { freeBytes, domainCount };
-  const far = { commands, reader, recovery, guards };
+  const far = { commands, reader, restarts, recovery, guards };
   return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
@@ -337,12 +342,16 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     nameOf: nameOfHost,
     hostOf: async (domain) => (await domainElsewhere(deps, domain))?.host,
   });
+  const restarts = new BusyRestarts({ ...deps, dispatcher, links: gossip.links });
+  built.restarts.resolve(restarts);
   return {
     serve: async () => {
+      await restarts.serve(network);
       await taker.serve(network);
       await answerReading(network, { dispatcher, nameOf: nameOfHost, signal: stopping.signal });
     },
     start: async () => {
+      await restarts.start();
       await socket.start();
       await http.start({
         handlers,
@@ -356,6 +365,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       });
     },
     stop: async () => {
+      restarts.stop();
       commands.stop();
       taker.stop();
       stopping.abort(new Error("this host stops"));

@@ -48,6 +48,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/caller-name.ts",
   "node/contract/client.ts",
   "node/contract/drain.ts",
+  "node/contract/fields.ts",
   "node/contract/named-host.ts",
   "node/contract/nearest-host.ts",
   "node/config/socket-path.ts",
@@ -103,6 +104,7 @@ export const CLI_MAY_IMPORT = [
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",
   "protocol/units.ts",
+  "protocol/pause-policy.ts",
   "protocol/command-text.ts",
 ];
 

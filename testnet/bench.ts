@@ -1,5 +1,6 @@
 /** `npm run bench -- NAME [options]`: compares two or more ways of doing the same thing, in one run on one machine. */
 
+import { runBusy } from "./bench/busy.ts";
 import { runDirtyRate } from "./bench/dirty-rate.ts";
 import { runLinks } from "./bench/links.ts";
 import { runMigrate } from "./bench/migrate.ts";
@@ -14,6 +15,7 @@ import { runWan } from "./bench/wan.ts";
 import { runXenTracker } from "./bench/xen-tracker.ts";
 
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
+  busy: runBusy,
   "dirty-rate": runDirtyRate,
   links: runLinks,
   migrate: runMigrate,

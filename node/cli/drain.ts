@@ -7,12 +7,13 @@ import type { Command } from "commander";
 import type { ControlClient } from "../contract/client.ts";
 import { type DrainPlan, HostDrain } from "../contract/drain.ts";
 import { namedHost } from "../contract/named-host.ts";
+import { type BusyCliOptions, busyParamsOf, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import { type DrainedHost, drainedHost, isUnitStopping, printRows } from "./drained-host.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { UsageError } from "./output.ts";
 
-export type DrainOptions = ApiOptions & { to?: string; nearest?: boolean; all?: boolean };
+export type DrainOptions = ApiOptions & BusyCliOptions & { to?: string; nearest?: boolean; all?: boolean };
 
 /**
  * Most migrations that are requested at a time. Together with the shutdowns it is less than the daemon allows on one
@@ -21,10 +22,11 @@ export type DrainOptions = ApiOptions & { to?: string; nearest?: boolean; all?: 
 const MOVES_AT_ONCE = 40;
 
 export function addDrain(program: Command): void {
-  addApiCommand(program, "drain", {
+  const command = addApiCommand(program, "drain", {
     summary: "shut down all VMs of a host, or move them away; `undrain` starts them again",
     example: "sojourn drain --to beta",
-  })
+  });
+  withBusyOptions(command)
     .argument("[host]", "name or id (default: this host)")
     .option("--to <host>", "move them to this host; a VM that cannot move is shut down")
     .option("--nearest", "move each to the host that lacks least of it; one that cannot move is shut down")
@@ -79,6 +81,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     to,
     nearest: options.nearest === true,
     all: options.all === true,
+    busy: busyParamsOf(options),
     stopsUnmovable: true,
     includesSuspended: true,
     isHostStopping,

@@ -24,6 +24,11 @@ export function formatRough(ms: number): string {
   return formatDuration(ms > 0 ? Number(ms.toPrecision(2)) : 0);
 }
 
+/** Writes 0.021 as "2.1 %". */
+export function formatPercent(share: number): string {
+  return `${Number((share * 100).toPrecision(2))} %`;
+}
+
 /** A forecast with its range: "20 s (18 s to 24 s)". */
 export function formatExpected({ likelyMs, lowMs, highMs, isGuess }: Forecast["total"]): string {
   const range = `${formatRough(lowMs)} to ${formatRough(highMs)}`;

@@ -9,34 +9,37 @@ import type { Api, BandwidthRule, HopReport, MigrateOptions } from "../contract/
 import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
+import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
-import { formatCount, formatDuration, formatExpected, formatOrdinal } from "./format.ts";
+import { formatCount, formatDuration, formatExpected, formatOrdinal, formatPercent } from "./format.ts";
 import { EXIT_INTERRUPTED } from "./interrupted.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
 import { differenceLines, lostProtection } from "./plan.ts";
 import { type ProgressPrinter, progressPrinter } from "./progress.ts";
 
-type MigrateCliOptions = ApiOptions & {
-  to?: string;
-  detach?: boolean;
-  first?: boolean;
-  iterations?: number;
-  hotSends?: number;
-  slowWrites?: number;
-  bandwidth?: BandwidthRule[];
-  within?: number;
-  dropPoints?: boolean;
-};
+type MigrateCliOptions = ApiOptions &
+  BusyCliOptions & {
+    to?: string;
+    detach?: boolean;
+    first?: boolean;
+    iterations?: number;
+    hotSends?: number;
+    slowWrites?: number;
+    bandwidth?: BandwidthRule[];
+    within?: number;
+    dropPoints?: boolean;
+  };
 
 export function addMigrate(program: Command): void {
-  addApiCommand(program, "migrate", {
+  const command = addApiCommand(program, "migrate", {
     summary: "live-migrate a VM with its disks to another host; a VM that is off moves too, and stays off",
     example: "sojourn migrate web beta",
-  })
+  });
+  withBusyOptions(command)
     .argument("<domain>", "name or id")
     .argument("[host]", "name or id")
     .option("--to <host>", "the same as the second argument")
-    .option("--detach", "return when the migration has begun, or waits for its turn")
+    .option("--detach", "return once the migration has begun or is queued")
     .option("--first", "start it before all waiting migrations, even if this one waits already")
     .option(
       "--iterations <n>",
@@ -60,12 +63,12 @@ export function addMigrate(program: Command): void {
     )
     .option(
       "--within <duration>",
-      "finish within this time, such as 2h; sends the disk only as fast as that needs, and slows the VM's writes if it is late",
+      "finish within this time, such as 2h; sends the disk no faster, and slows the VM's writes if it is late",
       duration,
     )
     .option(
       "--drop-points",
-      "give up the older recovery points on the destination, instead of setting them aside (see `protect --keep`)",
+      "give up the destination's older recovery points instead of setting them aside (see `protect --keep`)",
     )
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
@@ -77,8 +80,7 @@ Exit codes:
   2  usage
   3  failed, the VM is safe at the destination
   4  undecided, run recover
-A host runs at most \`migration.atOnceMax\` migrations at a time (see config.json). Further ones wait for their turn,
-also across a restart of the daemon.
+A host runs at most \`migration.atOnceMax\` migrations at a time; further ones wait, also across a restart of the daemon.
 Ctrl-C detaches: the migration goes on.
 The VM may be on any host that lets this one command it (see \`sojourn allow\`).`,
     )
@@ -128,7 +130,7 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
     printResult(options, report, formatReport);
   } catch (cause) {
     printer.end();
-    if (!leave.signal.aborted) throw cause;
+    if (!leave.signal.aborted) throw explainedIfOld(cause, options);
     const how = place === undefined ? "goes on" : `waits for its turn, as the ${formatOrdinal(place)}`;
     process.stderr.write(
       `detached: the migration of ${printable(domain)} to ${printable(to)} ${how}.\n` +
@@ -152,6 +154,7 @@ function paramsOf({ domain, to, options }: Wish): Api["migrate"]["params"] {
       ...(within === undefined ? {} : { withinSeconds: Math.max(1, within / 1000) }),
       ...(options.dropPoints === true && { dropPoints: true }),
       ...limitOf(bandwidth),
+      ...busyParamsOf(options),
     },
   };
 }
@@ -190,7 +193,8 @@ export function formatReport(report: HopReport): string {
   const guestFields = (): Field[] => [
     ["memory", `${formatSent(report.memoryBytesSent, report.memoryContentBytes)}${kept}`],
     ["post-copy", `${report.pushed} pushed, ${report.pulled} pulled, ${report.superseded} superseded`],
-    ["downtime", `${formatDuration(report.downtimeMs)}${foretold("downtime")}`],
+    ["guest", guestOf(report)],
+    ["downtime", `${formatDuration(report.downtimeMs)}${overLimit(report)}${foretold("downtime")}`],
     ["disruption", formatDuration(report.disruptionMs)],
   ];
   return `${printable(head)}\n${formatFields([
@@ -210,6 +214,24 @@ export function formatReport(report: HopReport): string {
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],
     ["protection", report.protectionLost === true ? `ended: ${lostProtection(report.to)}` : undefined],
   ])}`;
+}
+
+function guestOf({ slowed, wasRestarted }: HopReport): string | undefined {
+  const steps = [
+    ...(slowed
+      ? [
+          `slowed for ${formatDuration(slowed.durationMs)}, at last to ${formatPercent(slowed.cpuShare)} of its CPU time`,
+        ]
+      : []),
+    ...(wasRestarted ? ["shut down and booted again, because it wrote too much memory"] : []),
+  ];
+  return steps.length === 0 ? undefined : steps.join("; ");
+}
+
+/** After the handover, a guest cannot run on at its source however long the destination takes. */
+function overLimit({ downtimeMs, downtimeMaxMs = downtimeMs }: HopReport): string {
+  if (downtimeMs <= downtimeMaxMs) return "";
+  return `, more than the limit of ${formatDuration(downtimeMaxMs)}: the handover could not be undone any more`;
 }
 
 /**

@@ -4,12 +4,13 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { HostDifference, PlanRow, PlanVbd } from "../contract/api.ts";
+import type { Forecast, HostDifference, PlanRow, PlanVbd } from "../contract/api.ts";
 import { planNearest } from "../contract/nearest-host.ts";
 import { formatSize } from "../system/sizes.ts";
+import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
-import { formatCount, formatExpected } from "./format.ts";
+import { formatCount, formatDuration, formatExpected, formatRough } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
 
@@ -22,7 +23,7 @@ const FORECASTS_MIN = 3;
  */
 const NEAREST = 8;
 
-type PlanOptions = ApiOptions & { measure?: boolean; all?: boolean };
+type PlanOptions = ApiOptions & BusyCliOptions & { measure?: boolean; all?: boolean };
 type PlanLine = { row: PlanRow; vbd?: PlanVbd; first: boolean };
 
 const COLUMNS: readonly Column<PlanLine>[] = [
@@ -50,10 +51,11 @@ const VBD_COLUMNS: readonly Column<PlanLine>[] = [
 ];
 
 export function addPlan(program: Command): void {
-  addApiCommand(program, "plan", {
+  const command = addApiCommand(program, "plan", {
     summary: "show what a migration of a VM to each host would send, how long it would take, and why",
     example: "sojourn plan web",
-  })
+  });
+  withBusyOptions(command)
     .argument("<domain>", "name or id")
     .option(
       "--measure",
@@ -64,8 +66,16 @@ export function addPlan(program: Command): void {
       withClient(options, async (client) => {
         const isForAll = options.all === true || options.json === true;
         // Daemons of earlier versions refuse the parameter `measure`, so send it only if it is set.
-        const params = { domain, ...(options.measure === true && { measure: true }) };
-        const rows = await planNearest(client, { ...params, ...(!isForAll && { nearest: NEAREST }) });
+        const params = {
+          domain,
+          ...(options.measure === true && { measure: true }),
+          ...busyParamsOf(options),
+        };
+        const rows = await planNearest(client, { ...params, ...(!isForAll && { nearest: NEAREST }) }).catch(
+          (error: unknown) => {
+            throw explainedIfOld(error, options);
+          },
+        );
         // Subtract one for the VM's own host, which `hosts` lists but the plan does not.
         const left =
           isForAll || rows.length < NEAREST ? 0 : (await client.call("hosts", {})).length - 1 - rows.length;
@@ -118,9 +128,12 @@ export function lostProtection(hostName: string): string {
 
 function groundsOf({ hostName, forecast }: PlanRow): string[] {
   if (forecast === undefined) return [];
-  const { restsOn, followsBytes } = forecast;
+  const { restsOn, followsBytes, busy } = forecast;
   return [
     `${hostName}: ${restsOn.join("; ")}`,
+    ...(busy === undefined
+      ? []
+      : [`${hostName}: the guest writes memory faster than the link carries: ${busyOf(busy, forecast)}`]),
     ...(followsBytes === undefined
       ? []
       : [
@@ -128,6 +141,17 @@ function groundsOf({ hostName, forecast }: PlanRow): string[] {
             "after the handover",
         ]),
   ];
+}
+
+function busyOf(
+  { outcome, slowedMs, limitMs }: NonNullable<Forecast["busy"]>,
+  { downtime }: Forecast,
+): string {
+  const slowed = slowedMs > 0 ? `slowed for about ${formatRough(slowedMs)}; ` : "";
+  const cannot = `cannot move within ${formatDuration(limitMs)}`;
+  if (outcome === "restarts") return `${slowed}${cannot}, so it is shut down and booted there`;
+  if (outcome === "stays") return `${slowed}${cannot}, and stays; see --max-downtime and --if-busy`;
+  return `${slowed}pause ${formatRough(downtime.likelyMs)}`;
 }
 
 function unmeasuredOf(rows: readonly PlanRow[], measurable: string | undefined): string[] {

@@ -5,7 +5,7 @@
 
 import type { Progress } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
-import { formatDuration, formatOrdinal } from "./format.ts";
+import { formatDuration, formatOrdinal, formatPercent, formatRough } from "./format.ts";
 import { printable } from "./output.ts";
 
 /** The percentage of bytes sent, such as " 41%"; empty if the total is unknown. */
@@ -24,6 +24,10 @@ export function formatProgress(progress: Progress): string {
   if (progress.place !== undefined) return formatPhase(progress);
   const { phase, iteration, sentBytes, totalBytes, memoryBytes, rateBytesPerSecond } = progress;
   if (phase === "negotiating" && !progress.connected) return "connecting to the peer";
+  if (phase === "restarting") return "too busy to move while it runs: shutting it down";
+  // Terminals cut the line, so say first what a user who waits for a busy guest wants to know.
+  if (progress.memoryPass !== undefined && progress.connected)
+    return formatMemoryPass(progress.memoryPass, progress);
   // The hosts compare what each of them has. How much there is to send is known only afterwards.
   if (phase === "negotiating" || phase === "reconciling")
     return `finding out what to send${progress.connected ? "" : ", link down"}`;
@@ -44,6 +48,20 @@ export function formatProgress(progress: Progress): string {
           ...(leftSeconds === undefined ? [] : [`ETA ${formatDuration(leftSeconds * 1000)}`]),
         ]
       : ["link down, waiting for the peer"]),
+  ].join(", ");
+}
+
+function formatMemoryPass(
+  { number, leftBytes, pauseMs, cpuShare }: NonNullable<Progress["memoryPass"]>,
+  { rateBytesPerSecond, leftSeconds }: Progress,
+): string {
+  return [
+    `memory pass ${number}`,
+    `${formatSize(leftBytes)} left`,
+    `pause would be ${formatRough(pauseMs)}`,
+    ...(cpuShare === undefined ? [] : [`guest slowed to ${formatPercent(cpuShare)}`]),
+    `${formatSize(rateBytesPerSecond)}/s`,
+    ...(leftSeconds === undefined ? [] : [`ETA ${formatDuration(leftSeconds * 1000)}`]),
   ].join(", ");
 }
 
@@ -83,7 +101,7 @@ function changesPrinter(out: Terminal, title: string): ProgressPrinter {
   let lastMs = 0;
   return {
     update(progress) {
-      const key = `${formatPhase(progress)} ${progress.connected}`;
+      const key = `${formatPhase(progress)} ${progress.connected} ${progress.memoryPass?.cpuShare}`;
       const nowMs = performance.now();
       if (key === last && nowMs - lastMs < SILENCE_MS_MAX) return;
       last = key;

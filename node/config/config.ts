@@ -11,6 +11,7 @@ import { join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../protocol/errors.ts";
 import { BLOCKS_PER_MESSAGE_MAX, NAME_LENGTH_MAX } from "../../protocol/limits.ts";
+import { conflictIn, IF_BUSY, type IfBusy } from "../../protocol/pause-policy.ts";
 import { NodeError } from "../errors/errors.ts";
 import { Announce, Listen, ListenOrNone, Networks, Seeds, WebNames, withPort } from "./address-types.ts";
 import { optionsOf } from "./config-flags.ts";
@@ -67,6 +68,13 @@ const CONNECTION_BYTES_MAX = 128 * 2 ** 30;
 const ConnectionBytes = Size.refine(
   (sizeBytes) => sizeBytes >= 1 << 20 && sizeBytes <= CONNECTION_BYTES_MAX,
   { message: "must be between 1MiB and 128GiB" },
+);
+
+const IfBusyChoices = List.pipe(z.array(choice(...IF_BUSY)) as z.ZodType<IfBusy[], string[]>).superRefine(
+  (choices, context) => {
+    const message = conflictIn(choices);
+    if (message !== undefined) context.addIssue({ code: "custom", message });
+  },
 );
 
 const Migration = z.strictObject({
@@ -156,6 +164,18 @@ const Migration = z.strictObject({
     description:
       "if the destination is not ready after this time, a frozen VM runs on at the source, milliseconds",
     reason: "no TCP connection of a guest breaks in this time, and no healthy handover takes this long",
+  }),
+  downtimeMaxMs: option(z.exactOptional(Milliseconds), {
+    description:
+      "longest time for which a guest may stand still for its migration, milliseconds; it rather stays. Unless set, a " +
+      "migration aims at 1 s and accepts `freezeTimeoutMs`. `sojourn migrate --max-downtime` overrides it",
+  }),
+  ifBusy: option(IfBusyChoices.default(["slow"]), {
+    description:
+      "what may be done with a guest whose pause would be too long: slow, restart, both with a comma between, or stay. " +
+      "`sojourn migrate --if-busy` overrides it",
+    reason: "slowing loses nothing, and ends with the migration; a restart ends the guest's programs",
+    placeholder: "choices",
   }),
   connectionBytesMax: option(ConnectionBytes.default(CONNECTION_BYTES_MAX), {
     description: "a connection that has carried this much data is replaced by a new one while the VM runs",

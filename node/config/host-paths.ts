@@ -28,6 +28,8 @@ export type HostPaths = {
   readonly hooks: string;
   /** The file that lists the VMs which `drain` has stopped. */
   readonly drained: string;
+  /** The file that lists the busy guests which are being restarted on another host, or on this one. */
+  readonly restarts: string;
   /** The folder of the audit log: who changed what on this host. */
   readonly audit: string;
   /** The file with the events of the cluster that this host has noticed. */
@@ -67,6 +69,7 @@ export function hostPaths(dataDir: string): HostPaths {
     layers: join(vbds, "layers"),
     hooks: join(dataDir, "hooks"),
     drained: join(dataDir, "drained.json"),
+    restarts: join(dataDir, "restarts.json"),
     audit: join(dataDir, "audit"),
     events: join(dataDir, "events.jsonl"),
     putAway: join(dataDir, "put-away.json"),

@@ -13,6 +13,7 @@ import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { Api, ApiEvent, ApiMethod, DomainRow, Drain, MigrationSummary } from "./api.ts";
+import type { BusyOptions } from "./fields.ts";
 import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst, planNearest } from "./nearest-host.ts";
 
 /** Calls an RPC method of the daemon. Rejects with an ApiError. */
@@ -33,6 +34,8 @@ export type DrainPlan = {
   nearest: boolean;
   /** The VMs that are off move, too. */
   all: boolean;
+  /** The options of each migration. */
+  busy?: BusyOptions;
   /** A VM that cannot move to `to` or to the nearest host is shut down. Otherwise it runs on. */
   stopsUnmovable: boolean;
   /** Suspended VMs are moved or shut down, too. Otherwise they are reported as failed. */
@@ -192,7 +195,8 @@ export class HostDrain {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
     if (this.#isCancelled || exitCode === EXIT_UNFINISHED) return false;
     if (this.#isMoveAskedFor && !stopsUnmovable) return false;
-    const isMistyped = to !== undefined && NO_SUCH_HOST.has(code);
+    // A daemon of an earlier version refuses the options for busy guests. The user can do without them.
+    const isMistyped = (to !== undefined && NO_SUCH_HOST.has(code)) || code === "CONTROL_BAD_PARAMS";
     return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped);
   }
 
@@ -217,16 +221,14 @@ export class HostDrain {
     if (to !== undefined && row.migration?.phase === "waiting" && row.migration.toName !== to.hostName)
       await call("cancel", this.#target(row));
     try {
-      await this.#move(job, row);
-      return undefined;
+      return await this.#move(job, row);
     } catch (error) {
       const { code } = nodeErrorOf(error);
       if (code !== "MIGRATION_BUSY" && !HAS_LEFT.has(code)) throw error;
       const settled = await this.#untilSettled(row);
       if (settled.host !== from.host) return this.#noteArrival(job, settled);
       if (code !== "MIGRATION_BUSY") throw error;
-      await this.#move(job, settled);
-      return undefined;
+      return this.#move(job, settled);
     }
   }
 
@@ -247,7 +249,7 @@ export class HostDrain {
       : `another command took it to ${hostName}`;
   }
 
-  async #move(job: Job, row: DomainRow): Promise<void> {
+  async #move(job: Job, row: DomainRow): Promise<string | undefined> {
     const to = this.#destinationOf(row);
     if (to !== undefined) return this.#migrate(job, row, to);
     if (row.migration !== undefined)
@@ -270,8 +272,8 @@ export class HostDrain {
    * Migrates the VM. A migration waits for a lost link without a limit. That is right only if the user has asked for
    * the migration and the host stays up. Otherwise the drain cancels it: the destination may have shut down, too.
    */
-  async #migrate({ vm }: Job, row: DomainRow, to: NonNullable<DrainPlan["to"]>): Promise<void> {
-    const { call, isHostStopping } = this.#plan;
+  async #migrate({ vm }: Job, row: DomainRow, to: NonNullable<DrainPlan["to"]>): Promise<string | undefined> {
+    const { call, isHostStopping, busy = {} } = this.#plan;
     this.#refuseCancelled();
     vm.to = to.hostName;
     const isPatient = this.#isMoveAskedFor && !isHostStopping;
@@ -280,7 +282,15 @@ export class HostDrain {
       vm.migration = progress.migration;
       if (!isPatient) watch.see(progress);
     };
-    await watch.around(call("migrate", { ...this.#target(row), to: to.query }, { onEvent }));
+    const params = {
+      ...this.#target(row),
+      to: to.query,
+      ...(Object.keys(busy).length > 0 && { options: busy }),
+    };
+    const report = await watch.around(call("migrate", params, { onEvent }));
+    return report.wasRestarted
+      ? "it wrote too much memory to move while it ran, and was restarted"
+      : undefined;
   }
 
   /**
@@ -382,9 +392,9 @@ class LinkWatch {
   }
 
   /** Waits for the migration. Throws PEER_UNREACHABLE if it was cancelled, and MIGRATION_UNFINISHED if it cannot be. */
-  async around(migration: Promise<unknown>): Promise<void> {
+  async around<T>(migration: Promise<T>): Promise<T> {
     try {
-      await Promise.race([migration, this.#abandoned.promise]);
+      return await Promise.race([migration, this.#abandoned.promise]);
     } catch (error) {
       if (!this.#hasCancelled || nodeErrorOf(error).code !== "MIGRATION_CANCELLED") throw error;
       const reason = `the link was down for ${linkDownMsOf(this.#row) / 1000} s, so the migration was cancelled`;

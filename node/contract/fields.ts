@@ -3,6 +3,7 @@
 import { z } from "zod";
 import { NAME_LENGTH_MAX } from "../../protocol/limits.ts";
 import { PLAIN_NAME } from "../../protocol/names.ts";
+import { conflictIn, IF_BUSY } from "../../protocol/pause-policy.ts";
 
 const PATH_LENGTH_MAX = 4096;
 
@@ -57,5 +58,24 @@ export const bandwidth = z
 export type BandwidthRule = z.infer<typeof bandwidth>[number];
 
 export const DAY_MS = 24 * 60 * 60_000;
+
+/** The options for a guest that writes memory faster than the link carries it. Daemons of earlier versions refuse them. */
+export const busyOptions = z.strictObject({
+  downtimeMaxMs: z
+    .int()
+    .min(1)
+    .max(DAY_MS)
+    .describe("the longest time for which the guest may stand still; it rather stays where it is")
+    .exactOptional(),
+  ifBusy: z
+    .array(z.enum(IF_BUSY))
+    .max(IF_BUSY.length)
+    .refine((choices) => conflictIn(choices) === undefined, "must be slow, restart, both, or stay alone")
+    .describe(
+      "what may be done if the pause would be too long: slow the guest, restart it at the destination, or neither (stay)",
+    )
+    .exactOptional(),
+});
+export type BusyOptions = z.infer<typeof busyOptions>;
 
 export const Texts = z.array(z.string()).readonly();

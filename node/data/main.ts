@@ -257,6 +257,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     ...shared,
     limits: config.migration,
     mayRun: (domain) => control.mayRun(domain),
+    restartBusy: (request) => control.restartBusy(request),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),
     withoutPoints,
     protections,

@@ -35,14 +35,21 @@ export const MIGRATION_ERRORS = {
     ({ domain, host }) =>
       `${toType`sojourn migrate ${domain}`} on ${host} brings it back, and sends only the blocks that changed`,
   ),
-  MIGRATION_FAILED: entry<{ domain: string; host: string; reason: string; isOff?: boolean }>(
+  MIGRATION_FAILED: entry<{
+    domain: string;
+    host: string;
+    reason: string;
+    isOff?: boolean;
+    busyRemedy?: string;
+  }>(
     1,
     "The migration ended before its handover.",
     ({ domain, host, reason }) => `the migration failed (${reason}); ${domain} stays on ${host}`,
-    ({ domain, isOff }) =>
+    ({ domain, isOff, busyRemedy }) =>
       isOff === true
         ? `${toType`sojourn start ${domain}`} boots it again`
-        : "remove the cause and run `sojourn migrate` again; the blocks already sent are kept",
+        : (busyRemedy ??
+          "remove the cause and run `sojourn migrate` again; the blocks already sent are kept"),
   ),
   MIGRATION_WAITS: entry<{ domain: string; host: string; to: string }>(
     1,
@@ -65,6 +72,13 @@ export const MIGRATION_ERRORS = {
     ({ domain, host, reason, isOff }) =>
       `${domain} ${isOff === true ? "is" : "runs"} on ${host} and still needs the source (${reason})`,
     () => "keep both hosts up: the migration continues by itself once they can reach each other",
+  ),
+  MIGRATION_NOT_BOOTED: entry<{ domain: string; host: string; reason: string }>(
+    3,
+    "The VM was shut down by `--if-busy restart` and has moved, but has not booted at the destination.",
+    ({ domain, host, reason }) =>
+      `${domain} was shut down and is on ${host} now, but has not booted there (${reason})`,
+    ({ domain, host }) => `remove the cause; ${toType`sojourn start ${domain}`} on ${host} boots it`,
   ),
   MIGRATION_INTERRUPTED: entry<{ domain: string; host: string }>(
     4,

@@ -12,7 +12,7 @@ import { startTimeOf } from "./domain-folder.ts";
 /** For each file of the cgroup, such as `memory.max`: the value that is written to it. */
 export type Limits = Readonly<Record<string, string>>;
 
-const PARENT = "sojourn";
+export const CGROUP_PARENT = "sojourn";
 
 /**
  * Moves the process to a cgroup `sojourn/<name>.<pid>`. Rejects with the system's error if the host offers no such limits;
@@ -24,7 +24,7 @@ export async function limitProcess(
 ): Promise<void> {
   const root = rootOfCgroups();
   if (root === undefined) throw new Error("this host has no cgroups of version 2");
-  const parent = join(root, PARENT);
+  const parent = join(root, CGROUP_PARENT);
   // Programs that monitor the host read the cgroups as other users.
   makeFolder(parent);
   await removeOld(parent);

@@ -76,6 +76,34 @@ export type DomainStatus = {
   isRebooting?: true;
 };
 
+/** Tells a hypervisor that chooses the moment of a guest's stop itself how long the guest may stand still. */
+export type PauseLimit = {
+  /** The guest may be stopped only while no more of its memory than this is left. Changes with the link's rate. */
+  restBytesMax(): number;
+  /** True if `freeze` has to stop the guest as soon as that holds, and must not wait for a smaller rest. */
+  isUrgent(): boolean;
+  /** A guest that the hypervisor has stopped on its own runs on after this time at the latest. */
+  readonly unaskedMsMax: number;
+  /** Called during `freeze`, as soon as the guest is known to have stopped: `agoMs` ago. */
+  stopped(agoMs: number): void;
+};
+
+/** `gapMsMax`: the longest time for which the cap should keep the guest from running. */
+export type CapWish = { cores: number; gapMsMax: number };
+
+/** Slows a guest that writes memory faster than its migration sends it. No cap may outlive the process that set it. */
+export interface CpuCap {
+  /** Measures for a moment how many cores the guest's vCPUs keep busy. */
+  usedCores(id: string): Promise<number>;
+  /**
+   * Lets the vCPUs use no more than so many cores together. Returns the cap that was set, which is higher if the
+   * hypervisor has none so low. Rejects with the reason if this host cannot cap the guest.
+   */
+  set(id: string, wish: CapWish): Promise<number>;
+  /** Lifts the cap, also one that an earlier process has set. Idempotent, and cheap if there is none. */
+  lift(id: string): Promise<void>;
+}
+
 /** The hypervisor's live memory stream of a VM that leaves this host. */
 export interface OutgoingMemory {
   /** The stream's bytes. The hypervisor produces no more than the reader takes. */
@@ -87,6 +115,10 @@ export interface OutgoingMemory {
    * frozen for the rest.
    */
   onPass(listener: (pass: MemoryPass) => void): void;
+  /** Roughly how long the hypervisor needs to stop a guest here and start it there. Missing if that is negligible. */
+  readonly switchMs?: number | undefined;
+  /** Call this once, before `freeze`. Missing if `freeze` stops the guest at once. */
+  keepTo?(limit: PauseLimit): void;
   /**
    * Stops the VM. Resolves when it no longer runs and issues no more I/O. Further passes may be needed before that, so
    * keep reading the stream. Rejects if `thaw` or `cancel` comes first.
@@ -321,6 +353,8 @@ export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration 
   readonly manager: Manager | undefined;
   /** Undefined if no CDs or kernels travel with the VMs. */
   readonly files: ReadOnlyFiles | undefined;
+  /** Undefined if guests cannot be slowed. */
+  readonly cpuCap: CpuCap | undefined;
   /** Undefined for real machines. */
   readonly selfCheck: SelfCheck | undefined;
   /**

@@ -1,7 +1,17 @@
 /** Reports each of the hypervisor's passes over a VM's memory to the migration. */
 
 /** `number` counts the passes. `converged`: the rest is small enough to freeze the VM. */
-export type MemoryPass = { number: number; remainingBytes: number; converged: boolean };
+export type MemoryPass = {
+  number: number;
+  remainingBytes: number;
+  converged: boolean;
+  /** Bytes of the stream that the hypervisor has written, and that its reader has not got yet. */
+  bufferedBytes?: number;
+  /** The hypervisor makes its further passes only during `freeze`, so the rest is not known yet. */
+  isHeld?: true;
+  /** The hypervisor is about to stop the guest. Unless `PauseLimit` allows that rest now, it begins its stream again. */
+  isLast?: true;
+};
 
 export class MemoryPasses {
   readonly #listeners: ((pass: MemoryPass) => void)[] = [];

@@ -4,10 +4,20 @@
  */
 
 import type { Metadata } from "../../storage/metadata/metadata.ts";
+import type { HopReport, MigrateOptions } from "../contract/api.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { LinkSide } from "./link-side.ts";
 import type { ArrangingSide } from "./meeting-side.ts";
+
+/** `reason`: why the guest cannot move while it runs. `options`: those of the migration that follows its shutdown. */
+export type RestartRequest = {
+  domain: { id: string; name: string };
+  generation: number;
+  to: { host: string; name: string };
+  options: MigrateOptions;
+  reason: string;
+};
 
 export type ControlSide = {
   /** The host's database. Each of its methods is one call between the two processes. */
@@ -40,6 +50,8 @@ export type ControlSide = {
    */
   lendLease(domain: string, destination: string): Promise<void>;
   links: LinkSide;
+  /** Shuts a busy guest down, migrates the VM, and boots it. Throws MIGRATION_…, which says where the VM is. */
+  restartBusy(request: RestartRequest): Promise<HopReport>;
   /** Returns which hosts may connect to the data process now. Later changes are sent as `admission` notices. */
   admission(): AdmissionSnapshot | Promise<AdmissionSnapshot>;
 };

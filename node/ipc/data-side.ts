@@ -22,6 +22,7 @@ import type {
   SetParams,
   VerifyReport,
 } from "../contract/api.ts";
+import type { BusyOptions } from "../contract/fields.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { MeetingSide } from "./meeting-side.ts";
@@ -305,7 +306,7 @@ export type PlanSide = {
   /** Returns what a migration of the VM would send to each host that has answered a probe. */
   plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]>;
   /** Returns how long a migration of the VM to each host would take. `vbds` in each `Way` says what it would send. */
-  forecast(query: string, ways: readonly Way[]): Promise<Foretold[]>;
+  forecast(query: string, ways: readonly Way[], options?: BusyOptions): Promise<Foretold[]>;
   /**
    * Returns how long the migrations from this host to another one took, the newest first. That host uses them to
    * forecast a migration back to this host.

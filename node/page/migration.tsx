@@ -107,11 +107,13 @@ function Phases({ migration: { state, progress, report } }: { migration: Row }) 
 
 function Figures({ progress, toName }: { progress: NonNullable<Row["progress"]>; toName: string }) {
   const { remainingBlocks, memoryBytes, rateBytesPerSecond, dirtyRateBytesPerSecond, forecast } = progress;
+  const { memoryPass } = progress;
   const leftSeconds = progress.leftSeconds ?? progress.etaSeconds;
   const isFrozenSoon = phaseOf(progress) < 2;
   const figures: [string, string][] = [
     ...(leftSeconds === undefined ? [] : [[span(Math.max(1, leftSeconds)), "left"] as [string, string]]),
-    ...(forecast === undefined || !isFrozenSoon
+    ...(memoryPass === undefined ? [] : memoryFigures(memoryPass)),
+    ...(forecast === undefined || !isFrozenSoon || memoryPass !== undefined
       ? []
       : [[span(forecast.downtime.likelyMs / 1000), "downtime to come"] as [string, string]]),
     [size(remainingBlocks * 4096), `of disk that ${toName} lacks`],
@@ -137,6 +139,21 @@ function Figures({ progress, toName }: { progress: NonNullable<Row["progress"]>;
       )}
     </>
   );
+}
+
+function memoryFigures(pass: NonNullable<NonNullable<Row["progress"]>["memoryPass"]>): [string, string][] {
+  const { number, leftBytes, pauseMs, cpuShare } = pass;
+  return [
+    [size(leftBytes), `of memory left in pass ${number}`],
+    [span(pauseMs / 1000), "downtime if it were frozen now"],
+    ...(cpuShare === undefined
+      ? []
+      : [[percent(cpuShare), "of its CPU time left to the guest"] as [string, string]]),
+  ];
+}
+
+function percent(share: number): string {
+  return `${Number((share * 100).toPrecision(2))} %`;
 }
 
 function Passes({ passes }: { passes: readonly Pass[] }) {
@@ -238,11 +255,33 @@ function spanOf(milliseconds: number | undefined): string | undefined {
   return milliseconds === undefined ? undefined : span(milliseconds / 1000);
 }
 
+function busyFacts({
+  slowed,
+  wasRestarted,
+  downtimeMs,
+  downtimeMaxMs,
+}: NonNullable<Row["report"]>): [string, string][] {
+  const facts: [string, string][] = [];
+  if (slowed)
+    facts.push([
+      "Guest slowed",
+      `for ${span(slowed.durationMs / 1000)}, at last to ${percent(slowed.cpuShare)}`,
+    ]);
+  if (wasRestarted) facts.push(["Guest restarted", "it wrote too much memory to move while it ran"]);
+  if (downtimeMaxMs !== undefined)
+    facts.push([
+      "Limit of the downtime",
+      `${span(downtimeMaxMs / 1000)}, ${downtimeMs > downtimeMaxMs ? "exceeded" : "kept"}`,
+    ]);
+  return facts;
+}
+
 function Record({ report }: { report: NonNullable<Row["report"]> }) {
   const facts: [string, string][] = [
     ["Until the last block was there", span(report.disruptionMs / 1000)],
     ["Disk sent", sentWith(report.diskBytesSent, report.diskContentBytes)],
     ["Memory sent", sentWith(report.memoryBytesSent, report.memoryContentBytes)],
+    ...busyFacts(report),
     ["Blocks sent again", String(report.blocksResent)],
     ["How the blocks were found", `${report.rung}: ${report.reason}`],
   ];

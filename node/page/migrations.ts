@@ -12,7 +12,7 @@ export const MIGRATIONS = "/migrations?limit=100";
  */
 export const PHASES = [
   { title: "Pre-copy: disk", states: ["idle", "negotiating", "reconciling", "pre-copy"] },
-  { title: "Pre-copy: memory", states: ["memory-copy"] },
+  { title: "Pre-copy: memory", states: ["memory-copy", "restarting"] },
   { title: "Freeze-and-copy", states: ["freezing", "preparing", "handing-over"] },
   { title: "Post-copy", states: ["post-copy", "finishing"] },
 ] as const;
@@ -44,6 +44,8 @@ export function leftOf(progress: Progress): string {
   const leftSeconds = progress.leftSeconds ?? progress.etaSeconds;
   if (phase === "waiting") return place === undefined ? "waits for its turn" : `waits, number ${place}`;
   if (!connected) return "waits for the link";
+  if (phase === "restarting") return "being shut down";
+  if (progress.memoryPass !== undefined) return `${size(progress.memoryPass.leftBytes)} of memory left`;
   if (phaseOf({ phase }) === 2) return "being handed over";
   if (phase !== "pre-copy" && phaseOf({ phase }) === 0) return "finds out what to send";
   const left = size(remainingBlocks * 4096);
@@ -64,7 +66,10 @@ export function standing({ state, name, fromName, toName, progress, problem, dom
   if (progress === undefined) return `${name} is on ${fromName}.`;
   if (progress.phase === "waiting") return `It waits for its turn, and runs on ${fromName} meanwhile.`;
   if (!progress.connected) return "It waits for the link. Nothing that arrived is sent again.";
-  const phase = phaseOf(progress);
+  if (progress.phase === "restarting")
+    return `It writes too much memory. It is shut down, and will boot on ${toName}.`;
+  // A hypervisor makes its last passes after the freeze was asked for, while the guest still runs.
+  const phase = progress.memoryPass === undefined ? phaseOf(progress) : 1;
   if (phase < 2)
     return `It runs on ${fromName} meanwhile. Up to the handover it can be cancelled without harm.`;
   if (phase === 2) return "It is frozen, and is being handed over.";

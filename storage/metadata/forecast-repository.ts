@@ -55,7 +55,12 @@ export const MoveOutcome = z.object({
    */
   memory: Transfer,
   firstPassBytes: Amount,
+  /** For each pass over the memory, what the guest wrote. The time of a slowed guest is scaled to its full speed. */
   memoryWrites: z.array(Transfer).max(PASSES_MAX),
+  /** The guest was slowed, so the times do not show how long a migration takes besides copying. */
+  wasSlowed: z.exactOptional(z.boolean()),
+  /** The lowest fraction of its CPU time to which the guest could be slowed, if the migration got that far. */
+  cpuShareMin: z.exactOptional(z.number().min(0).max(1)),
 });
 export type MoveOutcome = z.infer<typeof MoveOutcome>;
 
@@ -71,11 +76,16 @@ export const MoveRecord = z.object({
   forecast: z.exactOptional(z.record(z.string(), z.json())),
   /** The measurements of the migration. Absent until it has ended successfully. */
   outcome: z.exactOptional(MoveOutcome),
+  /** The measurements of a migration that failed or was cancelled while it copied the memory. */
+  untilFailure: z.exactOptional(MoveOutcome),
 });
 export type MoveRecord = z.infer<typeof MoveRecord>;
 
 /** The record of an ended migration, as its source sends it to the host that has the VM now. */
-export const ToldMove = z.object({ ...MoveRecord.omit({ forecast: true }).shape, outcome: MoveOutcome });
+export const ToldMove = z.object({
+  ...MoveRecord.omit({ forecast: true, untilFailure: true }).shape,
+  outcome: MoveOutcome,
+});
 export type ToldMove = z.infer<typeof ToldMove>;
 
 /** A measurement of the link to a host, without a migration. */

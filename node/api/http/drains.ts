@@ -5,6 +5,7 @@ import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { MemberRow } from "../../contract/api.ts";
 import { type Call, HostDrain } from "../../contract/drain.ts";
+import { busyOptions } from "../../contract/fields.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { Drain } from "../../contract/schemas/http.ts";
 import { ApiError } from "../../errors/control-errors.ts";
@@ -35,6 +36,7 @@ const DrainRequest = z.strictObject({
     .literal(true)
     .describe("with `to` or `nearest`: the VMs that are off move, too, and stay off")
     .exactOptional(),
+  ...busyOptions.shape,
 });
 
 export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
@@ -101,7 +103,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
  * Throws HOST_UNKNOWN, HOST_AMBIGUOUS.
  */
 async function drainFor(
-  { host, to, nearest, all }: z.output<typeof DrainRequest>,
+  { host, to, nearest, all, ...busy }: z.output<typeof DrainRequest>,
   { call, now }: { call: Asked["call"]; now(): number },
 ): Promise<Begun> {
   const members = (await call("members", {})).filter(({ state }) => state !== "revoked");
@@ -124,6 +126,7 @@ async function drainFor(
       to: to === undefined ? undefined : { query: to, hostName: memberCalled(members, to).hostName },
       nearest: nearest === true,
       all: all === true,
+      busy,
       stopsUnmovable: false,
       includesSuspended: false,
       isHostStopping: false,

@@ -106,6 +106,15 @@ export class MigrationBook {
     const known = this.#entries.get(migration);
     // Ignore progress that is reported after the migration's end.
     if (known?.endedAt !== undefined) return;
+    const before = this.newest(domain);
+    if (known === undefined && before?.endedAt === undefined && before?.progress?.phase === "restarting") {
+      const message = `the guest wrote too much memory; it was shut down, and moves in the migration ${migration}`;
+      this.#end(before, {
+        state: "failed",
+        domainIs: "at-source",
+        problem: { code: "MIGRATION_FAILED", message },
+      });
+    }
     const isCut =
       !progress.connected && progress.phase !== "waiting" && known?.progress?.connected !== undefined;
     const linkLostAt = isCut ? (known?.linkLostAt ?? at) : undefined;

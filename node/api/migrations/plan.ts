@@ -10,6 +10,7 @@ import { isOffState, travellingConfig } from "../../../protocol/travelling-state
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { PlanRow } from "../../contract/api.ts";
+import type { BusyOptions } from "../../contract/fields.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
@@ -38,7 +39,7 @@ const UNKNOWN_LAYERS = /unrecognized key[^;]*layers/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
 
-export type PlanOptions = {
+export type PlanOptions = BusyOptions & {
   /** First measures how fast the links to these hosts are. */
   measure?: boolean | undefined;
   /**
@@ -52,7 +53,7 @@ export type PlanOptions = {
 export async function plan(
   deps: ApiDeps,
   id: string,
-  { measure = false, nearest }: PlanOptions = {},
+  { measure = false, nearest, ...busy }: PlanOptions = {},
 ): Promise<PlanRow[]> {
   const { metadata, membership } = deps;
   const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await deps
@@ -87,6 +88,7 @@ export async function plan(
       const vbds = [...plans[index]!, ...lacked[index]!.map(asWholeDisk)];
       return { host, vbds, ...(roundTripMs !== undefined && { roundTripMs }) };
     }),
+    busy,
   );
   const fresh = protections.length === 0 ? [] : await protectionOf(deps, id);
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {

@@ -1,7 +1,7 @@
 /** The RPC methods for migrations. */
 
 import { z } from "zod";
-import { anywhere, bandwidth, generation, reference, travellingParams } from "../fields.ts";
+import { anywhere, bandwidth, busyOptions, generation, reference, travellingParams } from "../fields.ts";
 import { method } from "../method.ts";
 import { DrainedDomain } from "../schemas/commands.ts";
 import { HopReport, HostDifference, MigrationSummary, PlanRow, RatePoint } from "../schemas/migrations.ts";
@@ -39,6 +39,7 @@ const migrateOptions = z.strictObject({
       "how long the migration may take from its start: it sends no faster than that needs, and slows the guest's writes if it is late",
     )
     .exactOptional(),
+  ...busyOptions.shape,
   dropPoints: z
     .boolean()
     .describe("the destination may give up the older points that it keeps of the VM")
@@ -65,13 +66,14 @@ export const migrationMethods = {
   /**
    * Forecasts a migration to each host. `measure`: first measures the links that were not measured within the last
    * hour. `nearest`: asks the hosts that probably need the least data, until this many would accept the VM. Daemons of
-   * earlier versions refuse these two parameters.
+   * earlier versions refuse all parameters but `domain`.
    */
   plan: method({
     params: z.strictObject({
       domain: reference,
       measure: z.boolean().exactOptional(),
       nearest: z.int().min(1).exactOptional(),
+      ...busyOptions.shape,
     }),
     result: z.array(PlanRow).readonly(),
     audited: false,

@@ -9,6 +9,8 @@ const SyncMethodName = z
   .enum(["bitmaps", "hashes", "allocated", "everything"] satisfies readonly SyncMethod[])
   .describe("how the blocks to send are found, the cheapest way first");
 
+const CpuShare = z.number().min(0).max(1).describe("the fraction of its CPU time that the slowed guest has");
+
 /** A predicted time. Nine of ten migrations should take between `lowMs` and `highMs`. */
 const Expected = z.strictObject({
   likelyMs: Milliseconds,
@@ -24,6 +26,18 @@ export const Forecast = z.strictObject({
   followsBytes: Bytes.describe(
     "the VM writes faster than the link carries: about so much of its disks follows after the handover",
   ).exactOptional(),
+  busy: z
+    .strictObject({
+      outcome: z
+        .enum(["slowed", "long-pause", "restarts", "stays"])
+        .describe(
+          "it moves after slowing, or with a pause above the goal; it is restarted; or it cannot move",
+        ),
+      slowedMs: Milliseconds.describe("how long it will be slowed"),
+      limitMs: Milliseconds.describe("the longest pause that is allowed"),
+    })
+    .describe("the guest writes memory faster than the link carries it")
+    .exactOptional(),
   restsOn: z.array(z.string()).readonly().describe("where its figures come from, the link's rate first"),
 });
 export type Forecast = z.infer<typeof Forecast>;
@@ -65,6 +79,15 @@ export const Progress = z.strictObject({
   etaSeconds: Seconds.exactOptional(),
   connected: z.boolean().describe("false while the link is down; the migration waits for it"),
   forecast: Forecast.describe("as it was when the migration began").exactOptional(),
+  memoryPass: z
+    .strictObject({
+      number: Count,
+      leftBytes: Bytes.describe("the memory that a guest would have to wait for if it were frozen now"),
+      pauseMs: Milliseconds.describe("how long it would stand still"),
+      cpuShare: CpuShare.exactOptional(),
+    })
+    .describe("the present pass over the memory, from the second one on")
+    .exactOptional(),
   leftSeconds: Seconds.describe(
     "until the destination has every block, by what is true now; it may rise",
   ).exactOptional(),
@@ -140,6 +163,17 @@ export const HopReport = z.strictObject({
   writeShare: z
     .number()
     .describe("the fraction of its write rate that the VM kept in pre-copy; 1 if it was not slowed"),
+  slowed: z
+    .strictObject({ cpuShare: CpuShare, durationMs: Milliseconds })
+    .describe("how far at the end, and for how long, the guest was slowed because it wrote too much memory")
+    .exactOptional(),
+  wasRestarted: z
+    .literal(true)
+    .describe(
+      "the guest wrote too much memory: it was shut down, and booted at the destination; downtimeMs spans that",
+    )
+    .exactOptional(),
+  downtimeMaxMs: Milliseconds.describe("the limit that was set for the downtime").exactOptional(),
   blocksLeft: Count.describe(
     "blocks unsent when the VM was frozen: sent in post-copy, or overwritten by the guest first",
   ),

@@ -86,6 +86,10 @@ export class StartUpChecks {
     const { id } = record;
     try {
       const hypervisor = domains.hypervisor(record.hypervisor);
+      // The last process may have died while it slowed the guest. Do not wait: libvirt may not answer yet.
+      hypervisor.cpuCap?.lift(id).catch((error: unknown) => {
+        this.#deps.log.warn("a guest may still be slowed", { domain: id, reason: messageOf(error) });
+      });
       const status = await hypervisor.status(id);
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);

@@ -1,5 +1,6 @@
 /** Forecasts how long a migration will take, from measurements of earlier ones. */
 
+import type { PauseRules } from "../../../protocol/pause-policy.ts";
 import type { MoveRecord } from "../../../storage/metadata/forecast-repository.ts";
 import type { Forecast } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
@@ -21,6 +22,8 @@ export type Errand = {
   roundTripMs: number;
   bytesPerMsMax: number;
   rules: Rules;
+  /** Absent: the guest is frozen however long its pause is. */
+  pause?: PauseRules;
 };
 
 type Times = { totalMs: number; downtimeMs: number };
@@ -30,6 +33,8 @@ type Times = { totalMs: number; downtimeMs: number };
  * assumed for that, until earlier migrations show how long it really takes.
  */
 const FIXED_GUESS: Times = { totalMs: 650, downtimeMs: 150 };
+/** How long a guest takes to shut down and to be started again is not known. */
+const RESTART_GUESS = { likelyMs: 30_000, lowMs: 5_000, highMs: 150_000, isGuess: true } as const;
 const NO_DOWNTIME = { likelyMs: 0, lowMs: 0, highMs: 0, isGuess: false } as const;
 /**
  * The last `FIXED_FROM` migrations between two hosts show how long a migration takes besides copying. If there are
@@ -60,7 +65,12 @@ export function forecastOf(known: Known, journey: Journey, errand: Errand): Fore
   };
   return {
     total: expected("totalMs"),
-    downtime: isOff ? NO_DOWNTIME : expected("downtimeMs"),
+    downtime: isOff
+      ? NO_DOWNTIME
+      : played.busy?.outcome === "restarts"
+        ? RESTART_GUESS
+        : expected("downtimeMs"),
+    ...(played.busy && { busy: played.busy }),
     ...(played.isOutrun && { followsBytes: Math.round(played.leftBytes) }),
     restsOn: groundsOf(figures, errand),
   };
@@ -89,7 +99,8 @@ function loadOf({ vbdsBytes, readBytes, lackedBytes }: Errand, { guest }: Figure
  * as it was known right after that migration, because the link may have changed since.
  */
 function fixedPart({ moves, links }: Known, journey: Journey, errand: Errand): Times | undefined {
-  const alike = betweenThem(moves, journey, FIXED_FROM_MIN).slice(0, FIXED_FROM);
+  const plain = moves.filter(({ untilFailure, outcome }) => untilFailure === undefined && !outcome.wasSlowed);
+  const alike = betweenThem(plain, journey, FIXED_FROM_MIN).slice(0, FIXED_FROM);
   const rests = alike.flatMap((move): Times[] => {
     const { outcome } = move;
     const then: Known = {
@@ -106,7 +117,7 @@ function fixedPart({ moves, links }: Known, journey: Journey, errand: Errand): T
       diskBytes: outcome.lackedBytes,
       memoryBytes: outcome.firstPassBytes,
     };
-    const played = playMigration(load, figures.conditions, errand);
+    const played = playMigration(load, figures.conditions, { rules: errand.rules });
     return [
       {
         totalMs: outcome.totalMs - played.totalMs,
@@ -141,13 +152,15 @@ function betweenThem(
 }
 
 function ratiosFor({ moves }: Known, journey: Journey, of: keyof Times): Ratios {
-  const foretold = moves.filter(({ forecast }) => forecast !== undefined);
+  const foretold = moves.filter(
+    ({ forecast, untilFailure }) => forecast !== undefined && untilFailure === undefined,
+  );
   return ratiosOf(closest(foretold, journey, OUTCOMES_MIN), of);
 }
 
 function ratiosOf(moves: readonly EndedMove[], of: keyof Times): Ratios {
-  return moves.flatMap(({ forecast, outcome }) => {
-    const foretoldMs = likelyOf(forecast, of);
+  return moves.flatMap(({ forecast, outcome, untilFailure }) => {
+    const foretoldMs = untilFailure === undefined ? likelyOf(forecast, of) : undefined;
     return foretoldMs === undefined || outcome[of] <= 0 ? [] : [outcome[of] / foretoldMs];
   });
 }

@@ -5,6 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
+import { type PauseSettings, pauseRulesOf } from "../../../protocol/pause-policy.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import {
   FORECASTS_MAX,
@@ -17,6 +18,7 @@ import {
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { PlanVbd } from "../../contract/api.ts";
+import type { BusyOptions } from "../../contract/fields.ts";
 import type { Foretold, Outrun, ReplicationRequest, Way } from "../../ipc/data-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
@@ -32,7 +34,7 @@ export type ForecastsDeps = {
   metadata: Pick<Metadata, "forecasts" | "history">;
   clock: Clock;
   log: Log;
-  limits: Rules & { readonly bandwidthMaxBytesPerSecond?: number };
+  limits: Rules & Partial<PauseSettings> & { readonly bandwidthMaxBytesPerSecond?: number };
   /** Sends data to a host for at most two seconds, to measure the link. */
   measure(host: string): Promise<Transfer>;
 };
@@ -66,8 +68,9 @@ export class Forecasts {
   }
 
   /** Forecasts migrations of the VM to the hosts in `ways`, as if they began now. */
-  async ofWays(domain: DomainRecord, ways: readonly Way[]): Promise<Foretold[]> {
+  async ofWays(domain: DomainRecord, ways: readonly Way[], options: BusyOptions = {}): Promise<Foretold[]> {
     const { self, limits } = this.#deps;
+    const pauseRules = pauseRulesOf({ freezeTimeoutMs: Number.POSITIVE_INFINITY, ...limits, ...options });
     const { id, hypervisor, vbds } = domain;
     const isOff = isOffState(domain.state);
     const memorySizeBytes = isOff ? 0 : domain.memoryBytes;
@@ -85,6 +88,7 @@ export class Forecasts {
           isOff,
           roundTripMs,
           rules: limits,
+          pause: pauseRules,
           readBytes: bytesOf(planned.filter(({ rung }) => rung !== "bitmaps")),
           isCompared: planned.some(({ rung }) => rung === "hashes"),
           lackedBytes: bytesOf(planned),
@@ -124,9 +128,11 @@ export class Forecasts {
     const records: ForecastRecord[] = [...stored.values(), ...others].sort((a, b) => b.atMs - a.atMs);
     return {
       watched: this.#watch.seen,
-      moves: records.filter(
-        (record): record is EndedMove => record.kind === "move" && record.outcome !== undefined,
-      ),
+      moves: records.flatMap((record): EndedMove[] => {
+        if (record.kind !== "move") return [];
+        const outcome = record.outcome ?? record.untilFailure;
+        return outcome === undefined ? [] : [{ ...record, outcome }];
+      }),
       links: records.filter((record): record is LinkRecord => record.kind === "link"),
     };
   }
@@ -135,7 +141,9 @@ export class Forecasts {
   async movesTo(host: string): Promise<ToldMove[]> {
     const { moves } = await this.known();
     return moves
-      .filter(({ from, to }) => from === this.#deps.self && to === host)
+      .filter(
+        ({ from, to, untilFailure }) => from === this.#deps.self && to === host && untilFailure === undefined,
+      )
       .map(({ forecast: _, ...move }) => move);
   }
 

@@ -4,6 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import type { PauseRules } from "../../../protocol/pause-policy.ts";
 import type { SourceContext } from "../../../protocol/source.ts";
 import type { SourceState, Trip } from "../../../protocol/source-state.ts";
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
@@ -27,6 +28,7 @@ export class ForetoldMove {
   readonly #deps: ForetoldMoveDeps;
   readonly #context: SourceContext;
   readonly #bytesPerSecondMax: () => number;
+  readonly #pause: (() => PauseRules) | undefined;
   readonly #record: MoveRecord;
   #errand: Errand | undefined;
   #forecast: Forecast | undefined;
@@ -37,13 +39,14 @@ export class ForetoldMove {
   constructor(
     deps: ForetoldMoveDeps,
     context: SourceContext,
-    { bytesPerSecondMax, ...sent }: { bytesPerSecondMax(): number } & SentSoFar,
+    { bytesPerSecondMax, pause, ...sent }: { bytesPerSecondMax(): number; pause?(): PauseRules } & SentSoFar,
   ) {
     const { migration, domain, destination } = context;
     this.meter = new MoveMeter(deps.clock, sent);
     this.#deps = deps;
     this.#context = context;
     this.#bytesPerSecondMax = bytesPerSecondMax;
+    this.#pause = pause;
     this.#record = {
       kind: "move",
       id: migration,
@@ -95,6 +98,19 @@ export class ForetoldMove {
     const outcome = this.#errand && this.meter.outcome(report, this.#errand);
     await this.#made;
     if (outcome !== undefined) await this.#deps.forecasts.put({ ...this.#foretold(), outcome });
+  }
+
+  /**
+   * Stores what a migration has measured until it failed: a guest that is too busy may never have another one. Never
+   * rejects. `cpuShareMin`: how far the guest could be slowed, if that is known.
+   */
+  async failed(cpuShareMin: number | undefined): Promise<void> {
+    const errand = this.#errand;
+    const measured = errand && !this.#isOff && this.#harmlessly(() => this.meter.untilFailure(errand));
+    if (!measured) return;
+    await this.#made;
+    const untilFailure = { ...measured, ...(cpuShareMin !== undefined && { cpuShareMin }) };
+    await this.#deps.forecasts.put({ ...this.#foretold(), untilFailure });
   }
 
   async #foretell(errand: Errand): Promise<void> {
@@ -158,6 +174,7 @@ export class ForetoldMove {
       roundTripMs: 0,
       bytesPerMsMax: this.#bytesPerSecondMax() / 1000,
       rules: this.#context,
+      ...(this.#pause && { pause: this.#pause() }),
     };
   }
 }

@@ -12,6 +12,7 @@ import type {
 import type { Conditions } from "./played-migration.ts";
 import { NO_WRITES, writesOf } from "./writes.ts";
 
+/** With `untilFailure`, the migration has failed: `outcome` has its rates, but no times of a whole migration. */
 export type EndedMove = MoveRecord & { readonly outcome: MoveOutcome };
 
 /**
@@ -42,7 +43,7 @@ export type Wish = {
 };
 
 /** How a guest writes, and how much of its memory the first pass has to send: pages that it never used are not sent. */
-export type GuestFigures = Pick<Conditions, "diskWrites" | "memoryWrites"> & {
+export type GuestFigures = Pick<Conditions, "diskWrites" | "memoryWrites" | "cpuShareMin"> & {
   memoryBytes: number;
   /** False if the VM has not migrated yet, so that these figures are guesses. */
   isKnown: boolean;
@@ -88,6 +89,7 @@ export function guestFiguresOf({ moves, watched }: Known, id: string, memorySize
   const own = moves.filter(({ domain }) => domain === id).slice(0, WRITES_FROM);
   const last = own[0]?.outcome;
   const share = last === undefined ? 1 : last.firstPassBytes / Math.max(1, last.memorySizeBytes);
+  const cpuShareMin = last?.cpuShareMin;
   return {
     diskWrites:
       writesOf(own.flatMap(({ outcome }) => outcome.diskWrites)) ??
@@ -97,6 +99,7 @@ export function guestFiguresOf({ moves, watched }: Known, id: string, memorySize
       ...NO_WRITES,
       bytesPerMs: memorySizeBytes * MEMORY_REWRITTEN_PER_MS,
     },
+    ...(cpuShareMin !== undefined && { cpuShareMin }),
     memoryBytes: Math.min(1, share) * memorySizeBytes,
     isKnown: last !== undefined,
   };

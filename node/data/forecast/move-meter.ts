@@ -20,6 +20,9 @@ const WAIT_MS_MIN = 2_000;
 const RATE_WINDOW_MS = 10_000;
 const RATE_EVERY_MS = 500;
 
+/** Fewer bytes do not show how well the memory that is sent again compresses. */
+const RESENT_BYTES_MIN = 4 << 20;
+
 /**
  * The phases in the order in which a migration goes through them. It only returns to an earlier one if it has to
  * begin anew.
@@ -49,6 +52,10 @@ export class MoveMeter {
   readonly #memoryWrites: Transfer[] = [];
   #memoryRewrittenBytes = 0;
   #memoryAtFreezeBytes = 0;
+  #firstPassBytes: number | undefined;
+  /** What the last pass left, when it ended, and how much was sent by then. */
+  #lastPass = { restBytes: 0, cpuShare: 1, sentBytes: 0 };
+  #wasSlowed = false;
   readonly #sent: { atMs: number; bytes: number }[] = [];
 
   /**
@@ -89,13 +96,42 @@ export class MoveMeter {
 
   /**
    * Call this when a pass over the memory has ended. `bytes`: how much of the memory the guest wrote during the pass.
+   * `cpuShare`: the fraction of its CPU time that it had.
    */
-  memoryPassed(bytes: number): void {
+  memoryPassed(bytes: number, cpuShare = 1): void {
     const nowMs = this.#clock.nowMs();
     if (this.#memoryWrites.length < PASSES_MAX)
-      this.#memoryWrites.push({ ms: nowMs - (this.#memoryPassMs ?? nowMs), bytes });
+      this.#memoryWrites.push({ ms: (nowMs - (this.#memoryPassMs ?? nowMs)) * cpuShare, bytes });
     this.#memoryPassMs = nowMs;
     this.#memoryRewrittenBytes += bytes;
+    this.#lastPass = { restBytes: bytes, cpuShare, sentBytes: this.#memorySent() };
+    this.#firstPassBytes ??= this.#lastPass.sentBytes;
+    this.#wasSlowed ||= cpuShare < 1;
+  }
+
+  /**
+   * What the guest wrote during the passes over its memory, and what is left of the present one, in bytes on the wire.
+   * Undefined during the first pass.
+   */
+  get memoryPasses(): { writes: readonly Transfer[]; restBytes: number; cpuShare: number } | undefined {
+    if (this.#firstPassBytes === undefined) return undefined;
+    const { restBytes, cpuShare, sentBytes } = this.#lastPass;
+    const resentBytes = this.#memoryRewrittenBytes - restBytes;
+    const share =
+      resentBytes < RESENT_BYTES_MIN ? 1 : Math.min(1, (sentBytes - this.#firstPassBytes) / resentBytes);
+    return {
+      writes: this.#memoryWrites.map(({ ms, bytes }) => ({ ms, bytes: bytes * share })),
+      restBytes: Math.max(0, restBytes * share - (this.#memorySent() - sentBytes)),
+      cpuShare,
+    };
+  }
+
+  /** Like `outcome`, for a migration that has failed. Undefined unless a pass over the memory had ended. */
+  untilFailure(errand: Errand): MoveOutcome | undefined {
+    if (this.#firstPassBytes === undefined) return undefined;
+    this.#enteredMs.freezing = this.#memoryPassMs!;
+    this.#memoryAtFreezeBytes = this.#lastPass.sentBytes;
+    return this.outcome({ totalMs: 0, downtimeMs: 0 }, errand);
   }
 
   get memorySentBytes(): number {
@@ -118,13 +154,18 @@ export class MoveMeter {
    * Returns what was measured, for later forecasts. Undefined if the migration had to begin anew on its way, because
    * its figures then say little.
    */
-  outcome({ totalMs, downtimeMs }: HopReport, errand: Errand): MoveOutcome | undefined {
+  outcome(
+    { totalMs, downtimeMs }: Pick<HopReport, "totalMs" | "downtimeMs">,
+    errand: Errand,
+  ): MoveOutcome | undefined {
     const { reconciling, "pre-copy": preCopyMs, "memory-copy": memoryMs, freezing } = this.#enteredMs;
     if (this.#hasBegunAnew || preCopyMs === undefined || memoryMs === undefined || freezing === undefined)
       return undefined;
     const waitedMs = this.#waitedMs > WAIT_MS_MIN ? this.#waitedMs : 0;
     const sentBytes = this.#memoryAtFreezeBytes;
     const lastRestBytes = this.#memoryWrites.at(-1)?.bytes ?? 0;
+    // A busy guest's further passes are most of what was sent. Its first pass is long, and so measured well.
+    const isBusy = this.#memoryRewrittenBytes > Math.max(RESENT_BYTES_MIN, 2 * (this.#firstPassBytes ?? 0));
     const resentBytes = Math.max(0, this.#memoryRewrittenBytes - lastRestBytes);
     return {
       totalMs: Math.max(0, totalMs - waitedMs),
@@ -140,8 +181,9 @@ export class MoveMeter {
       memory: { ms: freezing - (this.#memoryBeganMs ?? memoryMs), bytes: sentBytes },
       // `resentBytes` may be too large: it counts all pages that the guest has written, but the hypervisor does not
       // send a page again if its contents have not changed. So subtract at most three quarters.
-      firstPassBytes: Math.max(sentBytes / 4, sentBytes - resentBytes),
-      memoryWrites: this.#memoryWrites,
+      firstPassBytes: isBusy ? this.#firstPassBytes! : Math.max(sentBytes / 4, sentBytes - resentBytes),
+      memoryWrites: [...(this.memoryPasses?.writes ?? [])],
+      ...(this.#wasSlowed && { wasSlowed: true }),
     };
   }
 

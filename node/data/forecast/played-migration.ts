@@ -3,8 +3,11 @@
  * itself decides, so forecasts stay right when a rule or a limit changes. This takes microseconds.
  */
 
+import type { PauseRules } from "../../../protocol/pause-policy.ts";
 import { isOutrun, type PrecopyLimits, precopyPolicy } from "../../../protocol/precopy-policy.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { Forecast } from "../../contract/api.ts";
+import { CPU_SHARE_MIN, playSlowing } from "./played-slowing.ts";
 import { rewrittenShare, type Writes, writtenIn } from "./writes.ts";
 
 /** How much data a migration has to read and to send. */
@@ -14,6 +17,8 @@ export type Load = {
   readBytes: number;
   diskBytes: number;
   memoryBytes: number;
+  /** The most memory that the guest can change during a pass, if that is more than `memoryBytes`. */
+  changingBytesMax?: number;
 };
 
 /** The rates of the link and of the disks, and how much the guest writes. */
@@ -24,6 +29,9 @@ export type Conditions = {
   diskWrites: Writes;
   memoryWrites: Writes;
   roundTripMs: number;
+  /** The fraction of its CPU time that the guest has now, if it is slowed; and the lowest possible, if that is known. */
+  cpuShare?: number;
+  cpuShareMin?: number;
 };
 
 export type Rules = PrecopyLimits & { readonly hotSendsMax: number };
@@ -35,6 +43,7 @@ export type Played = {
   leftBytes: number;
   /** True if the guest writes to its disks at least as fast as the link can send. */
   isOutrun: boolean;
+  busy?: NonNullable<Forecast["busy"]>;
 };
 
 /** A migration needs this many round trips to connect and to agree on what to send. */
@@ -60,7 +69,11 @@ const MARK_BYTES = 4;
 export function playMigration(
   load: Load,
   conditions: Conditions,
-  { rules, isDiskCopied = false }: { rules: Rules; isDiskCopied?: boolean },
+  {
+    rules,
+    pause,
+    isDiskCopied = false,
+  }: { rules: Rules; pause?: PauseRules | undefined; isDiskCopied?: boolean },
 ): Played {
   const { readBytesPerMs, linkBytesPerMs, memoryBytesPerMs, roundTripMs } = conditions;
   const disk = isDiskCopied
@@ -72,7 +85,21 @@ export function playMigration(
   );
   const leftBytes = Math.max(disk.hotBytes, memory.leftBytes);
   const bitmapBytes = Math.min(load.vbdsBytes / 8, leftBytes * MARK_BYTES) / BLOCK_SIZE_BYTES;
-  const downtimeMs = (memory.restBytes + bitmapBytes) / memoryBytesPerMs + HANDOVER_ROUND_TRIPS * roundTripMs;
+  const pauseMs = (restBytes: number): number =>
+    restBytes / memoryBytesPerMs + HANDOVER_ROUND_TRIPS * roundTripMs;
+  const { cpuShare = 1, cpuShareMin = CPU_SHARE_MIN, memoryWrites } = conditions;
+  const { changingBytesMax = load.memoryBytes } = load;
+  const isBusy = pause !== undefined && memory.restBytes > 0 && pauseMs(memory.restBytes) > pause.goalMs;
+  const guest = {
+    restBytes: memory.restBytes,
+    cpuShare,
+    cpuShareMin,
+    pauseMs,
+    passMs: (bytes: number) => bytes / memoryBytesPerMs + roundTripMs,
+    writtenIn: (ms: number) => Math.min(changingBytesMax, writtenIn(memoryWrites, ms)),
+  };
+  const slowing = isBusy ? playSlowing(guest, pause) : undefined;
+  const downtimeMs = pauseMs((slowing ?? memory).restBytes + bitmapBytes);
   const openingMs = isDiskCopied ? 0 : OPENING_ROUND_TRIPS * roundTripMs;
   return {
     totalMs:
@@ -80,11 +107,13 @@ export function playMigration(
       load.readBytes / readBytesPerMs +
       disk.ms +
       memory.ms +
+      (slowing?.busy.slowedMs ?? 0) +
       downtimeMs +
       leftBytes / linkBytesPerMs,
     downtimeMs,
     leftBytes,
     isOutrun: disk.isOutrun,
+    ...(slowing && { busy: slowing.busy }),
   };
 }
 
@@ -159,8 +188,8 @@ function hotBytesOf({ bytesPerMs, settlingMs }: Writes, hotShare: number): numbe
 
 /** Calculates the passes over the memory. What the guest writes to its disks meanwhile is sent too. */
 function copyMemory(
-  { vbdsBytes, diskBytes, memoryBytes }: Load,
-  { linkBytesPerMs, memoryBytesPerMs, diskWrites, memoryWrites, roundTripMs }: Conditions,
+  { vbdsBytes, diskBytes, memoryBytes, changingBytesMax = memoryBytes }: Load,
+  { linkBytesPerMs, memoryBytesPerMs, diskWrites, memoryWrites, roundTripMs, cpuShare = 1 }: Conditions,
 ): { ms: number; restBytes: number; leftBytes: number } {
   const goalBytes = Math.max(MEMORY_REST_BYTES_MIN, MEMORY_REST_MS * memoryBytesPerMs);
   let ms = 0;
@@ -168,10 +197,11 @@ function copyMemory(
   let leftBytes = diskBytes;
   for (let pass = 1; ; pass++) {
     const elapsedMs = toSendBytes / memoryBytesPerMs + leftBytes / linkBytesPerMs + roundTripMs;
-    const writtenBytes = Math.min(memoryBytes, writtenIn(memoryWrites, elapsedMs));
+    const writtenBytes = Math.min(changingBytesMax, writtenIn(memoryWrites, elapsedMs * cpuShare));
     ms += elapsedMs;
     leftBytes = Math.min(vbdsBytes, writtenIn(diskWrites, elapsedMs));
-    const isStuck = pass > 2 && writtenBytes > toSendBytes * MEMORY_SHRINK_RATIO;
+    // A guest that is slowed already goes on being slowed after this pass.
+    const isStuck = cpuShare < 1 || (pass > 2 && writtenBytes > toSendBytes * MEMORY_SHRINK_RATIO);
     if (writtenBytes <= goalBytes || isStuck || pass >= MEMORY_PASSES_MAX)
       return { ms, restBytes: writtenBytes, leftBytes };
     toSendBytes = writtenBytes;

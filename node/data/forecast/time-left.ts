@@ -13,7 +13,8 @@ import { writesOf } from "./writes.ts";
 export type Seen = {
   errand: Errand;
   guest: GuestFigures;
-  meter: Pick<MoveMeter, "bytesPerMs" | "diskWrites" | "memorySentBytes">;
+  meter: Pick<MoveMeter, "bytesPerMs" | "diskWrites" | "memorySentBytes"> &
+    Partial<Pick<MoveMeter, "memoryPasses">>;
 };
 
 /**
@@ -41,5 +42,14 @@ export function timeLeftMs(state: SourceState, { errand, guest, meter }: Seen): 
     memoryWrites: guest.memoryWrites,
   };
   const isDiskCopied = state.phase === "memory-copy";
-  return playMigration(load, conditions, { rules: errand.rules, isDiskCopied }).totalMs;
+  const { rules, pause } = errand;
+  const passes = isDiskCopied ? meter.memoryPasses : undefined;
+  if (passes === undefined) return playMigration(load, conditions, { rules, pause, isDiskCopied }).totalMs;
+  // The first pass is over, so this migration itself shows how much memory the guest writes.
+  const { restBytes, cpuShare, writes } = passes;
+  return playMigration(
+    { ...load, memoryBytes: restBytes, changingBytesMax: Math.max(...writes.map(({ bytes }) => bytes)) },
+    { ...conditions, cpuShare, memoryWrites: writesOf(writes) ?? guest.memoryWrites },
+    { rules, pause, isDiskCopied },
+  ).totalMs;
 }

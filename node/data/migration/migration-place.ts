@@ -45,7 +45,7 @@ export class MigrationPlace {
   }
 
   /** Settles `result` with what `work` returns or throws. */
-  settle(work: () => HopReport): void {
+  settle(work: () => HopReport | Promise<HopReport>): void {
     try {
       this.#result.resolve(work());
     } catch (error) {

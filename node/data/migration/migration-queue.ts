@@ -14,6 +14,7 @@ import type { WaitingMigrations } from "../../../storage/metadata/waiting-reposi
 import type { BandwidthRule, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
+import { storedIfBusy } from "./busy-options.ts";
 import { MigrationPlace } from "./migration-place.ts";
 
 /**
@@ -68,14 +69,14 @@ export class MigrationQueue {
     const orders = this.#waiting.map(({ record }) => record.order);
     if (!first) this.#lastOrder += 1;
     const order = first ? Math.min(0, ...orders) - 1 : this.#lastOrder;
-    const { bandwidth, dropPoints, ...others } = options;
+    const { bandwidth, dropPoints, ifBusy, ...others } = options;
     const newRecord = withBandwidth({
       domain: id,
       migration: randomUUID(),
       generation,
       destination: to.host,
       order,
-      options: { ...others, ...(dropPoints && { dropPoints: 1 }) },
+      options: { ...others, ...storedIfBusy(ifBusy), ...(dropPoints && { dropPoints: 1 }) },
       ...(bandwidth && { bandwidth }),
       ...(isOffState(state) && { wasOff: true }),
     });

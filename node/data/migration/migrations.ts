@@ -17,11 +17,13 @@ import type { Network } from "../../network/network.ts";
 import type { CopiesDeps } from "../domains/copies.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
+import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
 import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
 import { noteFailure } from "./failures.ts";
 import type { MigrationPlace } from "./migration-place.ts";
 import { MigrationQueue } from "./migration-queue.ts";
+import { Restarting, type RestartingDeps } from "./restarting.ts";
 import { LayersFirst, type LayersFirstDeps } from "./source/layers-first.ts";
 import { movable } from "./source/movable-domain.ts";
 import { checkStayed, hadNoRoom, reportOf } from "./source/outcome.ts";
@@ -34,6 +36,7 @@ export type MigrationsDeps = CopiesDeps &
   IncomingDomainDeps &
   OutgoingDeps &
   LayersFirstDeps &
+  RestartingDeps &
   ThawDeps & {
     network: Network;
     limits: { atOnceMax: number };
@@ -56,6 +59,7 @@ export class Migrations {
   /** By VM: a migration that sends its layers, and has not begun otherwise. */
   readonly #layers = new Map<string, LayersFirst>();
   readonly #incoming: IncomingMigrations;
+  readonly #restarting: Restarting;
   /**
    * For each VM that is frozen after a restart: resolves when no other host can have taken it over, so that its guest
    * may run again.
@@ -65,6 +69,7 @@ export class Migrations {
 
   constructor(deps: MigrationsDeps) {
     this.#deps = deps;
+    this.#restarting = new Restarting(deps);
     this.#incoming = new IncomingMigrations({
       ...deps,
       leaving: (domain) => this.#allOutgoing(domain).find(({ isLeaving }) => isLeaving)?.context.migration,
@@ -136,6 +141,7 @@ export class Migrations {
     const record = await domains.promptly(known, () => this.#movable(id));
     const sending = this.#layers.get(id)?.summary().migration;
     if (sending !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration: sending });
+    this.#restarting.end(record);
     const place = await this.#queue.enter(record, to, { first, options });
     this.#noteIfItFails(place);
     const stopListening = place.onProgress(onProgress);
@@ -157,6 +163,8 @@ export class Migrations {
       checkStayed(await outgoing.cancel(reason), outgoing.names);
       return outgoing.context.migration;
     }
+    const restarting = this.#restarting.cancel(domain, reason);
+    if (restarting !== undefined) return restarting;
     const host = this.#deps.hostName;
     return this.#queue.takeOff(domain, ({ names }) => {
       return new NodeError("MIGRATION_CANCELLED", { domain: names.domain, host, reason });
@@ -181,7 +189,9 @@ export class Migrations {
   summary(domain: string): MigrationSummary | undefined {
     const outgoing = this.outgoing(domain);
     if (outgoing !== undefined) return outgoing.summary();
-    return this.#layers.get(domain)?.summary() ?? this.#queue.summary(domain);
+    return (
+      this.#layers.get(domain)?.summary() ?? this.#queue.summary(domain) ?? this.#restarting.summary(domain)
+    );
   }
 
   /** VMs that are leaving this host or wait for their turn to leave. */
@@ -316,6 +326,8 @@ export class Migrations {
     void outgoing.settled.then((outcome) => {
       stopListening();
       if (hadNoRoom(outcome)) void this.#queue.again(place);
+      else if (outcome.kind === "too-busy" && outcome.busy.restarts)
+        place.settle(() => this.#restarting.run(place, outgoing, outcome.reason));
       else place.settle(() => reportOf(outcome, outgoing.names));
     });
   }
@@ -371,6 +383,7 @@ export class Migrations {
     );
     outgoing.mayDropPoints = dropPoints === 1;
     outgoing.layersSent = layers?.report;
+    outgoing.pause = pauseSettingsIn(options);
     if (place.record.bandwidth !== undefined) outgoing.limitBandwidth(place.record.bandwidth);
     this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));

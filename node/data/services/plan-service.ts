@@ -3,6 +3,7 @@
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
 import type { PlanVbd } from "../../contract/api.ts";
+import type { BusyOptions } from "../../contract/fields.ts";
 import type { Foretold, PlannedProbe, PlanSide, VbdLanes, VbdPart, Way } from "../../ipc/data-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
@@ -24,7 +25,7 @@ export class PlanService implements PlanSide {
     return planVbds(this.#deps, query, probes);
   }
 
-  async forecast(query: string, ways: readonly Way[]): Promise<Foretold[]> {
+  async forecast(query: string, ways: readonly Way[], options?: BusyOptions): Promise<Foretold[]> {
     const { domains, forecasts } = this.#deps;
     const record = await domains.mine(query);
     void forecasts.watch(record, () =>
@@ -35,7 +36,7 @@ export class PlanService implements PlanSide {
         return attachment.written().reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
       }),
     );
-    return forecasts.ofWays(record, ways);
+    return forecasts.ofWays(record, ways, options);
   }
 
   movesTo(host: string): Promise<readonly ToldMove[]> {

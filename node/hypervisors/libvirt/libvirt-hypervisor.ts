@@ -11,6 +11,7 @@ import type { Log } from "../../system/log.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import { FramedIncomingMemory } from "../framed-memory.ts";
+import type { GuardedCap } from "../guarded-cap.ts";
 import {
   type Adoption,
   type ArrivingDomain,
@@ -33,8 +34,10 @@ import { connectVbds, removeTrackers } from "../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
 import { Arrivals, pathsOf } from "./arrivals.ts";
+import type { LibvirtConfig } from "./config.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import type { LibvirtConnections } from "./connections.ts";
+import { type LibvirtCapNote, libvirtCpuCap, withoutCap } from "./cpu-cap.ts";
 import { Definitions } from "./definitions.ts";
 import { formatOptionsIn } from "./disks.ts";
 import { answered, askStatus } from "./domain-state.ts";
@@ -116,6 +119,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly resting: RestingDomains;
   readonly files: LibvirtLayers;
   readonly overlays: LibvirtLayers;
+  readonly cpuCap: GuardedCap<LibvirtCapNote>;
 
   constructor(deps: LibvirtHypervisorOptions) {
     this.#deps = deps;
@@ -128,6 +132,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     void this.#frozen.watchLeft();
     const { elsewhere } = deps;
     this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: deps.log });
+    const uuidOf = async (id: string): Promise<string> => this.uuidOf((await this.#specOf(id)).config);
+    this.cpuCap = libvirtCpuCap({ ...deps, socketFolder: deps.host.socketFolder, uuidOf });
     this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
   }
 
@@ -155,7 +161,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   async survey(spec: DomainSpec): Promise<string> {
     const { uuid } = parseLibvirtConfig(spec.config);
-    return surveyed(this.#deps, spec, await this.#ask(uuid));
+    return this.cpuCap.during(spec.id, async (note) => {
+      const config: LibvirtConfig = JSON.parse(await surveyed(this.#deps, spec, await this.#ask(uuid)));
+      return JSON.stringify({ ...config, xml: withoutCap(config.xml, { ...config, note }) });
+    });
   }
 
   uuidOf(config: string): string {

@@ -1,5 +1,6 @@
 /** The client of this host's libvirt. VMs are named by their UUIDs. Each method throws LibvirtError. */
 
+import type { CpuQuota } from "../cpu-quota.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
 import { RpcPool } from "./rpc-pool.ts";
@@ -28,6 +29,10 @@ const LIST_ACTIVE_POOLS = 2;
 const LIST_PARENTS_FIRST = 1024;
 const VOLUME_TYPE = { file: 0, block: 1 };
 const CPU_INCOMPATIBLE = 0;
+const AFFECT_LIVE = 1;
+const PARAMETER_TYPE = { signed: 3, unsigned: 4 };
+/** More than a VM has. libvirt returns only the vCPUs that are online. */
+const VCPUS_MAX = 4096;
 
 /** `isMigratable`: the running machine, in a form that another host accepts. `withSecrets`: with the screen's password. */
 export type XmlOptions = { isInactive?: boolean; isMigratable?: boolean; withSecrets?: boolean };
@@ -171,6 +176,29 @@ export class Libvirt {
 
   async resume(uuid: string): Promise<void> {
     await this.#rpc.call("DOMAIN_RESUME", domainArgument(uuid));
+  }
+
+  /** Returns how long each vCPU has run since the guest was started. */
+  async vcpuTimesMs(uuid: string): Promise<number[]> {
+    const withoutCpuMaps = xdr.int(0);
+    const reply = await this.#rpc.call(
+      "DOMAIN_GET_VCPUS",
+      domainArgument(uuid),
+      xdr.int(VCPUS_MAX),
+      withoutCpuMaps,
+    );
+    return reply.array((reader) => {
+      const [_number, _state, timeNs, _cpu] = [reader.int(), reader.int(), reader.hyper(), reader.int()];
+      return timeNs / 1e6;
+    });
+  }
+
+  /** Limits the CPU time of each vCPU of the running guest, and not in its definition. A negative quota is no limit. */
+  async setVcpuQuota(uuid: string, { quotaUs, periodUs }: CpuQuota): Promise<void> {
+    const quota = [xdr.string("vcpu_quota"), xdr.int(PARAMETER_TYPE.signed), xdr.hyper(quotaUs)];
+    const period = [xdr.string("vcpu_period"), xdr.int(PARAMETER_TYPE.unsigned), xdr.hyper(periodUs)];
+    const values = [domainArgument(uuid), xdr.int(2), ...quota, ...period, xdr.int(AFFECT_LIVE)];
+    await this.#rpc.call("DOMAIN_SET_SCHEDULER_PARAMETERS_FLAGS", ...values);
   }
 
   /** Presses the power button, and does not wait for the guest. */

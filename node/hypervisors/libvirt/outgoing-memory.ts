@@ -3,7 +3,7 @@
  * from running the VM here once another host may have it.
  */
 
-import type { OutgoingMemory } from "../hypervisor.ts";
+import type { OutgoingMemory, PauseLimit } from "../hypervisor.ts";
 import type { QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
@@ -19,6 +19,8 @@ export type LeavingDeps = {
 };
 
 export class LibvirtOutgoingMemory implements OutgoingMemory {
+  /** libvirt's machines have many devices, and libvirt itself has to end its restore and resume the guest. */
+  readonly switchMs = 400;
   readonly #memory: QemuOutgoingMemory;
   readonly #deps: LeavingDeps;
   #isFrozen = false;
@@ -50,6 +52,10 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   onPass(listener: Parameters<OutgoingMemory["onPass"]>[0]): void {
     this.#memory.onPass(listener);
+  }
+
+  keepTo(limit: PauseLimit): void {
+    this.#memory.keepTo(limit);
   }
 
   async freeze(): Promise<void> {

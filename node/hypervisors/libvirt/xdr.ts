@@ -8,6 +8,13 @@ export function int(value: number): Buffer {
   return bytes;
 }
 
+/** A 64-bit number. */
+export function hyper(value: number): Buffer {
+  const bytes = Buffer.alloc(8);
+  bytes.writeBigInt64BE(BigInt(value));
+  return bytes;
+}
+
 /** Throws on a NUL character: libvirt would ignore the rest of the text. */
 export function string(text: string): Buffer {
   if (text.includes("\0")) throw new RangeError("a text for libvirt contains a NUL character");

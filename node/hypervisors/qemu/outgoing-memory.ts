@@ -16,7 +16,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { badState, HypervisorError } from "../errors.ts";
-import type { OutgoingMemory } from "../hypervisor.ts";
+import type { OutgoingMemory, PauseLimit } from "../hypervisor.ts";
 import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import type { RunState } from "../qmp/commands.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
@@ -35,6 +35,8 @@ const TAIL_GOAL_MS = 20;
  * millisecond.
  */
 const TAIL_BYTES_MIN = 256 << 10;
+/** Keeps the limit a number that QEMU accepts, however long a freeze waits. */
+const TAIL_BYTES_MAX = 2 ** 40;
 const PACED_BYTES_MIN = 2 << 20;
 /** After this many passes over the memory, the guest is ready for the freeze however much is left to send. */
 const ROUNDS_MAX = 30;
@@ -53,7 +55,10 @@ const LOOSEN_EVERY_MS = 200;
  * none does, the guest runs on; at a later freeze, all memory must be sent again, to a new QEMU at the destination.
  */
 const UNASKED_STOP_MS = 100;
+/** QEMU's buffer, its socket and the frames that wait for the reader hold less than this. */
+const BUFFERED_BYTES_MAX = 2 << 20;
 const HALT_MS_MAX = 1_000;
+const FRAME_HEAD_BYTES = frameHead("data").length;
 /** Interval for checking states for which QEMU sends no events. */
 const POLL_MS = 2;
 
@@ -81,6 +86,9 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   /** QEMU's sending rate while nothing limited it, in Mbit/s. */
   #mbps = 0;
   #givenBytes = 0;
+  /** How much of QEMU's present migration was given to `stream`, without our frames' headers. */
+  #readBytes = 0;
+  #limit: PauseLimit | undefined;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
   #ended = Promise.withResolvers<number>();
   /**
@@ -93,6 +101,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   /** QEMU's current pass over the memory; the first one covers all of it. */
   #pass = 0;
   #stoppedAtMs = 0;
+  /** By the events STOP and RESUME: QEMU 9 reports a migration as `active` while it sends the last memory. */
+  #hasStopped = false;
   /** Set when the guest has ended, so that there is nothing left to move. */
   #guestEnd: HypervisorError | undefined;
   readonly #stopListening: () => void;
@@ -105,6 +115,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#ended.promise.catch(() => {});
     this.#stopListening = client.onEvent(({ event, data }) => {
       if (event === "STOP") this.#stoppedAtMs = performance.now();
+      if (event === "STOP" || event === "RESUME") this.#hasStopped = event === "STOP";
+      if (event === "STOP" && this.#isFreezing()) this.#limit?.stopped(0);
       if (event === "SHUTDOWN" && data.guest === true) this.#guestEnded("the guest powered off");
       if (event === "GUEST_PANICKED") this.#guestEnded("the guest's kernel panicked");
     });
@@ -130,6 +142,10 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#passes.listen(listener);
   }
 
+  keepTo(limit: PauseLimit): void {
+    this.#limit = limit;
+  }
+
   async freeze(): Promise<void> {
     if (this.#state === "frozen") return;
     if (this.#state !== "passes") throw badState("freeze", this.#state);
@@ -137,6 +153,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     clearTimeout(this.#unasked);
     if (this.#undoing !== undefined) await this.#beginAfter(this.#undoing);
     const migration = this.#running();
+    if (this.#hasStopped) this.#limit?.stopped(this.stoppedForMs());
     this.#tailBytes = TAIL_BYTES_MIN;
     // Tell QEMU at which remaining size it may stop the guest. Before the first pass has ended, that size is unknown.
     if (this.#passes.last !== undefined && !isStill(migration.status))
@@ -215,6 +232,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   async #beginMigration(): Promise<void> {
     this.#isPaced = false;
     this.#pass = 0;
+    this.#readBytes = 0;
     await this.#allowTail(1);
     this.#migration = await QemuMigration.begin(this.#client, {
       stream: await this.#options.openStream(),
@@ -282,7 +300,10 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   async *#readOne(migration: QemuMigration): AsyncGenerator<Uint8Array> {
     try {
       const pieces = await migration.pieces;
-      for await (const frame of pieces.frames()) yield this.#give(frame);
+      for await (const frame of pieces.frames()) {
+        this.#readBytes += frame.length - FRAME_HEAD_BYTES;
+        yield this.#give(frame);
+      }
     } catch {
       // Ignore the error: the migration's status tells how the stream ended.
     }
@@ -307,7 +328,9 @@ export class QemuOutgoingMemory implements OutgoingMemory {
       const { ram } = await this.#client.execute("query-migrate");
       if (ram === undefined || !arePasses()) return;
       if (!this.#isPaced) this.#mbps = ram.mbps ?? 0;
-      this.#passEnded(judge(ram.remaining, { pass, mbps: this.#mbps, before: this.#passes.last }));
+      const judged = judge(ram.remaining, { pass, mbps: this.#mbps, before: this.#passes.last });
+      const bufferedBytes = Math.min(BUFFERED_BYTES_MAX, Math.max(0, ram.transferred - this.#readBytes));
+      this.#passEnded({ ...judged, bufferedBytes });
     } catch {
       // Ignore the error: the migration's status tells what happened to the migration.
     } finally {
@@ -342,7 +365,13 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#isPaced = true;
     const wanted = Math.min(1.5 * remainingBytes, goalBytes(this.#mbps));
     this.#tailBytes = Math.max(this.#tailBytes, wanted);
-    await this.#allowTail(this.#tailBytes, { bandwidth: pacedBandwidth(remainingBytes) });
+    await this.#allowTail(this.#allowedTailBytes(), { bandwidth: pacedBandwidth(remainingBytes) });
+  }
+
+  /** Never lets QEMU stop the guest with more than fits into the pause. A slowed guest is stopped as soon as it fits. */
+  #allowedTailBytes(): number {
+    const bytesMax = Math.min(TAIL_BYTES_MAX, this.#limit?.restBytesMax() ?? Number.POSITIVE_INFINITY);
+    return Math.max(1, this.#limit?.isUrgent() ? bytesMax : Math.min(this.#tailBytes, bytesMax));
   }
 
   async #loosen(): Promise<void> {
@@ -350,7 +379,9 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     // to send it.
     if (this.#pass < 2) return;
     this.#tailBytes *= 2;
-    await this.#allowTail(this.#tailBytes, { bandwidth: pacedBandwidth(this.#tailBytes) });
+    const bytes = this.#allowedTailBytes();
+    const remainingBytes = Math.max(bytes, this.#passes.last?.remainingBytes ?? 0);
+    await this.#allowTail(bytes, { bandwidth: pacedBandwidth(remainingBytes) });
   }
 
   #changed(status: MigrationStatus): void {
@@ -358,7 +389,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     // QEMU 10 reports twice that it has stopped the guest. Keep only one timer.
     clearTimeout(this.#unasked);
     const { unaskedStopMs = UNASKED_STOP_MS } = this.#options;
-    this.#unasked = setTimeout(() => this.#undoUnasked(), unaskedStopMs);
+    const waitMs = Math.min(unaskedStopMs, this.#limit?.unaskedMsMax ?? unaskedStopMs);
+    this.#unasked = setTimeout(() => this.#undoUnasked(), waitMs);
     this.#passEnded({ number: (this.#passes.last?.number ?? 1) + 1, remainingBytes: 0, converged: true });
   }
 

@@ -8,6 +8,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { DomainFolder, isAlive } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
+import type { CpuCap } from "../hypervisor.ts";
 import {
   type Adoption,
   type ArrivingDomain,
@@ -31,6 +32,7 @@ import { announce } from "./announcement.ts";
 import { changedQemuSettings } from "./changed-settings.ts";
 import { type LaunchMode, qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuHostOptions, withProcessor } from "./config.ts";
+import { qemuCpuCap } from "./cpu-cap.ts";
 import { goOnWithSpace, statusOf } from "./full-disk.ts";
 import { GuestEvents } from "./guest-events.ts";
 import { incomingQemu, receiveStream } from "./incoming-memory.ts";
@@ -77,6 +79,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly adoption: Adoption = this;
   readonly manager = undefined;
   readonly files = undefined;
+  readonly cpuCap: CpuCap;
   readonly selfCheck = undefined;
   readonly freeMemoryBytes = undefined;
   readonly resizeVbds = undefined;
@@ -119,6 +122,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     this.#events = log && new GuestEvents(log);
     this.#onEnd = onEnd;
     this.#onResume = onResume;
+    this.cpuCap = qemuCpuCap({ runDir, clientOf: (id) => this.#client(id) });
     this.#trials = new Trials({ runDir, host, qmp, guestSockets, log });
   }
 

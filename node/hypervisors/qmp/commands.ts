@@ -96,7 +96,7 @@ export type QmpCommands = {
   "query-kvm": Command<undefined, { enabled: boolean; present: boolean }>;
   "query-iothreads": Command<undefined, readonly { id: string }[]>;
   "query-status": Command<undefined, RunState>;
-  "query-cpus-fast": Command<undefined, readonly { "qom-path": string }[]>;
+  "query-cpus-fast": Command<undefined, readonly { "qom-path": string; "thread-id": number }[]>;
   "x-query-ramblock": Command<undefined, { "human-readable-text": string }>;
   /** `path`: the virtio device inside a virtio card. The features have the form "NAME: explanation". */
   "x-query-virtio-status": Command<

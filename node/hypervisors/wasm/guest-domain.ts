@@ -9,7 +9,14 @@
 import { randomBytes } from "node:crypto";
 import type { DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badState } from "../errors.ts";
-import type { DomainSpec, DomainState, DomainStatus, VbdAttachment, VerifyResult } from "../hypervisor.ts";
+import type {
+  CapWish,
+  DomainSpec,
+  DomainState,
+  DomainStatus,
+  VbdAttachment,
+  VerifyResult,
+} from "../hypervisor.ts";
 import { parseGuestConfig } from "./config.ts";
 import { GuestMachine } from "./guest-machine.ts";
 import { guestErrors, guestFigures, verifyResult } from "./guest-report.ts";
@@ -204,6 +211,17 @@ export class GuestDomain {
     this.#passes(outgoing);
   }
 
+  /** How long the guest has computed. */
+  get steppedMs(): number {
+    return this.#runner.steppedMs;
+  }
+
+  /** Slows the guest until its stream ends, as it does when the daemon dies. Undefined lifts the cap. */
+  cap(wish: CapWish | undefined): void {
+    if (wish !== undefined && !this.#outgoing) throw badState("cap", "not migrating");
+    this.#runner.cap(wish);
+  }
+
   /** Ends the stream; a frozen VM stays suspended. Idempotent. */
   cancel(): void {
     if (this.#outgoing) this.#drop(this.#outgoing);
@@ -231,6 +249,7 @@ export class GuestDomain {
   #drop(outgoing: Outgoing): void {
     if (this.#outgoing !== outgoing) return;
     this.#outgoing = undefined;
+    this.#runner.cap(undefined);
     outgoing.migration.cancel();
     outgoing.pipe.close();
   }

@@ -28,6 +28,11 @@ const Request = z.discriminatedUnion("op", [
   z.object({ op: z.literal("destroy") }),
   z.object({ op: z.literal("verify") }),
   z.object({ op: z.literal("migrate-out") }),
+  z.object({ op: z.literal("cpu-time") }),
+  z.object({
+    op: z.literal("cap"),
+    wish: z.object({ cores: z.number().positive(), gapMsMax: z.number().positive() }).optional(),
+  }),
   z.object({ op: z.literal("freeze") }),
   z.object({ op: z.literal("thaw") }),
   z.object({ op: z.literal("cancel") }),
@@ -67,6 +72,11 @@ async function handle(domain: GuestDomain, json: Json, { emit, closed }: Request
       void closed.then(cancel);
       return { streamPath };
     }
+    case "cpu-time":
+      return { steppedMs: domain.steppedMs };
+    case "cap":
+      domain.cap(request.wish);
+      return {};
     case "freeze":
       await domain.freeze();
       return {};

@@ -7,6 +7,7 @@
  */
 
 import { toError } from "../../../protocol/errors.ts";
+import type { CapWish } from "../hypervisor.ts";
 import type { GuestMachine, GuestRequest } from "./guest-machine.ts";
 import { BLOCKED } from "./layout.ts";
 
@@ -55,6 +56,10 @@ export class GuestRunner {
   #immediate: NodeJS.Immediate | undefined;
   #changesInFlight = 0;
   #drained: (() => void) | undefined;
+  #cap: CapWish | undefined;
+  /** With a cap, the next step waits until this time. */
+  #restsUntil = 0;
+  #steppedMs = 0;
 
   constructor(options: GuestRunnerOptions) {
     this.#options = options;
@@ -62,6 +67,19 @@ export class GuestRunner {
 
   get running(): boolean {
     return this.#running;
+  }
+
+  /** How long all the guest's steps have taken. */
+  get steppedMs(): number {
+    return this.#steppedMs;
+  }
+
+  /** Slows the guest by pauses between its steps. Undefined lets it run at full speed again. */
+  cap(wish: CapWish | undefined): void {
+    if (wish === undefined && this.#cap === undefined) return;
+    this.#cap = wish;
+    this.#restsUntil = 0;
+    this.wake();
   }
 
   run(): void {
@@ -121,6 +139,10 @@ export class GuestRunner {
   #step(): void {
     const { machine, onCrash, onStep } = this.#options;
     const now = performance.now();
+    if (now < this.#restsUntil) {
+      this.#stepAfter(Math.ceil(this.#restsUntil - now));
+      return;
+    }
     const elapsedMicros = (now - this.#steppedAt) * 1000;
     this.#steppedAt = now;
     let waitMicros: number;
@@ -132,17 +154,24 @@ export class GuestRunner {
       onCrash(toError(error));
       return;
     }
+    const tookMs = performance.now() - now;
+    this.#steppedMs += tookMs;
+    if (this.#cap !== undefined)
+      this.#restsUntil = now + Math.min(this.#cap.gapMsMax, tookMs / this.#cap.cores);
     onStep();
     if (!this.#running) return;
     if (waitMicros === 0) this.#stepSoon();
     else if (waitMicros < BLOCKED && !this.#immediate) {
       // Round up: if the timer fired a little too early, the guest would have nothing to do yet.
-      const waitMs = Math.max(Math.ceil(waitMicros / 1000), SLEEP_MS_MIN);
-      this.#timer = setTimeout(() => {
-        this.#timer = undefined;
-        this.#step();
-      }, waitMs);
+      this.#stepAfter(Math.max(Math.ceil(waitMicros / 1000), SLEEP_MS_MIN));
     }
+  }
+
+  #stepAfter(waitMs: number): void {
+    this.#timer = setTimeout(() => {
+      this.#timer = undefined;
+      this.#step();
+    }, waitMs);
   }
 
   #issue(request: GuestRequest): void {

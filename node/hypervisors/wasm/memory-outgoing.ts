@@ -13,7 +13,8 @@ import type { GuestMachine } from "./guest-machine.ts";
 import { ALWAYS_DIRTY_BYTES, DIRTY_LOG, PAGE_BYTES } from "./layout.ts";
 import { isLogPage, MemoryEncoder } from "./memory-stream.ts";
 
-export type Round = { round: number; remainingBytes: number; converged: boolean };
+/** `totalBytes`: the stream's length so far. Processes of earlier versions do not tell it. */
+export type Round = { round: number; remainingBytes: number; converged: boolean; totalBytes?: number };
 
 export type OutgoingOptions = {
   machine: GuestMachine;
@@ -182,7 +183,13 @@ export class OutgoingMigration {
     this.#remainingPages = remaining;
     const stuck = this.#round > 2 && remaining > before * SHRINK_RATIO;
     const converged = remaining <= GOAL_PAGES || stuck || this.#round >= ROUNDS_MAX;
-    this.#options.onPass({ round: this.#round, remainingBytes: remaining * PAGE_BYTES, converged });
+    const { totalBytes } = this.#encoder;
+    this.#options.onPass({
+      round: this.#round,
+      remainingBytes: remaining * PAGE_BYTES,
+      converged,
+      totalBytes,
+    });
     return converged;
   }
 

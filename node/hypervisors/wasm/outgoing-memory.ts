@@ -87,8 +87,9 @@ export class WasmOutgoingMemory implements OutgoingMemory {
 
   #event(event: Json): void {
     if (event.event === "round") {
-      const { round, remainingBytes, converged } = event as Round & Json;
-      this.#lastPass = { number: round, remainingBytes, converged };
+      const { round, remainingBytes, converged, totalBytes = 0 } = event as Round & Json;
+      const bufferedBytes = Math.max(0, totalBytes - this.#givenBytes);
+      this.#lastPass = { number: round, remainingBytes, converged, bufferedBytes };
       for (const listener of this.#listeners) listener(this.#lastPass);
     } else if (event.event === "ended") {
       this.#totalBytes = Number(event.totalBytes);

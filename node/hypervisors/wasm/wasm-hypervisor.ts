@@ -20,6 +20,7 @@ import { KnownEnds } from "../known-ends.ts";
 import { changedGuestSettings } from "./changed-settings.ts";
 import { checkMemoryBytes, parseGuestConfig } from "./config.ts";
 import { ControlConnection, type Json } from "./control-socket.ts";
+import { wasmCpuCap } from "./cpu-cap.ts";
 import { type Launched, launchGuest } from "./guest-launch.ts";
 import { WasmIncomingMemory } from "./incoming-memory.ts";
 import { WasmOutgoingMemory } from "./outgoing-memory.ts";
@@ -48,6 +49,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
   readonly adoption = undefined;
   readonly manager: Manager | undefined = undefined;
   readonly files = undefined;
+  readonly cpuCap = wasmCpuCap((id, request) => this.#request(id, request));
   readonly release = undefined;
   readonly freeMemoryBytes = undefined;
   readonly rename = undefined;

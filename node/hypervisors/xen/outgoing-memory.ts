@@ -8,10 +8,14 @@
  * xl suspends the guest on its own after a few passes over the memory. We can delay this only by not reading its
  * stream. So the first pass is read until shortly before its end, and the guest runs on until `freeze` reads the
  * rest. At the end of the stream the guest is suspended, and xl is killed: see xl-handshake.ts.
+ *
+ * xl suspends the guest after five passes, however much is left. If the fifth pass shows that this would be too much,
+ * xl is ended before that, and another one begins the stream again.
  */
 
+import { setTimeout as pause } from "node:timers/promises";
 import { badState, HypervisorError } from "../errors.ts";
-import type { OutgoingMemory } from "../hypervisor.ts";
+import type { OutgoingMemory, PauseLimit } from "../hypervisor.ts";
 import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import { frameHead, PageFrames } from "../stream-frames.ts";
 import { XenExtents } from "./stream-extents.ts";
@@ -30,6 +34,8 @@ export type OutgoingDeps = {
    * if that is known. Called only when the stream is complete: libxc ends a stream in order only if the guest is suspended.
    */
   settled(): Promise<number | undefined>;
+  /** Present while the guest's vCPUs are capped. Lifts the cap for as long as `work` takes. */
+  uncapping?(): ((work: () => Promise<unknown>) => Promise<unknown>) | undefined;
   /** Logs the stream's size and the time from `freeze` to its end. */
   whole(figures: { passes: number; bytes: number; sinceFreezeMs: number }): void;
   /** The last lines of xl's log after this many bytes. */
@@ -44,13 +50,23 @@ const PAGE_BYTES = 4096;
  */
 const HELD_PAGES = 3 * 1024;
 
+/** libxc suspends the guest after this many passes. */
+const LIVE_PASSES = 5;
+/** If xl writes nothing for this long during a freeze, it probably waits for the guest to suspend itself. */
+const SILENCE_MS = 50;
+
 export class XenOutgoingMemory implements OutgoingMemory {
+  /** The guest's drivers have to connect anew at the destination. */
+  readonly switchMs = 300;
   readonly stream: AsyncIterable<Uint8Array>;
   readonly extents = new XenExtents();
   readonly #deps: OutgoingDeps;
   readonly #passes = new MemoryPasses();
   #migrate: XlMigrate;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
+  #limit: PauseLimit | undefined;
+  /** The last pass of the present xl that was reported during the freeze. */
+  #reportedPass = 0;
   #givenBytes = 0;
   #freezingSinceMs = 0;
   /**
@@ -86,8 +102,23 @@ export class XenOutgoingMemory implements OutgoingMemory {
     return this.#state === "freezing" || this.#state === "frozen";
   }
 
+  /** True until the stream that `freeze` waits for is complete. */
+  get isFreezing(): boolean {
+    return this.#state === "freezing";
+  }
+
   onPass(listener: (pass: MemoryPass) => void): void {
     this.#passes.listen(listener);
+  }
+
+  keepTo(limit: PauseLimit): void {
+    this.#limit = limit;
+  }
+
+  /** Call this when Xen has suspended the guest, with the time by `performance.now()`. */
+  suspended(atMs: number): void {
+    if (this.#state === "freezing")
+      this.#limit?.stopped(performance.now() - Math.max(this.#freezingSinceMs, atMs));
   }
 
   async freeze(): Promise<void> {
@@ -154,20 +185,26 @@ export class XenOutgoingMemory implements OutgoingMemory {
   async *#readOne(migrate: XlMigrate, end: PromiseWithResolvers<number>): AsyncGenerator<Uint8Array> {
     const reader = new XlStreamReader();
     const frames = new PageFrames();
+    let isTooLong = false;
+    this.#reportedPass = 1;
     try {
-      for await (const data of withTheirScript(migrate.stream.iterator({ destroyOnReturn: false }))) {
+      const written = withTheirScript(migrate.stream.iterator({ destroyOnReturn: false }));
+      for await (const data of this.#uncappedInSilence(written, reader)) {
         const needed = reader.push(data);
         const bytes = needed.length === 1 ? needed[0]! : Buffer.concat(needed);
         const frame = frames.take(bytes, reader.begunPageBytes);
         if (frame !== undefined) yield this.#give(frame);
         if (reader.isWhole) break;
         await this.#hold(reader);
+        isTooLong = this.#state === "freezing" && this.#reportPasses(reader);
+        if (isTooLong) break;
       }
     } catch (error) {
       // Ignore other errors: they occur when a stream was given up and ends early. The code below handles a stream
       // that is not complete.
       if (error instanceof HypervisorError) end.reject(error);
     }
+    if (isTooLong) return this.#beginAgain(migrate, end);
     if (reader.isWhole) await migrate.kill();
     // The VM was thawed meanwhile, and another stream follows.
     if (this.#whole !== end) return;
@@ -187,12 +224,75 @@ export class XenOutgoingMemory implements OutgoingMemory {
     }
   }
 
+  /**
+   * Reports the passes that xl makes during a freeze. Each is expected to shrink as much as the one before it. Returns
+   * true if xl is about to suspend the guest with more memory than fits into the pause.
+   */
+  #reportPasses({ passBytes, progress: { pass } }: XlStreamReader): boolean {
+    const limit = this.#limit;
+    if (limit === undefined || pass > LIVE_PASSES || pass < 2) return false;
+    const after = (number: number, passes: number): number => {
+      const [before = 0, bytes = 0] = passBytes.slice(number - 2, number);
+      return bytes * Math.min(1, bytes / Math.max(1, before)) ** passes;
+    };
+    if (pass - 1 > this.#reportedPass) {
+      const number = pass - 1;
+      this.#reportedPass = number;
+      // Xen's passes count as converged when the remaining ones will not help enough.
+      const converged = after(number, LIVE_PASSES + 1 - number) > limit.restBytesMax();
+      this.#passes.ended({ number, remainingBytes: after(number, 1), converged });
+    }
+    if (pass < LIVE_PASSES || after(pass, 1) <= limit.restBytesMax()) return false;
+    // The pass is not over. It may become as long as the ones before it let expect.
+    const remainingBytes = Math.max(after(pass, 1), after(pass - 1, 2));
+    this.#passes.ended({ number: pass, remainingBytes, converged: true, isLast: true });
+    // The listeners may have accepted a longer pause.
+    return after(pass, 1) > limit.restBytesMax();
+  }
+
+  /** Replaces an xl that would suspend the guest too early. The freeze goes on. */
+  async #beginAgain(migrate: XlMigrate, end: PromiseWithResolvers<number>): Promise<void> {
+    const isWanted = (): boolean => this.#whole === end && !this.#isCancelled();
+    await migrate.abandon();
+    if (isWanted()) await this.#deps.resume();
+    if (!isWanted()) return;
+    const next = await this.#deps.begin();
+    // A thaw has begun its own xl meanwhile, or the migration was cancelled.
+    if (!isWanted()) return next.abandon();
+    this.#migrate = next;
+    const further = this.#further;
+    this.#further = Promise.withResolvers();
+    further.resolve();
+  }
+
+  /**
+   * Passes xl's stream on. A guest has to suspend itself, which would take seconds under a cap. So the cap is lifted
+   * whenever xl falls silent after its first pass.
+   */
+  async *#uncappedInSilence<T>(written: AsyncIterable<T>, { progress }: XlStreamReader): AsyncGenerator<T> {
+    const pieces = written[Symbol.asyncIterator]();
+    try {
+      for (;;) {
+        const coming = pieces.next();
+        const uncapped = progress.pass > 1 ? this.#deps.uncapping?.() : undefined;
+        if (uncapped !== undefined && (await Promise.race([coming, pause(SILENCE_MS)])) === undefined)
+          // Ignore the error: the guest then stays slow, and xl's own failure is met below.
+          void uncapped(() => coming).catch(() => undefined);
+        const next = await coming;
+        if (next.done === true) return;
+        yield next.value;
+      }
+    } finally {
+      await pieces.return?.();
+    }
+  }
+
   async #hold({ progress }: XlStreamReader): Promise<void> {
     const pages = this.#deps.memoryBytes / PAGE_BYTES;
     if (progress.pass === 1 && progress.nextPage < pages - HELD_PAGES) return;
     if (progress.pass === 0 || this.#passes.last !== undefined) return;
     const remainingBytes = Math.max(0, pages - progress.nextPage) * PAGE_BYTES;
-    this.#passes.ended({ number: progress.pass, remainingBytes, converged: true });
+    this.#passes.ended({ number: progress.pass, remainingBytes, converged: true, isHeld: true });
     await this.#released.promise;
   }
 

@@ -12,6 +12,7 @@ import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log as HostLog } from "../../system/log.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
+import type { GuardedCap } from "../guarded-cap.ts";
 import {
   type Compatibility,
   type DomainSpec,
@@ -32,6 +33,7 @@ import { xenFiles } from "./boot-files.ts";
 import { changedXenSettings } from "./changed-settings.ts";
 import { largestBytes, parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
 import { removeConfig, showConfig } from "./config-file.ts";
+import { type XenCapNote, xenCpuCap } from "./cpu-cap.ts";
 import { differencesHere, needsOf } from "./host-comparison.ts";
 import { incomingXen } from "./incoming-memory.ts";
 import { hasQdisks, KnownDisks } from "./known-disks.ts";
@@ -76,6 +78,7 @@ const SHUTDOWN_TIMEOUT_MS = 120_000;
 const SHUTDOWN_POLL_MS = 500;
 /** The handling of shutdowns is put off by this long, again and again, while a migration has a frozen guest. */
 const AFTER_FREEZE_MS = 2_000;
+const SUSPENDED_LOOK_MS = 150;
 /** A file in the VM's folder. It exists when the received state is complete. */
 const WHOLE_FILE = "whole";
 
@@ -86,6 +89,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly adoption = undefined;
   readonly manager = undefined;
   readonly files: ReadOnlyFiles | undefined;
+  readonly cpuCap: GuardedCap<XenCapNote>;
   readonly selfCheck = undefined;
   readonly resizeVbds = undefined;
   readonly newSettings = (config: string): string => config;
@@ -112,7 +116,10 @@ export class XenHypervisor implements Hypervisor, Compatibility {
    * shutdowns must not do it.
    */
   readonly #stopping = new Set<string>();
-  readonly #shutdowns = new ShutdownWatch(() => this.#onShutdown());
+  readonly #shutdowns = new ShutdownWatch(() => {
+    this.#findSuspended();
+    this.#onShutdown();
+  });
   readonly #endPreference = preferBackEnds(() => this.#domids());
   readonly #turns = new Turns();
 
@@ -124,6 +131,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.#window = window;
     this.#mayJoin = mayJoin ?? (() => false);
     this.#xl = new Xl(host.xl);
+    this.cpuCap = xenCpuCap({ xl: this.#xl, command: host.xl, runDir });
     this.#arrivals = new Arrivals(this.#xl);
     this.#log = log;
     this.#onEnd = onEnd ?? (() => {});
@@ -298,7 +306,14 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     const memory = await XenOutgoingMemory.begin({
       // Use the largest size that the guest's memory can have, because its pages may lie anywhere up to that address.
       memoryBytes: largestBytes(spec.memoryBytes, parseXenConfig(spec.config)),
-      begin: () => XlMigrate.begin({ xl: this.#host.xl, domid: domain.domid, logPath }),
+      // xl sends the VM's present cap with its configuration, and the destination would keep it.
+      begin: () =>
+        this.cpuCap.without(id, async () => {
+          const migrate = await XlMigrate.begin({ xl: this.#host.xl, domid: domain.domid, logPath });
+          if (this.cpuCap.has(id)) await migrate.begun();
+          return migrate;
+        }),
+      uncapping: () => (this.cpuCap.has(id) ? (work) => this.cpuCap.without(id, work) : undefined),
       resume: async () => {
         // The result is undefined for a moment while the guest reboots, because xl then creates its Xen domain anew.
         const now = await this.#xl.find(id);
@@ -447,6 +462,22 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     if ([...this.#leaving.values()].some(({ isFrozen }) => isFrozen)) {
       setTimeout(() => this.#onShutdown(), AFTER_FREEZE_MS).unref();
     } else void this.#shutDown();
+  }
+
+  /**
+   * Tells each migration that freezes its guest whether that guest was suspended. Asks xl only after a moment: most
+   * handovers are over by then, and xl would take CPU time from them.
+   */
+  #findSuspended(): void {
+    const atMs = performance.now();
+    const look = async (id: string, memory: XenOutgoingMemory): Promise<void> => {
+      await pause(SUSPENDED_LOOK_MS);
+      if (!memory.isFreezing) return;
+      const domain = await this.#xl.find(id);
+      if (domain?.isShutdown && domain.reason === SHUTDOWN.suspend) memory.suspended(atMs);
+    };
+    // Ignore the error: the pause is then counted when the freeze has ended.
+    for (const [id, memory] of this.#leaving) if (memory.isFreezing) look(id, memory).catch(() => undefined);
   }
 
   #shutDown(): Promise<void> {

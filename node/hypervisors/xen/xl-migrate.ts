@@ -62,6 +62,15 @@ export class XlMigrate {
     return this.#child.stdio[STREAM_FD] as Readable;
   }
 
+  /** Resolves when xl has written its configuration of the VM, with which the stream begins, or has ended. */
+  async begun(): Promise<void> {
+    const { stream } = this;
+    const { promise, resolve } = Promise.withResolvers<void>();
+    stream.once("readable", resolve);
+    await Promise.race([promise, this.#exited]);
+    stream.off("readable", resolve);
+  }
+
   /** Closes the stream: xl fails, and resumes the guest if it had suspended it. */
   async abandon(): Promise<void> {
     this.stream.destroy();

@@ -75,6 +75,8 @@ export function xlStreamHead(config: string): Buffer {
 
 export class XlStreamReader {
   readonly progress: StreamProgress = { pass: 0, nextPage: 0 };
+  /** For each pass so far, the size of the pages in it. The last one may still grow. */
+  readonly passBytes: number[] = [];
   /** xl's configuration of the VM, and where it ends in the stream; undefined until it has been read. */
   config: { text: string; end: number } | undefined;
   #expecting: Expecting = "xl-header";
@@ -221,6 +223,7 @@ export class XlStreamReader {
     if (numberAt(0) < progress.nextPage || progress.pass === 0) progress.pass += 1;
     progress.nextPage = numberAt(numbers.length - PAGE_NUMBER_BYTES) + 1;
     this.#contentsBytes = this.#pageRecordBytes - PAGES_HEAD_BYTES - numbers.length;
+    this.passBytes[progress.pass - 1] = (this.passBytes[progress.pass - 1] ?? 0) + this.#contentsBytes;
     this.#toSkip = this.#contentsBytes;
     // The receiver of a PV VM keeps each page's type, so it needs every record.
     if (this.#isHvm && this.#contentsBytes === 0 && namesNoPage(numbers)) this.#undecided = [];

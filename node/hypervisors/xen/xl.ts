@@ -100,6 +100,20 @@ export class Xl {
     );
   }
 
+  /** How long the VM's vCPUs have run together. */
+  async cpuMs(domid: number): Promise<number> {
+    return 1000 * lastNumberIn(await this.#run(["list", String(domid)]), "list");
+  }
+
+  /** Returns the VM's cap in per cent of a core, 0 if it has none. Throws if another scheduler runs the VM. */
+  async cap(domid: number, scheduler: string): Promise<number> {
+    return lastNumberIn(await this.#run([`sched-${scheduler}`, "-d", String(domid)]), `sched-${scheduler}`);
+  }
+
+  async setCap(domid: number, { scheduler, cap }: { scheduler: string; cap: number }): Promise<void> {
+    await this.#run([`sched-${scheduler}`, "-d", String(domid), "-c", String(cap)]);
+  }
+
   async destroy(domid: number): Promise<void> {
     await this.#run(["destroy", String(domid)]);
   }
@@ -143,6 +157,14 @@ export class Xl {
       });
     });
   }
+}
+
+/** Returns the last column of a table with one row. */
+function lastNumberIn(table: string, command: string): number {
+  const [, number] = /\s(\d+(?:\.\d+)?)\s*$/.exec(table) ?? [];
+  if (number !== undefined) return Number(number);
+  const reason = `${toType`xl ${command}`} prints what we cannot read: ${table.trim().slice(-WORDS_CHARS)}`;
+  throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
 }
 
 /**

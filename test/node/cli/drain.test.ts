@@ -143,8 +143,10 @@ beforeEach(async () => {
         ...(hostName === "unfit" && { differences: [{ text: "its processor lacks avx2", isFatal: true }] }),
       }));
     },
-    migrate: async ({ domain, to }, { emit }) => {
+    migrate: async ({ domain, to, options }, { emit }) => {
       act(`migrate to ${to}`, domain);
+      if (options !== undefined && isOld) throw badParams("migrate");
+      if (options?.ifBusy?.includes("restart")) return { wasRestarted: true } as never;
       if (linkLost !== undefined) {
         emit({ ...progress, connected: false });
         await linkLost.promise;
@@ -167,6 +169,22 @@ function noted(): string[] {
 }
 
 describe("with `sojourn drain`", () => {
+  test("`drain --if-busy restart` says which domains were restarted", async () => {
+    const { code, stdout, stderr } = await runSojourn(
+      ["drain", "--to", "beta", "--if-busy", "restart"],
+      daemon,
+    );
+    expect(code).toBe(0);
+    expect(stdout + stderr).toContain("and was restarted");
+  });
+
+  test("`drain` shuts nothing down because an earlier daemon refuses the options for busy guests", async () => {
+    isOld = true;
+    const { code } = await runSojourn(["drain", "--to", "beta", "--max-downtime", "2s"], daemon);
+    expect(code).toBe(1);
+    expect(asked.filter((request) => request.startsWith("stop"))).toEqual([]);
+  });
+
   test("`drain` stops the running domains of this host, and no other's, and notes them for `undrain`", async () => {
     const { code, stdout } = await runSojourn(["drain"], daemon);
     expect(asked).toEqual([`stop ${domainRow.id}`, "stop id-of-mail"]);

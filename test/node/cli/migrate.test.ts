@@ -64,6 +64,38 @@ describe("with `sojourn migrate`", () => {
     ]);
   });
 
+  test("`migrate` sends the options for a busy guest, and says how it was slowed and if its limit was exceeded", async () => {
+    const seen: unknown[] = [];
+    await using daemon = await startTestDaemon({
+      migrate: ({ options }, { emit }) => {
+        seen.push(options);
+        const memoryPass = { number: 5, leftBytes: 19 << 20, pauseMs: 8_040, cpuShare: 0.02 };
+        emit({ ...progress, phase: "memory-copy", memoryPass });
+        return { ...hopReport, slowed: { cpuShare: 0.005, durationMs: 80_000 }, downtimeMaxMs: 30 };
+      },
+    });
+    const options = ["--max-downtime", "30ms", "--if-busy", "Slow, restart"];
+    const { stdout, stderr } = await runSojourn(["migrate", "web", "beta", ...options], daemon);
+    expect(seen).toEqual([{ downtimeMaxMs: 30, ifBusy: ["slow", "restart"] }]);
+    expect(stderr).toContain("memory pass 5, 19MiB left, pause would be 8 s, guest slowed to 2 %");
+    expect(stdout).toContain("slowed for 1 min 20 s, at last to 0.5 % of its CPU time");
+    expect(stdout).toContain("38 ms, more than the limit of 30 ms");
+  });
+
+  test.each([
+    [["--if-busy", "stay,slow"], "stay excludes slow and restart"],
+    [["--max-downtime", "500"], "such as 500ms"],
+    [["--if-busy", "stay"], "runs an earlier version"],
+  ])("`migrate %s` is refused with the reason", async (options, reason) => {
+    await using daemon = await startTestDaemon({
+      migrate: () => {
+        throw controlError({ code: "CONTROL_BAD_PARAMS", method: "migrate", reason: "Unrecognized key" });
+      },
+    });
+    const { code, stderr } = await runSojourn(["migrate", "web", "beta", ...options], daemon);
+    expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining(reason) });
+  });
+
   test("`migrate` works with an older daemon, which does not know the parameter `anywhere`", async () => {
     await using daemon = await startTestDaemon({
       migrate: ({ anywhere }) => {

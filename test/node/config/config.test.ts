@@ -50,6 +50,12 @@ test("an empty configuration gets every default", () => {
   expect(config.migration).not.toHaveProperty("bandwidthMaxBytesPerSecond");
 });
 
+test("`migration.ifBusy` is a list or a text with commas, and `stay` excludes the others", () => {
+  const read = (ifBusy: unknown): unknown => parseConfig({ migration: { ifBusy } }, "test").migration.ifBusy;
+  expect([undefined, "Slow, restart", ["stay"]].map(read)).toEqual([["slow"], ["slow", "restart"], ["stay"]]);
+  for (const ifBusy of ["stay,slow", "fast", []]) expect(issuesOf({ migration: { ifBusy } })).toHaveLength(1);
+});
+
 test("a name of the HTTP interface is taken out of the address that a user has copied from a browser", () => {
   const names = {
     "https://sojourn.example.org": "sojourn.example.org",

@@ -100,6 +100,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   },
   MIGRATION_UNFINISHED: { domain: "web", host: "bravo", reason: "the link is down" },
   MIGRATION_UNDECIDED: { domain: "web", host: "bravo", reason: "the link is down" },
+  MIGRATION_NOT_BOOTED: { domain: "web", host: "beta", reason: "too little memory is free" },
   MIGRATION_INTERRUPTED: { domain: "web", host: "bravo" },
   NETWORK_NOT_ALLOWED: {
     domain: "web",

@@ -7,7 +7,7 @@
  *   `ended` is called, when the destination has the blocks that QEMU reads first.
  */
 
-import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
+import type { OutgoingMemory, PauseLimit } from "../../../hypervisors/hypervisor.ts";
 import type { ExtentFinder } from "../../../hypervisors/memory-extents.ts";
 import { frameHead } from "../../../hypervisors/stream-frames.ts";
 
@@ -31,6 +31,14 @@ export class HeldTail implements OutgoingMemory {
 
   onPass(listener: Parameters<OutgoingMemory["onPass"]>[0]): void {
     this.#memory.onPass(listener);
+  }
+
+  get switchMs(): number | undefined {
+    return this.#memory.switchMs;
+  }
+
+  keepTo(limit: PauseLimit): void {
+    this.#memory.keepTo?.(limit);
   }
 
   freeze(): Promise<void> {

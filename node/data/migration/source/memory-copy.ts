@@ -5,9 +5,13 @@
 
 import { messageOf, toError } from "../../../../protocol/errors.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
+import { type PauseRules, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import type { SourceState } from "../../../../protocol/source.ts";
+import { untilAborted } from "../../../../storage/turns.ts";
+import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { MemoryFile } from "../../domains/kept-memory.ts";
+import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
 import { isSlow, isSlowerThanComparing, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
@@ -15,24 +19,47 @@ import { rehearseHandover } from "../rehearsal.ts";
 import type { Session } from "../session.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FlushAhead } from "./flush-ahead.ts";
+import { FreezeJudge } from "./freeze-judge.ts";
 import { HeldTail } from "./held-tail.ts";
 import { MemoryConnection, MemoryDial } from "./memory-connection.ts";
+import { MemoryGauge } from "./memory-gauge.ts";
 import { KnownPages, MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
 import { NoMemory } from "./no-memory.ts";
 import { PreFreeze } from "./pre-freeze.ts";
+import { Slowdown } from "./slowdown.ts";
 import type { SourceRun } from "./source-deps.ts";
 import { Standstill } from "./standstill.ts";
+import { type TooBusy, tooBusyReason } from "./too-busy.ts";
 
 /** Wait at most this long for the disk's flush before a freeze: a slow disk must not delay the migration for ever. */
 const FLUSH_PATIENCE_MS = 500;
+/** How long a stop, a handover and a start take, unless the hypervisor knows better. */
+const SWITCH_MS = 50;
+/**
+ * A guest stands still for a moment after the destination is prepared, or after its limit is over. So it is given only
+ * this share of a downtime that the operator has chosen.
+ */
+const PREPARED_SHARE = 0.9;
+
+type Stream = {
+  attempt: number;
+  source: OutgoingMemory;
+  relay: MemoryRelay;
+  gauge: MemoryGauge;
+  judge: FreezeJudge;
+};
 
 export class MemoryCopy {
+  /** Set if the migration has failed because the guest writes too much memory. */
+  tooBusy: TooBusy | undefined;
   readonly #run: SourceRun;
   readonly #link: DestinationLink;
   /** The number of the memory stream that the state machine has asked for last; undefined after a cancel. */
   #wantedAttempt: number | undefined;
-  #stream: { attempt: number; source: OutgoingMemory; relay: MemoryRelay } | undefined;
+  #stream: Stream | undefined;
+  readonly #rules: PauseRules;
+  #slowdown: Slowdown | undefined;
   readonly #dial: MemoryDial;
   #connection: MemoryConnection | undefined;
   #lastPhase: SourceState["phase"] | undefined;
@@ -62,9 +89,18 @@ export class MemoryCopy {
       },
     });
     this.#flushAhead = new FlushAhead(() => deps.attachment.flush());
-    this.#standstill = new Standstill(options.freezeTimeoutMs, {
+    // A guest that is off or paused stands still anyway, for however long its migration takes.
+    const isStill = deps.isOff || deps.isPaused;
+    this.#rules = pauseRulesOf(
+      isStill ? { freezeTimeoutMs: options.freezeTimeoutMs, ifBusy: ["stay"] } : options,
+    );
+    const { limitMs, isLimitChosen } = this.#rules;
+    this.#standstill = new Standstill(isLimitChosen ? Math.floor(limitMs * PREPARED_SHARE) : limitMs, {
       tryAgain: (error) => link.end(error),
-      inVain: (reason) => machine.post({ type: "failed", reason }),
+      inVain: (reason, isTooBusy) => {
+        if (isTooBusy) this.#giveUp(2 * limitMs);
+        machine.post({ type: "failed", reason });
+      },
     });
     run.stopping.addEventListener("abort", () => this.#standstill.end());
   }
@@ -117,19 +153,21 @@ export class MemoryCopy {
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
     const wantsChanges = (pass: number): boolean => this.#wantsChanges(pass);
-    const relay = new MemoryRelay(source, {
+    const relay: MemoryRelay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
       limiter,
+      isWindowFull: () => judge.isWindowFull,
       hasSparseSums: () => this.#link.has("sparse-sums"),
       pages: source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges }),
     });
-    this.#stream = { attempt, source, relay };
-    source.onPass(({ converged, remainingBytes }) => {
-      deps.memoryPassed(remainingBytes);
+    const { gauge, judge } = this.#judge(source, relay);
+    this.#stream = { attempt, source, relay, gauge, judge };
+    source.onPass((pass) => {
+      deps.memoryPassed(pass.remainingBytes, judge.progress()?.cpuShare ?? 1);
       relay.shorten();
       void this.#flushAhead.once();
-      this.#preFreeze.passed(converged);
+      judge.passed(pass);
     });
     machine.later(
       () => relay.produce().then(() => undefined),
@@ -137,6 +175,78 @@ export class MemoryCopy {
     );
     await this.connect(attempt, 0);
     return undefined;
+  }
+
+  /** Makes the parts that predict the pause of this stream's guest, and slow the guest if the pause does not fit. */
+  #judge(source: OutgoingMemory, relay: MemoryRelay): Pick<Stream, "gauge" | "judge"> {
+    const { context, limiter, machine, deps } = this.#run;
+    const rules = this.#rules;
+    const nowMs = (): number => deps.clock.nowMs();
+    const gauge = new MemoryGauge(relay, { nowMs, bytesPerSecondMax: () => limiter.bytesPerSecond });
+    const capping = { domain: context.domain.id, cap: deps.hypervisor.cpuCap, gapMsMax: rules.goalMs / 2 };
+    const slowdown = new Slowdown({ ...capping, log: deps.log, nowMs });
+    this.#slowdown = slowdown;
+    const judge: FreezeJudge = new FreezeJudge({
+      rules,
+      offsets: relay,
+      gauge,
+      slowdown,
+      log: deps.log,
+      switchMs: source.switchMs ?? SWITCH_MS,
+      nowMs,
+      tell: (isReady) => this.#preFreeze.passed(isReady),
+      giveUp: (pauseMs) => {
+        if (this.#stream?.judge !== judge) return;
+        this.#giveUp(pauseMs);
+        machine.post({ type: "failed", reason: tooBusyReason(pauseMs, { rules, slowdown }) });
+      },
+    });
+    source.keepTo?.({
+      restBytesMax: () => judge.restBytesMax,
+      isUrgent: () => judge.isUrgent,
+      unaskedMsMax: rules.isLimitChosen ? rules.goalMs : Number.POSITIVE_INFINITY,
+      stopped: (agoMs) => this.#stopped(agoMs),
+    });
+    return { gauge, judge };
+  }
+
+  #giveUp(pauseMs: number): void {
+    const { maySlow, mayRestart } = this.#rules;
+    const { obstacle, isAtFloor, share } = this.#slowdown!;
+    const cpuShareMin = obstacle !== undefined ? 1 : isAtFloor ? share : undefined;
+    const canRestart = this.#link.has("off-domains");
+    this.tooBusy = {
+      pauseMs,
+      mayBeSlowed: !maySlow,
+      cpuShareMin,
+      canRestart,
+      restarts: mayRestart && canRestart,
+    };
+  }
+
+  /** The guest has stopped for its freeze, `agoMs` ago. */
+  #stopped(agoMs: number): void {
+    if (this.#stream === undefined || this.#freezeAttempt < 0) return;
+    void this.#stream.judge.rest();
+    // The handover takes another round trip, during which the guest cannot be resumed.
+    const handoverMs = this.#rules.isLimitChosen ? this.#stream.gauge.roundTripMs : 0;
+    this.#standstill.begin(this.#stream.relay, agoMs + handoverMs);
+  }
+
+  /** What is left of the memory, while the guest runs. */
+  progress(): Pick<Progress, "memoryPass"> {
+    const isCopying = this.#lastPhase === "memory-copy" || this.#lastPhase === "freezing";
+    const memoryPass = isCopying ? this.#stream?.judge.progress() : undefined;
+    return memoryPass === undefined ? {} : { memoryPass };
+  }
+
+  report(): Pick<HopReport, "slowed" | "downtimeMaxMs"> {
+    const { share: cpuShare, cappedMs: durationMs = 0 } = this.#slowdown ?? {};
+    const { isLimitChosen, limitMs } = this.#rules;
+    return {
+      ...(cpuShare !== undefined && { slowed: { cpuShare, durationMs } }),
+      ...(isLimitChosen && { downtimeMaxMs: limitMs }),
+    };
   }
 
   async #beginStream(): Promise<OutgoingMemory> {
@@ -157,13 +267,24 @@ export class MemoryCopy {
       const dialled = await this.#dial.take();
       if (dialled === undefined) return undefined;
       dialled.sendSteadily();
+      // Ignore the error: the connection's loss is noticed by those who send on it.
+      dialled.ping(stopping).then(
+        (ms) => stream.gauge.answered(ms),
+        () => undefined,
+      );
       const connection = new MemoryConnection(dialled);
       this.#connection = connection;
       this.#link.opened("memory", dialled);
       const channel = await connection.open({ type: "memory-open", migration, attempt, offset }, stopping);
       // Also use the speed of the disk's connection: it takes the same route, and has been measured for longer.
       const way = { pace: () => paceFrom(dialled.pace(), this.#link.pace) };
-      void stream.relay.sendOn(channel, offset, (frame, options) => packer.pack(frame, way, options));
+      stream.gauge.interrupted();
+      stream.judge.goOn();
+      void stream.relay.sendOn(channel, offset, async (frame, options) => {
+        const packed = await packer.pack(frame, way, options);
+        stream.gauge.sent(lengthOf(packed));
+        return packed;
+      });
     } catch (error) {
       // A session cannot go on without its memory stream. End the session; the next one tries again.
       session.end(toError(error));
@@ -174,6 +295,7 @@ export class MemoryCopy {
   /** Drops the bytes before `offset`: the destination's hypervisor has taken them. */
   forget(offset: number): void {
     this.#stream?.relay.forget(offset);
+    this.#stream?.judge.taken();
   }
 
   /**
@@ -188,7 +310,7 @@ export class MemoryCopy {
     this.#isFreezeAsked = false;
     stream?.relay.stop();
     this.#dropping = this.#dropFile();
-    await stream?.source.cancel(options);
+    await Promise.all([stream?.judge.rest(), stream?.source.cancel(options)]);
     this.#dial.drop();
     // Do not wait for the close: the destination may not answer, and the frozen guest must run on.
     void this.#connection?.close();
@@ -203,8 +325,12 @@ export class MemoryCopy {
       const stream = this.#stream;
       // First let the link drain, and flush the disk. Otherwise the frozen guest would have to wait for both.
       const flushed = Promise.race([this.#flushAhead.once(), wait(FLUSH_PATIENCE_MS, stopping)]);
-      await Promise.all([stream?.relay.narrow(stopping), flushed, deps.lendLease?.()]);
+      // A busy guest does not let the link drain, and would only write more meanwhile.
+      const drained = stream?.judge.isUrgent ? undefined : stream?.relay.narrow(stopping);
+      await Promise.all([drained, flushed, deps.lendLease?.()]);
       if (!isWanted() || stream === undefined) return undefined;
+      await untilAborted(stream.judge.beforeFreeze(), stopping);
+      if (!isWanted()) return undefined;
       // Stop slowing writes: a guest that waits for a delayed write would be frozen only after it.
       deps.attachment.throttleWrites?.(1);
       const askedAtMs = deps.clock.nowMs();
@@ -213,8 +339,9 @@ export class MemoryCopy {
       void this.#flushAhead.until(frozen, stopping);
       await frozen;
       if (deps.isOff) return { type: "domain-frozen", attempt };
-      if (isWanted()) this.#standstill.begin(stream.relay);
-      meter.frozen(stream.source.stoppedForMs?.() ?? deps.clock.nowMs() - askedAtMs);
+      const stoppedForMs = stream.source.stoppedForMs?.() ?? deps.clock.nowMs() - askedAtMs;
+      if (isWanted()) this.#stopped(stoppedForMs);
+      meter.frozen(stoppedForMs);
       if (stream.source instanceof HeldTail) await stream.source.closed();
       return { type: "domain-frozen", attempt };
     }, isWanted);
@@ -225,6 +352,7 @@ export class MemoryCopy {
     this.#freezeAttempt = -1;
     this.#run.meter.thawed();
     this.#stream?.relay.widen();
+    if (this.#isFreezeAsked) this.#stream?.judge.thawed();
     if (this.#isFreezeAsked) await this.#stream?.source.thaw();
     this.#isFreezeAsked = false;
   }
@@ -286,6 +414,8 @@ export class MemoryCopy {
 
   /** Closes the connection for the memory. The stream waits until `connect` opens the next one. */
   async disconnect(): Promise<void> {
+    void this.#stream?.judge.rest();
+    this.#stream?.gauge.interrupted();
     this.#dial.drop();
     await this.#connection?.close();
   }

@@ -37,8 +37,8 @@ const RATE_MS = 250;
  */
 const STOPPED_MS = 150;
 /**
- * Wait at most this long for the link to drain before a freeze. If a guest writes faster than the link carries, it is
- * frozen all the same.
+ * Wait at most this long for the link to drain before a freeze. A guest that keeps the link busy is frozen all the same,
+ * if its pause fits.
  */
 const DRAIN_PATIENCE_MS = 1_000;
 
@@ -49,6 +49,8 @@ export type MemoryRelayHooks = {
   limiter: RateLimiter;
   /** Whether the destination has the ability `sparse-sums`. */
   hasSparseSums?: () => boolean;
+  /** True while the hypervisor has to wait, because a frozen guest would wait too long for what is in flight. */
+  isWindowFull?: () => boolean;
   /** Leaves out the pages, and the parts of pages, that the destination already has. */
   pages?: MemoryPages | false | undefined;
 };
@@ -62,6 +64,7 @@ export class MemoryRelay {
   readonly #limiter: RateLimiter;
   readonly #hasSparseSums: () => boolean;
   readonly #pages: MemoryPages | undefined;
+  readonly #isWindowFull: () => boolean;
   readonly #retained: Chunk[] = [];
   /** Present limit of the bytes that are kept. When it is reached, the hypervisor's stream has to wait. */
   #window = RETAINED_BYTES_MAX;
@@ -87,7 +90,17 @@ export class MemoryRelay {
     this.#onSent = hooks.onSent;
     this.#limiter = hooks.limiter;
     this.#hasSparseSums = hooks.hasSparseSums ?? (() => false);
+    this.#isWindowFull = hooks.isWindowFull ?? (() => false);
     this.#pages = hooks.pages || undefined;
+  }
+
+  get producedBytes(): number {
+    return this.#produced;
+  }
+
+  /** The stream offset up to which messages were made. */
+  get sentBytes(): number {
+    return this.#sent;
   }
 
   /** Bytes that the destination's hypervisor has taken since the stream began. */
@@ -241,7 +254,9 @@ export class MemoryRelay {
   }
 
   #isFull(): boolean {
-    return this.#retainedBytes >= RETAINED_BYTES_MAX || this.leftBytes >= this.#window;
+    return (
+      this.#retainedBytes >= RETAINED_BYTES_MAX || this.leftBytes >= this.#window || this.#isWindowFull()
+    );
   }
 
   /**

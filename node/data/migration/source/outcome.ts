@@ -5,10 +5,12 @@
 
 import type { HopReport } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
+import { type TooBusy, tooBusyRemedy } from "./too-busy.ts";
 
 export type Outcome =
   | { kind: "completed"; report: HopReport }
   | { kind: "cancelled" | "failed" | "ended" | "undecided" | "unfinished"; reason: string }
+  | { kind: "too-busy"; reason: string; busy: TooBusy }
   | { kind: "refused"; cause: string; reason: string };
 
 /** Facts for messages: the names of the VM, this host and the destination, and whether the VM is off. */
@@ -22,6 +24,11 @@ export function reportOf(outcome: Outcome, { domain, self, to, isOff }: Names): 
   const there = { domain, host: to, reason, ...(isOff && { isOff }) };
   if (kind === "cancelled") throw new NodeError("MIGRATION_CANCELLED", here);
   if (kind === "refused") throw new NodeError("MIGRATION_REFUSED", { ...here, to, cause: outcome.cause });
+  if (kind === "too-busy")
+    throw new NodeError("MIGRATION_FAILED", {
+      ...here,
+      busyRemedy: tooBusyRemedy(outcome.busy, { domain, to }),
+    });
   if (kind === "undecided") throw new NodeError("MIGRATION_UNDECIDED", there);
   if (kind === "unfinished") throw new NodeError("MIGRATION_UNFINISHED", there);
   throw new NodeError("MIGRATION_FAILED", kind === "ended" ? { ...here, isOff: true } : here);

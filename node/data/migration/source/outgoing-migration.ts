@@ -3,6 +3,7 @@
  * callers about the progress and the result.
  */
 
+import { type PauseSettings, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import {
   hasEnded,
   isBeforeHandover,
@@ -31,6 +32,7 @@ import { hadNoRoom, type Names, type Outcome } from "./outcome.ts";
 import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
 import type { Resting } from "./source-deps.ts";
 import { SourceDriver } from "./source-driver.ts";
+import type { SourceFigures } from "./source-figures.ts";
 import type { ReplicationAccess } from "./travelling-replication.ts";
 import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 
@@ -41,6 +43,8 @@ export class OutgoingMigration {
   mayDropPoints = false;
   /** Set this before `start` if layers were sent for this migration. */
   layersSent: HopReport["layers"];
+  /** Set this before `start`: the options of this migration that replace the host's settings. */
+  pause: Partial<PauseSettings> = {};
   readonly context: SourceContext;
   /** Resolves when it is known where the VM is. The caller of the migration waits for it. */
   readonly settled: Promise<Outcome>;
@@ -103,6 +107,7 @@ export class OutgoingMigration {
     this.#foretold = new ForetoldMove(deps, context, {
       bytesPerSecondMax: () => this.#limiter.ruledBytesPerSecond,
       memorySent: () => this.#driver?.meter.report().memoryBytesSent ?? 0,
+      pause: () => pauseRulesOf({ ...deps.link, ...this.pause }),
       zeroesSent: () => this.#driver?.meter.zeroBytes ?? 0,
     });
     this.#patience = new Limit(stallTimeoutMs, () =>
@@ -186,7 +191,7 @@ export class OutgoingMigration {
           // The migration may have ended while it waited for the memory lock: it then passes the lock on.
           this.#turn.observe(this.state);
         },
-        memoryPassed: (remainingBytes) => this.#foretold.meter.memoryPassed(remainingBytes),
+        memoryPassed: (...pass) => this.#foretold.meter.memoryPassed(...pass),
         beforeFreeze: () => this.#beforeFreeze(),
         lendLease: () => this.#deps.lendLease(context.domain.id, context.destination),
         keepReplica: (generation) => this.#keepReplica(generation, attachment),
@@ -196,6 +201,7 @@ export class OutgoingMigration {
       },
       {
         ...this.#deps.link,
+        ...this.pause,
         limiter: this.#limiter,
         address: () => this.#deps.addressOf(context.destination),
       },
@@ -311,11 +317,17 @@ export class OutgoingMigration {
     if (progress === undefined) return undefined;
     return {
       ...progress,
+      ...this.#driver?.memory.progress(),
       ...this.#foretold.progress(this.state),
       migration: this.context.migration,
       fromName: this.#deps.hostName,
       toName: this.#to,
     };
+  }
+
+  /** What the migration has sent so far. Call it only after `start`. */
+  figures(): SourceFigures {
+    return { ...this.#driver!.meter.report(), ...this.#driver!.memory.report() };
   }
 
   /** The disks to read from: the VM's own attachment, or the bare files once the VM has been handed over. */
@@ -421,6 +433,8 @@ export class OutgoingMigration {
     const outcome = await this.#outcomeOfAbort(reason);
     // If the destination only had no room, the migration is queued again, so it has not failed.
     if (!hadNoRoom(outcome)) void this.#deps.hooks.run("failed", { ...this.#facts(), reason });
+    // Store this first: the caller may ask for a plan next.
+    await this.#foretold.failed(this.#driver?.memory.tooBusy?.cpuShareMin);
     this.#settle.resolve(outcome);
   }
 
@@ -429,6 +443,8 @@ export class OutgoingMigration {
     const refusal = this.#driver?.refusal;
     if (refusal !== undefined) return { kind: "refused", ...refusal };
     if (this.isOff) return { kind: "failed", reason };
+    const busy = this.#driver?.memory.tooBusy;
+    if (busy !== undefined) return { kind: "too-busy", reason, busy };
     // If the guest has ended, report that rather than the error that followed from it.
     const { domains } = this.#deps;
     const { id, hypervisor } = this.#domain;
@@ -448,7 +464,7 @@ export class OutgoingMigration {
       from: this.#deps.hostName,
       to: this.#to,
       generation: context.generation + 1,
-      ...this.#driver!.meter.report(),
+      ...this.figures(),
       ...(this.isOff && { wasOff: true }),
       ...(this.layersSent && { layers: this.layersSent }),
       ...(this.#driver!.protection.isLost && { protectionLost: true }),

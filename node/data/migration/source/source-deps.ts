@@ -4,6 +4,7 @@
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
+import type { IfBusy } from "../../../../protocol/pause-policy.ts";
 import type {
   SourceContext,
   SourceEffect,
@@ -65,8 +66,8 @@ export type SourceDeps = {
   forget(): Promise<void>;
   /** Resolves when it is this VM's turn to copy its memory, or the migration has ended. */
   memoryTurn(): Promise<void>;
-  /** Called after each pass over the memory, with what the guest changed meanwhile. */
-  memoryPassed(remainingBytes: number): void;
+  /** Called after each pass over the memory, with what the guest changed meanwhile, and its share of CPU time. */
+  memoryPassed(remainingBytes: number, cpuShare: number): void;
   /** Called before the VM is frozen. The VM runs on, and is frozen only when the returned promise has resolved. */
   beforeFreeze(): Promise<void>;
   /** Called just before each freeze. If the VM needs a lease to run, gives the destination one, or rejects. */
@@ -95,6 +96,9 @@ export type SourceOptions = {
   address(): Promise<string>;
   stallTimeoutMs: number;
   freezeTimeoutMs: number;
+  /** The longest pause, and what may be done with a busy guest. Absent: the defaults. */
+  downtimeMaxMs?: number;
+  ifBusy?: readonly IfBusy[];
   limiter: RateLimiter;
   /** A connection that has carried this many bytes is replaced while the guest runs. */
   connectionBytesMax: number;

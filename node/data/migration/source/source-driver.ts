@@ -145,6 +145,10 @@ export class SourceDriver {
     this.#writeSlowdown = plan.writeSlowdown;
   }
 
+  get memory(): Pick<MemoryCopy, "tooBusy" | "progress" | "report"> {
+    return this.#memory;
+  }
+
   get refusal(): Refusal | undefined {
     return this.#link.refusal;
   }

@@ -15,7 +15,8 @@ const ATTEMPTS_MAX = 3;
 
 export type StandstillHooks = {
   tryAgain(error: Error): void;
-  inVain(reason: string): void;
+  /** `isTooBusy`: the cause is the amount of memory that the guest writes. */
+  inVain(reason: string, isTooBusy: boolean): void;
 };
 
 export class Standstill {
@@ -29,10 +30,11 @@ export class Standstill {
     this.#hooks = hooks;
   }
 
-  begin(relay: Pick<MemoryRelay, "takenBytes" | "leftBytes">): void {
-    this.end();
+  /** Starts the clock for a guest that has stopped `agoMs` ago. Does nothing if the clock runs already. */
+  begin(relay: Pick<MemoryRelay, "takenBytes" | "leftBytes">, agoMs = 0): void {
+    if (this.#timer !== undefined) return;
     const takenBefore = relay.takenBytes;
-    const halfMs = this.#limitMs / 2;
+    const halfMs = Math.max(0, this.#limitMs - agoMs) / 2;
     this.#timer = setTimeout(() => {
       const takenAtHalf = relay.takenBytes;
       this.#timer = setTimeout(() => this.#isOver(relay, { takenBefore, takenAtHalf }), halfMs);
@@ -43,14 +45,18 @@ export class Standstill {
     relay: Pick<MemoryRelay, "takenBytes" | "leftBytes">,
     { takenBefore, takenAtHalf }: { takenBefore: number; takenAtHalf: number },
   ): void {
+    this.#timer = undefined;
     this.#attempts += 1;
     const takenBytes = relay.takenBytes - takenBefore;
     const waited = `the guest stood still for ${this.#limitMs} ms and`;
     if (relay.takenBytes > takenAtHalf && relay.leftBytes > 0) {
       const rest = `only ${formatSize(takenBytes)} of the rest of its memory had arrived`;
-      this.#hooks.inVain(`${waited} ${rest}: the link is too slow for what it writes`);
+      this.#hooks.inVain(`${waited} ${rest}: the link is too slow for what it writes`, true);
     } else if (this.#attempts >= ATTEMPTS_MAX) {
-      this.#hooks.inVain(`${waited} the destination was not prepared, ${this.#attempts} times in a row`);
+      this.#hooks.inVain(
+        `${waited} the destination was not prepared, ${this.#attempts} times in a row`,
+        false,
+      );
     } else this.#hooks.tryAgain(new Error(`the destination was not prepared after ${this.#limitMs} ms`));
   }
 

@@ -5,6 +5,7 @@ import {
   playMigration,
 } from "../../../../node/data/forecast/played-migration.ts";
 import { NO_WRITES } from "../../../../node/data/forecast/writes.ts";
+import { type PauseSettings, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import { Random } from "../../../storage/random.ts";
 import { MIB } from "./moves.ts";
 
@@ -80,6 +81,30 @@ test("the forecast downtime is the time for the rest of the memory", () => {
   expect(downtimeMs).toBeGreaterThan(5);
   expect(downtimeMs).toBeLessThan(30);
 });
+
+test.each<[Partial<PauseSettings>, number, string | undefined]>([
+  [{}, 0.002, "slowed"],
+  [{}, 1, "stays"],
+  [{}, 0.5, "stays"],
+  [{ ifBusy: ["stay"], freezeTimeoutMs: 30_000 }, 0.002, "long-pause"],
+  [{ ifBusy: ["slow", "restart"] }, 0.5, "restarts"],
+  [{ downtimeMaxMs: 30_000 }, 0.002, undefined],
+])(
+  "the forecast for a busy guest with %j that can be slowed to %d is: %s",
+  (settings, cpuShareMin, outcome) => {
+    const conditions = {
+      ...CONDITIONS,
+      memoryBytesPerMs: 2_500,
+      memoryWrites: writing(20, 1_600),
+      cpuShareMin,
+    };
+    const pause = pauseRulesOf({ freezeTimeoutMs: 10_000, ...settings });
+    const { busy, downtimeMs, totalMs } = playMigration(LOAD, conditions, { rules: RULES, pause });
+    expect(busy?.outcome).toBe(outcome);
+    expect(downtimeMs < 1_000).toBe(outcome === "slowed");
+    expect(totalMs).toBeGreaterThan(45_000 + (busy?.slowedMs ?? 0));
+  },
+);
 
 test("the forecast time is finite, whatever the figures are", () => {
   const random = new Random(1);

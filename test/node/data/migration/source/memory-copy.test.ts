@@ -54,10 +54,11 @@ it.each([
     limiter: new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []),
     machine: { later: (work: () => Promise<void>) => void work() },
     meter: { memorySent: () => undefined },
-    options: { address: async () => there.addresses()[0]! },
+    options: { address: async () => there.addresses()[0]!, freezeTimeoutMs: 10_000 },
     packer: { pack: async (frame: Frame) => frame },
     deps: {
       attachment: { expectFreeze: async () => undefined },
+      clock: { nowMs: () => 0 },
       faults: { point: async () => undefined },
       hypervisor: { migrateOut: async () => source },
       keptMemory: { forget: async () => undefined },

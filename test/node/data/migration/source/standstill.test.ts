@@ -49,6 +49,17 @@ describe("if a frozen guest stands still for too long", () => {
     ]);
   });
 
+  it("the time counts from the guest's stop, however late and however often that is reported", () => {
+    const relay = { takenBytes: 0, leftBytes: 0 };
+    standstill.begin(relay, 6_000);
+    vi.advanceTimersByTime(3_000);
+    standstill.begin(relay, 0);
+    vi.advanceTimersByTime(999);
+    expect(said).toEqual([]);
+    vi.advanceTimersByTime(1);
+    expect(said).toEqual([expect.stringContaining("again:")]);
+  });
+
   it("a frozen guest that runs on in time is left alone", () => {
     standstill.begin({ takenBytes: 0, leftBytes: 0 });
     standstill.end();

@@ -1,0 +1,22 @@
+/** Stores a migration's choices for a busy guest in the queue, whose records have only numbers as options. */
+
+import type { IfBusy, PauseSettings } from "../../../protocol/pause-policy.ts";
+import type { WaitingRecord } from "../../../storage/metadata/records.ts";
+
+export function storedIfBusy(ifBusy: readonly IfBusy[] | undefined): WaitingRecord["options"] {
+  if (ifBusy === undefined) return {};
+  return { maySlow: Number(ifBusy.includes("slow")), mayRestart: Number(ifBusy.includes("restart")) };
+}
+
+/** Returns those settings that the migration's options replace. */
+export function pauseSettingsIn({
+  downtimeMaxMs,
+  maySlow,
+  mayRestart,
+}: WaitingRecord["options"]): Partial<PauseSettings> {
+  const ifBusy: IfBusy[] = [
+    ...(maySlow ? (["slow"] as const) : []),
+    ...(mayRestart ? (["restart"] as const) : []),
+  ];
+  return { ...(downtimeMaxMs !== undefined && { downtimeMaxMs }), ...(maySlow !== undefined && { ifBusy }) };
+}

@@ -1,0 +1,56 @@
+/** Builds the guest of busy-guest.S, which rewrites its memory at a given rate, and reads what it prints. */
+
+import { execFileSync } from "node:child_process";
+import { readFile, truncate } from "node:fs/promises";
+import { join } from "node:path";
+import { until } from "../waiting.ts";
+
+/** `bytesPerSecond` counts whole pages, even if only 8 bytes of each change. */
+export type BusyWork = { hotBytes: number; bytesPerSecond: number; changes: "page" | "8 bytes" };
+
+const SOURCE = join(import.meta.dirname, "busy-guest.S");
+const PAGE_BYTES = 4096;
+const TICKS_PER_SECOND = 100;
+const DISK_BYTES = 1 << 20;
+
+/** Returns the path of a disk image in `folder`, and the memory that its guest needs. */
+export async function busyImage(
+  folder: string,
+  work: BusyWork,
+): Promise<{ image: string; memoryBytes: number }> {
+  const values = {
+    PAGES: Math.ceil(work.hotBytes / PAGE_BYTES),
+    PER_TICK: Math.max(1, Math.round(work.bytesPerSecond / PAGE_BYTES / TICKS_PER_SECOND)),
+    WORDS: work.changes === "page" ? PAGE_BYTES / 4 : 2,
+  };
+  const image = join(folder, `busy-${Object.values(values).join("-")}.raw`);
+  const symbols = Object.entries(values).flatMap(([name, value]) => ["--defsym", `${name}=${value}`]);
+  execFileSync("as", ["--32", ...symbols, "-o", `${image}.o`, SOURCE]);
+  const link = ["-m", "elf_i386", "-Ttext", "0x7c00", "--oformat", "binary", "-o", image, `${image}.o`];
+  execFileSync("ld", link, { stdio: "ignore" });
+  await truncate(image, DISK_BYTES);
+  return { image, memoryBytes: (Math.ceil(work.hotBytes / 2 ** 20) + 16) * 2 ** 20 };
+}
+
+export async function saidByBusy(
+  consolePath: string,
+): Promise<{ boots: number; rounds: number; errors: number }> {
+  const text = await readFile(consolePath, "latin1").catch(() => "");
+  const count = (sign: string): number => text.split(sign).length - 1;
+  return { boots: count("B"), rounds: count("."), errors: count("E") };
+}
+
+/** Waits until the guest has filled its memory. */
+export async function untilBooted(consolePath: string): Promise<void> {
+  await until("the guest boots", async () => ((await saidByBusy(consolePath)).boots > 0 ? true : undefined));
+}
+
+/** Waits until the guest has checked every page once more. Throws if it finds an error. */
+export async function untilChecked(consolePath: string): Promise<void> {
+  const { rounds: before } = await saidByBusy(consolePath);
+  const { errors } = await until("the guest checks its memory", async () => {
+    const said = await saidByBusy(consolePath);
+    return said.rounds >= before + 2 ? said : undefined;
+  });
+  if (errors > 0) throw new Error(`the guest found ${errors} wrong words in its memory`);
+}
