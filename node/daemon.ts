@@ -49,6 +49,7 @@ import { failoverDeps } from "./control/failover/failover-deps.ts";
 import { HostShutdown } from "./control/host-shutdown.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
 import { heardBy } from "./control/membership/heard.ts";
+import { HostNetworks } from "./control/networks/host-networks.ts";
 import { type HostAnswers, serveRequests } from "./control/peers/host-requests.ts";
 import { OffenceLog } from "./control/peers/offence-log.ts";
 import { takeOverFolder } from "./control/recovery/new-key.ts";
@@ -100,6 +101,7 @@ type DaemonDeps = {
   data: DataProcess;
   recovery: Recovery;
   guards: Failover;
+  networks: HostNetworks;
   commands: CommandSender;
   reader: FarReader;
   /** Resolved by `buildApi`: a restart shuts down and starts its VM by the methods of the API. */
@@ -204,6 +206,7 @@ function buildDeps(host: Host): DaemonDeps {
         moves.changed(domain).catch((error) => log.error("audit of a move", { domain, error }));
         guards.changed(domain);
         links.changed(domain);
+        networks.changed();
         void membership.announce();
       },
       onProgress: (domain, progress) => {
@@ -231,8 +234,12 @@ function buildDeps(host: Host): DaemonDeps {
       return newest?.toName === config.name && migrations.isOurs(newest);
     },
   });
+  const networks = new HostNetworks(
+    { identity, network, gossip, cluster: cluster.cluster, metadata, links, log },
+    config,
+  );
   const counts = { freeBytes, domainCount };
-  const far = { commands, reader, restarts, recovery, guards };
+  const far = { commands, reader, restarts, recovery, guards, networks };
   return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
@@ -313,6 +320,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     freeBytes,
     domainCount,
     guards,
+    networks: built.networks,
     shutdown: host.shutdown,
     audit: host.audit,
     log,
@@ -439,9 +447,10 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
       },
       stop: () => recovery.stop().then(() => cluster.stop()),
     },
+    { start: () => deps.networks.start(), stop: () => deps.networks.stop() },
     { start: () => network.start(), stop: () => network.stop() },
     // `set` starts the links. They stop before the network, which would fail their attempts.
-    { start: async () => undefined, stop: async () => deps.links.stop() },
+    { start: async () => undefined, stop: () => deps.networks.stop().then(() => deps.links.stop()) },
     {
       start: async () => {
         await serveRequests(network, buildAnswers(host, deps));

@@ -51,6 +51,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/fields.ts",
   "node/contract/named-host.ts",
   "node/contract/nearest-host.ts",
+  "node/contract/network-words.ts",
   "node/config/socket-path.ts",
   "node/errors/control-errors.ts",
   "node/errors/errors.ts",

@@ -2,6 +2,7 @@
 
 import { runClusterScenario } from "./cluster-scenario.ts";
 import { runDomainsScenario } from "./domains-scenario.ts";
+import { JOURNEY_OPTIONS, runJourney } from "./journey/journey.ts";
 import { runPageScenario } from "./page-scenario.ts";
 import { runPartitionScenario } from "./partition-scenario.ts";
 import { RESTARTS_OPTIONS, runRestartsScenario } from "./restarts/scenario.ts";
@@ -14,6 +15,7 @@ const SCENARIOS: Record<string, Scenario> = {
     run: runClusterScenario,
   },
   domains: { options: "[--domains 1000] [--settle 60] [--rest 60]", run: runDomainsScenario },
+  journey: { options: JOURNEY_OPTIONS, run: runJourney },
   page: { options: "[--settle 60] [--rest 60]", run: runPageScenario },
   partition: {
     options: "[--hosts 20] [--seconds 120] [--shape halves|three-way|one-way] [--json]",

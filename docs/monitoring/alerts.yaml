@@ -43,6 +43,20 @@ groups:
         annotations:
           summary: The copy of {{ $labels.domain }} on {{ $labels.host }} is older than it should be
           remedy: "`sojourn points NAME` says why"
+      - alert: NetworkLinkDown
+        expr: sojourn_network_link_up == 0
+        for: 2m
+        labels: { severity: ticket, code: NETWORK_LINK_DOWN }
+        annotations:
+          summary: In the network {{ $labels.network }}, {{ $labels.instance }} has no link to {{ $labels.peer }}
+          remedy: "`sojourn doctor` on both hosts says why"
+      - alert: NetworkCutOff
+        expr: sojourn_network_cut_off == 1
+        for: 1m
+        labels: { severity: page, code: NETWORK_CUT_OFF }
+        annotations:
+          summary: The VMs on the network {{ $labels.network }} reach only each other
+          remedy: "`sojourn network list` shows which tied host or gateway is missing"
       - alert: RestartStuck
         expr: sojourn_restart_lease_seconds == 0 and on (domain, instance) sojourn_restart_ready == 0
         for: 1m

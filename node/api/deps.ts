@@ -16,6 +16,7 @@ import type { Failover } from "../control/failover/failover.ts";
 import type { HostShutdown } from "../control/host-shutdown.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
+import type { HostNetworks } from "../control/networks/host-networks.ts";
 import type { Peers } from "../control/peers/peers.ts";
 import type { HostPlacements } from "../control/placement/host-placements.ts";
 import type { Reach } from "../control/reach/reach.ts";
@@ -46,6 +47,7 @@ export type ApiDeps = {
   placements: HostPlacements;
   recovery: Pick<Recovery, "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun">;
   guards: Failover;
+  networks: HostNetworks;
   shutdown: HostShutdown;
   audit: Pick<AuditLog, "read">;
   /** The list of hosts that may run commands on this one. */

@@ -17,6 +17,7 @@ import { readingHandlers } from "./domains/reading-methods.ts";
 import { travellingHandlers } from "./domains/travelling-methods.ts";
 import { exportHandlers } from "./export/export-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
+import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
 import { statusHandlers } from "./status/status-methods.ts";
 import { backupHandlers } from "./trials/backup-methods.ts";
@@ -39,6 +40,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...travellingHandlers(deps, own),
     ...readingHandlers(deps, own),
     ...replicationHandlers(deps),
+    ...networkHandlers(deps),
     ...exportHandlers(deps),
     ...failoverHandlers(deps),
     ...allowHandlers(deps),

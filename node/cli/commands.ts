@@ -159,6 +159,10 @@ export const COMMAND_GROUPS: readonly Group[] = [
         aliases: ["nodes"],
         load: async () => (await import("./hosts.ts")).addHosts,
       },
+      network: {
+        line: "manage networks on which VMs keep their addresses on any host",
+        load: async () => (await import("./network.ts")).addNetwork,
+      },
       doctor: {
         line: "check this host, and name the remedy for each problem",
         load: async () => (await import("./doctor.ts")).addDoctor,

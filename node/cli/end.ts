@@ -28,6 +28,7 @@ const ENDINGS: readonly Ending[] = [
     words: (domain, host?) => ["try", "--off", ...(host === undefined ? [] : [`--on=${host}`]), "--", domain],
   },
   { names: ["drain"], usage: ["[HOST]"], words: (...host) => ["undrain", "--", ...host] },
+  { names: ["network"], usage: ["NAME"], words: (name) => ["network", "--", "remove", name] },
   { names: ["allow"], usage: ["HOST"], words: (host) => ["allow", "--withdraw", "--", host] },
   { names: ["invitation", "invite"], usage: ["ID"], words: (id) => ["invite", `--withdraw=${id}`] },
   { names: ["token"], usage: ["NAME"], words: (name) => ["token", "--", "remove", name] },

@@ -105,6 +105,7 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
       ),
     ),
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
+    ...rows.flatMap(({ hostName, networks = [] }) => networks.map(({ says }) => `${hostName}: ${says}`)),
     ...rows.flatMap(({ hostName, protectionLost }) =>
       protectionLost ? [`${hostName}: the protection would end: ${lostProtection(hostName)}`] : [],
     ),

@@ -38,6 +38,8 @@ export type HostPaths = {
   readonly putAway: string;
   /** The failovers and failed migrations that an operator has acknowledged. */
   readonly acknowledged: string;
+  /** The folder with the records of the cluster's networks, and the scripts that undo this host's part in them. */
+  readonly networks: string;
   /** Contains a folder for each VM, with the files of its virtual disks and their logs. It may be a mount point. */
   readonly vbds: string;
   domainFolder(domain: string): string;
@@ -74,6 +76,7 @@ export function hostPaths(dataDir: string): HostPaths {
     events: join(dataDir, "events.jsonl"),
     putAway: join(dataDir, "put-away.json"),
     acknowledged: join(dataDir, "acknowledged.json"),
+    networks: join(dataDir, "networks"),
     vbds,
     domainFolder,
     vbdFile: (domain, vbd, format = "raw") => join(domainFolder(domain), `${vbd}.${format}`),

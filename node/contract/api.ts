@@ -26,6 +26,7 @@ export type * from "./schemas/hosts.ts";
 export type * from "./schemas/http.ts";
 export type * from "./schemas/metrics.ts";
 export type * from "./schemas/migrations.ts";
+export type * from "./schemas/networks.ts";
 export type * from "./schemas/records.ts";
 export type * from "./schemas/replication.ts";
 export type * from "./schemas/status.ts";

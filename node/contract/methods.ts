@@ -9,6 +9,7 @@ import { exportMethods } from "./methods/export.ts";
 import { failoverMethods } from "./methods/failover.ts";
 import { hostMethods } from "./methods/host.ts";
 import { migrationMethods } from "./methods/migrations.ts";
+import { networkMethods } from "./methods/networks.ts";
 import { replicationMethods } from "./methods/replication.ts";
 import { statusMethods } from "./methods/status.ts";
 import { trialMethods } from "./methods/trials.ts";
@@ -20,6 +21,7 @@ export const METHODS = {
   ...domainMethods,
   ...hostMethods,
   ...migrationMethods,
+  ...networkMethods,
   ...replicationMethods,
   ...failoverMethods,
   ...statusMethods,

@@ -7,6 +7,7 @@
 import { messageOf } from "../../protocol/errors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import type { HostPaths } from "../config/host-paths.ts";
+import { isNetworkAllowed } from "../config/networks-allowed.ts";
 import { boundLogs } from "../hypervisors/bounded-logs.ts";
 import { DomainFolder } from "../hypervisors/domain-folder.ts";
 import type { Hypervisor, HypervisorKind } from "../hypervisors/hypervisor.ts";
@@ -34,7 +35,6 @@ import { DmAttachment } from "./attachment/dm/dm-attachment.ts";
 import { NbdAttachment } from "./attachment/nbd-attachment.ts";
 import { libvirtHolding } from "./attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "./attachment/qmp/qmp-attachment.ts";
-import { isNetworkAllowed } from "./domains/arriving-networks.ts";
 import type { HostVbdsDeps } from "./domains/host-vbds.ts";
 
 type Attach = HostVbdsDeps["attach"];

@@ -10,6 +10,7 @@ import { HOST_ERRORS } from "./host-errors.ts";
 import { LAYER_ERRORS } from "./layer-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
 import { MIGRATION_ERRORS } from "./migration-errors.ts";
+import { NETWORK_ERRORS } from "./network-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
 import { REPLICATION_ERRORS } from "./replication-errors.ts";
 import { SEEDING_ERRORS } from "./seeding-errors.ts";
@@ -395,6 +396,7 @@ export const NODE_ERRORS = {
   ...REPLICATION_ERRORS,
   ...FAILOVER_ERRORS,
   ...SEEDING_ERRORS,
+  ...NETWORK_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
   ...TRIAL_ERRORS,

@@ -11,6 +11,7 @@ import { networkInterfaces } from "node:os";
 import { join } from "node:path";
 import type { Listener } from "@libp2p/interface";
 import { type Multiaddr, multiaddr } from "@multiformats/multiaddr";
+import { isNetworkInterface } from "../system/interfaces.ts";
 
 /** The names that Docker, Podman, libvirt, LXC, Kubernetes and Xen give to networks inside one host. */
 const INSIDE_ONE_HOST =
@@ -148,7 +149,8 @@ export function ranksOf(known: readonly Known[], { root }: { root: string }): Ra
     const family = isIPv4(address) ? 4 : 6;
     const flag = flags.get(octetsOf(address)) ?? 0;
     const metric = metrics.get(`${family} ${interfaceName}`);
-    const isUsable = (flag & UNUSABLE) === 0;
+    // The address of a network's gateway moves between hosts, and a link to it would run inside itself.
+    const isUsable = (flag & UNUSABLE) === 0 && !isNetworkInterface(interfaceName, root);
     const way = isUsable ? wayOf(interfaceName, { isInternal, isDefault: metric !== undefined }) : WAY.none;
     const isExtra = (flag & SHORT_LIVED) !== 0 ? 2 : Number(isFurther);
     const rank = [way, isExtra, family, metric ?? 0];

@@ -144,8 +144,8 @@ Version: ${version}
 Architecture: ${architecture}
 Maintainer: The Sojourn project <sojourn@localhost>
 Installed-Size: ${Math.ceil(bytes / 1024)}
-Depends: libc6 (>= 2.36), libstdc++6, init-system-helpers
-Recommends: kmod, udev
+Depends: libc6 (>= 2.36), libstdc++6, init-system-helpers, iproute2
+Recommends: kmod, udev, dnsmasq-base, nftables
 Suggests: xen-utils, qemu-system-x86, qemu-utils
 Section: admin
 Priority: optional

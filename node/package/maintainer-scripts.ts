@@ -101,6 +101,10 @@ if [ "$1" = purge ]; then
   deb-systemd-helper purge ${UNITS} >/dev/null || true
   deb-systemd-helper unmask ${UNITS} >/dev/null || true
   remove_ours ${[...files, blockScriptEntry().path, vifScriptEntry().path].join(" ")}
+  # Bridges, ties and gateways of the cluster's networks. The daemon wrote these scripts before it made them.
+  for undo in ${PACKAGED_DATA_FOLDER}/networks/undo/*.sh; do
+    if [ -f "$undo" ] && sh -e "$undo"; then rm "$undo"; fi
+  done
   if [ -e ${PACKAGED_DATA_FOLDER}/config.json ]; then
     echo "${PACKAGED_DATA_FOLDER} stays: it has the disks of domains. Delete it yourself when no domain needs it."
   fi

@@ -9,7 +9,7 @@ import { FarMoves, useRefusal } from "./far.tsx";
 import { generationsOf, Line, readOut, type Shares, sharesOf, together } from "./lanes.tsx";
 import { now, useResource } from "./resources.ts";
 import { Remedy, Waiting } from "./states.tsx";
-import { size, span, when } from "./words.ts";
+import { asSentence, size, span, when } from "./words.ts";
 
 /** How often the map of a disk is read again. It changes slowly, and the daemon makes a new one only every 10 s. */
 const MAP_EVERY_MS = 10_000;
@@ -288,6 +288,7 @@ function Destination({ row, domain, map, shares, last, notAllowed, onPoint }: De
   const costs = `Sends ${size(bytes)} of disk${memory}.`;
   const downtime = forecast && isOn ? `, with a downtime of ${rangeOf(forecast.downtime)}` : "";
   const takes = forecast && ` It takes ${rangeOf(forecast.total)}${downtime}.`;
+  const address = row.networks?.map(({ says }) => ` ${asSentence(says)}`).join("") ?? "";
   const took =
     last &&
     ` Last time it took ${span(last.totalMs / 1000)}, with a downtime of ${span(last.downtimeMs / 1000)}.`;
@@ -322,7 +323,7 @@ function Destination({ row, domain, map, shares, last, notAllowed, onPoint }: De
           <MoveButton
             {...{ domain, refusal: notAllowed }}
             to={hostName}
-            costs={`${costs}${takes ?? ""}${took ?? ""}`}
+            costs={`${costs}${takes ?? ""}${took ?? ""}${address}`}
           />
         )}
       </td>

@@ -5,6 +5,7 @@ import type { List } from "./client.ts";
 import { found } from "./find.tsx";
 import { Hears, oneWay } from "./hears.tsx";
 import { Mark } from "./marks.tsx";
+import { Networks } from "./networks.tsx";
 import { useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
 import { Waiting } from "./states.tsx";
@@ -91,6 +92,7 @@ export function Hosts() {
       {shown.length < fitting.length && (
         <p class="quiet after">{fitting.length - shown.length} more. Find names them.</p>
       )}
+      <Networks />
     </>
   );
 }

@@ -28,22 +28,31 @@ export function libvirtLacks(release: Release = "12"): string | undefined {
 /** `holder`: the process that has the host's namespaces. `namespace`: its guests, which outlive libvirt, are found by it. */
 type Host = { holder: ChildProcess; namespace?: string | undefined; libvirtd?: ChildProcess };
 
+/** Returns the words that make a command line run in a host's network namespace. */
+type NetworkOf = (name: string) => readonly string[];
+
 export class LibvirtHosts {
   readonly #folder = mkdtempSync(join(tmpdir(), "libvirt-"));
   readonly #hosts = new Map<string, Host>();
   readonly #end = (): void => this.#kill();
 
-  private constructor() {
+  readonly #networkOf: NetworkOf | undefined;
+
+  private constructor(networkOf: NetworkOf | undefined) {
+    this.#networkOf = networkOf;
     process.on("exit", this.#end);
   }
 
-  /** With `locksDisks`, libvirt locks the disks of running guests with virtlockd. */
+  /**
+   * With `locksDisks`, libvirt locks the disks of running guests with virtlockd. With `networkOf`, each host is in an
+   * existing network namespace, and so is its daemon.
+   */
   static async start(
     names: readonly string[],
     release: Release = "12",
-    { locksDisks = false } = {},
+    { locksDisks = false, networkOf }: { locksDisks?: boolean; networkOf?: NetworkOf } = {},
   ): Promise<LibvirtHosts> {
-    const hosts = new LibvirtHosts();
+    const hosts = new LibvirtHosts(networkOf);
     try {
       await Promise.all(
         names.map((name, index) => hosts.#start(name, { number: index + 1, release, locksDisks })),
@@ -142,7 +151,8 @@ export class LibvirtHosts {
     await mkdir(folder);
     const uuid = `${String(number).repeat(8)}-1111-4111-8111-111111111111`;
     const script = [join(import.meta.dirname, "host.sh"), folder, uuid, rootOf(release), ...sharedFolders()];
-    const host: Host = { holder: this.#spawn(name, ["unshare", "--mount", "--net", "--uts", ...script]) };
+    const network = this.#networkOf?.(name) ?? ["unshare", "--net"];
+    const host: Host = { holder: this.#spawn(name, [...network, "unshare", "--mount", "--uts", ...script]) };
     this.#hosts.set(name, host);
     await until(`${name} has its root`, () => {
       this.#refuseEnded(name, host.holder);
@@ -160,7 +170,8 @@ export class LibvirtHosts {
 
   #within(name: string, ...more: readonly string[]): string[] {
     const target = `--target=${this.#hosts.get(name)!.holder.pid}`;
-    return ["nsenter", target, "--mount", "--uts", ...more, "chroot", join(this.#folder, name, "root")];
+    const network = this.#networkOf === undefined ? more : ["--net"];
+    return ["nsenter", target, "--mount", "--uts", ...network, "chroot", join(this.#folder, name, "root")];
   }
 
   #spawn(name: string, [command = "", ...args]: readonly string[]): ChildProcess {

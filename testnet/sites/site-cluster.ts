@@ -19,6 +19,8 @@ export type HostOptions = {
   /** Environment variables of the daemon, such as SOJOURN_LOG. */
   env?: Record<string, string>;
   build?: Build;
+  /** The words before the daemon's command line, if it needs more than the host's network namespace. */
+  within?: readonly string[];
 };
 
 export type SiteClusterOptions = Layout & {
@@ -135,7 +137,7 @@ export class SiteCluster {
     const http = typeof build === "string" ? { http: { listen: "none" } } : {};
     await editConfig({ dataDir }, { ...http, ...config, faults: true });
     const { host: hostId } = JSON.parse(stdout) as { host: string };
-    const within = this.sites.within(name);
+    const within = options.within ?? this.sites.within(name);
     const host = new ClusterHost({ name, hostId, dataDir, ports: PORTS, env, within, build });
     this.#hosts.push(host);
     await host.start();

@@ -19,6 +19,7 @@ import { commandRoutes } from "./commands.ts";
 import { limitConnections } from "./connections.ts";
 import { drainRoutes } from "./drains.ts";
 import { Feed } from "./feed.ts";
+import { networkRoutes } from "./networks.ts";
 import { openApi } from "./openapi.ts";
 import { HttpError, problemOf, problemResponse } from "./problem.ts";
 import { readingRoutes } from "./reading.ts";
@@ -86,6 +87,7 @@ export class HttpServer {
       ...readingRoutes({ hostName, now }),
       ...commandRoutes({ apiPath: API_PATH }),
       ...replicationRoutes({ hostName, now }),
+      ...networkRoutes(),
       ...drainRoutes({ hostName, apiPath: API_PATH, now }),
       new Feed({
         eventLog,

@@ -14,6 +14,7 @@ import type { FailoverNotices } from "../failover/failover-notices.ts";
 import { lostDomains } from "../failover/lost-hosts.ts";
 import { byLabel, counter, gauge } from "../metric-family.ts";
 import { newestMigrations } from "../migrations/migration-rows.ts";
+import { networkFamilies } from "../networks/network-metrics.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import { domainFamilies, type MeasuredDomain } from "./domain-metrics.ts";
 import { takeoverFamilies } from "./failover-metrics.ts";
@@ -68,6 +69,7 @@ export class Metrics {
       counter("offences", "what members sent and should not have", byLabel("kind", offenceCounts())),
       ...this.#links(peers),
       ...relayFamilies(this.#deps.reach.usage),
+      ...networkFamilies(this.#deps),
       ...domainFamilies(domains),
       ...(await takeoverFamilies(this.#deps, { domains, tried: this.#tried, failovers: this.#failovers })),
       ...this.#migrations.families(running),

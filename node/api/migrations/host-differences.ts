@@ -8,28 +8,34 @@ import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
+import { networkDifferences } from "../networks/network-outlook.ts";
 
 const ANSWER_MS = 30_000;
 
 /**
  * Returns a function that asks one host what it lacks to run the VM. `asked`: the answer of `peers.ask`, if the caller
- * has it already. If the host cannot be asked, because it is away or runs an earlier version, the function returns an
- * empty list.
+ * has it already. If the host cannot be asked, because it is away or runs an earlier version, the function returns
+ * only what the records of networks say.
  */
 export async function differencesOf(
-  { data, metadata, peers }: Pick<ApiDeps, "data" | "metadata" | "peers">,
+  deps: ApiDeps,
   id: string,
 ): Promise<(host: string, asked?: Promise<HostAsker>) => Promise<readonly HostDifference[]>> {
+  const { data, metadata, peers } = deps;
   const needs = await data()
     .migrations.needs(id)
     .catch(() => undefined);
   const record = await metadata.domains.get(id);
-  if (needs === undefined || record === undefined) return async () => [];
+  if (record === undefined) return async () => [];
   const { name, hypervisor, memoryBytes, vbds } = record;
   const config = withoutSecrets(record);
-  return async (host, asked = peers.ask(host)) => {
+  const ofHypervisor = async (
+    host: string,
+    asked?: Promise<HostAsker>,
+  ): Promise<readonly HostDifference[]> => {
+    if (needs === undefined) return [];
     try {
-      const asker = await asked;
+      const asker = await (asked ?? peers.ask(host));
       const domain = { id, name, hypervisor, memoryBytes, config, vbds };
       const signal = AbortSignal.timeout(ANSWER_MS);
       return await asker.differences({ domain, needs }, signal).catch((error: unknown) => {
@@ -41,4 +47,6 @@ export async function differencesOf(
       return [];
     }
   };
+  return async (host, asked) =>
+    (await Promise.all([networkDifferences(deps, record, host), ofHypervisor(host, asked)])).flat();
 }

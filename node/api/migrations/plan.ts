@@ -20,6 +20,7 @@ import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from ".
 import type { ApiDeps } from "../deps.ts";
 import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
+import { networkOutlook } from "../networks/network-outlook.ts";
 import { protectionOf } from "../replication/replication-methods.ts";
 import { differencesOf } from "./host-differences.ts";
 import { asWholeDisk, lackedLayers } from "./lacked-layers.ts";
@@ -91,6 +92,9 @@ export async function plan(
     busy,
   );
   const fresh = protections.length === 0 ? [] : await protectionOf(deps, id);
+  const outlooks = await Promise.all(
+    answers.map(({ host, reachable }) => (reachable ? networkOutlook(deps, candidate.domain, host) : [])),
+  );
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
     const [rows, layers] = [plans[index]!, lacked[index]!];
     const protection = fresh.find((copy) => copy.host === host);
@@ -105,6 +109,7 @@ export async function plan(
         ? { refusal: probe.refusal }
         : withReason(foretold[index]!, unmeasured.get(host))),
       ...(differences.length > 0 && { differences }),
+      ...(outlooks[index]!.length > 0 && { networks: outlooks[index]! }),
       ...(protection && { protection }),
       ...(protectionLost && { protectionLost }),
     };

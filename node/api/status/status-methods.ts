@@ -16,6 +16,7 @@ import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
 import { rowCalled } from "../names.ts";
+import { networkRows } from "../networks/network-rows.ts";
 import { laterStates } from "../replication/later-states.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import type { ClockFacts } from "./clock-problems.ts";
@@ -77,6 +78,7 @@ async function status(
     later: await laterStates(deps),
     tried: await tried.all(),
     self: deps.self,
+    networks: networkRows(deps),
     narrowPaths: deps.narrowPaths(),
     portsProblem: deps.portsProblem(),
   });

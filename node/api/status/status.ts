@@ -3,13 +3,22 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { DOMAINS_PER_HOST_MAX } from "../../../protocol/placement-table.ts";
 import type { Doubt } from "../../config/config-doubts.ts";
-import type { DomainRow, MemberRow, Migration, Status, TriedCopy, Want } from "../../contract/api.ts";
+import type {
+  DomainRow,
+  MemberRow,
+  Migration,
+  NetworkRow,
+  Status,
+  TriedCopy,
+  Want,
+} from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
 import type { Failover } from "../failover/failovers.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "../failover/lost-hosts.ts";
+import { networkProblems } from "../networks/network-problems.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import { named, roughly } from "../words.ts";
@@ -45,6 +54,7 @@ export type StatusFacts = {
   later?: readonly LaterState[];
   /** The replicas' test boots: schedules and last results. */
   tried?: readonly TriedCopy[];
+  networks?: readonly NetworkRow[];
   /** This host's id. */
   self?: string;
 };
@@ -153,6 +163,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       ...facts,
       members: members.filter(({ host }) => clock?.ahead.every((each) => each.host !== host) ?? true),
     }),
+  networkProblems,
   takenPort,
   troubledMigrations,
   ({ hostName, doubts = [] }) =>

@@ -23,6 +23,7 @@ import { type Finding, RUN_TIMEOUT_MS, type Run, run } from "./finding.ts";
 import { examineHypervisors, SYSTEM_PATHS } from "./hypervisors.ts";
 import { examineKeptMemory, examineLeftOver } from "./left-over.ts";
 import { examineLibvirt } from "./libvirt.ts";
+import { examineNetworks, networksAt } from "./networks.ts";
 import { examineSelinux } from "./selinux.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
@@ -82,6 +83,7 @@ export async function examineHost(
     data,
     mdns,
     ...far,
+    ...(await examineNetworks(isUp ? await networksAt(socketPath) : [], { run, root: "/" })),
     ...(await examineCompletion()),
   ];
 }

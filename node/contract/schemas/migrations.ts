@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import type { SyncMethod } from "../../../protocol/messages.ts";
+import { PlanNetwork } from "./networks.ts";
 import { Protection } from "./replication.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Time } from "./values.ts";
 
@@ -231,6 +232,11 @@ export const PlanRow = z.strictObject({
     .describe(
       "true if the VM is protected, and the destination runs a version that would not go on with that",
     )
+    .exactOptional(),
+  networks: z
+    .array(PlanNetwork)
+    .readonly()
+    .describe("whether the VM would keep its addresses")
     .exactOptional(),
   differences: z
     .array(HostDifference)

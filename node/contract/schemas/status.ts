@@ -33,6 +33,10 @@ export const WantCode = z.enum([
   "RESTART_UNREADY",
   "RESTART_NO_ROOM",
   "DOMAIN_RESTARTED",
+  "NETWORK_TWICE",
+  "NETWORK_CUT_OFF",
+  "NETWORK_LINK_DOWN",
+  "NETWORK_LACKING",
 ]);
 export type WantCode = z.infer<typeof WantCode>;
 

@@ -6,6 +6,7 @@
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import type { Generation } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { ALLOWED_BY_DEFAULT, isNetworkAllowed } from "../../config/networks-allowed.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
@@ -16,13 +17,6 @@ import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
 import { parseXenConfig } from "../../hypervisors/xen/config.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 
-/**
- * The networks that an arriving VM may join if this host's configuration has no list of them: any bridge, any network
- * of libvirt and any network interface. Sockets are not allowed, because they belong to other programs of this host.
- * Nor is macvtap, which would put a guest on a network that this host has never offered to guests.
- */
-const ALLOWED_BY_DEFAULT = ["bridge:*", "network:*", "tap:*", "vif:*", "user"] as const;
-
 export type ArrivingNetworksDeps = {
   metadata: Pick<Metadata, "domains">;
   control: Pick<ControlSide, "doubtOfArrival">;
@@ -31,19 +25,6 @@ export type ArrivingNetworksDeps = {
   /** This host's setting `migration.networksAllowed`: the networks that any arriving VM may join. */
   networksAllowed?: readonly string[];
 };
-
-/**
- * True if the list allows every VM to join `network`. Both have the form that `migration.networksAllowed` describes,
- * such as `bridge:br0`.
- */
-export function isNetworkAllowed(
-  network: string,
-  networksAllowed: readonly string[] = ALLOWED_BY_DEFAULT,
-): boolean {
-  return networksAllowed.some((entry) =>
-    entry.endsWith("*") ? network.startsWith(entry.slice(0, -1)) : entry === network,
-  );
-}
 
 /**
  * Throws NETWORK_NOT_ALLOWED if the VM has a network that it may not join on this host, and HYPERVISOR_UNSUPPORTED if

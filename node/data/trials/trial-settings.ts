@@ -2,6 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { isNetworkAllowed } from "../../config/networks-allowed.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
@@ -10,7 +11,6 @@ import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
 import { standIns } from "../../hypervisors/qemu/stand-ins.ts";
 import { parseXenConfig } from "../../hypervisors/xen/config.ts";
 import { NO_NETWORK } from "../../hypervisors/xen/trial-guest.ts";
-import { isNetworkAllowed } from "../domains/arriving-networks.ts";
 
 export type TrialSettingsDeps = { hostName: string; networksAllowed?: readonly string[] };
 

@@ -1,10 +1,12 @@
 /** Opens the host's side of a network card for a QEMU in a sandbox, which cannot do that itself. */
 
-import { spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync } from "node:fs";
+import { promisify } from "node:util";
 import { begun } from "../../system/child-process.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
+import { isNetworkInterface } from "../../system/interfaces.ts";
 import { HypervisorError } from "../errors.ts";
 import { bridgeHelper, bridgeTrouble, HELPER } from "./bridge-helper.ts";
 import { netdevOf } from "./command-line.ts";
@@ -32,9 +34,12 @@ type Deps = {
 export async function openNetdev(backend: Nic["backend"], { executable, add }: Deps): Promise<string> {
   switch (backend.type) {
     case "tap":
-      return `tap,fd=${add(openTap(backend.interface))}`;
-    case "bridge":
-      return `tap,fd=${add(await tapOnBridge(backend.bridge, executable))}`;
+      return `tap,fd=${add(openTap(backend.interface).fd)}`;
+    case "bridge": {
+      const { bridge } = backend;
+      const tap = isNetworkInterface(bridge) ? tapOnNetwork(bridge) : tapOnBridge(bridge, executable);
+      return `tap,fd=${add(await tap)}`;
+    }
     case "stream": {
       const fd = descriptorCalls()!.connectTo(backend.path);
       // If nothing listens at the path, there is no connection to pass on, so let QEMU try to connect. QEMU fails as
@@ -47,7 +52,7 @@ export async function openNetdev(backend: Nic["backend"], { executable, add }: D
 }
 
 /** Opens the tap interface as QEMU does. If there is none of that name, the kernel creates it. */
-function openTap(name: string): number {
+function openTap(name: string): { fd: number; name: string } {
   if (Buffer.byteLength(name) >= NAME_BYTES) throw failed(`the tap's name ${name} is too long`);
   const fd = openSync("/dev/net/tun", "r+");
   try {
@@ -55,10 +60,27 @@ function openTap(name: string): number {
     request.write(name);
     request.writeUInt16LE(IFF_TAP | IFF_NO_PI | IFF_VNET_HDR, NAME_BYTES);
     descriptorCalls()!.ioctl(fd, TUNSETIFF, request);
-    return fd;
+    return { fd, name: request.toString("utf8", 0, request.indexOf(0)) };
   } catch (cause) {
     closeSync(fd);
     throw failed(`the tap ${name} cannot be opened: ${(cause as Error).message}`, cause);
+  }
+}
+
+/** Creates a tap interface on the bridge of one of the cluster's networks. Such a bridge needs no line in bridge.conf. */
+async function tapOnNetwork(bridge: string): Promise<number> {
+  const { fd, name } = openTap("tap%d");
+  const env = { PATH: `${process.env.PATH ?? "/usr/bin"}:/usr/sbin:/sbin` };
+  try {
+    await promisify(execFile)(
+      "ip",
+      ["link", "set", "dev", name, "addrgenmode", "none", "master", bridge, "up"],
+      { env },
+    );
+    return fd;
+  } catch (cause) {
+    closeSync(fd);
+    throw failed(`the tap ${name} cannot join the bridge ${bridge}: ${(cause as Error).message}`, cause);
   }
 }
 

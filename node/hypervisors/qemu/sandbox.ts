@@ -8,6 +8,7 @@ import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { promisify } from "node:util";
 import { descriptorCalls } from "../../system/descriptors.ts";
+import { isNetworkInterface } from "../../system/interfaces.ts";
 import { shortageOf } from "../../system/shortage.ts";
 import { HypervisorError } from "../errors.ts";
 import { bridgeHelper } from "./bridge-helper.ts";
@@ -143,7 +144,9 @@ export function needForRoot(
   { arguments: args, nics }: Pick<QemuConfig, "arguments" | "nics">,
   { executable }: Pick<QemuHostOptions, "executable">,
 ): string | undefined {
-  const isOnBridge = nics.some(({ backend }) => backend.type === "bridge");
+  const isOnBridge = nics.some(
+    ({ backend }) => backend.type === "bridge" && !isNetworkInterface(backend.bridge),
+  );
   if (isOnBridge && bridgeHelper(executable) === undefined)
     return "only QEMU itself knows where its helper for bridges is";
   const described = standIns(args);

@@ -95,6 +95,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
     portsProblem: () => undefined,
+    networks: { all: () => [] },
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
   return apiHandlers({

@@ -72,6 +72,7 @@ async function partsOf({
     },
     membership: { isTwice: () => false, view: () => ({ status: "alive", sinceMs: 0 }) },
     migrations: { completed: () => undefined, failed: () => undefined },
+    networks: { all: () => [] },
     recovery: { knowCustody: async () => undefined },
     onProgress: () => () => undefined,
     guards: { look: () => undefined },

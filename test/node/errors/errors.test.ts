@@ -22,6 +22,14 @@ import { MetadataError, type MetadataErrorDetail } from "../../../storage/metada
 const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   USAGE: { reason: "one host is needed" },
   HTTP_OFF: {},
+  NETWORK_UNKNOWN: { network: "ofice", nearest: "office" },
+  NETWORK_EXISTS: { network: "office" },
+  NETWORK_UNCHANGED: {
+    network: "office",
+    host: "alpha",
+    reason: "eth0 is no bridge",
+    remedy: "name its bridge br0",
+  },
   KERNELS_UNGUARDED: {
     path: "/srv/kernels",
     reason: "can be changed by every user",

@@ -41,6 +41,10 @@ const CHANGES = [
   "guard",
   "unguard",
   "acknowledge",
+  "create-network",
+  "attach-network",
+  "detach-network",
+  "remove-network",
 ] as const;
 
 /** Handlers that answer every question, and record each change that a request would make. */
@@ -72,6 +76,7 @@ function handlers(changes: ApiMethod[]): Partial<ApiHandlers> {
     }),
     history: () => historyRows,
     points: () => [],
+    networks: () => [],
     tried: () => [],
     events: () => [],
     migrations: () => [],
@@ -158,7 +163,7 @@ test("a wrong HTTP request never makes the server fail, reveals no path or key, 
   await fc.assert(
     fc.asyncProperty(asked, async ({ operation, ...how }) => {
       // The routes that end something, or need no field, take any name. Such a request is not wrong.
-      const needsNoField = /\/(replication|failover|acknowledge)/.test(operation.path);
+      const needsNoField = /\/(replication|failover|acknowledge|networks\/)/.test(operation.path);
       fc.pre(!needsNoField || (how.method !== "DELETE" && how.wrongBody !== "{}"));
       const path = operation.path.replaceAll(/\{\w+\}/g, () => encodeSome(how.part));
       const query = operation.parameters.filter((each) => each.in === "query");
@@ -206,17 +211,21 @@ test("the HTTP interface has no route for commands that belong to the control so
     "delete /domains/{domain}/failover",
     "delete /domains/{domain}/replication",
     "delete /domains/{domain}/replication/{host}",
+    "delete /networks/{network}",
+    "delete /networks/{network}/attachment",
     "delete /sessions/current",
     "post /domains/{domain}/acknowledge",
     "post /drains",
     "post /drains/{drain}/cancel",
     "post /migrations",
     "post /migrations/{migration}/cancel",
+    "post /networks",
     "post /sessions",
     "put /domains/{domain}/copy-hint",
     "put /domains/{domain}/failover",
     "put /domains/{domain}/power",
     "put /domains/{domain}/replication/{host}",
+    "put /networks/{network}/attachment",
   ]);
 });
 

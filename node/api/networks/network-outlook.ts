@@ -1,0 +1,139 @@
+/** Finds out what a migration would mean for a VM's networks: whether it keeps its address, and what the detour costs. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { cardsOn, type NetworkView, networksOfHost } from "../../../protocol/networks/records.ts";
+import { isExit } from "../../../protocol/networks/roles.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { HostDifference, PlanNetwork } from "../../contract/api.ts";
+import { cardNetworksOf } from "../../control/networks/network-usage.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+import { absenceOf } from "./network-rows.ts";
+
+const ANSWER_MS = 2_000;
+
+type Domain = Pick<DomainRecord, "name" | "hypervisor" | "config">;
+
+/** `isInLan`: the card is on this host's own bridge to the network's LAN, not on the network. */
+type Used = { network: NetworkView; isInLan: boolean };
+
+/** Returns what the host lacks of the VM's networks. A bridge of the right name in another LAN is only a warning. */
+export async function networkDifferences(
+  deps: ApiDeps,
+  domain: Domain,
+  host: string,
+): Promise<HostDifference[]> {
+  const differences = (): HostDifference[] =>
+    usedBy(deps, domain).flatMap((used) => lackOf(deps, used, host) ?? []);
+  if (host === deps.self || differences().length === 0) return [];
+  // This host's knowledge may be old: the other one may have been updated or attached a moment ago.
+  await deps.networks.records.compareWith(host);
+  return differences();
+}
+
+/** Says for each bridge of the VM whether it would keep its address there. Call `networkDifferences` first. */
+export async function networkOutlook(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNetwork[]> {
+  return [...(await onNetworks(deps, domain, host)), ...onOtherBridges(deps, domain, host)];
+}
+
+/** Warns of bridges that belong to no network, if the host is probably at another site. */
+function onOtherBridges(deps: ApiDeps, domain: Domain, host: string): PlanNetwork[] {
+  if (!deps.networks.isBeyondRouter(host)) return [];
+  const known = usedBy(deps, domain).flatMap(({ network: { definition, parts } }) => [
+    definition.name,
+    parts.find((part) => part.host === deps.self)?.lan?.bridge,
+  ]);
+  const bridges = cardNetworksOf(domain).flatMap((network) => /^bridge:(.+)$/.exec(network)?.[1] ?? []);
+  return [...new Set(bridges)]
+    .filter((bridge) => !known.includes(bridge))
+    .map((bridge) => ({
+      network: bridge,
+      keepsAddress: false,
+      says:
+        `it is beyond a router, so its ${bridge} may be another LAN; on a network that ` +
+        `${toType`sojourn network create NAME --lan ${bridge}`} makes, ${domain.name} keeps its address`,
+    }));
+}
+
+function onNetworks(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNetwork[]> {
+  return Promise.all(
+    usedBy(deps, domain).map(async (used): Promise<PlanNetwork> => {
+      const { id, definition, parts } = used.network;
+      const network = definition.name;
+      if (lackOf(deps, used, host) !== undefined)
+        return {
+          network,
+          keepsAddress: false,
+          says: `${domain.name} would not keep its address in ${network}`,
+        };
+      const keeps = { network, keepsAddress: true, says: `${domain.name} keeps its address in ${network}` };
+      const { isThere } = deps.networks.livenessIn(id);
+      const exits = parts.filter((part) => isExit(part) && isThere(part.host)).map((part) => part.host);
+      if (exits.includes(host)) return keeps;
+      if (exits.length === 0) return { ...keeps, says: `${keeps.says}, which has no way to the outside now` };
+      const { exit, roundTripMs } = await nearestOf(deps, exits, host);
+      const through = hostNameOf(deps, exit);
+      const says = `${keeps.says}; its traffic goes through ${through}`;
+      if (roundTripMs === undefined) return { ...keeps, through, says };
+      const detourMs = Math.round(roundTripMs * 10) / 10;
+      return {
+        ...keeps,
+        through,
+        detourMs,
+        says: `${says}, ${Math.max(1, Math.round(roundTripMs))} ms more`,
+      };
+    }),
+  );
+}
+
+function usedBy({ networks, self }: ApiDeps, domain: Domain): Used[] {
+  const ours = networksOfHost(networks.all(), self);
+  const cards = ours.length === 0 ? [] : cardNetworksOf(domain);
+  return ours.flatMap((network): Used[] => {
+    const own = network.parts.find(({ host }) => host === self);
+    // The card is on a bridge of this host that only has the network's name.
+    if (own === undefined || own.obstacle !== undefined) return [];
+    if (cardsOn(network.definition).some((card) => cards.includes(card)))
+      return [{ network, isInLan: false }];
+    return own.lan !== undefined && cards.includes(`bridge:${own.lan.bridge}`)
+      ? [{ network, isInLan: true }]
+      : [];
+  });
+}
+
+function lackOf(deps: ApiDeps, { network, isInLan }: Used, host: string): HostDifference | undefined {
+  const { name } = network.definition;
+  const partOf = (wanted: string) => network.parts.find((part) => part.host === wanted);
+  const part = partOf(host);
+  if (isInLan) {
+    const { bridge } = partOf(deps.self)!.lan!;
+    if (part?.lan?.bridge === bridge) return undefined;
+    const remedy = `${toType`sojourn set VM --nic MAC=${name}`} puts the card on the network`;
+    return {
+      text: `its bridge ${bridge} is not tied to ${name}, and may be another LAN; ${remedy}`,
+      isFatal: false,
+    };
+  }
+  const obstacle = part === undefined ? absenceOf(deps, network, host) : part.obstacle;
+  if (obstacle === undefined) return undefined;
+  const { reason, remedy, isOtherLan = false } = obstacle;
+  const fact = isOtherLan ? `${name} there is another LAN` : `it lacks the network ${name}`;
+  return { text: `${fact}: ${reason} (${remedy})`, isFatal: !isOtherLan };
+}
+
+/** Asks the host for its round trips, and returns the nearest of the hosts through which its guests reach the outside. */
+async function nearestOf(
+  { peers, membership, self }: ApiDeps,
+  exits: readonly string[],
+  host: string,
+): Promise<{ exit: string; roundTripMs: number | undefined }> {
+  const heard = await peers
+    .ask(host)
+    .then((asker) => asker.hears(AbortSignal.timeout(ANSWER_MS)))
+    .catch(() => []);
+  const ways = exits.map((exit) => {
+    const ours = exit === self ? membership.view(host)?.rttMs : undefined;
+    return { exit, roundTripMs: heard.find((each) => each.host === exit)?.roundTripMs ?? ours };
+  });
+  return ways.sort((a, b) => (a.roundTripMs ?? Number.MAX_VALUE) - (b.roundTripMs ?? Number.MAX_VALUE))[0]!;
+}

@@ -1,0 +1,101 @@
+/** Describes the cluster's networks for `network list`, `status` and the page. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { HostPart, NetworkView, Obstacle } from "../../../protocol/networks/records.ts";
+import { isTied } from "../../../protocol/networks/roles.ts";
+import type { NetworkHost, NetworkLink, NetworkRow } from "../../contract/api.ts";
+import type { LinkState } from "../../control/switch/link-plan.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+
+export function networkRows(deps: ApiDeps): NetworkRow[] {
+  return deps.networks.all().map((network) => networkRow(deps, network));
+}
+
+export function networkRow(deps: ApiDeps, network: NetworkView): NetworkRow {
+  const { id, definition, hosts, parts } = network;
+  const { name, subnet, libvirt } = definition;
+  const { isThere } = deps.networks.livenessIn(id);
+  const members = [deps.self, ...deps.peers.views().map(({ host }) => host)];
+  const rows = members
+    .filter((host) => hosts?.has(host) ?? true)
+    .map((host): NetworkHost => {
+      const part = parts.find((each) => each.host === host);
+      const hindrance = part === undefined ? absenceOf(deps, network, host) : (part.obstacle ?? part.noExit);
+      return {
+        host,
+        hostName: hostNameOf(deps, host),
+        role: roleOf(part),
+        isAlive: isThere(host),
+        ...(part?.lan && { lan: part.lan.bridge }),
+        domains: part === undefined || part.obstacle ? 0 : part.domains,
+        ...(hindrance && { problem: hindrance.reason, remedy: hindrance.remedy }),
+        linksDown: part?.down.map((peer) => hostNameOf(deps, peer)) ?? [],
+      };
+    });
+  return {
+    id,
+    name,
+    ...(subnet !== undefined && { subnet }),
+    ...(libvirt !== undefined && { libvirt }),
+    isLimited: hosts !== undefined,
+    domains: rows.reduce((sum, { domains }) => sum + domains, 0),
+    hosts: rows.sort(byHostName),
+    links: deps.networks
+      .links(id)
+      .map((link) => linkRow(deps, link))
+      .sort(byHostName),
+  };
+}
+
+/** Explains why a member has no part in the network. */
+export function absenceOf(deps: ApiDeps, { id, definition, hosts }: NetworkView, host: string): Obstacle {
+  const { networks } = deps;
+  if (hosts !== undefined && !hosts.has(host))
+    return {
+      reason: "--hosts has left it out",
+      remedy: `${toType`sojourn network attach ${definition.name} --hosts ${hostNameOf(deps, host)}`} lets it in`,
+    };
+  if (networks.records.isUnaware(host))
+    return { reason: "its version of Sojourn has no networks", remedy: "update Sojourn there" };
+  const isInNamesake = networks
+    .all()
+    .some(
+      (other) =>
+        other.id !== id &&
+        other.definition.name === definition.name &&
+        other.parts.some((part) => part.host === host),
+    );
+  if (isInNamesake)
+    return {
+      reason: "it is in another network of that name",
+      remedy: "remove one of the two",
+      isOtherLan: true,
+    };
+  return {
+    reason: "it has not answered since the network was created",
+    remedy: "it follows when it is back",
+  };
+}
+
+function roleOf(part: HostPart | undefined): NetworkHost["role"] {
+  if (part === undefined || part.obstacle !== undefined) return "none";
+  if (part.gatewaySinceMs !== undefined) return "gateway";
+  return isTied(part) ? "tied" : "bridge";
+}
+
+function linkRow(deps: ApiDeps, { peer, state, way, roundTripMs, reason }: LinkState): NetworkLink {
+  return {
+    host: peer,
+    hostName: hostNameOf(deps, peer),
+    state,
+    ...(way && { way: way.kind }),
+    ...(way?.by !== undefined && { relayedBy: hostNameOf(deps, way.by) }),
+    ...(roundTripMs !== undefined && { roundTripMs }),
+    ...(reason !== undefined && { reason }),
+  };
+}
+
+function byHostName(one: { hostName: string }, other: { hostName: string }): number {
+  return one.hostName < other.hostName ? -1 : 1;
+}

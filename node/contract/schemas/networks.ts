@@ -1,0 +1,73 @@
+/** Schemas of the cluster's networks. */
+
+import { z } from "zod";
+import { Count } from "./values.ts";
+
+/** One host's part in a network, as that host has last said. */
+export const NetworkHost = z.strictObject({
+  host: z.string(),
+  hostName: z.string(),
+  role: z
+    .enum(["tied", "gateway", "bridge", "none"])
+    .describe(
+      "tied: joined to the LAN; bridge: it reaches the outside through another host; none: it lacks the network",
+    ),
+  isAlive: z.boolean().describe("its daemon answers, or the link to it is up"),
+  lan: z.string().describe("its bridge in the LAN").exactOptional(),
+  domains: Count.describe("its VMs that have a card on the network"),
+  problem: z.string().describe("why it lacks the network, its tie, or cannot be the gateway").exactOptional(),
+  remedy: z.string().exactOptional(),
+  linksDown: z
+    .array(z.string())
+    .readonly()
+    .describe("the hosts to which its links have been down for some time"),
+});
+export type NetworkHost = z.infer<typeof NetworkHost>;
+
+/** A link of the answering host. */
+export const NetworkLink = z.strictObject({
+  host: z.string(),
+  hostName: z.string(),
+  state: z
+    .enum(["up", "standby", "down"])
+    .describe("standby: connected, but another tied host carries the frames"),
+  way: z.enum(["direct", "punched", "relayed"]).exactOptional(),
+  relayedBy: z.string().exactOptional(),
+  roundTripMs: z.number().exactOptional(),
+  reason: z.string().describe("why the link is down").exactOptional(),
+});
+export type NetworkLink = z.infer<typeof NetworkLink>;
+
+export const NetworkRow = z.strictObject({
+  id: z.string(),
+  name: z.string().describe("also the name of its bridge on every host"),
+  subnet: z
+    .string()
+    .describe("the addresses that the gateway hands out; absent if it extends a LAN")
+    .exactOptional(),
+  libvirt: z.string().describe("the libvirt network that follows its guests").exactOptional(),
+  isLimited: z.boolean().describe("only the listed hosts may take part"),
+  domains: Count,
+  hosts: z.array(NetworkHost).readonly(),
+  links: z.array(NetworkLink).readonly(),
+});
+export type NetworkRow = z.infer<typeof NetworkRow>;
+
+export const NetworkRemoved = z.strictObject({
+  name: z.string(),
+  pending: z
+    .array(z.string())
+    .readonly()
+    .describe("hosts that did not answer; they remove it when they are back"),
+});
+export type NetworkRemoved = z.infer<typeof NetworkRemoved>;
+
+/** What a migration would mean for one of the VM's networks. */
+export const PlanNetwork = z.strictObject({
+  network: z.string(),
+  keepsAddress: z.boolean(),
+  through: z.string().describe("the host through which its traffic would leave the network").exactOptional(),
+  detourMs: z.number().describe("what that adds to each round trip").exactOptional(),
+  says: z.string(),
+});
+export type PlanNetwork = z.infer<typeof PlanNetwork>;

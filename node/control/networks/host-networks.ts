@@ -1,0 +1,389 @@
+/**
+ * Keeps this host in the cluster's networks (NETWORKS.md). Whenever a record, a VM, a member or a link has changed, a
+ * pass sets up bridges, ties and gateways, tells the links whom to link with, and publishes the result. A host without
+ * networks makes one pass at its start, and none after that.
+ */
+
+import { isIPv4 } from "node:net";
+import { join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import {
+  cardsOn,
+  NAMED_HOSTS_MAX,
+  NETWORKS_PROTOCOL,
+  type NetworkView,
+  networksOfHost,
+  type Obstacle,
+  type Part,
+} from "../../../protocol/networks/records.ts";
+import { gatewayOf, isTied, type Liveness, needsLinks, peersOf } from "../../../protocol/networks/roles.ts";
+import { overlap } from "../../../protocol/networks/subnets.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { Turns } from "../../../storage/turns.ts";
+import type { NodeConfig } from "../../config/config.ts";
+import { hostPaths } from "../../config/host-paths.ts";
+import { isNetworkAllowed } from "../../config/networks-allowed.ts";
+import { hostSigner } from "../../network/host-signer.ts";
+import type { Identity } from "../../network/identity.ts";
+import type { KeyedNetwork } from "../../network/key-ring.ts";
+import { interfaceCalled, routes } from "../../system/interfaces.ts";
+import type { Log } from "../../system/log.ts";
+import type { Cluster } from "../cluster/cluster.ts";
+import type { ClusterView } from "../cluster-view.ts";
+import type { LinkPlan, LinkState, NetworkLinks } from "../switch/link-plan.ts";
+import { type Care, HostSetup } from "./host/host-setup.ts";
+import { NetworkRecords, type OwnRecord } from "./network-records.ts";
+import { NetworkUsage, type Usage } from "./network-usage.ts";
+import { DOWN_MAX, RECORD_PURPOSE, REMOVED_MAX } from "./signed-record.ts";
+
+export type HostNetworksDeps = {
+  identity: Identity;
+  network: KeyedNetwork;
+  gossip: Pick<ClusterView, "links" | "membership">;
+  cluster: Pick<Cluster, "members" | "onChange">;
+  metadata: Pick<Metadata, "domains" | "points">;
+  links: NetworkLinks;
+  log: Log;
+};
+
+/** `edit` returns the record that a user wants this host to have. `check` sees what became of it, and may throw. */
+export type Change = {
+  edit(own: OwnRecord): Promise<OwnRecord>;
+  check?(parts: readonly Part[]): void;
+};
+
+/** How often the kernel's state is checked. Every fifth check is thorough. */
+const CHECK_EVERY_MS = 2_000;
+const THOROUGH_EVERY = 5;
+/** After its start, a host waits this long to hear of the gateway before it takes over. */
+const HEARING_MS = 20_000;
+const RIVAL_WAIT_MS = 3_000;
+/** After a failure as gateway or tied host, another host gets this long to stand in. */
+const RETRY_MS = 30_000;
+/** A link counts as down only after this long, so that a new or remade link is not reported. */
+const DOWN_AFTER_MS = 10_000;
+
+export class HostNetworks {
+  readonly records: NetworkRecords;
+  readonly setup: HostSetup;
+  readonly #deps: HostNetworksDeps;
+  readonly #self: string;
+  readonly #networksAllowed: readonly string[] | undefined;
+  readonly #usage: NetworkUsage;
+  readonly #turns = new Turns();
+  /** By network: why this host has failed as gateway or tied host, and when. */
+  readonly #failures = new Map<string, { obstacle: Obstacle; atMs: number }>();
+  /** By network: since when this gateway has a rival with an older claim. */
+  readonly #rivalsSinceMs = new Map<string, number>();
+  /** The plans that the links have, each with the index of its bridge. */
+  #planned: readonly { plan: LinkPlan; index: number | undefined }[] = [];
+  /** The pass that waits for its turn. Changes that come before it begins need no further one. */
+  #waiting: { done: Promise<void>; care: Care } | undefined;
+  #startedAtMs = 0;
+  #timer: NodeJS.Timeout | undefined;
+  #isRunning = false;
+
+  constructor(deps: HostNetworksDeps, config: NodeConfig) {
+    const { identity, network, gossip, metadata, log } = deps;
+    const [self, folder] = [identity.hostId, hostPaths(config.dataDir).networks];
+    this.#deps = deps;
+    this.#self = self;
+    this.#networksAllowed = config.migration.networksAllowed;
+    this.#usage = new NetworkUsage(metadata, self);
+    this.setup = new HostSetup({
+      self,
+      dataDir: config.dataDir,
+      folder,
+      libvirtSockets: config.libvirt.socketFolder,
+      log,
+    });
+    this.records = new NetworkRecords({
+      self,
+      file: join(folder, "records.json"),
+      sign: hostSigner(identity.privateKey, RECORD_PURPOSE),
+      network,
+      links: gossip.links,
+      membership: gossip.membership,
+      log,
+      // A gateway announces its MAC address in a thorough pass. The news may be that a rival has given way.
+      onNews: () =>
+        this.#settle({ isThorough: this.records.own().parts.some((part) => part.gatewaySinceMs) }),
+    });
+  }
+
+  /** Brings the networks' bridges back. Call it before the network starts, and before any VM can be started. */
+  async start(): Promise<void> {
+    const { gossip, cluster, links } = this.#deps;
+    await this.records.serve();
+    this.#startedAtMs = performance.now();
+    this.#isRunning = true;
+    await this.#settle({ isThorough: true });
+    gossip.membership.onChange(() => this.#check());
+    cluster.onChange(() => this.#check());
+    links.onChange(() => this.#check({ isThorough: true }));
+    let checks = 0;
+    this.#timer = setInterval(() => {
+      checks += 1;
+      this.#check({ isThorough: checks % THOROUGH_EVERY === 0 });
+    }, CHECK_EVERY_MS).unref();
+  }
+
+  /** Ends the passes. Bridges, gateways and links stay. */
+  async stop(): Promise<void> {
+    this.#isRunning = false;
+    clearInterval(this.#timer);
+    await this.#turns.idle();
+    await this.records.stop();
+  }
+
+  /** Call this when a VM of this host has changed. */
+  changed(): void {
+    this.#usage.forget();
+    this.#check();
+  }
+
+  /** The cluster's networks, the oldest first. */
+  all(): NetworkView[] {
+    return this.records.view().networks;
+  }
+
+  links(network: string): LinkState[] {
+    return this.#deps.links.states().filter((link) => link.network === network);
+  }
+
+  /** Whether the host's connection comes from beyond a router, so that the host is probably in another LAN. */
+  isBeyondRouter(host: string): boolean {
+    const ip = this.#deps.gossip.links.existing(host, NETWORKS_PROTOCOL)?.remoteIp;
+    if (ip === undefined || !isIPv4(ip) || ip.startsWith("127.")) return false;
+    return !routes().some(({ subnet, router }) => router === undefined && overlap(subnet, `${ip}/32`));
+  }
+
+  /** `isPatient`: just after the daemon's start, a host of which nothing was heard yet counts as there. */
+  livenessIn(network: string, { isPatient = true } = {}): Liveness {
+    const { membership } = this.#deps.gossip;
+    const isHearing = isPatient && performance.now() - this.#startedAtMs < HEARING_MS;
+    const linked = this.links(network).flatMap(({ peer, state }) => (state === "down" ? [] : [peer]));
+    const active = new Set([this.#self, ...membership.active()]);
+    return {
+      isActive: (host) => active.has(host),
+      isThere: (host) =>
+        active.has(host) || linked.includes(host) || (isHearing && membership.statusOf(host) === undefined),
+    };
+  }
+
+  /**
+   * Carries out a user's change. If its check fails, undoes it: no other host has heard of it then. Resolves when the
+   * members that answer have followed the change.
+   */
+  async change({ edit, check }: Change): Promise<void> {
+    await this.#turns.run(async () => {
+      const wanted = await edit(this.records.own());
+      this.#failures.clear();
+      try {
+        const own = await this.#realise(wanted, { isThorough: true });
+        check?.(own.parts);
+        await this.#publish(own);
+      } catch (error) {
+        await this.#pass({ isThorough: true });
+        throw error;
+      }
+    });
+    await Promise.all(this.#deps.gossip.membership.active().map((host) => this.records.compareWith(host)));
+  }
+
+  #check(care?: Care): void {
+    const { parts } = this.records.own();
+    if (parts.length > 0 || this.#planned.length > 0 || this.all().length > 0) void this.#settle(care);
+  }
+
+  /** Resolves after the next pass. Never rejects. */
+  #settle({ isThorough }: Care = { isThorough: false }): Promise<void> {
+    if (this.#waiting === undefined) {
+      const care = { isThorough };
+      const done = this.#turns.run(async () => {
+        this.#waiting = undefined;
+        if (this.#isRunning) await this.#pass(care);
+      });
+      this.#waiting = { done, care };
+    }
+    this.#waiting.care.isThorough ||= isThorough;
+    return this.#waiting.done;
+  }
+
+  async #pass(care: Care): Promise<void> {
+    // Without the records, the networks would look removed, and running VMs would lose their bridges.
+    if (this.records.isLost) return;
+    try {
+      await this.#publish(await this.#realise(this.records.own(), care));
+    } catch (error) {
+      this.#deps.log.error("this host's networks were not brought up to date", { error });
+    }
+  }
+
+  /** Sets this host up as `wanted` and the other hosts' records say. Returns what this host can then say of itself. */
+  async #realise(wanted: OwnRecord, care: Care): Promise<OwnRecord> {
+    const { networks, removed: ended } = this.records.view(wanted);
+    const isOurs = (id: string): boolean => wanted.parts.some((part) => part.id === id);
+    const removed = [...new Set([...wanted.removed, ...ended.filter(isOurs)])].slice(-REMOVED_MAX);
+    let parts = networksOfHost(networks, this.#self).map((network) => this.#partIn(network));
+    const kept = parts.filter((part) => !this.setup.owesLibvirt(part));
+    if (this.setup.hasOthers(kept)) {
+      const plans = this.#planned.map(({ plan }) => plan);
+      await this.#plan(plans.filter(({ network }) => kept.some(({ id }) => id === network)));
+      await this.setup.undoOthers(kept);
+    }
+    if (care.isThorough) this.#usage.forget();
+    const usage = parts.length === 0 ? undefined : await this.#usage.read();
+    parts = await inTurn(parts, (part) => this.#withBridge(part, usage!, care));
+    const viewOf = ({ id }: Part): NetworkView =>
+      this.records.view({ parts, removed }).networks.find((network) => network.id === id)!;
+    parts = await inTurn(parts, (part) => this.#withGateway(part, viewOf(part), care));
+    if (parts.every(({ gatewaySinceMs }) => gatewaySinceMs === undefined)) await this.setup.endForwarding();
+    // The links must know that this host is tied before the LAN is joined, or they could close a loop through the LAN.
+    await this.#plan(parts.flatMap((part) => (part.obstacle ? [] : [this.#planOf(part, viewOf(part))])));
+    parts = await inTurn(parts, (part) => this.#withTie(part));
+    return { parts, removed };
+  }
+
+  /** Returns this host's part in the network, without what each pass finds out anew. */
+  #partIn({ id, definition, hosts, parts }: NetworkView): Part {
+    const { isAttached = false, lan, gatewaySinceMs } = parts.find(({ host }) => host === this.#self) ?? {};
+    const added = [...(hosts ?? [])].filter((host) => !definition.hosts?.includes(host)).sort();
+    const down = this.links(id)
+      .filter(({ state, sinceMs }) => state === "down" && Date.now() - sinceMs > DOWN_AFTER_MS)
+      .map(({ peer }) => peer);
+    return {
+      id,
+      definition,
+      added: added.slice(0, NAMED_HOSTS_MAX),
+      isAttached,
+      ...(lan && { lan }),
+      ...(gatewaySinceMs !== undefined && { gatewaySinceMs }),
+      domains: 0,
+      wantsLinks: false,
+      down: down.sort().slice(0, DOWN_MAX),
+    };
+  }
+
+  async #withBridge(part: Part, usage: Usage, care: Care): Promise<Part> {
+    const obstacle = this.#prohibition(part) ?? (await this.setup.bridge(part, care));
+    const failure = this.#failures.get(part.id);
+    const lasting = failure && performance.now() - failure.atMs < RETRY_MS ? failure.obstacle : undefined;
+    const noExit = obstacle ? undefined : ((await this.setup.exitObstacle(part)) ?? lasting);
+    const found = {
+      ...part,
+      ...usage(part.definition),
+      ...(obstacle && { obstacle }),
+      ...(noExit && { noExit }),
+    };
+    if (!isTied(found)) await this.setup.untie(found);
+    return found;
+  }
+
+  #prohibition({ definition, isAttached }: Part): Obstacle | undefined {
+    const refused = cardsOn(definition).find((card) => !isNetworkAllowed(card, this.#networksAllowed));
+    if (isAttached || refused === undefined) return undefined;
+    return {
+      reason: `its migration.networksAllowed does not have ${refused}`,
+      remedy: `${toType`sojourn network attach ${definition.name}`} there takes part nevertheless`,
+    };
+  }
+
+  async #withGateway({ gatewaySinceMs, ...part }: Part, network: NetworkView, care: Care): Promise<Part> {
+    // A gateway does not give way to the old claim of a host that may be long dead.
+    const liveness = this.livenessIn(part.id, { isPatient: gatewaySinceMs === undefined });
+    // After a reboot this host's old claim counts as a new one, so that a host which has stood in stays the gateway.
+    const since = gatewaySinceMs !== undefined && this.setup.isGateway(part) ? gatewaySinceMs : Date.now();
+    const parts = network.parts.map((each) =>
+      each.host === this.#self && gatewaySinceMs !== undefined ? { ...each, gatewaySinceMs: since } : each,
+    );
+    const isChosen = gatewayOf({ ...network, parts }, liveness) === this.#self;
+    if (isChosen) this.#rivalsSinceMs.delete(part.id);
+    else if (!this.#outwaitsRival(part)) {
+      await this.setup.endGateway(part);
+      return part;
+    }
+    const noExit = await this.setup.gateway(part, care);
+    if (noExit === undefined) return { ...part, gatewaySinceMs: since };
+    await this.setup.endGateway(part);
+    return this.#failed(part, noExit);
+  }
+
+  /** A gateway gives way only after a moment: a rival that has just rebooted is heard before its new record arrives. */
+  #outwaitsRival(part: Part): boolean {
+    if (part.obstacle || part.noExit || !this.setup.isGateway(part)) return false;
+    const sinceMs = this.#rivalsSinceMs.get(part.id) ?? performance.now();
+    this.#rivalsSinceMs.set(part.id, sinceMs);
+    return performance.now() - sinceMs < RIVAL_WAIT_MS;
+  }
+
+  async #withTie(part: Part): Promise<Part> {
+    const noExit = isTied(part) ? await this.setup.tie(part) : undefined;
+    if (noExit === undefined) return part;
+    await this.setup.untie(part);
+    return this.#failed(part, noExit);
+  }
+
+  #failed(part: Part, noExit: Obstacle): Part {
+    this.#failures.set(part.id, { obstacle: noExit, atMs: performance.now() });
+    return { ...part, noExit };
+  }
+
+  #planOf(part: Part, network: NetworkView): LinkPlan {
+    const { id, definition } = part;
+    const members = this.#deps.cluster.members().map(({ host }) => host);
+    const admitted = members.filter((host) => host !== this.#self && (network.hosts?.has(host) ?? true));
+    return {
+      network: id,
+      name: definition.name,
+      bridge: definition.name,
+      cardNetworks: cardsOn(definition),
+      isTied: isTied(part),
+      admitted,
+      peers: peersOf(network, this.#self).filter((host) => admitted.includes(host)),
+      isNeeded: needsLinks(part),
+    };
+  }
+
+  async #plan(plans: readonly LinkPlan[]): Promise<void> {
+    const planned = plans.map((plan) => ({ plan, index: interfaceCalled(plan.bridge)?.index }));
+    // A bridge that was made anew has lost the links' taps. Leave its network out once, so that they are made anew too.
+    const intact = planned.filter(({ plan, index }) =>
+      this.#planned.every((before) => before.plan.network !== plan.network || before.index === index),
+    );
+    if (intact.length < planned.length) await this.#deps.links.set(intact.map(({ plan }) => plan));
+    if (plans.length > 0) await this.setup.noteSwitch({ isWanted: true });
+    await this.#deps.links.set(plans);
+    if (plans.length === 0) await this.setup.noteSwitch({ isWanted: false });
+    this.#planned = planned;
+  }
+
+  async #publish(own: OwnRecord): Promise<void> {
+    const before = this.records.own().parts;
+    await this.records.publish(own);
+    for (const part of own.parts) {
+      const [role, known] = [roleOf(part), before.find(({ id }) => id === part.id)];
+      if (known !== undefined && roleOf(known) === role) continue;
+      const hindrance = part.obstacle ?? part.noExit;
+      this.#deps.log[hindrance ? "warn" : "info"]("this host's part in a network", {
+        network: part.definition.name,
+        role,
+        ...hindrance,
+      });
+    }
+  }
+}
+
+function roleOf(part: Part): string {
+  if (part.obstacle !== undefined) return "none";
+  if (part.noExit !== undefined) return "bridge only";
+  if (part.gatewaySinceMs !== undefined) return "gateway";
+  return isTied(part) ? "tied" : "bridge";
+}
+
+/** Maps the parts one after the other: they change the same host. */
+async function inTurn(parts: readonly Part[], map: (part: Part) => Promise<Part>): Promise<Part[]> {
+  const mapped: Part[] = [];
+  for (const part of parts) mapped.push(await map(part));
+  return mapped;
+}

@@ -1,0 +1,164 @@
+/**
+ * Makes a network's bridge on this host, and ties it to the host's own bridge in a LAN with a pair of veth interfaces.
+ * An interface is Sojourn's only if it has the network's alias; no other interface is changed or deleted.
+ */
+
+import { existsSync, writeFileSync } from "node:fs";
+import { commandLine, toType } from "../../../../protocol/command-text.ts";
+import type { Lan } from "../../../../protocol/networks/records.ts";
+import { sha256 } from "../../../network/signing.ts";
+import {
+  ALIAS_BEGINNING,
+  DEFAULT_ROUTE,
+  interfaceCalled,
+  neighbourMac,
+  routes,
+} from "../../../system/interfaces.ts";
+import { SUBNETS_MAX } from "../signed-record.ts";
+import { Hindered, ip } from "./programs.ts";
+import { hasAlias, scriptName, type UndoScripts } from "./undo-scripts.ts";
+
+/** A network on one host. */
+export type Site = { id: string; name: string; self: string };
+
+export function aliasOf({ id, self }: Site): string {
+  return `${ALIAS_BEGINNING}${id} ${self}`;
+}
+
+/** Returns the MAC address of the bridge while this host is not the gateway. */
+export function bridgeMac(site: Site): string {
+  return macOf("02", `${aliasOf(site)} bridge`);
+}
+
+/** Returns a MAC address that begins with the byte `first`, and depends only on `seed`. */
+export function macOf(first: string, seed: string): string {
+  return [first, ...hashOf(seed).slice(0, 10).match(/../g)!].join(":");
+}
+
+/** Throws Hindered if the network's name belongs to an interface that Sojourn has not made. */
+export function refuseForeign(site: Site, { hasLan }: { hasLan: boolean }): void {
+  const { name } = site;
+  const found = interfaceCalled(name);
+  if (found === undefined || found.alias === aliasOf(site)) return;
+  const otherName = "give the network another name";
+  if (found.ports === undefined)
+    throw new Hindered({ reason: `${name} is a network card`, remedy: otherName });
+  throw new Hindered({
+    reason: `it has a bridge ${name} of its own`,
+    remedy: hasLan
+      ? `if that is the same LAN, run ${toType`sojourn network attach ${name} --lan ${name}`} there; if not, ${otherName}`
+      : otherName,
+    isOtherLan: true,
+  });
+}
+
+/** Makes the bridge, or brings it up again. Call `refuseForeign` first. Throws Hindered. */
+export async function keepBridge(site: Site, scripts: UndoScripts): Promise<void> {
+  const { id, name } = site;
+  const [found, script] = [interfaceCalled(name), scriptName("5-bridge", id)];
+  // The kernel takes no alias at the creation. So the bridge gets its name last, and a crash leaves none without alias.
+  const early = `sjb${hashOf(aliasOf(site)).slice(0, 10)}`;
+  if (!scripts.has(script))
+    await scripts.write(script, [
+      deleteIfThere(early),
+      `if ${hasAlias(name, aliasOf(site))}; then ${commandLine`ip link del dev ${name}`}; fi`,
+    ]);
+  if (found?.isUp) return;
+  if (found === undefined) {
+    await ip(
+      ...(interfaceCalled(early) === undefined ? [] : [`link del dev ${early}`]),
+      `link add name ${early} address ${bridgeMac(site)} type bridge mcast_snooping 0`,
+      `link set dev ${early} alias "${aliasOf(site)}"`,
+      `link set dev ${early} name ${name}`,
+    );
+  }
+  keepHostOut(name);
+  await ip(`link set dev ${name} up`);
+}
+
+/** Joins the network's bridge to the LAN's, or does so again after the LAN's bridge was made anew. Throws Hindered. */
+export async function keepTie(site: Site, lanBridge: string, scripts: UndoScripts): Promise<void> {
+  const { mtu } = bridgeOfLan(lanBridge);
+  const [inLan, inNetwork] = tieEnds(site);
+  const isPlugged = (end: string, bridge: string): boolean => {
+    const { master, isUp = false } = interfaceCalled(end) ?? {};
+    return isUp && master === bridge;
+  };
+  const script = scriptName("3-tie", site.id);
+  if (isPlugged(inLan, lanBridge) && isPlugged(inNetwork, site.name) && scripts.has(script)) return;
+  await scripts.write(script, [deleteIfThere(inLan)]);
+  // A bridge takes the lowest MAC address and the lowest MTU of its ports. The new port must change neither.
+  const options = (end: string): string => `name ${end} address ${macOf("fe", end)} mtu ${mtu}`;
+  await ip(
+    ...(interfaceCalled(inLan) === undefined ? [] : [`link del dev ${inLan}`]),
+    `link add ${options(inLan)} type veth peer ${options(inNetwork)}`,
+  );
+  keepHostOut(inLan);
+  keepHostOut(inNetwork);
+  await ip(
+    `link set dev ${inNetwork} alias "${aliasOf(site)}" master ${site.name} up`,
+    `link set dev ${inLan} alias "${aliasOf(site)}" master ${lanBridge} up`,
+  );
+}
+
+/** Describes the LAN behind one of the host's own bridges. Throws Hindered. */
+export function lanAt(bridge: string): Lan {
+  bridgeOfLan(bridge);
+  const own = routes().filter(({ interfaceName }) => interfaceName === bridge);
+  const subnets = own.filter(({ router, subnet }) => router === undefined && !subnet.startsWith("169.254."));
+  const address = own.find(({ subnet }) => subnet === DEFAULT_ROUTE)?.router;
+  const router = address === undefined ? undefined : neighbourMac(address, bridge);
+  return {
+    bridge,
+    subnets: subnets.map(({ subnet }) => subnet).slice(0, SUBNETS_MAX),
+    ...(router && { router }),
+  };
+}
+
+/** Throws Hindered unless `name` is a bridge that Sojourn has not made. */
+export function bridgeOfLan(name: string): { mtu: number } {
+  const found = interfaceCalled(name);
+  if (found === undefined)
+    throw new Hindered({
+      reason: `it has no bridge ${name}`,
+      remedy: "`ip link show type bridge` lists its bridges",
+    });
+  if (found.ports === undefined) {
+    const remedy =
+      found.master === undefined
+        ? `put ${name} into a bridge in the host's network settings, and name that bridge`
+        : `name its bridge ${found.master}`;
+    throw new Hindered({ reason: `${name} is no bridge`, remedy });
+  }
+  if (found.alias.startsWith(ALIAS_BEGINNING))
+    throw new Hindered({ reason: `${name} is a network of the cluster`, remedy: "name a bridge in a LAN" });
+  return found;
+}
+
+/**
+ * Keeps the host itself out of the network. By default it would take an IPv6 address there, and would answer ARP for
+ * the addresses of its other interfaces, which a machine in the far LAN may have, too.
+ */
+function keepHostOut(name: string): void {
+  const ipv6 = `/proc/sys/net/ipv6/conf/${name}/disable_ipv6`;
+  if (existsSync(ipv6)) writeFileSync(ipv6, "1");
+  writeFileSync(ipv4Setting(name, "arp_ignore"), "1");
+  writeFileSync(ipv4Setting(name, "rp_filter"), "1");
+}
+
+export function ipv4Setting(name: string, setting: string): string {
+  return `/proc/sys/net/ipv4/conf/${name}/${setting}`;
+}
+
+function tieEnds(site: Site): [inLan: string, inNetwork: string] {
+  const hash = hashOf(aliasOf(site)).slice(0, 10);
+  return [`sjl${hash}`, `sjn${hash}`];
+}
+
+function deleteIfThere(name: string): string {
+  return commandLine`if [ -e /sys/class/net/${name} ]; then ip link del dev ${name}; fi`;
+}
+
+function hashOf(text: string): string {
+  return sha256(Buffer.from(text)).toString("hex");
+}

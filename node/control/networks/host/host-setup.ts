@@ -1,0 +1,179 @@
+/**
+ * Brings this host's bridges, ties and gateways into the state that its parts in the networks describe. Every method
+ * may be called again and again: it looks at the kernel, and changes only what differs.
+ */
+
+import { join } from "node:path";
+import { messageOf } from "../../../../protocol/errors.ts";
+import type { Obstacle, Part } from "../../../../protocol/networks/records.ts";
+import { PID_FILE } from "../../../switch/orders.ts";
+import { switchFolder } from "../../../switch/switch-folder.ts";
+import { interfaceCalled } from "../../../system/interfaces.ts";
+import type { Log } from "../../../system/log.ts";
+import { OBSTACLE_LENGTH_MAX } from "../signed-record.ts";
+import { aliasOf, bridgeOfLan, keepBridge, keepTie, refuseForeign, type Site } from "./bridges.ts";
+import { keepForwarding, keepGateway, refuseOverlap } from "./gateway.ts";
+import { LibvirtNetworks } from "./libvirt-networks.ts";
+import { Hindered } from "./programs.ts";
+import { endProcess, networkOfScript, scriptName, UndoScripts } from "./undo-scripts.ts";
+
+export type HostSetupOptions = {
+  self: string;
+  dataDir: string;
+  folder: string;
+  libvirtSockets: string;
+  log: Log;
+};
+
+/** `isThorough`: also check what only another program can tell, such as libvirt's networks and the firewall's rules. */
+export type Care = { isThorough: boolean };
+
+export class HostSetup {
+  readonly libvirt: LibvirtNetworks;
+  readonly #options: HostSetupOptions;
+  readonly #scripts: UndoScripts;
+  /** By network: what the last check of libvirt's network has found. */
+  readonly #libvirtChecks = new Map<string, Obstacle | undefined>();
+
+  constructor(options: HostSetupOptions) {
+    this.#options = options;
+    this.#scripts = new UndoScripts(join(options.folder, "undo"));
+    this.libvirt = new LibvirtNetworks(options.libvirtSockets, this.#scripts);
+  }
+
+  /** Whether this host has changed its network for a network that is not in `parts`. */
+  hasOthers(parts: readonly Part[]): boolean {
+    return this.#scriptsOfOthers(parts).length > 0;
+  }
+
+  /** Whether this host's own libvirt network was stopped for the network, and a user has taken that back. */
+  owesLibvirt({ id, isAttached }: Part): boolean {
+    return !isAttached && this.#scripts.has(scriptName("6-libvirt-start", id));
+  }
+
+  /** Undoes all changes for networks that are not in `parts`. Throws Hindered. */
+  async undoOthers(parts: readonly Part[]): Promise<void> {
+    for (const name of this.#scriptsOfOthers(parts)) await this.#scripts.undo(name);
+  }
+
+  /** Makes the network's bridge. Returns why that is not possible. */
+  bridge(part: Part, care: Care): Promise<Obstacle | undefined> {
+    const { lan, definition } = part;
+    const site = this.#siteOf(part);
+    return obstacleOf(async () => {
+      // libvirt starts its networks only when it is first asked something.
+      if (
+        lan !== undefined &&
+        definition.libvirt !== undefined &&
+        care.isThorough &&
+        !interfaceCalled(lan.bridge)
+      )
+        await this.libvirt.ownerOf(lan.bridge).catch(() => undefined);
+      if (lan?.bridge === site.name) return void bridgeOfLan(site.name);
+      const make = async (): Promise<void> => {
+        refuseForeign(site, { hasLan: definition.subnet === undefined });
+        await keepBridge(site, this.#scripts);
+      };
+      if (lan === undefined && definition.libvirt !== undefined) await this.#followLibvirt(part, make, care);
+      await make();
+    });
+  }
+
+  /** Returns why this host could not be tied to the LAN, or be the gateway, as far as that is known without trying. */
+  exitObstacle({ lan, definition: { name, subnet } }: Part): Promise<Obstacle | undefined> {
+    return obstacleOf(async () => {
+      if (lan !== undefined) bridgeOfLan(lan.bridge);
+      if (subnet !== undefined) refuseOverlap({ name, subnet });
+    });
+  }
+
+  /** Joins the network's bridge to the LAN. Returns why that is not possible. */
+  tie(part: Part): Promise<Obstacle | undefined> {
+    const [site, bridge] = [this.#siteOf(part), part.lan!.bridge];
+    return obstacleOf(async () => {
+      if (bridge !== site.name) await keepTie(site, bridge, this.#scripts);
+    });
+  }
+
+  /** Throws Hindered. */
+  untie({ id }: Part): Promise<void> {
+    return this.#scripts.undo(scriptName("3-tie", id));
+  }
+
+  /** Whether this host has been the network's gateway since it booted, and still is. */
+  isGateway({ id }: Part): boolean {
+    return this.#scripts.has(scriptName("1-gateway", id));
+  }
+
+  /** Makes this host the gateway. Returns why that is not possible. */
+  gateway(part: Part, care: Care): Promise<Obstacle | undefined> {
+    const gateway = { ...this.#siteOf(part), subnet: part.definition.subnet!, folder: this.#options.folder };
+    return obstacleOf(async () => {
+      await keepGateway(gateway, this.#scripts, care);
+      await keepForwarding(this.#scripts);
+    });
+  }
+
+  /** Throws Hindered. */
+  endGateway({ id }: Part): Promise<void> {
+    return this.#scripts.undo(scriptName("1-gateway", id));
+  }
+
+  /** Turns forwarding off again where it was turned on for the gateways. Throws Hindered. */
+  async endForwarding(): Promise<void> {
+    for (const name of this.#scripts.names())
+      if (name.startsWith("2-forwarding")) await this.#scripts.undo(name);
+  }
+
+  /** Call this before the links get their first plan, and after their last. The links end their process themselves. */
+  async noteSwitch({ isWanted }: { isWanted: boolean }): Promise<void> {
+    const script = scriptName("0-switch", "all");
+    if (!isWanted) return this.#scripts.forget(script);
+    const folder = switchFolder(this.#options.dataDir);
+    if (!this.#scripts.has(script))
+      await this.#scripts.write(script, endProcess(join(folder, PID_FILE), folder));
+  }
+
+  async #followLibvirt(part: Part, makeBridge: () => Promise<void>, { isThorough }: Care): Promise<void> {
+    const [site, libvirt] = [this.#siteOf(part), part.definition.libvirt!];
+    if (isThorough || !this.#libvirtChecks.has(part.id)) {
+      const found = await obstacleOf(async () => {
+        if (!(await this.libvirt.makeWay(site, libvirt, part))) return;
+        await makeBridge();
+        await this.libvirt.lead(site, libvirt);
+      });
+      // A libvirt that restarts is no reason to cut off the guests that run on the bridge.
+      const isPassing =
+        found?.isOtherLan === undefined && interfaceCalled(site.name)?.alias === aliasOf(site);
+      if (found !== undefined && isPassing)
+        this.#options.log.warn("libvirt's network was not checked", { network: site.name, ...found });
+      this.#libvirtChecks.set(part.id, isPassing ? undefined : found);
+    }
+    const obstacle = this.#libvirtChecks.get(part.id);
+    if (obstacle !== undefined) throw new Hindered(obstacle);
+  }
+
+  #scriptsOfOthers(parts: readonly Part[]): string[] {
+    return this.#scripts.names().filter((name) => {
+      const network = networkOfScript(name);
+      return network !== undefined && !parts.some(({ id }) => id === network);
+    });
+  }
+
+  #siteOf({ id, definition }: Part): Site {
+    return { id, name: definition.name, self: this.#options.self };
+  }
+}
+
+/** Runs `work`, and returns why it has failed, in words that fit into a record. */
+async function obstacleOf(work: () => Promise<void>): Promise<Obstacle | undefined> {
+  try {
+    await work();
+    return undefined;
+  } catch (error) {
+    const remedy = "`sojourn doctor` checks what networks need";
+    const found = error instanceof Hindered ? error.obstacle : { reason: messageOf(error), remedy };
+    const short = (text: string): string => text.slice(0, OBSTACLE_LENGTH_MAX);
+    return { ...found, reason: short(found.reason), remedy: short(found.remedy) };
+  }
+}

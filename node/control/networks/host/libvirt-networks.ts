@@ -1,0 +1,105 @@
+/**
+ * Makes a libvirt network, such as `default`, follow its guests. On a host that is not tied, a transient libvirt
+ * network of that name leads to the bridge of the cluster's network. libvirt's stored definition stays as it is, and
+ * counts again when the transient one ends.
+ */
+
+import { existsSync } from "node:fs";
+import { join } from "node:path";
+import { commandLine, toType } from "../../../../protocol/command-text.ts";
+import { isPlainName } from "../../../../protocol/names.ts";
+import { elementsAt, parseXml, textAt } from "../../../hypervisors/libvirt/xml.ts";
+import { interfaceCalled } from "../../../system/interfaces.ts";
+import type { Site } from "./bridges.ts";
+import { Hindered, runProgram } from "./programs.ts";
+import { scriptName, type UndoScripts } from "./undo-scripts.ts";
+
+/** `isBridged`: the network only names a bridge that libvirt has not made. */
+type Described = { uuid: string; bridge: string | undefined; isBridged: boolean };
+
+export class LibvirtNetworks {
+  readonly #socketFolder: string;
+  readonly #scripts: UndoScripts;
+
+  constructor(socketFolder: string, scripts: UndoScripts) {
+    this.#socketFolder = socketFolder;
+    this.#scripts = scripts;
+  }
+
+  /** Returns the name of the libvirt network that has made this bridge. Throws Hindered. */
+  async ownerOf(bridge: string): Promise<string | undefined> {
+    if (this.#uri() === undefined) return undefined;
+    for (const name of (await this.#names()).filter(isPlainName)) {
+      const described = await this.#describe(name);
+      if (described.bridge === bridge && !described.isBridged) return name;
+    }
+    return undefined;
+  }
+
+  /**
+   * Stops this host's own libvirt network of that name, if a user has asked for that and no guest is on it. Returns
+   * whether `lead` has to follow. Throws Hindered.
+   */
+  async makeWay(site: Site, libvirt: string, { isAttached }: { isAttached: boolean }): Promise<boolean> {
+    if (this.#uri() === undefined) return false;
+    if (!(await this.#names()).includes(libvirt)) return true;
+    const { bridge = "", isBridged } = await this.#describe(libvirt);
+    if (isBridged && bridge === site.name) return false;
+    const attach = toType`sojourn network attach ${site.name}`;
+    const reason = `libvirt has a network ${libvirt} of its own there`;
+    if (!isAttached) throw new Hindered({ reason, remedy: `${attach} there replaces it`, isOtherLan: true });
+    // Older versions of libvirt put a port of their own into the bridge.
+    const guests = interfaceCalled(bridge)?.ports?.filter((port) => port !== `${bridge}-nic`) ?? [];
+    if (guests.length > 0) {
+      const remedy = `shut down the guests on ${bridge}, and run ${attach} there`;
+      throw new Hindered({ reason: `${reason}, which is in use`, remedy, isOtherLan: true });
+    }
+    await this.#scripts.write(scriptName("6-libvirt-start", site.id), [
+      `${this.#line("net-start", libvirt)} >/dev/null 2>&1 || true`,
+    ]);
+    await this.#virsh("net-destroy", libvirt);
+    return true;
+  }
+
+  /** Starts the transient libvirt network that leads to the site's bridge. Throws Hindered. */
+  async lead(site: Site, libvirt: string): Promise<void> {
+    const isDefined = (await this.#names("--all")).includes(libvirt);
+    const uuid = isDefined ? `<uuid>${(await this.#describe(libvirt)).uuid}</uuid>` : "";
+    await this.#scripts.write(scriptName("4-libvirt", site.id), [
+      `if ${this.#line("net-dumpxml", libvirt)} 2>/dev/null | grep -q "<forward mode='bridge'"; then`,
+      `  ${this.#line("net-destroy", libvirt)} >/dev/null 2>&1 || true`,
+      "fi",
+    ]);
+    const xml = `<network><name>${libvirt}</name>${uuid}<forward mode='bridge'/><bridge name='${site.name}'/></network>`;
+    // virsh wants a file, and cannot open the socket that Node gives a child as its input. A pipe will do.
+    await runProgram("sh", ["-c", `cat | ${this.#line("net-create", "/dev/stdin")}`], xml);
+  }
+
+  async #names(...options: readonly string[]): Promise<string[]> {
+    return (await this.#virsh("net-list", "--name", ...options)).split("\n").filter((name) => name !== "");
+  }
+
+  async #describe(name: string): Promise<Described> {
+    const network = parseXml(await this.#virsh("net-dumpxml", name));
+    return {
+      uuid: textAt(network, "uuid"),
+      bridge: elementsAt(network, "bridge")[0]?.attributes.name,
+      isBridged: elementsAt(network, "forward")[0]?.attributes.mode === "bridge",
+    };
+  }
+
+  #virsh(...words: readonly string[]): Promise<string> {
+    return runProgram("virsh", ["--quiet", "--connect", this.#uri()!, ...words]);
+  }
+
+  #line(...words: readonly string[]): string {
+    return commandLine`virsh --quiet --connect ${this.#uri()!} ${words}`;
+  }
+
+  /** Undefined if this host has no libvirt. */
+  #uri(): string | undefined {
+    const sockets = ["virtqemud-sock", "libvirt-sock"].map((name) => join(this.#socketFolder, name));
+    const socket = sockets.find((path) => existsSync(path));
+    return socket && `qemu+unix:///system?socket=${socket}`;
+  }
+}

@@ -1,0 +1,89 @@
+/**
+ * Before Sojourn changes this host's network, it writes a shell script that undoes the change. The daemon runs the
+ * script when the change is no longer wanted, also after its own crash. The Debian package runs all scripts when it is
+ * purged, at which time Sojourn's program is gone. A script does nothing after a reboot, which has undone the change.
+ */
+
+import { existsSync, readdirSync, readFileSync } from "node:fs";
+import { mkdir, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { commandLine } from "../../../../protocol/command-text.ts";
+import { replaceFile } from "../../../system/replace-file.ts";
+import { runProgram } from "./programs.ts";
+
+const BOOT_ID = "/proc/sys/kernel/random/boot_id";
+
+/** The scripts must run in this order, which is that of their names. */
+const KINDS = [
+  "0-switch",
+  "1-gateway",
+  "2-forwarding",
+  "3-tie",
+  "4-libvirt",
+  "5-bridge",
+  "6-libvirt-start",
+] as const;
+type Kind = (typeof KINDS)[number];
+
+/** Returns the name of the script for one kind of change. `subject`: a network's id, or an interface's name. */
+export function scriptName(kind: Kind, subject: string): string {
+  return `${kind}.${subject}.sh`;
+}
+
+/** Returns the id of the network whose change the script undoes; undefined if it serves all networks. */
+export function networkOfScript(name: string): string | undefined {
+  return /\.([0-9a-f]{32})\.sh$/.exec(name)?.[1];
+}
+
+export class UndoScripts {
+  readonly #folder: string;
+
+  constructor(folder: string) {
+    this.#folder = folder;
+  }
+
+  names(): string[] {
+    const all = existsSync(this.#folder) ? readdirSync(this.#folder) : [];
+    return all.filter((name) => name.endsWith(".sh")).sort();
+  }
+
+  /** Whether the script was written since the host booted. */
+  has(name: string): boolean {
+    const path = join(this.#folder, name);
+    return existsSync(path) && readFileSync(path, "utf8").startsWith(head());
+  }
+
+  /** `lines` must do no harm if the change was never made, or only in part. */
+  async write(name: string, lines: readonly string[]): Promise<void> {
+    await mkdir(this.#folder, { recursive: true, mode: 0o700 });
+    await replaceFile(join(this.#folder, name), `${head()}${lines.join("\n")}\n`);
+  }
+
+  /** Deletes the script of a change that has been undone in another way. */
+  forget(name: string): Promise<void> {
+    return rm(join(this.#folder, name), { force: true });
+  }
+
+  /** Runs the script and deletes it. Throws Hindered, and keeps the script then. */
+  async undo(name: string): Promise<void> {
+    if (this.has(name)) await runProgram("sh", ["-e", join(this.#folder, name)]);
+    await this.forget(name);
+  }
+}
+
+/** Returns lines of shell that end the process in `pidFile`, if its command line still has the word `mark`. */
+export function endProcess(pidFile: string, mark: string): string[] {
+  return [
+    commandLine`pid=$(cat ${pidFile} 2>/dev/null || true)`,
+    commandLine`if grep -qsF ${mark} "/proc/\${pid:-0}/cmdline"; then kill "$pid"; fi`,
+  ];
+}
+
+function head(): string {
+  return `${commandLine`grep -qx ${readFileSync(BOOT_ID, "utf8").trim()} ${BOOT_ID}`} || exit 0\n`;
+}
+
+/** Returns a shell condition: the interface exists, and has this alias. */
+export function hasAlias(name: string, alias: string): string {
+  return commandLine`grep -qsx ${alias} /sys/class/net/${name}/ifalias`;
+}

@@ -1,0 +1,280 @@
+/** Checks and carries out a user's changes of networks: `create`, `attach`, `detach` and `remove`. */
+
+import { randomInt } from "node:crypto";
+import { toType } from "../../../protocol/command-text.ts";
+import {
+  type Lan,
+  NAMED_HOSTS_MAX,
+  NETWORKS_MAX,
+  type NetworkDefinition,
+  type NetworkView,
+  networksOfHost,
+  type Obstacle,
+  type Part,
+} from "../../../protocol/networks/records.ts";
+import { isTied } from "../../../protocol/networks/roles.ts";
+import { freeSubnet, overlap } from "../../../protocol/networks/subnets.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { nearestName } from "../../system/nearest-name.ts";
+import { lanAt } from "./host/bridges.ts";
+import { routedSubnets } from "./host/gateway.ts";
+import { Hindered } from "./host/programs.ts";
+import type { HostNetworks } from "./host-networks.ts";
+import type { OwnRecord } from "./network-records.ts";
+import { networkIdOf } from "./signed-record.ts";
+
+export type NetworkCommandsDeps = {
+  networks: HostNetworks;
+  self: string;
+  nameOf(host: string): string;
+};
+
+/** `hosts` are ids. */
+export type NetworkWish = {
+  name: string;
+  lan?: string;
+  hosts?: readonly string[];
+  subnet?: string;
+  force?: boolean;
+};
+
+export class NetworkCommands {
+  readonly #deps: NetworkCommandsDeps;
+
+  constructor(deps: NetworkCommandsDeps) {
+    this.#deps = deps;
+  }
+
+  /** Finds a network by its name. This host's own comes first. Throws NETWORK_UNKNOWN. */
+  called(name: string): NetworkView {
+    const { networks, self } = this.#deps;
+    const all = networks.all();
+    const found = [...networksOfHost(all, self), ...all].find(({ definition }) => definition.name === name);
+    if (found !== undefined) return found;
+    const nearest = nearestName(
+      name,
+      all.map(({ definition }) => definition.name),
+    );
+    throw new NodeError("NETWORK_UNKNOWN", { network: name, ...(nearest !== undefined && { nearest }) });
+  }
+
+  /** Throws NETWORK_EXISTS, NETWORK_UNCHANGED. */
+  create({ name, lan: bridge, hosts, subnet }: NetworkWish): Promise<void> {
+    const { networks, self } = this.#deps;
+    return this.#change(name, async (own) => {
+      const all = networks.all();
+      if (all.some(({ definition }) => definition.name === name))
+        throw new NodeError("NETWORK_EXISTS", { network: name });
+      if (all.length >= NETWORKS_MAX)
+        throw hindered(
+          `the cluster has ${NETWORKS_MAX} networks`,
+          "`sojourn network remove NAME` makes room",
+        );
+      const lan = bridge === undefined ? undefined : freeLan(bridge, own);
+      const libvirt = lan && (await networks.setup.libvirt.ownerOf(lan.bridge));
+      const other = all.find(({ definition }) => libvirt !== undefined && definition.libvirt === libvirt);
+      if (other !== undefined) {
+        const { name: otherName } = other.definition;
+        throw hindered(
+          `libvirt's network ${libvirt} belongs to ${otherName}`,
+          `${toType`sojourn network attach ${otherName}`} joins that`,
+        );
+      }
+      const definition: NetworkDefinition = {
+        name,
+        createdBy: self,
+        createdAtMs: Date.now(),
+        ...(hosts && { hosts: namedHosts([self, ...hosts]) }),
+        ...(lan === undefined && { subnet: subnet ?? chooseSubnet(all) }),
+        ...(libvirt !== undefined && { libvirt }),
+      };
+      const role = lan === undefined ? { gatewaySinceMs: definition.createdAtMs } : { lan };
+      const part = { id: networkIdOf(definition), definition, added: [], isAttached: true, ...role };
+      return { ...own, parts: [...own.parts, { ...part, domains: 0, wantsLinks: false, down: [] }] };
+    });
+  }
+
+  /**
+   * With `hosts`, lets these hosts in. With `lan`, ties this host. With neither, makes this host take part although
+   * that replaces its libvirt network, or its settings do not allow the network. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED.
+   */
+  attach({ name, lan: bridge, hosts, force = false }: NetworkWish): Promise<void> {
+    const isForOthers = hosts !== undefined && bridge === undefined;
+    const edit = async (own: OwnRecord): Promise<OwnRecord> => {
+      const { network, part } = this.#partCalled(name, own);
+      if (hosts !== undefined && network.hosts === undefined)
+        throw hindered("every member is in it already", "leave --hosts out");
+      if (bridge !== undefined && network.definition.subnet !== undefined)
+        throw hindered(
+          "it has a gateway, whose DHCP server would answer in the LAN",
+          `${toType`sojourn network create NAME --lan ${bridge}`} makes a network of that LAN`,
+        );
+      if (bridge !== undefined && part.lan !== undefined && part.lan.bridge !== bridge)
+        throw hindered(
+          `this host is tied to it at ${part.lan.bridge}`,
+          `${toType`sojourn network detach ${name}`} first`,
+        );
+      const lan = bridge === undefined ? undefined : freeLan(bridge, without(own, part));
+      if (lan !== undefined && part.lan === undefined && !force) await this.#refuseOtherLan(network, lan);
+      const added = namedHosts([...part.added, ...(hosts ?? [])]);
+      return withPart(own, {
+        ...part,
+        added,
+        isAttached: part.isAttached || !isForOthers,
+        ...(lan && { lan }),
+      });
+    };
+    return this.#change(name, edit, { mustWork: !isForOthers });
+  }
+
+  /** Unties this host from the LAN, or gives it its own libvirt network back. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED. */
+  detach({ name, force = false }: NetworkWish): Promise<void> {
+    const { self } = this.#deps;
+    const edit = async (own: OwnRecord): Promise<OwnRecord> => {
+      const { network, part: tied } = this.#partCalled(name, own);
+      const { lan, ...part } = tied;
+      if (lan === undefined && part.isAttached && network.definition.libvirt !== undefined) {
+        if (part.domains > 0 && !part.obstacle && !force)
+          throw hindered("VMs of this host have a card on it", "move them to another host, or add --force");
+        return withPart(own, { ...part, isAttached: false });
+      }
+      if (lan === undefined)
+        throw hindered("this host is not tied to a LAN", "`sojourn network list` shows which hosts are");
+      const isLast = !network.parts.some((each) => each.host !== self && isTied(each));
+      // If the network's bridge is the LAN's own, this host's VMs stay in the LAN.
+      const losing = network.parts.filter(
+        ({ host, domains }) => domains > 0 && (host !== self || lan.bridge !== name),
+      );
+      if (isLast && losing.length > 0 && !force) {
+        const reason = `no other host is tied, so the VMs on ${this.#namesOf(losing)} would lose the LAN`;
+        throw hindered(reason, "attach another host of the LAN first, or add --force");
+      }
+      return withPart(own, { ...part, isAttached: false });
+    };
+    return this.#change(name, edit, { mustWork: false });
+  }
+
+  /** Removes the network from all hosts. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED. */
+  remove({ name, force = false }: NetworkWish): Promise<void> {
+    const edit = async (own: OwnRecord): Promise<OwnRecord> => {
+      const { network, part } = this.#partCalled(name, own);
+      // A VM on a host's own bridge, or on its own libvirt network, does not need the cluster's network.
+      const { libvirt } = network.definition;
+      const using = network.parts.filter(
+        ({ domains, lan, obstacle }) =>
+          domains > 0 && !obstacle && !(lan && (lan.bridge === name || libvirt)),
+      );
+      if (using.length > 0 && !force) {
+        const remedy = "`sojourn set VM --nic MAC=BRIDGE` moves a card elsewhere; --force cuts the VMs off";
+        throw hindered(`VMs on ${this.#namesOf(using)} have a card on it`, remedy);
+      }
+      return { ...own, removed: [...own.removed, part.id] };
+    };
+    return this.#change(name, edit, { mustWork: false });
+  }
+
+  async #change(
+    name: string,
+    edit: (own: OwnRecord) => Promise<OwnRecord>,
+    { mustWork = true } = {},
+  ): Promise<void> {
+    const { networks, self, nameOf } = this.#deps;
+    const check = (parts: readonly Part[]): void => {
+      const part = parts.find(({ definition }) => definition.name === name);
+      const isExitWanted = part?.lan !== undefined || networks.all().every(({ id }) => id !== part?.id);
+      const obstacle: Obstacle | undefined = part?.obstacle ?? (isExitWanted ? part?.noExit : undefined);
+      if (obstacle !== undefined) throw new Hindered(obstacle);
+    };
+    try {
+      await networks.change({ edit, ...(mustWork && { check }) });
+    } catch (cause) {
+      if (!(cause instanceof Hindered)) throw cause;
+      const { reason, remedy } = cause.obstacle;
+      throw new NodeError(
+        "NETWORK_UNCHANGED",
+        { network: name, host: nameOf(self), reason, remedy },
+        { cause },
+      );
+    }
+  }
+
+  #partCalled(name: string, own: OwnRecord): { network: NetworkView; part: Part } {
+    const network = this.called(name);
+    const part = own.parts.find(({ id }) => id === network.id);
+    if (part !== undefined) return { network, part };
+    const { self, nameOf } = this.#deps;
+    const letIn = toType`sojourn network attach ${name} --hosts ${nameOf(self)}`;
+    throw hindered(
+      "this host is not in it",
+      `run this on ${this.#namesOf(network.parts)}; ${letIn} there lets this host in`,
+    );
+  }
+
+  /** Two tied hosts never link, so guests would reach one LAN or the other by chance. */
+  async #refuseOtherLan(network: NetworkView, lan: Lan): Promise<void> {
+    const { networks, nameOf } = this.#deps;
+    const tied = network.parts.filter((part) => part.lan !== undefined);
+    if (tied.length > 0 && (await networks.setup.libvirt.ownerOf(lan.bridge)) !== undefined) {
+      const attach = toType`sojourn network attach ${network.definition.name}`;
+      throw hindered(`${lan.bridge} is libvirt's, and ends at this host`, `${attach}, without --lan`);
+    }
+    for (const { host, lan: other } of tied) {
+      const difference = differenceOf(lan, other!);
+      if (difference === undefined) continue;
+      const reason = `${lan.bridge} here and ${other!.bridge} at ${nameOf(host)} seem to be two LANs: ${difference}`;
+      throw hindered(
+        reason,
+        "only hosts of one LAN are tied, the others need no command; --force if it is one LAN",
+      );
+    }
+  }
+
+  #namesOf(parts: readonly { host: string }[]): string {
+    return parts
+      .map(({ host }) => this.#deps.nameOf(host))
+      .sort()
+      .join(", ");
+  }
+}
+
+function differenceOf(one: Lan, other: Lan): string | undefined {
+  const isShared = one.subnets.some((subnet) => other.subnets.some((each) => overlap(subnet, each)));
+  if (!isShared && one.subnets.length > 0 && other.subnets.length > 0)
+    return `they have ${one.subnets[0]} and ${other.subnets[0]}`;
+  if (one.router === undefined || other.router === undefined || one.router === other.router) return undefined;
+  return `their routers are ${one.router} and ${other.router}`;
+}
+
+/** Describes the LAN at the bridge. Two networks at one LAN would make a loop wherever both are tied. */
+function freeLan(bridge: string, own: OwnRecord): Lan {
+  const lan = lanAt(bridge);
+  const name = own.parts.find((part) => part.lan?.bridge === bridge)?.definition.name;
+  if (name !== undefined) throw hindered(`${bridge} is the LAN of ${name}`, `put the VMs on ${name}`);
+  return lan;
+}
+
+function chooseSubnet(networks: readonly NetworkView[]): string {
+  const taken = [...routedSubnets(), ...networks.flatMap(({ definition }) => definition.subnet ?? [])];
+  const subnet = freeSubnet(randomInt(2 ** 16), taken);
+  if (subnet === undefined)
+    throw hindered("this host has routes to all of 10.0.0.0/8", "name free addresses with --subnet");
+  return subnet;
+}
+
+function namedHosts(hosts: readonly string[]): string[] {
+  const all = [...new Set(hosts)].sort();
+  if (all.length > NAMED_HOSTS_MAX) throw hindered(`--hosts may name ${NAMED_HOSTS_MAX} hosts`, "name fewer");
+  return all;
+}
+
+function withPart(own: OwnRecord, part: Part): OwnRecord {
+  return { ...own, parts: own.parts.map((each) => (each.id === part.id ? part : each)) };
+}
+
+function without(own: OwnRecord, { id }: Part): OwnRecord {
+  return { ...own, parts: own.parts.filter((each) => each.id !== id) };
+}
+
+function hindered(reason: string, remedy: string): Hindered {
+  return new Hindered({ reason, remedy });
+}

@@ -1,0 +1,109 @@
+/**
+ * The bytes of a host's record of networks: JSON, followed by the host's signature. Fields that this version does not
+ * know are ignored, and stay in the bytes that are passed on.
+ */
+
+import { z } from "zod";
+import { ITEM_ID_SIZE } from "../../../protocol/members/exchange.ts";
+import { PLAIN_NAME } from "../../../protocol/names.ts";
+import {
+  BRIDGE_NAME,
+  type HostRecord,
+  NAMED_HOSTS_MAX,
+  NETWORK_NAME,
+  NETWORKS_MAX,
+  type NetworkDefinition,
+} from "../../../protocol/networks/records.ts";
+import { isGatewaySubnet } from "../../../protocol/networks/subnets.ts";
+import { type HostSigner, hostVerifier } from "../../network/host-signer.ts";
+import { sha256, verifyByHost } from "../../network/signing.ts";
+import { decodeJson, encodeJson } from "../peers/request.ts";
+
+export const RECORD_PURPOSE = "sojourn networks 1";
+export const RECORD_SIZE_MAX = 64 << 10;
+export const REMOVED_MAX = 128;
+export const DOWN_MAX = 8;
+export const SUBNETS_MAX = 8;
+export const OBSTACLE_LENGTH_MAX = 300;
+
+const SIGNATURE_SIZE = 64;
+
+const Host = z.string().min(1).max(64);
+const Hosts = z.array(Host).max(NAMED_HOSTS_MAX);
+const Id = z.string().regex(/^[0-9a-f]{32}$/);
+const Words = z.string().max(OBSTACLE_LENGTH_MAX);
+const Obstacle = z.object({ reason: Words, remedy: Words, isOtherLan: z.literal(true).exactOptional() });
+
+const Definition = z.object({
+  name: z.string().regex(NETWORK_NAME),
+  createdBy: Host,
+  createdAtMs: z.int().min(0),
+  hosts: Hosts.exactOptional(),
+  subnet: z.string().refine(isGatewaySubnet).exactOptional(),
+  libvirt: z.string().max(64).regex(PLAIN_NAME).exactOptional(),
+});
+
+const Lan = z.object({
+  bridge: z.string().regex(BRIDGE_NAME),
+  subnets: z.array(z.string().max(18)).max(SUBNETS_MAX),
+  router: z.string().max(17).exactOptional(),
+});
+
+const Part = z
+  .object({
+    id: Id,
+    definition: Definition,
+    added: Hosts,
+    isAttached: z.boolean(),
+    lan: Lan.exactOptional(),
+    gatewaySinceMs: z.int().min(0).exactOptional(),
+    noExit: Obstacle.exactOptional(),
+    obstacle: Obstacle.exactOptional(),
+    domains: z.int().min(0),
+    wantsLinks: z.boolean(),
+    down: z.array(Host).max(DOWN_MAX),
+  })
+  .refine(({ id, definition }) => id === networkIdOf(definition));
+
+const Record = z.object({
+  host: Host,
+  seq: z.int().min(0),
+  parts: z
+    .array(Part)
+    .max(NETWORKS_MAX)
+    .refine((parts) => new Set(parts.map(({ id }) => id)).size === parts.length),
+  removed: z.array(Id).max(REMOVED_MAX),
+});
+
+/** `id` is the hash of `bytes`, by which two hosts compare their records. */
+export type SignedRecord = { record: HostRecord; bytes: Uint8Array; id: string };
+
+const verify = hostVerifier(verifyByHost, RECORD_PURPOSE);
+
+export function networkIdOf(definition: NetworkDefinition): string {
+  const { name, createdBy, createdAtMs, hosts, subnet, libvirt } = definition;
+  return hashOf(encodeJson([name, createdBy, createdAtMs, hosts, subnet, libvirt]));
+}
+
+export function signRecord(record: HostRecord, sign: HostSigner): SignedRecord {
+  const body = encodeJson(record);
+  const bytes = Buffer.concat([body, sign(body)]);
+  return { record, bytes, id: hashOf(bytes) };
+}
+
+/** Returns the record, or the offence of the host that sent it. */
+export function readRecord(bytes: Uint8Array): SignedRecord | "malformed" | "forged" {
+  const body = bytes.subarray(0, -SIGNATURE_SIZE);
+  let record: HostRecord;
+  try {
+    record = Record.parse(decodeJson(body));
+  } catch {
+    return "malformed";
+  }
+  if (!verify(record.host, body, bytes.subarray(-SIGNATURE_SIZE))) return "forged";
+  return { record, bytes: Uint8Array.from(bytes), id: hashOf(bytes) };
+}
+
+function hashOf(bytes: Uint8Array): string {
+  return sha256(bytes).toString("hex", 0, ITEM_ID_SIZE);
+}

@@ -1,0 +1,87 @@
+/** Reads what the kernel says about this host's network interfaces and IPv4 routes. Changes nothing. */
+
+import { existsSync, readdirSync, readFileSync, readlinkSync } from "node:fs";
+import { basename, join } from "node:path";
+import { addressText, subnetText } from "../../protocol/networks/subnets.ts";
+
+/** Sojourn begins the alias of every interface that it makes for a network with these words. */
+export const ALIAS_BEGINNING = "sojourn network ";
+
+const IFF_UP = 1;
+
+export type Interface = {
+  /** Changes when the interface is deleted and made anew. */
+  index: number;
+  alias: string;
+  address: string;
+  mtu: number;
+  isUp: boolean;
+  /** The bridge of which this interface is a port. */
+  master: string | undefined;
+  /** Undefined if the interface is no bridge. */
+  ports: string[] | undefined;
+};
+
+/** `router` is absent if the subnet is on the interface itself. */
+export type Route = { interfaceName: string; subnet: string; router?: string };
+
+export const DEFAULT_ROUTE = "0.0.0.0/0";
+
+/** Returns undefined if the host has no such interface. `root`: the folder in which `sys` is. */
+export function interfaceCalled(name: string, root = "/"): Interface | undefined {
+  const path = (file: string): string => join(root, "sys/class/net", name, file);
+  const text = (file: string): string => readFileSync(path(file), "utf8").trim();
+  try {
+    return {
+      index: Number(text("ifindex")),
+      alias: text("ifalias"),
+      address: text("address"),
+      mtu: Number(text("mtu")),
+      isUp: (Number(text("flags")) & IFF_UP) !== 0,
+      master: existsSync(path("master")) ? basename(readlinkSync(path("master"))) : undefined,
+      ports: existsSync(path("brif")) ? readdirSync(path("brif")) : undefined,
+    };
+  } catch {
+    // The interface does not exist, or was deleted meanwhile.
+    return undefined;
+  }
+}
+
+/** Whether Sojourn has made the interface for one of the cluster's networks. */
+export function isNetworkInterface(name: string, root = "/"): boolean {
+  try {
+    return readFileSync(join(root, "sys/class/net", name, "ifalias"), "utf8").startsWith(ALIAS_BEGINNING);
+  } catch {
+    return false;
+  }
+}
+
+export function bridgeNames(root = "/"): string[] {
+  const folder = join(root, "sys/class/net");
+  return existsSync(folder)
+    ? readdirSync(folder).filter((name) => existsSync(join(folder, name, "brif")))
+    : [];
+}
+
+export function routes(): Route[] {
+  const number = (hex: string): number => Buffer.from(hex, "hex").readUInt32LE();
+  return rowsOf("/proc/net/route").map(
+    ([interfaceName = "", first = "", router = "", , , , , mask = ""]) => ({
+      interfaceName,
+      subnet: subnetText({ first: number(first), size: 2 ** 32 - number(mask) }),
+      ...(number(router) !== 0 && { router: addressText(number(router)) }),
+    }),
+  );
+}
+
+/** Returns the MAC address of a neighbour; undefined if this host has not spoken with it lately. */
+export function neighbourMac(address: string, interfaceName: string): string | undefined {
+  const row = rowsOf("/proc/net/arp").find((each) => each[0] === address && each[5] === interfaceName);
+  return row === undefined || Number(row[2]) === 0 ? undefined : row[3];
+}
+
+/** Reads a table of the kernel as rows of words, without its heading. */
+function rowsOf(path: string): string[][] {
+  const [, ...lines] = readFileSync(path, "latin1").trim().split("\n");
+  return lines.map((line) => line.trim().split(/\s+/));
+}

@@ -1,0 +1,140 @@
+/**
+ * The records from which every member learns the cluster's networks (NETWORKS.md). Each host signs one record, about
+ * itself. The record repeats the definition of each network that the host is in, so a network outlives its creator.
+ */
+
+import type { HostId } from "../messages.ts";
+
+export const NETWORKS_PROTOCOL = "/sojourn/networks/1.0.0";
+
+export const NETWORKS_MAX = 32;
+/** Most hosts that `--hosts` may name for one network. */
+export const NAMED_HOSTS_MAX = 64;
+
+/** A network's name is the name of its bridge. Linux allows 15 characters, and keeps `all` and `default` for itself. */
+export const NETWORK_NAME = /^(?!all$|default$)[A-Za-z][A-Za-z0-9_-]{0,14}$/;
+/** The name of an existing bridge, such as `br0` or `br0.100`. */
+export const BRIDGE_NAME = /^[A-Za-z0-9][A-Za-z0-9._-]{0,14}$/;
+
+/** The part of a network that never changes. Its hash is the network's id. */
+export type NetworkDefinition = {
+  readonly name: string;
+  readonly createdBy: HostId;
+  readonly createdAtMs: number;
+  /** The hosts that were in the network at first. Absent if every member is. */
+  readonly hosts?: readonly HostId[];
+  /** The addresses that the gateway hands out, such as `10.77.0.0/24`. Absent if the network extends a LAN. */
+  readonly subnet?: string;
+  /** The name of the libvirt network whose bridge is the LAN. */
+  readonly libvirt?: string;
+};
+
+/** A host's own bridge to a LAN. `subnets` and the MAC address of the `router` tell two LANs apart. */
+export type Lan = { readonly bridge: string; readonly subnets: readonly string[]; readonly router?: string };
+
+/** `isOtherLan`: the host has a bridge or a libvirt network of this name, on which a VM would run in another LAN. */
+export type Obstacle = { readonly reason: string; readonly remedy: string; readonly isOtherLan?: true };
+
+/** What one host says about its own part in one network. */
+export type Part = {
+  readonly id: string;
+  readonly definition: NetworkDefinition;
+  /** The hosts that were let in after the creation. */
+  readonly added: readonly HostId[];
+  /** A user of this host has created the network, or has attached the host to it. */
+  readonly isAttached: boolean;
+  /** Present if a user has tied the host to the network's LAN. */
+  readonly lan?: Lan;
+  /** Present while the host is the gateway. */
+  readonly gatewaySinceMs?: number;
+  /** Why the host cannot be the gateway, or why its tie to the LAN does not work. */
+  readonly noExit?: Obstacle;
+  /** Why the host does not have the network's bridge. */
+  readonly obstacle?: Obstacle;
+  /** How many of the host's own VMs have a card on the network. */
+  readonly domains: number;
+  /** The host has such a VM, or keeps recovery points of one. */
+  readonly wantsLinks: boolean;
+  /** The hosts to which a link has been down for some time. */
+  readonly down: readonly HostId[];
+};
+
+export type HostRecord = {
+  readonly host: HostId;
+  /** Of two records of one host, the one with the higher number counts. */
+  readonly seq: number;
+  readonly parts: readonly Part[];
+  /** The ids of removed networks. */
+  readonly removed: readonly string[];
+};
+
+export type HostPart = Part & { readonly host: HostId };
+
+/** A network, as the records of all hosts describe it. */
+export type NetworkView = {
+  readonly id: string;
+  readonly definition: NetworkDefinition;
+  /** The hosts that are in the network; undefined if every member is. */
+  readonly hosts: ReadonlySet<HostId> | undefined;
+  /** The parts of those hosts, ordered by the hosts' ids. */
+  readonly parts: readonly HostPart[];
+};
+
+/**
+ * Returns the networks that exist, the oldest first, and the ids of those that were removed. Only a host in a network
+ * can let another host in, take part, or remove the network. `self` also trusts the hosts that its own record names.
+ */
+export function networksIn(
+  records: readonly HostRecord[],
+  self: HostId,
+): { networks: NetworkView[]; removed: string[] } {
+  const partsById = new Map<string, HostPart[]>();
+  for (const { host, parts } of records.toSorted((a, b) => compareTexts(a.host, b.host))) {
+    for (const part of parts) partsById.set(part.id, [...(partsById.get(part.id) ?? []), { ...part, host }]);
+  }
+  const networks: NetworkView[] = [];
+  const removed: string[] = [];
+  for (const [id, all] of partsById) {
+    const { definition } = all[0]!;
+    const hosts = definition.hosts && hostsIn(definition.hosts, all, self);
+    const isIn = ({ host }: { host: HostId }): boolean => hosts?.has(host) ?? true;
+    const isRemover = (record: HostRecord): boolean =>
+      record.removed.includes(id) && (isIn(record) || record.host === self);
+    if (records.some(isRemover)) removed.push(id);
+    else if (all.some(isIn)) networks.push({ id, definition, hosts, parts: all.filter(isIn) });
+  }
+  networks.sort((a, b) => a.definition.createdAtMs - b.definition.createdAtMs || compareTexts(a.id, b.id));
+  return { networks, removed };
+}
+
+function hostsIn(first: readonly HostId[], parts: readonly HostPart[], self: HostId): Set<HostId> {
+  const hosts = new Set([...first, ...(parts.find(({ host }) => host === self)?.added ?? [])]);
+  // The loop also visits the hosts that it adds.
+  for (const host of hosts) {
+    for (const added of parts.find((part) => part.host === host)?.added ?? []) hosts.add(added);
+  }
+  return hosts;
+}
+
+/**
+ * Returns the networks in which `self` takes part. Two halves of a partition may each have created a network of one
+ * name. A host then stays in the network that it has, so that two LANs never merge.
+ */
+export function networksOfHost(networks: readonly NetworkView[], self: HostId): NetworkView[] {
+  const open = networks.filter(({ hosts }) => hosts?.has(self) ?? true);
+  const joined = open.filter(({ parts }) => parts.some(({ host }) => host === self));
+  const byName = new Map<string, NetworkView>();
+  for (const network of [...joined, ...open]) {
+    if (!byName.has(network.definition.name)) byName.set(network.definition.name, network);
+  }
+  return [...byName.values()].slice(0, NETWORKS_MAX);
+}
+
+/** Returns what a VM's card must be connected to, to be on the network. `migration.networksAllowed` has this form. */
+export function cardsOn({ name, libvirt }: NetworkDefinition): string[] {
+  return [`bridge:${name}`, ...(libvirt === undefined ? [] : [`network:${libvirt}`])];
+}
+
+function compareTexts(one: string, other: string): number {
+  return one < other ? -1 : Number(one > other);
+}
