@@ -439,6 +439,8 @@ export class HostDomains {
     await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
     if (shared === undefined) await this.layers.giveBack(record, await metadata.vbds.list(record.id));
+    // The VM's claims may lack layers that its settings name, as after the data folder has been moved.
+    await this.layers.claim(record.id, await this.layers.neededBy(record));
     await hypervisor.manager?.forget(record.id, shared && { files: shared });
     const left = await removeDomain(this.#deps, record.id, [...spared, ...(shared ?? [])]);
     await this.layers.forget(record.id);

@@ -27,6 +27,7 @@ import { otherFileOf, readHead } from "../../../../storage/blocks/qcow2-layout.t
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { lackFor, SmallDisk } from "../../../small-disk.ts";
 import { type MemoryConnection, MemoryHub } from "../../network/memory-network.ts";
 import { LayerHost, layersAt, qemuImg, recordOf, sha256Of } from "./layer-host.ts";
 
@@ -50,9 +51,9 @@ beforeEach(async () => {
   await startHosts("qemu");
 });
 
-async function startHosts(kind: "qemu" | "xen"): Promise<void> {
+async function startHosts(kind: "qemu" | "xen", betasFolder = folder): Promise<void> {
   const hub = new MemoryHub();
-  [alpha, beta] = [new LayerHost("alpha", folder, hub, kind), new LayerHost("beta", folder, hub, kind)];
+  [alpha, beta] = [new LayerHost("alpha", folder, hub, kind), new LayerHost("beta", betasFolder, hub, kind)];
   await beta.serve();
   for (const host of [alpha, beta]) await host.network.start();
 }
@@ -212,6 +213,35 @@ describe.skipIf(!isInstalled("qemu-img"))("a layer", () => {
     beta.limits.freeBytesMin = 1;
     expect((await alpha.send(record, "beta")).kind).toBe("there");
   });
+
+  it.skipIf(lackFor("ext4"))(
+    "keeps its part when the disk fills under it, and goes on from there",
+    async () => {
+      const disk = new SmallDisk("ext4");
+      try {
+        writeFileSync(base, randomBytes(12 * MIB));
+        await startHosts("qemu", disk.path);
+        const record = await alpha.takeOver(overlay("top.qcow2"));
+        let ballast: string | undefined;
+        const outcome = await alpha.send(record, "beta", {
+          onProgress: ({ doneBytes }) => {
+            if (doneBytes >= 8 * MIB) ballast ??= disk.fill();
+          },
+        });
+        expect(outcome).toMatchObject({
+          kind: "refused",
+          code: expect.stringMatching(/^(STORAGE_FAILED|DESTINATION_FULL)$/),
+        });
+        expect(layersAt(folderOnBeta(record))).toEqual([`.${namesOf(record)[0]}.part`]);
+        for (const path of [ballast, `${ballast}.rest`]) rmSync(path!);
+        const { sentBytes } = (await alpha.send(record, "beta")) as { sentBytes: number };
+        expect(sentBytes).toBeLessThan(11 * MIB);
+        expect(sha256Of(join(folderOnBeta(record), namesOf(record)[0]!))).toBe(sha256Of(base));
+      } finally {
+        disk.remove();
+      }
+    },
+  );
 
   it("does not get its name if its source changes while it is sent", async () => {
     const record = await alpha.takeOver(overlay("top.qcow2"));
