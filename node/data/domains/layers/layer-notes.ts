@@ -3,6 +3,7 @@
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
+import { storageErrorOf } from "../../../../storage/errors.ts";
 import { Turns } from "../../../../storage/turns.ts";
 import type { Log } from "../../../system/log.ts";
 import { replaceFile } from "../../../system/replace-file.ts";
@@ -51,7 +52,9 @@ export class LayerNotes {
       edit(next);
       const text = JSON.stringify(next);
       if (text === JSON.stringify(this.now)) return;
-      await replaceFile(this.#path, text);
+      await replaceFile(this.#path, text).catch((cause: unknown) => {
+        throw storageErrorOf(cause, "write");
+      });
       this.#notes = next;
     });
   }

@@ -9,6 +9,7 @@ import { basename, dirname } from "node:path";
 import { formatOfLayerName, type Layer } from "../../../../protocol/layers.ts";
 import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
 import { otherFileOf } from "../../../../storage/blocks/qcow2-layout.ts";
+import { errnoOf, storageErrorOf } from "../../../../storage/errors.ts";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import { KeyedLock } from "../../../../storage/turns.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -54,7 +55,7 @@ export class LayerStore {
           return note.identity === identity && note.over === over && isSameFile(other, path);
         }) ?? [];
       if (known !== undefined && knownPath === path) return known.sha256;
-      const sha256 = known?.sha256 ?? (await hashOf(source)).digest("hex");
+      const sha256 = known?.sha256 ?? (await sha256Now(source));
       if (identityOf(path) !== identity) {
         const remedy = "try again when no program writes to it any more";
         throw new NodeError("FILE_UNUSABLE", { path, reason: "it changed while it was read", remedy });
@@ -114,13 +115,16 @@ export class LayerStore {
    * kept for the next call. The caller holds `exclusive`. Throws `WrongLayer`.
    */
   async write({ layer, path, below }: Placed, fill: (writer: LayerWriter) => Promise<void>): Promise<void> {
-    await mkdir(dirname(path), { recursive: true, mode: 0o700 });
-    const writer = await LayerWriter.open(path, layer);
+    let writer: LayerWriter | undefined;
     try {
+      await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+      writer = await LayerWriter.open(path, layer);
       await fill(writer);
       await writer.finish(below);
+    } catch (error) {
+      throw error instanceof Error && "syscall" in error ? storageErrorOf(error, "write") : error;
     } finally {
-      await writer.close();
+      await writer?.close();
     }
     await this.#remember(path, { sha256: layer.sha256, over: undefined });
   }
@@ -141,6 +145,16 @@ export class LayerStore {
 function refuseOtherFiles({ layer, below, path }: Placed): void {
   const other = layer.format === "qcow2" ? otherFileOf(path, below) : undefined;
   if (other !== undefined) throw new WrongLayer(`it names a ${other} that is none of the VM's layers`);
+}
+
+async function sha256Now(source: LayerSource): Promise<string> {
+  try {
+    return (await hashOf(source)).digest("hex");
+  } catch (cause) {
+    const reason = `it cannot be read (${errnoOf(cause)})`;
+    const remedy = "the daemon's user must be able to read it";
+    throw new NodeError("FILE_UNUSABLE", { path: source.path, reason, remedy }, { cause });
+  }
 }
 
 function isSameFile(one: string, other: string): boolean {
