@@ -14,6 +14,8 @@ const PUNCH_PAUSE_MS = 10 * 60_000;
 const BEHIND_MS = 30_000;
 /** If a relay has not answered after this time and four round trips, the next one is asked as well. */
 const ASK_NEXT_MS = 400;
+/** No meeting is asked for with a host of an earlier version for this long. After its upgrade, it asks itself. */
+const EARLIER_VERSION_MS = 5 * 60_000;
 const RELAYS_ASKED_MAX = 16;
 /** The most telling obstacle first. */
 const OBSTACLES: readonly Obstacle[] = ["earlier-version", "not-carried", "unreachable", "no-relay"];
@@ -41,12 +43,15 @@ export class Relays {
   readonly #failedAtMs = new Map<string, number>();
   /** By peer: the relay of the last meeting, which both hosts can dial. */
   readonly #lastUsed = new Map<string, string>();
+  /** By peer: the answer that it runs an earlier version. */
+  readonly #earlier = new Map<string, { noWay: NoWay; atMs: number }>();
   /** Connections with hosts of an earlier version. A host that is upgraded makes a new one. */
   readonly #unable = new WeakSet<Connection>();
 
   constructor(deps: ReachDeps, options: ReachOptions) {
     this.#deps = deps;
     this.#options = options;
+    deps.network.onConnection(({ peer }) => this.#earlier.delete(peer));
   }
 
   /** The connections with the members that this host can dial, best first for a meeting with `host`. */
@@ -84,7 +89,9 @@ export class Relays {
     { lane, mayRelay = true, id }: Wish,
     tried: readonly Tried[],
   ): Promise<Appointment> {
-    const { nameOf, viewOf } = this.#deps;
+    const { nameOf, viewOf, clock } = this.#deps;
+    const earlier = this.#earlier.get(host);
+    if (earlier !== undefined && clock.nowMs() - earlier.atMs < EARLIER_VERSION_MS) throw earlier.noWay;
     const hasNoHole = tried.some(({ outcome }) => outcome === "no-hole");
     if (hasNoHole && !mayRelay) throw new NoWay("not-carried", "hole punching failed");
     const punches = !hasNoHole && this.mayPunch(host);
@@ -115,7 +122,11 @@ export class Relays {
       );
       if (appointment !== undefined) return appointment;
     }
-    return Promise.any(asked).catch(() => Promise.reject(summaryOf(failures)));
+    return Promise.any(asked).catch(() => {
+      const noWay = summaryOf(failures);
+      if (noWay.obstacle === "earlier-version") this.#earlier.set(host, { noWay, atMs: clock.nowMs() });
+      throw noWay;
+    });
   }
 
   report({ peer, relay, punches }: Appointment, outcome: Outcome): void {

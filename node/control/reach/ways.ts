@@ -25,6 +25,8 @@ import type { Obstacle } from "./requests.ts";
 const HEAD_START_MS = 500;
 /** Hosts that have had a direct connection meet only after dials have failed for this many dial timeouts. */
 const PATIENCE_DIALS = 15;
+/** The same for a host that answers, but refuses. */
+const REFUSED_DIALS = 3;
 const IMPROVE_DELAY = { firstMs: 10_000, maxMs: 10 * 60_000 };
 
 /** `sinceMs`: when the first of the failed dials began, in the time of `clock.nowMs()`. */
@@ -39,6 +41,7 @@ type Pair = {
   dialling?: Promise<Connection> | undefined;
   /** When the first of the dials began that have failed since the last connection. */
   failingSinceMs?: number | undefined;
+  wasRefused?: boolean;
   noWay?: NoWay | undefined;
   /** The attempts at a better way since the last meeting, and when the next one is due. */
   improvements: number;
@@ -68,8 +71,10 @@ export class Ways implements Detours {
 
   /** Whether hosts of other sites probably cannot dial this one. */
   isHidden(): boolean {
-    const { network, members } = this.#deps;
-    if (members().some((host) => this.hasMet(host))) return true;
+    const { network, members, links } = this.#deps;
+    // A host that members dial from behind their routers is not hidden, even if one of them has met it by mistake.
+    if (members().some((host) => this.hasMet(host)) && !members().some((host) => links.isHidden(host)))
+      return true;
     const announced = network.addresses().map(ipOf);
     // A DNS name may stand for the router's address.
     if (announced.includes(undefined)) return false;
@@ -137,6 +142,7 @@ export class Ways implements Detours {
     const pair = this.#pairOf(connection.peer);
     pair.last = isDirect(connection) ? "dialled" : "met";
     pair.failingSinceMs = undefined;
+    pair.wasRefused = false;
     pair.noWay = undefined;
     pair.improvements = 0;
     // The host that has asked for the meeting cannot dial this one, but this one may be able to dial it.
@@ -152,6 +158,7 @@ export class Ways implements Detours {
     const failed = (error: unknown): void => {
       if (links.existing(host, HOSTS_PROTOCOL) !== undefined) return;
       pair.failingSinceMs ??= startMs;
+      pair.wasRefused = isRefusal(error);
       pair.noWay ??= new NoWay("unreachable", messageOf(error));
     };
     const ended = (): void => {
@@ -164,13 +171,16 @@ export class Ways implements Detours {
     return dialling;
   }
 
-  #mayMeet(host: string, { last, failingSinceMs }: Pair): boolean {
+  #mayMeet(host: string, { last, failingSinceMs, wasRefused }: Pair): boolean {
     const { viewOf, clock } = this.#deps;
     if (this.#isOnThisMachine(host)) return false;
     const status = viewOf(host)?.status;
+    const failingMs = clock.nowMs() - (failingSinceMs ?? Number.POSITIVE_INFINITY);
+    // A member refuses a host that has just joined until gossip arrives. A stranger at the same private address goes on refusing.
+    if (wasRefused && failingMs < REFUSED_DIALS * this.#options.dialTimeoutMs) return false;
     if (this.isHidden()) return status !== "dead" && status !== "left";
     const patienceMs = this.#options.dialTimeoutMs * (last === "dialled" ? PATIENCE_DIALS : 0.9);
-    return status === "alive" && clock.nowMs() - (failingSinceMs ?? Number.POSITIVE_INFINITY) >= patienceMs;
+    return status === "alive" && failingMs >= patienceMs;
   }
 
   /** No router lies between this host and one that announces only loopback addresses. */

@@ -79,6 +79,19 @@ it.each([
   expect(alpha.reach.wayTo(beta.id)).toMatchObject({ kind: "none", obstacle });
 });
 
+it("a host of an earlier version is not called to meetings again and again", async () => {
+  const { alpha, beta, hub } = await hosts.start({
+    alpha: HIDDEN,
+    beta: { ...HIDDEN, isEarlierVersion: true },
+    hub: {},
+  });
+  await expect(alpha.connect(beta)).rejects.toThrow("earlier version");
+  await hub.stop();
+  await expect(alpha.connect(beta)).rejects.toThrow("earlier version");
+  alpha.aheadMs = 6 * 60_000;
+  await expect(alpha.connect(beta)).rejects.not.toThrow("earlier version");
+});
+
 it("when the month's bytes are used up, data is cut and refused until the next month, and control goes on", async () => {
   const limitBytes = 1 << 20;
   const relay = { bytesPerMonthMax: limitBytes };
