@@ -337,6 +337,13 @@ const Xen = z.strictObject({
   }),
 });
 
+const VolumeGroup = z.string().regex(/^\w[\w+.-]*(?:\/\w[\w+.-]*)?$/, {
+  message: "must be a name such as vg0, or vg0/pool for a thin pool, without /dev",
+});
+const ZfsDataset = z.string().regex(/^\w[\w:.-]*(?:\/\w[\w:.-]*)*$/, {
+  message: "must be a name such as tank or tank/vms, without /dev/zvol",
+});
+
 const Libvirt = z.strictObject({
   virsh: option(Path.default("virsh"), {
     description: "has no effect: Sojourn connects to libvirt's socket",
@@ -352,6 +359,16 @@ const Libvirt = z.strictObject({
     description: "folder in which the disks of libvirt's VMs are created when they arrive",
     reason: "libvirt's guests can open files there, and its default pool shows them",
     placeholder: "folder",
+  }),
+  volumeGroup: option(z.exactOptional(VolumeGroup), {
+    description:
+      "LVM volume group, or GROUP/POOL for a thin pool, in which the raw disks of libvirt's VMs get logical volumes when they arrive. Unless set, they get files",
+    placeholder: "name",
+  }),
+  zfsDataset: option(z.exactOptional(ZfsDataset), {
+    description:
+      "ZFS pool or dataset in which the raw disks of libvirt's VMs get zvols when they arrive. Unless set, they get files",
+    placeholder: "name",
   }),
 });
 
@@ -489,6 +506,12 @@ function crossCheck(config: Omit<Parsed, never>, context: z.RefinementCtx): void
       );
     }
     if (announce?.length === 0) refuse(["router", "openPorts"], `has no use while ${name}.announce is none`);
+  }
+  if (config.libvirt.volumeGroup !== undefined && config.libvirt.zfsDataset !== undefined) {
+    refuse(
+      ["libvirt", "zfsDataset"],
+      "cannot be set beside libvirt.volumeGroup: arriving disks go to one place",
+    );
   }
   if (migration.reconnectDelayMs.min > migration.reconnectDelayMs.max) {
     refuse(["migration", "reconnectDelayMs", "min"], "must not exceed migration.reconnectDelayMs.max");

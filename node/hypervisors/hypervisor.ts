@@ -11,6 +11,7 @@ import type { LowerFile } from "./backing-chain.ts";
 import type { ManagedOverlays, ReadOnlyFiles } from "./layer-support.ts";
 import type { ExtentFinder } from "./memory-extents.ts";
 import type { MemoryPass } from "./memory-passes.ts";
+import type { VolumeStore } from "./volume-stores.ts";
 
 /** The kinds of VMs. TypeScript refuses a table of hypervisors that lacks one of them. */
 export type HypervisorKind = "libvirt" | "qemu" | "wasm" | "xen";
@@ -274,6 +275,8 @@ export interface Manager {
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
    */
   arrivingFile(domain: string, vbd: string): string;
+  /** Where arriving raw disks get block devices in place of such files; undefined if the host's settings name none. */
+  readonly volumes: VolumeStore | undefined;
   /** Called when the last block of a VM that has arrived is on disk. Until then, the manager must not start it. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**

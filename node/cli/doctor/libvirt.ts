@@ -12,7 +12,9 @@ import { isRefusal, LibvirtError, unlessRefused } from "../../hypervisors/libvir
 import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
+import { type VolumeOptions, volumeStoreOf } from "../../hypervisors/volume-stores.ts";
 import { MARK } from "../../system/marked-file.ts";
+import { formatSize } from "../../system/sizes.ts";
 import type { Finding } from "./finding.ts";
 
 /** At most this many VMs are checked, to keep the output short. */
@@ -46,7 +48,7 @@ export async function examineLibvirt(
 
 async function examine(
   libvirt: Libvirt,
-  { imageFolder, dataDir }: { imageFolder: string; dataDir: string },
+  { imageFolder, dataDir, ...options }: LibvirtHostOptions & { dataDir: string },
   root: string,
 ): Promise<Finding[]> {
   const what = "libvirt";
@@ -58,7 +60,12 @@ async function examine(
       ? { what, state: "ok", found: `${found}, with Sojourn's hook` }
       : { what, ...lack, found: `${found}, ${lack.found}`, remedy: SETUP };
   const qemu = await unlessRefused(libvirt.qemuVersion());
-  return [hook, ...examineImageFolder(root, imageFolder), ...(await examineDomains(libvirt, qemu))];
+  return [
+    hook,
+    ...examineImageFolder(root, imageFolder),
+    ...(await examineVolumes(options)),
+    ...(await examineDomains(libvirt, qemu)),
+  ];
 }
 
 function lackOfHook(root: string, dataDir: string): Pick<Finding, "state" | "found" | "costs"> | undefined {
@@ -83,6 +90,22 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
       remedy: "create the folder, or name that of a pool with libvirt.imageFolder",
     },
   ];
+}
+
+async function examineVolumes(options: VolumeOptions): Promise<Finding[]> {
+  const what = "libvirt's volumes";
+  const store = volumeStoreOf(options);
+  if (store === undefined) return [];
+  try {
+    const { freeBytes } = await store.state();
+    return [{ what, state: "ok", found: `${store.title} has ${formatSize(freeBytes)} free` }];
+  } catch (error) {
+    if (!(error instanceof HypervisorError) || !("reason" in error.detail)) throw error;
+    const setting = options.volumeGroup === undefined ? "libvirt.zfsDataset" : "libvirt.volumeGroup";
+    const costs = "no domain of libvirt with a raw disk can arrive";
+    const remedy = `run this as root; mend ${store.title}, or name another with ${setting}`;
+    return [{ what, state: "missing", found: error.detail.reason, costs, remedy }];
+  }
 }
 
 /** Names each VM that Sojourn could not take over, with the line of its XML and the remedy. */

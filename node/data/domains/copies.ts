@@ -20,6 +20,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { Need, ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ArrivingNetworksDeps, refuseNetworks } from "./arriving-networks.ts";
+import { placeOf, refuseFullStore } from "./arriving-places.ts";
 import { KEPT_MAX } from "./kept-copies.ts";
 import { changeOf } from "./vbd-identity.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
@@ -88,10 +89,15 @@ export async function examineCopies(
   const places: Place[] = [];
   for (const vbd of domain.vbds) {
     const record = await metadata.vbds.get(domain.id, vbd.name);
-    const path = record?.path ?? newFileOf({ hypervisor, paths }, domain, vbd.name);
+    const path = await placeOf({ hypervisor, paths }, domain, { ...vbd, known: record?.path });
     places.push({ vbd, record, path });
   }
   const folder = hypervisor.manager && dirname(hypervisor.manager.arrivingFile(domain.id, ""));
+  const fileBytesMax = await refuseFullStore(
+    hypervisor,
+    places.map(({ vbd, path }) => ({ ...vbd, domain: domain.id, path })),
+    { hostName, dataBytes: bytesNeeded },
+  );
   const present = places.filter(({ path }) => existsSync(path));
   // True if this host may have a complete copy of the disk. If the VM's first migration to this host was aborted, its
   // copy was never complete, and any source may overwrite it without a proof.
@@ -102,7 +108,7 @@ export async function examineCopies(
     : undefined;
   if (doubt !== undefined) {
     refuseFixedPlaces(present, { domain, host: hostName, doubt });
-    const need = { diskBytes: bytesNeeded, memoryBytes, folder };
+    const need = { diskBytes: Math.min(bytesNeeded, fileBytesMax), memoryBytes, folder };
     await room.refuse(need, hypervisor);
     return { copies: places.map(() => ({ kind: "none" })), need, doubt };
   }
@@ -112,19 +118,9 @@ export async function examineCopies(
     copies.push(await examineCopy(place, { domain, replica, hostName }));
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
-  const need = { diskBytes: bytesNeeded - presentBytes, memoryBytes, folder };
+  const need = { diskBytes: Math.min(bytesNeeded - presentBytes, fileBytesMax), memoryBytes, folder };
   await room.refuse(need, hypervisor);
   return { copies, need };
-}
-
-/** Returns where this host creates the file of an arriving disk. */
-export function newFileOf(
-  { hypervisor, paths }: { hypervisor: Hypervisor; paths: Pick<HostPaths, "vbdFile"> },
-  domain: Pick<DomainDescription, "id" | "config">,
-  vbd: string,
-): string {
-  const format = qcow2Names(domain).includes(vbd) ? "qcow2" : "raw";
-  return hypervisor.manager?.arrivingFile(domain.id, vbd) ?? paths.vbdFile(domain.id, vbd, format);
 }
 
 /**
@@ -161,7 +157,7 @@ function refuseFixedPlaces(
   if (device !== undefined) {
     refuse(
       `${proof}, and a device such as ${device.path} cannot be kept beside a new copy`,
-      `if nobody needs that copy, ${toType`sojourn destroy ${domain.id} --purge`} on ${host} forgets the device; then migrate again`,
+      `if nobody needs that copy, ${toType`sojourn destroy ${domain.id} --purge`} on ${host} forgets the device, or deletes it if Sojourn has made it; then migrate again`,
     );
   }
   if (present.some(({ record }) => (record?.kept?.length ?? 0) >= KEPT_MAX)) {

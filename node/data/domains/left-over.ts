@@ -11,6 +11,7 @@ import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
+import { removeCopy } from "./arriving-places.ts";
 import { isOwnFile, type PurgeDeps, removeDomain } from "./purge.ts";
 
 type LeftOverDeps = PurgeDeps & { self: string };
@@ -71,7 +72,7 @@ export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promis
   for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
     for (const copy of kept) {
       const { path } = copy;
-      if (isOwnCopy(deps, vbd, copy)) await rm(path, { force: true });
+      if (isOwnCopy(deps, vbd, copy)) await removeCopy(deps.hypervisors.values(), { ...vbd, path });
       else if (existsSync(path)) left.push(path);
     }
     if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
@@ -88,7 +89,8 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
   const left: string[] = [];
   for (const { name, path } of await metadata.vbds.list(id)) {
     if (vbds.some((vbd) => vbd.name === name)) continue;
-    if (isOwnFile(deps, { domain: id, name, path })) await rm(path, { force: true });
+    if (isOwnFile(deps, { domain: id, name, path }))
+      await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
     else if (existsSync(path)) left.push(path);
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });

@@ -8,6 +8,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
+import { isOwnVolume, removeCopy } from "./arriving-places.ts";
 import { removeUndoLogs, setAsideFolders } from "./undo-files.ts";
 
 export type PurgeDeps = {
@@ -25,7 +26,7 @@ export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: Doma
 }
 
 /**
- * True if Sojourn has created the disk's file: in the VM's folder, or where a hypervisor wants arriving disks. A file
+ * True if Sojourn has created the disk's file or volume: in the VM's folder, or where a hypervisor wants arriving disks. A file
  * beside an older copy has a number after its name. Needs no record of the VM, which a first migration writes late.
  */
 export function isOwnFile(
@@ -33,6 +34,7 @@ export function isOwnFile(
   { domain, name, path }: Pick<VbdRecord, "domain" | "name" | "path">,
 ): boolean {
   if (dirname(path) === paths.domainFolder(domain)) return true;
+  if (isOwnVolume(hypervisors.values(), { domain, name, path })) return true;
   const plain = path.replace(/\.\d+$/, "");
   return [...hypervisors.values()].some(
     (hypervisor) => hypervisor.manager?.arrivingFile(domain, name) === plain,
@@ -54,7 +56,7 @@ export async function removeDomain(
   const left: string[] = [];
   for (const { name, path, kept = [] } of await metadata.vbds.list(id)) {
     if (isOwnFile(deps, { domain: id, name, path }) && !spared.includes(path))
-      await rm(path, { force: true });
+      await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
     else if (existsSync(path)) left.push(path);
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });

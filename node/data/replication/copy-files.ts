@@ -3,12 +3,11 @@
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import type { DomainDescription } from "../../../protocol/messages.ts";
-import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
-import { newFileOf } from "../domains/copies.ts";
+import { createCopy, placeOf } from "../domains/arriving-places.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { enlarge } from "../domains/resize-vbd.ts";
 
@@ -30,23 +29,25 @@ export async function prepareFiles(
   beforeGrowth: () => Promise<void>,
 ): Promise<{ vbds: VbdRecord[]; created: string[] }> {
   makeDomainFolder(paths, domain.id);
+  const hypervisor = domains.hypervisorFor(domain);
   const vbds: VbdRecord[] = [];
   const created: string[] = [];
   for (const { name, sizeBytes } of domain.vbds) {
     const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
+    const path = await placeOf({ hypervisor, paths }, domain, { name, sizeBytes, known: found?.path });
     // Drop the file's stored identity, so that a half-written file cannot be mistaken for a replica.
-    const { identity: _identity, ...known } = found ?? {
+    const { identity: _identity, ...stored } = found ?? {
       domain: domain.id,
       name,
       sizeBytes,
       exportToken: randomBytes(16).toString("hex"),
       identity: undefined,
-      path: newFileOf({ hypervisor: domains.hypervisorFor(domain), paths }, domain, name),
     };
-    if (!existsSync(known.path)) {
+    const known = { ...stored, path };
+    if (!existsSync(path)) {
       // Store the record before creating the file: a file without a record would block the next attempt.
-      if (found === undefined) await metadata.vbds.put(known, { sync: true });
-      await FileBlockStore.create(known.path, { sizeBytes }).close();
+      if (found?.path !== path) await metadata.vbds.put(known, { sync: true });
+      await createCopy(hypervisor, { ...known, sizeBytes });
       created.push(name);
     } else if (sizeOfPath(known.path) < sizeBytes) {
       await beforeGrowth();

@@ -1,13 +1,14 @@
 /** Finds and deletes the recovery points that `sojourn purge` offers: those that no running replication asks for. */
 
 import { existsSync } from "node:fs";
-import { rm } from "node:fs/promises";
 import { nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
+import { removeCopy } from "../domains/arriving-places.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { isOwnFile } from "../domains/purge.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
@@ -83,19 +84,24 @@ export async function discardReplica(deps: LeftOverDeps, domain: string): Promis
   const label = { domain, host: self, generation: 0, updatedAt: clock.wallMs() };
   await kept.commit(domain, { replicas: [{ ...label, state: "unknown", reason: "it was purged" }] });
   const files = await filesOf(deps, domain);
-  for (const { path, isOwn } of files) if (isOwn) await rm(path, { force: true });
+  for (const file of files) if (file.isOwn) await removeCopy([file.hypervisor], file);
   return files.flatMap(({ path, isOwn }) => (isOwn ? [] : [path]));
 }
 
 async function filesOf(
   { metadata, paths, domains }: LeftOverDeps,
   domain: string,
-): Promise<(VbdRecord & { isOwn: boolean })[]> {
+): Promise<(VbdRecord & { isOwn: boolean; hypervisor: Hypervisor })[]> {
   const record = await metadata.domains.get(domain);
   if (record === undefined) return [];
-  const hypervisors = new Map([[record.hypervisor, domains.hypervisor(record.hypervisor)]]);
+  const hypervisor = domains.hypervisor(record.hypervisor);
+  const hypervisors = new Map([[record.hypervisor, hypervisor]]);
   const files = await domains.vbds.vbdsOf(record);
-  return files.map((vbd) => ({ ...vbd, isOwn: isOwnFile({ metadata, paths, hypervisors }, vbd) }));
+  return files.map((vbd) => ({
+    ...vbd,
+    hypervisor,
+    isOwn: isOwnFile({ metadata, paths, hypervisors }, vbd),
+  }));
 }
 
 function generationOf(state: HeldState | undefined): number {

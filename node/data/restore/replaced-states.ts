@@ -67,8 +67,8 @@ export async function prepareReplaced(
     if (disk?.isFixed) {
       const store = openCopy({ path: from, sizeBytes: sizeOfPath(from) }, { readOnly: true });
       await copyToFile(store, image, meterAt(image, reserves)).finally(() => store.close());
-    } else if (disk === undefined && !isOwnFile(deps, vbd)) {
-      // The VM loses this disk. The user's own file or device stays as it is.
+    } else if (disk === undefined && !(isOwnFile(deps, vbd) && statSync(from).isFile())) {
+      // The VM loses this disk. A device, or the user's own file, stays as it is.
       await symlink(from, image);
     } else if (dirname(from) === paths.domainFolder(id)) renames.push({ from, to: image });
     else {

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { Layers, parseSettings, Qcow2Names } from "../settings.ts";
+import type { VolumeOptions } from "../volume-stores.ts";
 
 const XML_MAX = 256 << 10;
 /** Maximum size of a VM's snapshot records: half of the 1 MiB that all its settings together may have. */
@@ -52,7 +53,7 @@ export function parseLibvirtConfig(text: string): LibvirtConfig {
 }
 
 /** Options from the host's own configuration. */
-export type LibvirtHostOptions = {
+export type LibvirtHostOptions = VolumeOptions & {
   /** The folder with libvirt's sockets. */
   socketFolder: string;
   /** Where the disks of arriving VMs are created. libvirt's guests must be able to open files there. */

@@ -33,6 +33,7 @@ import { refuseOldQemu } from "../qemu/version.ts";
 import { connectVbds, removeTrackers } from "../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
+import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
 import { Arrivals, pathsOf } from "./arrivals.ts";
 import type { LibvirtConfig } from "./config.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
@@ -120,6 +121,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly files: LibvirtLayers;
   readonly overlays: LibvirtLayers;
   readonly cpuCap: GuardedCap<LibvirtCapNote>;
+  readonly volumes: VolumeStore | undefined;
 
   constructor(deps: LibvirtHypervisorOptions) {
     this.#deps = deps;
@@ -128,6 +130,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.files = new LibvirtLayers(deps);
     this.overlays = this.files;
     this.#host = { ...deps, imageFolder: deps.host.imageFolder };
+    this.volumes = volumeStoreOf(deps.host);
     this.#frozen = new FrozenGuests(deps);
     void this.#frozen.watchLeft();
     const { elsewhere } = deps;

@@ -11,7 +11,6 @@ import type { DomainDescription, MigrationId, SyncChoice, VbdIndex } from "../..
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isOffState, type TravellingState } from "../../../../protocol/travelling-state.ts";
 import type { Generation } from "../../../../protocol/units.ts";
-import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
@@ -26,7 +25,7 @@ import type { Log } from "../../../system/log.ts";
 import type { Attachment, Copies } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
-import { newFileOf } from "../../domains/copies.ts";
+import { createCopy, newFileOf, placeOf } from "../../domains/arriving-places.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/kept-copies.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
@@ -128,15 +127,14 @@ export class DomainReception {
     for (const { name, sizeBytes } of domain.vbds) {
       const known = await metadata.vbds.get(domain.id, name);
       const newFile = newFileOf({ hypervisor, paths }, domain, name);
-      const path = known?.path ?? newFile;
+      const path = await placeOf({ hypervisor, paths }, domain, { name, sizeBytes, known: known?.path });
       if (this.doubt !== undefined && existsSync(path)) {
         const vbd = { domain: domain.id, name, path, sizeBytes };
         vbds.push(besideKept(newFile, known, { ...vbd, ...(await this.#reasonToKeep(this.doubt)) }));
         continue;
       }
-      if (!existsSync(path)) await FileBlockStore.create(path, { sizeBytes }).close();
       // The disk has grown since this copy was made. The source sends the new blocks too.
-      else if (sizeOfPath(path) < sizeBytes) enlarge(path, sizeBytes);
+      if (existsSync(path) && sizeOfPath(path) < sizeBytes) enlarge(path, sizeBytes);
       const exportToken = known?.exportToken ?? randomBytes(16).toString("hex");
       const { origin, kept } = known ?? {};
       const facts = { ...(origin && { origin }), ...(kept && { kept }) };
@@ -145,9 +143,7 @@ export class DomainReception {
     // Store no file identity yet: these files are half written, and after a crash must not be taken for a replica.
     await metadata.journal.commit({ vbds });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
-    for (const { path, sizeBytes } of vbds) {
-      if (!existsSync(path)) await FileBlockStore.create(path, { sizeBytes }).close();
-    }
+    for (const vbd of vbds) if (!existsSync(vbd.path)) await createCopy(hypervisor, vbd);
     const { room } = this.#deps;
     const { migration } = this.#incoming;
     room.begin(

@@ -287,3 +287,30 @@ describe("the emulator", () => {
     expect(forOtherHosts(withEmulator("/usr/bin/wrapper"), root)).toBe(withEmulator("/usr/bin/wrapper"));
   });
 });
+
+describe("the logs of an arriving VM's ports", () => {
+  const STEM = "/var/log/libvirt/qemu/sojourn-6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+  const logging = (path: string): string =>
+    XML.replace(
+      /<serial .*<\/console>/s,
+      `<serial type='file'><source path='${path}' append='on'/><target port='0'/></serial>
+       <serial type='pty'><log file='${path}.1'/><target port='1'/></serial>
+       <console type='file'><source path='${path}'/><target type='serial' port='0'/></console>`,
+    );
+  const logsOf = (xml: string): string[] => xml.match(/(?<=<source path='|<log file=')[^']*/g) ?? [];
+
+  it("are never the files that the source names, and the plan says so", () => {
+    const xml = logging("/etc/shadow");
+    expect(logsOf(arrived(xml))).toEqual([0, 1, 0].map((port) => `${STEM}-serial${port}.log`));
+    expect(arrived(xml)).toContain("append='on'");
+    expect(changesHere(parseXml(xml), { root })).toEqual([expect.stringContaining("write their logs")]);
+  });
+
+  it("are those that it had here when it returns", () => {
+    expect(logsOf(arrived(logging("/etc/shadow"), logging("/srv/log")))).toEqual([
+      "/srv/log",
+      "/srv/log.1",
+      "/srv/log",
+    ]);
+  });
+});

@@ -19,6 +19,7 @@ import { cd, RecordedHost, VERSIONS } from "./recorded-host.ts";
 
 const NVRAM = "/var/lib/libvirt/qemu/nvram/web_VARS.fd";
 const LOADER = "/usr/share/OVMF/OVMF_CODE_4M.fd";
+const NUMA = "<numatune><memory nodeset='1'/></numatune>";
 
 let folder: string;
 let here: RecordedHost;
@@ -118,6 +119,10 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
     ["a QEMU with the video card virtio", () => there.change("domcapabilities", without("virtio"))],
     ["the CD", () => there.put(iso, cd("another one"))],
     ["the bridge br7", () => here.change("dumpxml--inactive", onBridge)],
+    [
+      "the NUMA nodes 1",
+      () => here.change("dumpxml--inactive", (xml) => xml.replace("</domain>", `${NUMA}$&`)),
+    ],
   ])("is refused by a host that lacks %s", async (words, take) => {
     take();
     await expect(tryHere(there, await survey())).rejects.toThrow(`this host lacks ${words}`);
@@ -268,6 +273,14 @@ describe("the XML of an arriving VM", () => {
       text: "libvirt's default emulator runs it there, not /usr/bin/qemu-nbd",
       isFatal: false,
     });
+  });
+
+  it("is told what it loses also while it is off, and nothing about the processor that it has left", async () => {
+    edit((xml) => xml.replace("</domain>", `${ROOT_USER}$&`));
+    there.put("answers/hypervisor-cpu-compare", "incompatible");
+    expect(await differencesHere(there, await survey(), await needsOf(here, uuid, { isOff: true }))).toEqual([
+      { text: expect.stringContaining("<seclabel>"), isFatal: false },
+    ]);
   });
 
   it("takes the name of no interface of this host", async () => {

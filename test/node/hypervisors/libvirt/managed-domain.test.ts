@@ -438,3 +438,10 @@ test("libvirt refuses and forgets a protected domain that is off, when another h
   expect(await elsewhere.hasLeft(UUID)).toBe(true);
   expect(asked("undefine")).toHaveLength(1);
 });
+
+test("memory in huge pages is told apart, because the host's free memory does not include them", () => {
+  const xml = host.answer("dumpxml--migratable");
+  const huge = xml.replace("</domain>", "<memoryBacking><hugepages/></memoryBacking>$&");
+  const bytes = [xml, huge].map((it) => hypervisor.hugePageBytesOf(JSON.stringify({ uuid: UUID, xml: it })));
+  expect(bytes).toEqual([0, 256 << 20]);
+});

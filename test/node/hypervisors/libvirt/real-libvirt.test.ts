@@ -1,6 +1,8 @@
 /** Tests the RPC client against one real libvirt, which locks disks with virtlockd. */
 
+import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Readable } from "node:stream";
@@ -17,6 +19,11 @@ import { differencesHere } from "../../../../node/hypervisors/libvirt/host-check
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtOutgoingMemory } from "../../../../node/hypervisors/libvirt/outgoing-memory.ts";
+import {
+  encodeMessage,
+  MESSAGE_TYPE,
+  MessageSplitter,
+} from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
@@ -132,6 +139,16 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       await expect(qmp.acquire(uuid)).rejects.toMatchObject({ detail: { isAbsent: true } });
     }
     await expect(askAgent()).rejects.toMatchObject({ isOff: true });
+  });
+
+  it("answers a keep-alive ping", async () => {
+    const socket = connect(join(hosts.socketFolder(HOST), "libvirt-sock"));
+    onTestFinished(() => void socket.destroy());
+    socket.write(
+      encodeMessage({ procedure: "KEEPALIVE_PING", type: MESSAGE_TYPE.event, serial: 0, status: 0 }, []),
+    );
+    const [chunk] = await once(socket, "data");
+    expect(new MessageSplitter().push(chunk)).toMatchObject([{ procedure: "KEEPALIVE_PONG" }]);
   });
 
   it.each([

@@ -1,0 +1,207 @@
+/** Creates and deletes block devices for arriving disks: logical volumes of LVM, or zvols of ZFS. */
+
+import { execFile } from "node:child_process";
+import { existsSync } from "node:fs";
+import { join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import { promisify } from "node:util";
+import { toType } from "../../protocol/command-text.ts";
+import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
+import { errnoOf } from "../../storage/errors.ts";
+import { HypervisorError } from "./errors.ts";
+
+/** The settings that name a store. `volumeGroup`: `GROUP`, or `GROUP/POOL` for a thin pool. */
+export type VolumeOptions = { volumeGroup?: string | undefined; zfsDataset?: string | undefined };
+
+export type StoreState = {
+  /** The size of each volume is a multiple of this. */
+  unitBytes: number;
+  freeBytes: number;
+  /** True if a volume takes space only where it has been written. */
+  isThin: boolean;
+  /** The names of its volumes, also of those that have no device now. */
+  names: readonly string[];
+};
+
+/** Each method throws HYPERVISOR_PROCESS_FAILED. */
+export interface VolumeStore {
+  /** Such as "the volume group vg0". */
+  readonly title: string;
+  pathOf(name: string): string;
+  state(): Promise<StoreState>;
+  /** Creates a volume that reads as zeroes. A crash leaves either such a volume under this name, or none. */
+  create(name: string, sizeBytes: number): Promise<void>;
+  /** Idempotent. Fails if the volume is in use. */
+  remove(name: string): Promise<void>;
+}
+
+const COMMAND_MS = 120_000;
+/** udev makes the link to a new zvol a moment after `zfs create` has ended. */
+const LINK_MS = 30_000;
+const LINK_POLL_MS = 50;
+/** A multiple of the block sizes that zvols have by default. */
+const ZVOL_UNIT_BYTES = 128 << 10;
+/** A system call zeroes this much, so that it holds none of Node's threads for long. */
+const ZEROED_AT_ONCE_BYTES = 256 << 20;
+
+/** Returns undefined if the settings name no store. `devices` is `/dev` except in tests. */
+export function volumeStoreOf(
+  { volumeGroup, zfsDataset }: VolumeOptions,
+  devices = "/dev",
+): VolumeStore | undefined {
+  if (volumeGroup !== undefined) return new VolumeGroup(volumeGroup, devices);
+  return zfsDataset === undefined ? undefined : new ZfsDataset(zfsDataset, devices);
+}
+
+class VolumeGroup implements VolumeStore {
+  readonly title: string;
+  readonly #group: string;
+  readonly #thinPool: string | undefined;
+  readonly #devices: string;
+
+  constructor(setting: string, devices: string) {
+    const [group = "", thinPool] = setting.split("/");
+    this.title = `the ${thinPool === undefined ? "volume group" : "thin pool"} ${setting}`;
+    this.#group = group;
+    this.#thinPool = thinPool;
+    this.#devices = devices;
+  }
+
+  pathOf(name: string): string {
+    return join(this.#devices, this.#group, name);
+  }
+
+  async state(): Promise<StoreState> {
+    const [[unit, free] = []] = await this.#report("vgs", "vg_extent_size,vg_free");
+    const volumes = await this.#report("lvs", "lv_name,lv_attr,lv_size,data_percent");
+    const state = { unitBytes: Number(unit), names: volumes.map(([name = ""]) => name) };
+    if (this.#thinPool === undefined) return { ...state, freeBytes: Number(free), isThin: false };
+    const [, attributes = "", size, usedPercent] = volumes.find(([name]) => name === this.#thinPool) ?? [];
+    if (!attributes.startsWith("t")) throw failed(`${this.#group} has no thin pool ${this.#thinPool}`);
+    // The eighth attribute says that the pool zeroes new chunks. Without it, a guest could read what others have left.
+    if (attributes[7] !== "z")
+      throw failed(
+        `${this.title} does not zero new blocks; ${toType`lvchange --zero y ${`${this.#group}/${this.#thinPool}`}`} turns that on`,
+      );
+    return { ...state, freeBytes: Math.floor(Number(size) * (1 - Number(usedPercent) / 100)), isThin: true };
+  }
+
+  async create(name: string, sizeBytes: number): Promise<void> {
+    if ((await this.#names()).includes(name))
+      throw failed(
+        `${this.pathOf(name)} is not active; ${toType`lvchange --activate y ${`${this.#group}/${name}`}`} activates it`,
+      );
+    const size = `${sizeBytes}b`;
+    if (this.#thinPool !== undefined) {
+      await run(
+        "lvcreate",
+        "--yes",
+        "--name",
+        name,
+        "--virtualsize",
+        size,
+        "--thinpool",
+        this.#thinPool,
+        this.#group,
+      );
+      return;
+    }
+    // A new volume has the data of earlier ones, and a source does not send blocks of zeroes. So the volume gets its
+    // name only when it has been zeroed.
+    await this.remove(name);
+    await run("lvcreate", "--yes", "--name", unfinished(name), "--size", size, this.#group);
+    await zero(this.pathOf(unfinished(name)));
+    await run("lvrename", this.#group, unfinished(name), name);
+  }
+
+  async remove(name: string): Promise<void> {
+    for (const each of await this.#names())
+      if (each === name || each === unfinished(name))
+        await run("lvremove", "--yes", `${this.#group}/${each}`);
+  }
+
+  async #names(): Promise<string[]> {
+    return (await this.#report("lvs", "lv_name")).flat();
+  }
+
+  async #report(command: "vgs" | "lvs", fields: string): Promise<string[][]> {
+    const options = ["--noheadings", "--nosuffix", "--units", "b", "--separator", "\t", "--options", fields];
+    return rowsOf(await run(command, ...options, this.#group));
+  }
+}
+
+class ZfsDataset implements VolumeStore {
+  readonly title: string;
+  readonly #dataset: string;
+  readonly #devices: string;
+
+  constructor(dataset: string, devices: string) {
+    this.title = `the ZFS dataset ${dataset}`;
+    this.#dataset = dataset;
+    this.#devices = devices;
+  }
+
+  pathOf(name: string): string {
+    return join(this.#devices, "zvol", this.#dataset, name);
+  }
+
+  async state(): Promise<StoreState> {
+    const options = ["-H", "-p", "-o", "name,available", "-d", "1", "-t", "filesystem,volume"];
+    const rows = rowsOf(await run("zfs", "list", ...options, this.#dataset));
+    const [, available] = rows.find(([name]) => name === this.#dataset) ?? [];
+    const names = rows
+      .map(([name = ""]) => name.slice(this.#dataset.length + 1))
+      .filter((name) => name !== "");
+    return { unitBytes: ZVOL_UNIT_BYTES, freeBytes: Number(available), isThin: false, names };
+  }
+
+  async create(name: string, sizeBytes: number): Promise<void> {
+    // With `volmode=dev`, this host does not look into the guest's partitions.
+    await run("zfs", "create", "-V", `${sizeBytes}`, "-o", "volmode=dev", `${this.#dataset}/${name}`);
+    const path = this.pathOf(name);
+    for (let waitedMs = 0; !existsSync(path); waitedMs += LINK_POLL_MS) {
+      if (waitedMs >= LINK_MS) throw failed(`udev has not made ${path} for the new zvol`);
+      await pause(LINK_POLL_MS);
+    }
+  }
+
+  async remove(name: string): Promise<void> {
+    if ((await this.state()).names.includes(name)) await run("zfs", "destroy", `${this.#dataset}/${name}`);
+  }
+}
+
+function unfinished(name: string): string {
+  return `new-${name}`;
+}
+
+async function zero(path: string): Promise<void> {
+  const store = DeviceBlockStore.open(path);
+  try {
+    for (let offset = 0; offset < store.sizeBytes; offset += ZEROED_AT_ONCE_BYTES) {
+      const length = Math.min(ZEROED_AT_ONCE_BYTES, store.sizeBytes - offset);
+      await store.writeZeroes(offset, length, { mayUnmap: true });
+    }
+    await store.flush();
+  } finally {
+    await store.close();
+  }
+}
+
+function rowsOf(text: string): string[][] {
+  return (text.match(/\S.*/g) ?? []).map((line) => line.trimEnd().split("\t"));
+}
+
+async function run(command: string, ...words: readonly string[]): Promise<string> {
+  const env = { ...process.env, LC_ALL: "C", LVM_SUPPRESS_FD_WARNINGS: "1" };
+  try {
+    return (await promisify(execFile)(command, words, { env, timeout: COMMAND_MS })).stdout;
+  } catch (cause) {
+    if (errnoOf(cause) === "ENOENT") throw failed(`${command} is not installed`, cause);
+    const said = (cause as { stderr?: string }).stderr?.trim().replaceAll(/\s*\n\s*/g, "; ");
+    throw failed(`${command} ${said ? `says: ${said}` : "has failed, or has not ended in time"}`, cause);
+  }
+}
+
+function failed(reason: string, cause?: unknown): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+}
