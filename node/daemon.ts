@@ -301,6 +301,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     metadata,
     peers,
     membership,
+    isHidden: (member) => gossip.links.isHidden(member),
     placements,
     recovery,
     migrations,
@@ -443,7 +444,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
         await recovery.serve(network);
         await guards.serve(network);
         await api.serve();
-        await cluster.attach({ network, peers: gossip.peers, data });
+        await cluster.attach({ network, peers: gossip.peers, data, reach: gossip.reach });
       },
       stop: () => recovery.stop().then(() => cluster.stop()),
     },

@@ -6,6 +6,7 @@ import { JOURNEY_OPTIONS, runJourney } from "./journey/journey.ts";
 import { runPageScenario } from "./page-scenario.ts";
 import { runPartitionScenario } from "./partition-scenario.ts";
 import { RESTARTS_OPTIONS, runRestartsScenario } from "./restarts/scenario.ts";
+import { runSitesScenario, SITES_OPTIONS } from "./sites/scenario.ts";
 
 type Scenario = { options: string; run(args: readonly string[]): Promise<void> };
 
@@ -22,6 +23,7 @@ const SCENARIOS: Record<string, Scenario> = {
     run: runPartitionScenario,
   },
   restarts: { options: RESTARTS_OPTIONS, run: runRestartsScenario },
+  sites: { options: SITES_OPTIONS, run: runSitesScenario },
 };
 
 const [name = "", ...args] = process.argv.slice(2);

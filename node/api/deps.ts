@@ -43,6 +43,8 @@ export type ApiDeps = {
   /** The ways to hosts behind NAT, and what this host relays. */
   reach: Reach;
   membership: HostMembership;
+  /** Whether a member dials this host from an address that it does not announce, as from behind NAT. */
+  isHidden(host: string): boolean;
   clock: Pick<ClusterClock, "isSet" | "ahead">;
   placements: HostPlacements;
   recovery: Pick<Recovery, "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun">;

@@ -56,7 +56,7 @@ export function changeRestart(
   });
 }
 
-export function formatRestarting({ name, restart }: Restarting): string {
+export function formatRestarting({ name, restart, notes = [] }: Restarting): string {
   if (restart === undefined)
     return `${printable(name)} does not restart by itself, and runs without a lease\n`;
   const { voters, says, state, remedy } = restart;
@@ -67,6 +67,7 @@ export function formatRestarting({ name, restart }: Restarting): string {
       ? [`${toType`sojourn show ${name}`} says when a copy is ready.`]
       : []),
     `From now on ${name} runs only while its host reaches a majority of them: cut off, it is suspended after ${seconds} s.`,
+    ...notes,
   ];
   return lines.map((line) => `${printable(line)}\n`).join("");
 }

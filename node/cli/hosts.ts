@@ -28,6 +28,8 @@ const COLUMNS: readonly Column<HostRow>[] = [
   { title: "ADDRESS", rank: 4, cell: (row) => row.addresses[0] ?? "-" },
 ];
 
+const WAY: Column<HostRow> = { title: "WAY", cell: (row) => row.way?.says ?? "-" };
+
 export function addHosts(program: Command): void {
   addApiCommand(program, "hosts", {
     summary: "list the hosts of the cluster, as this one sees them",
@@ -39,9 +41,15 @@ export function addHosts(program: Command): void {
       withClient(options, async (client) => {
         const rows = sortedHosts(await client.call("hosts", {}));
         const names = (): string => rows.map(({ hostName }) => `${printable(hostName)}\n`).join("");
-        printResult(options, rows, options.quiet ? names : () => formatFittingTable(COLUMNS, rows));
+        printResult(options, rows, options.quiet ? names : () => formatHosts(rows));
       }),
     );
+}
+
+/** Shows the ways only in a cluster in which some are not plain. */
+function formatHosts(rows: readonly HostRow[]): string {
+  const hasNat = rows.some(({ way }) => way !== undefined && way.kind !== "direct");
+  return formatFittingTable(hasNat ? COLUMNS.toSpliced(5, 0, WAY) : COLUMNS, rows);
 }
 
 /** Sorts the hosts by name, with this host first. */

@@ -7,7 +7,7 @@ import { duration, integer } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount } from "./format.ts";
-import { UsageError } from "./output.ts";
+import { printable, UsageError } from "./output.ts";
 
 type InviteOptions = ApiOptions & { expires?: number; uses?: number; list?: boolean; withdraw?: string };
 
@@ -49,13 +49,21 @@ async function invite({ expires, uses, list, withdraw, ...options }: InviteOptio
   });
 }
 
-function formatInvitation({ id, uses, expiresAt, isLocal, isUnplugged }: Invitation): string {
+function formatInvitation({ id, uses, expiresAt, isLocal, isUnplugged, ...reach }: Invitation): string {
   const good = `valid for ${formatCount(uses, "host")} until ${expiresAt}; keep it secret. On the new host: \`sojourn join\`, which asks for it\n`;
   const ends = id === undefined ? "" : `${toType`sojourn invite --withdraw ${id}`} ends it before that\n`;
-  if (!isLocal) return `${good}${ends}`;
+  if (!isLocal) return `${good}${ends}${formatReach(reach)}`;
   if (isUnplugged)
     return `${good}${ends}Only hosts on this machine can use it, because this host has no network address now. Connect it to its network, and run this again\n`;
   return `${good}${ends}Only hosts on this machine can use it, because this host listens on a loopback address. For others, set control.listen and data.listen in config.json to 0.0.0.0 with their ports, and restart the daemon\n`;
+}
+
+function formatReach({ isPrivate, relays }: Pick<Invitation, "isPrivate" | "relays">): string {
+  if (isPrivate) {
+    return "Only hosts that reach this private network can use it: no member with a public address is connected. For a host behind another router, forward TCP 4701 and 4702 to a member and set its control.announce and data.announce, or set router.openPorts there\n";
+  }
+  if (relays === undefined) return "";
+  return `This host is behind NAT, so the new one reaches it through ${printable(relays.join(" or "))}; a Sojourn that cannot do so refuses the token\n`;
 }
 
 function formatInvitations(rows: readonly InvitationRow[]): string {

@@ -104,6 +104,9 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
           `${hostName}: lacks ${use} (${formatSize(bytes)}), which is sent first, and only once`,
       ),
     ),
+    ...rows.flatMap(({ hostName, way }) =>
+      way === undefined || way.kind === "direct" ? [] : [`the way to ${hostName}: ${way.says}`],
+    ),
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
     ...rows.flatMap(({ hostName, networks = [] }) => networks.map(({ says }) => `${hostName}: ${says}`)),
     ...rows.flatMap(({ hostName, protectionLost }) =>

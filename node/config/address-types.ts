@@ -31,7 +31,7 @@ const PeerAddress = Address.refine((text) => hostOf(text) !== undefined || parse
 });
 
 /**
- * The value of `announce` for a host that cannot be dialled, for example behind a NAT. Such a host dials the
+ * The value of `announce` for a host that no other one may dial, not even from its own LAN. Such a host dials the
  * others, and they ask it to dial back.
  */
 const ANNOUNCE_NONE = "none";

@@ -35,7 +35,7 @@ const DelayRange = z.strictObject({
 const announce = option(z.exactOptional(Announce), {
   description:
     "multiaddrs that other hosts are told instead, with commas between them: the one of several networks, or what " +
-    "a port is forwarded from; none for a host that cannot be dialled",
+    "a port is forwarded from; none announces no address, not even to the own LAN",
   placeholder: "multiaddrs",
 });
 

@@ -162,6 +162,12 @@ function Facts({ host, isSilent: silent }: { host: HostDetail; isSilent: boolean
             <dd>{span(host.roundTripMs / 1000)}</dd>
           </>
         )}
+        {host.way !== undefined && (
+          <>
+            <dt>Way</dt>
+            <dd>{host.way.says}</dd>
+          </>
+        )}
         {host.freeBytes !== undefined && (
           <>
             <dt>Free disk</dt>

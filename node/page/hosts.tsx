@@ -36,6 +36,7 @@ export function Hosts() {
     0,
     ROWS_MAX,
   );
+  const hasNat = items.some(({ way }) => way !== undefined && way.kind !== "direct");
   const title =
     silent.length === 0
       ? `All ${members.length} hosts answer.`
@@ -59,6 +60,7 @@ export function Hosts() {
           <tr>
             <th scope="col">Host</th>
             <th scope="col">Heard</th>
+            {hasNat && <th scope="col">Way</th>}
             <th scope="col">Missed by</th>
             <th scope="col" class="num">
               Domains
@@ -78,6 +80,11 @@ export function Hosts() {
                 <Mark name={isSilent(host) ? "warn" : host.state === "alive" ? "runs" : "off"} />
                 {host.state === "left" || host.state === "revoked" ? host.state : wordOf(host)}
               </td>
+              {hasNat && (
+                <td class={host.way?.kind === "none" ? "warn" : ""} data-before={host.way && "way: "}>
+                  {host.way?.says}
+                </td>
+              )}
               <td>{host.accusers?.join(", ")}</td>
               <td class="num" data-before="domains: ">
                 {host.domains}

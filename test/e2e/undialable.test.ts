@@ -11,7 +11,7 @@ import { ClusterHost } from "../../testnet/cluster.ts";
 import { freePorts } from "../../testnet/free-ports.ts";
 import { until } from "../../testnet/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
-import { createDomain, expectUnharmed, sojourn, sojournJson } from "./hosts.ts";
+import { createDomain, expectUnharmed, sojournJson } from "./hosts.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 
 let edge: ClusterHost;
@@ -67,11 +67,10 @@ function connectionsTo({ ports }: ClusterHost): number {
     .filter(([, local = "", , state]) => state === "01" && own.has(local.split(":")[1] ?? "")).length;
 }
 
-test("a host without an announced address is a full member, but cannot invite others", async () => {
+test("a host without an announced address is a full member, and invites others through a relay", async () => {
   const rows = await sojournJson<MemberRow[]>(alpha, "members");
   expect(rows.find(({ hostName }) => hostName === "edge")).toMatchObject({ state: "alive", addresses: [] });
-  const { code, stderr } = await sojourn(edge, "invite");
-  expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining("announces no address") });
+  expect((await sojournJson<Invitation>(edge, "invite")).relays).toContain("alpha");
 });
 
 test("a domain can migrate to and from a host without an address, because that host opens the connections", async () => {

@@ -33,8 +33,16 @@ export function clusterHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     invite: async ({ expiresMs = EXPIRES_MS, uses = 1 }, { caller }) => {
       const invitation = await hostCluster.invite({ expiresMs, uses, madeBy: callerName(caller) });
-      const { expiresAtMs, ...rest } = invitation;
-      return { ...rest, cluster: id(), host: self, expiresAt: new Date(expiresAtMs).toISOString(), uses };
+      const { expiresAtMs, relays = [], ...rest } = invitation;
+      const through = relays.length > 0 && { relays: relays.map((relay) => hostNameOf(deps, relay)) };
+      return {
+        ...rest,
+        ...through,
+        cluster: id(),
+        host: self,
+        expiresAt: new Date(expiresAtMs).toISOString(),
+        uses,
+      };
     },
     invitations: () => {
       id();

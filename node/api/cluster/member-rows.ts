@@ -8,6 +8,7 @@ import type { MemberView } from "../../control/membership/host-membership.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
+import { wayTo } from "../ways/way-rows.ts";
 import { placedState } from "./placed-rows.ts";
 
 /** Returns a row for each host that the member list or gossip names, with this host first. */
@@ -40,6 +41,7 @@ function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): Mem
     return { ...common, state: "unknown", stateSeconds, ageSeconds: 0 };
   }
   const now = performance.now();
+  const way = wayTo(deps, host);
   const accusers = view.accusers.map((host) => hostNameOf(deps, host));
   return {
     ...common,
@@ -47,6 +49,7 @@ function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): Mem
     domains: view.domainCount,
     freeBytes: view.freeBytes,
     ...(view.rttMs === undefined ? {} : { roundTripMs: view.rttMs }),
+    ...(way && { way }),
     incarnation: view.incarnation,
     ...twiceFacts(membership, peer.host),
     stateSeconds: (now - view.sinceMs) / 1000,

@@ -12,6 +12,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
+import { singleRelays, singleRelayText } from "../ways/single-relays.ts";
 import { reportsOf } from "./domain-reports.ts";
 import { domainRow } from "./domain-rows.ts";
 
@@ -152,7 +153,17 @@ async function recordOf(deps: ApiDeps, query: string): Promise<DomainRecord> {
 async function restartingOf(deps: ApiDeps, record: DomainRecord): Promise<Restarting> {
   const [seen] = await reportsOf(deps, [record]);
   const { restart } = domainRow(deps, seen!);
-  return { domain: record.id, name: record.name, ...(restart && { restart }) };
+  const relays = (await singleRelays(deps, [record.id])).get(record.id) ?? [];
+  const notes = relays.map((relayName) => {
+    const { says, remedy } = singleRelayText({ hostName: deps.hostName, relayName, domains: [record.name] });
+    return `${says}; ${remedy}.`;
+  });
+  return {
+    domain: record.id,
+    name: record.name,
+    ...(restart && { restart }),
+    ...(notes.length > 0 && { notes }),
+  };
 }
 
 function refused({ name }: DomainRecord, reason: string, remedy: string): NodeError {

@@ -22,6 +22,7 @@ import { filesOf } from "../domains/domain-detail.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
 import { networkOutlook } from "../networks/network-outlook.ts";
 import { protectionOf } from "../replication/replication-methods.ts";
+import { dataWayTo } from "../ways/way-rows.ts";
 import { differencesOf } from "./host-differences.ts";
 import { asWholeDisk, lackedLayers } from "./lacked-layers.ts";
 import { likelyFirst } from "./likely-hosts.ts";
@@ -95,13 +96,16 @@ export async function plan(
   const outlooks = await Promise.all(
     answers.map(({ host, reachable }) => (reachable ? networkOutlook(deps, candidate.domain, host) : [])),
   );
+  const ways = await Promise.all(answers.map(({ host }) => dataWayTo(deps, host)));
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
     const [rows, layers] = [plans[index]!, lacked[index]!];
+    const way = ways[index];
     const protection = fresh.find((copy) => copy.host === host);
     return {
       host,
       hostName,
       reachable,
+      ...(way && { way }),
       vbds: rows,
       ...(layers.length > 0 && { layers }),
       bytes: [...rows, ...layers].reduce((sum, { bytes }) => sum + bytes, 0),

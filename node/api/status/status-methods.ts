@@ -19,6 +19,7 @@ import { rowCalled } from "../names.ts";
 import { networkRows } from "../networks/network-rows.ts";
 import { laterStates } from "../replication/later-states.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
+import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
 import { failureText, statusOf } from "./status.ts";
 
@@ -26,14 +27,23 @@ type Methods = keyof typeof statusMethods | "migrations" | "rates";
 
 type Notices = { acknowledgements: Acknowledgements; failovers: FailoverNotices };
 
+type Sources = {
+  since: StateClock;
+  tried: TriedCopies;
+  notices: Notices;
+  weakWays(): Promise<WeakWaysOfHost[]>;
+};
+
 export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandlers, Methods> {
   const since = new StateClock(deps);
   const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
   const notices: Notices = { acknowledgements, failovers: new FailoverNotices(deps, acknowledgements) };
   const metrics = new Metrics(deps, { tried, failovers: notices.failovers });
   const asked = new AskedMigrations(deps);
+  const weakWays = clusterWeakWays(deps);
   return {
-    status: () => status(deps, { since, tried, notices }),
+    status: () => status(deps, { since, tried, notices, weakWays }),
+    "weak-ways": () => ownWeakWays(deps),
     "put-away": (params) => putAway(deps, params),
     acknowledge: ({ domain }) => acknowledge(deps, notices, domain),
     acknowledged: async () =>
@@ -55,10 +65,7 @@ export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandl
   };
 }
 
-async function status(
-  deps: ApiDeps,
-  { since, tried, notices }: { since: StateClock; tried: TriedCopies; notices: Notices },
-): Promise<Status> {
+async function status(deps: ApiDeps, { since, tried, notices, weakWays }: Sources): Promise<Status> {
   const domains = await withToldRestarts(deps, await domainRows(deps));
   const members = listedMembers(deps, await memberRows(deps));
   const { bavail, blocks, bsize } = await statfs(deps.dataDir);
@@ -80,6 +87,7 @@ async function status(
     self: deps.self,
     networks: networkRows(deps),
     narrowPaths: deps.narrowPaths(),
+    weakWays: await weakWays(),
     portsProblem: deps.portsProblem(),
   });
 }

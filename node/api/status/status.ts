@@ -21,9 +21,10 @@ import { lostAmong, lostHosts, NAMED_MAX } from "../failover/lost-hosts.ts";
 import { networkProblems } from "../networks/network-problems.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
+import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
-import { closedPorts } from "./way-problems.ts";
+import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
 export type StatusFacts = {
@@ -48,6 +49,8 @@ export type StatusFacts = {
   narrowPaths?: readonly string[];
   /** Why the router does not open this host's ports, although it is asked to. */
   portsProblem?: string | undefined;
+  /** What this host, and the hosts behind NAT, know of missing ways and of single relays. */
+  weakWays?: readonly WeakWaysOfHost[];
   /** Warnings about settings of this host that are probably mistakes. */
   doubts?: readonly Doubt[];
   /** The recovery points on this host that are newer than the state that the VM's owner has. */
@@ -164,6 +167,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       members: members.filter(({ host }) => clock?.ahead.every((each) => each.host !== host) ?? true),
     }),
   networkProblems,
+  missingWays,
   takenPort,
   troubledMigrations,
   ({ hostName, doubts = [] }) =>
@@ -215,6 +219,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   unreadyRestarts,
+  singleRelayRisks,
   lateCopies,
   ({ domains, members, isPutAway }) => {
     const lost = lostAmong(members);

@@ -1,8 +1,53 @@
 /** Finds the problems of hosts behind NAT, for `status`. */
 
 import type { Want } from "../../contract/api.ts";
+import { NAMED_MAX } from "../failover/lost-hosts.ts";
+import { singleRelayText } from "../ways/single-relays.ts";
+import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
+import { named } from "../words.ts";
 
-type Facts = { hostName: string; portsProblem?: string | undefined };
+type Facts = { hostName: string; portsProblem?: string | undefined; weakWays?: readonly WeakWaysOfHost[] };
+
+const OPEN_PORTS =
+  "forward TCP 4701 and 4702 to one of them and set its control.announce and data.announce, or set router.openPorts there";
+const REMEDIES: ReadonlyMap<string, string> = new Map([
+  ["earlier-version", `update Sojourn on both; or ${OPEN_PORTS}`],
+  ["not-carried", `look at relay.carries and relay.bytesPerMonthMax on the relay; or ${OPEN_PORTS}`],
+  ["unreachable", `look at the firewalls between them; behind NAT, ${OPEN_PORTS}`],
+]);
+
+/** Reports living hosts between which no VM can move. Both hosts of a pair may have told it; it is named once. */
+export function missingWays({ weakWays = [] }: Facts): Want[] {
+  const told = new Set<string>();
+  return weakWays.flatMap(({ hostName: from, missing }) => {
+    const fresh = missing.filter(({ hostName: to }) => !told.has(JSON.stringify([to, from])));
+    for (const { hostName: to } of fresh) told.add(JSON.stringify([from, to]));
+    return [...Map.groupBy(fresh, ({ reason }) => reason)].map(
+      ([reason, all]): Want => ({
+        code: "NO_WAY",
+        isUrgent: true,
+        host: from,
+        says: `There is no way from ${from} to ${named(all.map(({ hostName }) => hostName))} for migrations and replicas: ${reason}`,
+        remedy: REMEDIES.get(all[0]!.obstacle) ?? OPEN_PORTS,
+      }),
+    );
+  });
+}
+
+export function singleRelayRisks({ weakWays = [] }: Facts): Want[] {
+  return weakWays.flatMap(({ hostName, singleRelays }) =>
+    singleRelays.map(
+      ({ relayName, domains }): Want => ({
+        code: "RESTART_NEEDS_RELAY",
+        isUrgent: false,
+        host: relayName,
+        ...(domains.length === 1 && { domain: domains[0]! }),
+        domains: domains.slice(0, NAMED_MAX),
+        ...singleRelayText({ hostName, relayName, domains }),
+      }),
+    ),
+  );
+}
 
 export function closedPorts({ hostName, portsProblem }: Facts): Want[] {
   if (portsProblem === undefined) return [];

@@ -69,6 +69,20 @@ export const statusMethods = {
     audited: false,
     isOpenToMembers: true,
   }),
+  /** Lists the living hosts to which this one has no way, and the relays whose loss would suspend a guest here. */
+  "weak-ways": method({
+    params: noParams,
+    result: z.strictObject({
+      missing: z
+        .array(z.strictObject({ hostName: z.string(), obstacle: z.string(), reason: z.string() }))
+        .readonly(),
+      singleRelays: z
+        .array(z.strictObject({ relayName: z.string(), domains: z.array(z.string()).readonly() }))
+        .readonly(),
+    }),
+    audited: false,
+    isOpenToMembers: true,
+  }),
   /** Lists the events that this host has kept, the newest first. */
   events: method({
     params: events,

@@ -22,6 +22,15 @@ export const Invitation = z.strictObject({
     .literal(true)
     .describe("set if isLocal is true because this host has no network address now")
     .exactOptional(),
+  isPrivate: z
+    .literal(true)
+    .describe("set if the token names only private addresses: hosts of other sites may not reach them")
+    .exactOptional(),
+  relays: z
+    .array(z.string())
+    .readonly()
+    .describe("if this host is behind NAT: names of the members through which the new host reaches it")
+    .exactOptional(),
 });
 export type Invitation = z.infer<typeof Invitation>;
 

@@ -49,6 +49,7 @@ export const Restarting = z.strictObject({
   domain: z.string(),
   name: z.string(),
   restart: Restart.describe("absent if the VM does not restart by itself").exactOptional(),
+  notes: z.array(z.string()).readonly().describe("warnings, such as of a single relay").exactOptional(),
 });
 export type Restarting = z.infer<typeof Restarting>;
 

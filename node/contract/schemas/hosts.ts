@@ -25,6 +25,19 @@ export type HostInfo = z.infer<typeof HostInfo>;
 export const Revocation = z.strictObject({ byName: z.string(), reason: z.string() });
 export type Revocation = z.infer<typeof Revocation>;
 
+/** How the answering host reaches another one. */
+export const Way = z.strictObject({
+  kind: z
+    .enum(["direct", "punched", "relayed", "none"])
+    .describe("punched: direct, through holes in the routers' NAT; relayed: a third member copies the bytes"),
+  says: z.string().describe("the same in words"),
+  relayName: z.string().exactOptional(),
+  bytesPerSecondMax: Bytes.describe(
+    "the relay's limit for all disk data together; only in plans",
+  ).exactOptional(),
+});
+export type Way = z.infer<typeof Way>;
+
 export const HostRow = z.strictObject({
   host: z.string(),
   hostName: z.string(),
@@ -36,6 +49,7 @@ export const HostRow = z.strictObject({
   domains: Count.exactOptional(),
   freeBytes: Bytes.exactOptional(),
   roundTripMs: Milliseconds.exactOptional(),
+  way: Way.describe("absent if the host is not alive, or was not dialled yet").exactOptional(),
   ...Seen,
 });
 export type HostRow = z.infer<typeof HostRow>;

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import type { SyncMethod } from "../../../protocol/messages.ts";
+import { Way } from "./hosts.ts";
 import { PlanNetwork } from "./networks.ts";
 import { Protection } from "./replication.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Time } from "./values.ts";
@@ -210,6 +211,7 @@ export const PlanRow = z.strictObject({
   host: z.string(),
   hostName: z.string(),
   reachable: z.boolean(),
+  way: Way.describe("the way that disks and memory would take").exactOptional(),
   vbds: z.array(PlanVbd).readonly(),
   layers: z
     .array(z.strictObject({ name: z.string(), use: z.string(), bytes: Bytes }))

@@ -14,11 +14,13 @@ import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import type { Peers } from "../peers/peers.ts";
+import type { Reach } from "../reach/reach.ts";
 import { Cluster, type Described } from "./cluster.ts";
 import { ClusterGossip } from "./gossip.ts";
+import { invitationId } from "./invitations.ts";
 import { requestMembership, serveJoins } from "./join.ts";
-import { isLocal, reachable } from "./reachable.ts";
-import { parseToken } from "./token.ts";
+import { isLocal, isPrivate, reachable } from "./reachable.ts";
+import { formatToken, parseToken } from "./token.ts";
 
 export type HostClusterDeps = {
   dataDir: string;
@@ -34,7 +36,21 @@ export type Attached = {
   network: KeyedNetwork;
   peers: Peers;
   data: { addresses(): readonly string[]; admit(snapshot: AdmissionSnapshot): void };
+  reach: Pick<Reach, "leaveSeats">;
 };
+
+/** `relays`: the members through which the joiner reaches this host. The contract's `Invitation` explains the rest. */
+export type MadeInvitation = {
+  token: string;
+  id: string;
+  expiresAtMs: number;
+  relays?: readonly string[];
+  isLocal: boolean;
+  isUnplugged?: true;
+  isPrivate?: true;
+};
+
+const RELAY_ADDRESSES_MAX = 4;
 
 /**
  * How long to wait before this host announces its name and addresses again. If two daemons run with the same key,
@@ -48,6 +64,8 @@ export class HostCluster {
   readonly #deps: HostClusterDeps;
   #attached: Attached | undefined;
   #gossip: ClusterGossip | undefined;
+  /** The ids of the invitations that the relays were last told. */
+  #seated = "";
   #renewal: NodeJS.Timeout | undefined;
 
   private constructor(deps: HostClusterDeps, cluster: Cluster) {
@@ -134,19 +152,32 @@ export class HostCluster {
    * Makes a token with which other hosts can join the cluster. Throws CLUSTER_NONE, and USAGE when no other
    * host could reach this one.
    */
-  async invite(options: {
-    expiresMs: number;
-    uses: number;
-    madeBy?: string;
-  }): Promise<{ token: string; id: string; expiresAtMs: number; isLocal: boolean; isUnplugged?: true }> {
+  async invite(options: { expiresMs: number; uses: number; madeBy?: string }): Promise<MadeInvitation> {
     const { control } = this.#described().addresses;
-    if (control.length === 0) {
-      throw new NodeError("USAGE", { reason: "this host announces no address: invite from another member" });
+    const made = await this.cluster.invite({ ...options, addresses: control });
+    const seats = await this.#leaveSeats();
+    if (control.length === 0 && seats.length === 0) {
+      await this.cluster.withdraw(made.id);
+      const reason =
+        "this host announces no address, and no member relays for it: invite from another member";
+      throw new NodeError("USAGE", { reason });
     }
-    const invitation = await this.cluster.invite({ ...options, addresses: control });
-    const isOnlyLocal = isLocal(control);
-    const isUnplugged = isOnlyLocal && familiesHere().size === 0;
-    return { ...invitation, isLocal: isOnlyLocal, ...(isUnplugged && { isUnplugged }) };
+    // A token has room for few addresses. Public ones serve most joiners.
+    const relays = seats
+      .flatMap(({ addresses }) => reachable(addresses))
+      .toSorted((one, other) => Number(isPrivate(one)) - Number(isPrivate(other)))
+      .slice(0, RELAY_ADDRESSES_MAX);
+    const all = [...control, ...relays];
+    return {
+      ...made,
+      token: formatToken({ ...parseToken(made.token), relays }),
+      relays: seats
+        .filter(({ addresses }) => addresses.some((each) => relays.includes(each)))
+        .map(({ host }) => host),
+      isLocal: isLocal(all),
+      ...(isLocal(all) && familiesHere().size === 0 && { isUnplugged: true }),
+      ...(!isLocal(all) && all.every(isPrivate) && { isPrivate: true }),
+    };
   }
 
   /**
@@ -183,6 +214,21 @@ export class HostCluster {
     network.recheck();
     data.admit(this.snapshot());
     this.introduce(peers);
+    if (this.#seated !== this.#invitationIds()) {
+      this.#leaveSeats().catch((error: unknown) =>
+        this.#deps.log.warn("the relays got no invitations", { error }),
+      );
+    }
+  }
+
+  /** If this host cannot be dialled, tells its relays which invitations are open. Returns the relays that took them. */
+  async #leaveSeats(): Promise<{ host: string; addresses: readonly string[] }[]> {
+    this.#seated = this.#invitationIds();
+    return (await this.#attached?.reach.leaveSeats(this.cluster.invitations())) ?? [];
+  }
+
+  #invitationIds(): string {
+    return this.cluster.invitations().map(invitationId).join();
   }
 
   #renewNow(): void {

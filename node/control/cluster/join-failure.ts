@@ -5,10 +5,10 @@ import { NodeError } from "../../errors/errors.ts";
 import { isRefusal } from "../../network/address-memory.ts";
 import { type Family, familiesHere, familyOf } from "../../network/own-addresses.ts";
 import { isPossibleTime } from "../membership/cluster-clock.ts";
-import { isLocal } from "./reachable.ts";
+import { isLocal, isPrivate } from "./reachable.ts";
 import type { Token } from "./token.ts";
 
-type Facts = Pick<Token, "inviter" | "expiresAtMs" | "addresses">;
+type Facts = Pick<Token, "inviter" | "expiresAtMs" | "addresses" | "relays">;
 type Explanation = { reason: string; remedy: string };
 
 /**
@@ -27,12 +27,26 @@ export function joinFailure(cause: unknown, token: Facts): unknown {
   if (cause instanceof ProtocolError) {
     return new NodeError("PEER_MISBEHAVED", { reason: cause.message }, { cause });
   }
-  const explanation = whyUnreachable(token.addresses, familiesHere()) ?? {
-    reason: messageOf(cause),
-    remedy:
-      "check that the daemon of that host runs, and that its firewall lets TCP port 4701 through; if the host has got another address since it made the token, `sojourn invite` there makes a new one",
-  };
+  const { addresses, relays = [] } = token;
+  const explanation = whyUnreachable([...addresses, ...relays], familiesHere()) ?? likelyCause(cause, token);
   return new NodeError("PEER_UNREACHABLE", { host, ...explanation }, { cause });
+}
+
+function likelyCause(cause: unknown, { addresses, relays = [] }: Facts): Explanation {
+  if (relays.length > 0) {
+    return {
+      reason: `it does not answer, neither directly nor through ${ipsOf(relays)}: ${messageOf(cause)}`,
+      remedy:
+        "the token may have been used or withdrawn, or has expired; check that the daemons of that host and of its relays run, and `sojourn invite` there again",
+    };
+  }
+  const elsewhere = addresses.every(isPrivate)
+    ? ". The token names only private addresses: from another site, one member must be reachable, by forwarded ports or `router.openPorts`"
+    : "";
+  return {
+    reason: messageOf(cause),
+    remedy: `check that the daemon of that host runs, and that its firewall lets TCP port 4701 through; if the host has got another address since it made the token, \`sojourn invite\` there makes a new one${elsewhere}`,
+  };
 }
 
 /**

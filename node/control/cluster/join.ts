@@ -24,16 +24,15 @@ import { hostNameOrId } from "../../../protocol/names.ts";
 import { FieldReader, FieldWriter } from "../../../protocol/wire/fields.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
-import { AddressMemory } from "../../network/address-memory.ts";
 import { JOIN_PROTOCOL } from "../../network/cluster-keys.ts";
 import { decodeSecret, encodeSecret, SECRETS_MAX } from "../../network/cluster-secrets.ts";
 import type { Identity } from "../../network/identity.ts";
-import { type KeyedNetwork, type KeyRing, keyIdOf } from "../../network/key-ring.ts";
-import { dialOnlyNetwork } from "../../network/libp2p-network.ts";
-import type { Channel, Network } from "../../network/network.ts";
+import type { KeyedNetwork } from "../../network/key-ring.ts";
+import type { Channel } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import { type Cluster, type Described, type Membership, NEW_KEY } from "./cluster.ts";
+import { InviterDial } from "./inviter-dial.ts";
 import { joinFailure } from "./join-failure.ts";
 import type { Token } from "./token.ts";
 
@@ -41,7 +40,6 @@ const VERSION = 1;
 const ADMITTED = 0;
 const REFUSED = 1;
 const JOIN_TIMEOUT_MS = 30_000;
-const DIAL_TIMEOUT_MIN_MS = 4_000;
 /** Maximum size in bytes of the inviter's answer. The largest member list is smaller. */
 const ANSWER_SIZE_MAX = 20 << 20;
 const NO_VBDS = { vbds: undefined, bitmapBytesMax: 0 } as const;
@@ -111,11 +109,10 @@ export async function requestMembership(
     const reason = `this host's own key made that token: use it on the other machine; ${copied}: ${NEW_KEY}`;
     throw new NodeError("USAGE", { reason });
   }
-  const network = dialOnlyNetwork({ privateKey: identity.privateKey, log }, invitationKey(token));
-  await network.start();
+  const dial = new InviterDial(token, { privateKey: identity.privateKey, log });
   try {
     const signal = AbortSignal.timeout(JOIN_TIMEOUT_MS);
-    const connection = await dialInviter(network, token, signal);
+    const connection = await dial.connect(signal);
     const channel = await connection.open(JOIN_PROTOCOL, signal);
     await channel.send(encodeRequest(described), signal);
     const membership = await readAnswer(channel, { token, signal });
@@ -124,30 +121,8 @@ export async function requestMembership(
   } catch (cause) {
     throw joinFailure(cause, token);
   } finally {
-    await network.stop();
+    await dial.stop();
   }
-}
-
-async function dialInviter(network: Network, { inviter, addresses }: Token, signal: AbortSignal) {
-  if (addresses.length === 0) {
-    throw new NodeError("PEER_UNREACHABLE", { host: inviter, reason: "the token names no address" });
-  }
-  // Do not spend all the time on one address: a token also names those of networks that this host does not reach.
-  const timeoutMs = Math.max(DIAL_TIMEOUT_MIN_MS, JOIN_TIMEOUT_MS / addresses.length);
-  return new AddressMemory().dialAny(
-    addresses.map((address) => `${address}/p2p/${inviter}`),
-    (address, bounded) => network.dial(address, bounded),
-    { signal, timeoutMs },
-  );
-}
-
-function invitationKey({ secret, inviter }: Token): KeyRing {
-  const key = { id: keyIdOf(secret), secret, allows: (protocol: string) => protocol === JOIN_PROTOCOL };
-  return {
-    offer: (peer) => (peer === inviter ? [key] : []),
-    find: () => undefined,
-    refusal: (peer) => (peer === inviter ? undefined : "not the inviter"),
-  };
 }
 
 function encodeRequest({ name, addresses }: Described): Uint8Array {

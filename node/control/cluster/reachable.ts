@@ -1,7 +1,8 @@
 /** Selects the addresses for the cluster's member list: those at which other hosts can reach this one. */
 
+import { isPrivateIp } from "@libp2p/utils";
 import { ADDRESS_LENGTH_MAX, ADDRESSES_MAX } from "../../../protocol/members/statement.ts";
-import { isLoopbackAddress } from "../../network/own-addresses.ts";
+import { ipOf, isLoopbackAddress } from "../../network/own-addresses.ts";
 
 /**
  * Removes loopback addresses, unless there are no others: then the whole cluster is on one machine. Also removes the
@@ -23,4 +24,9 @@ export function reachableAt(addresses: readonly string[], host: string): string[
 /** Whether only this machine can reach these addresses. */
 export function isLocal(addresses: readonly string[]): boolean {
   return addresses.every(isLoopbackAddress);
+}
+
+/** Whether the multiaddr is of a private network. A DNS name may stand for a public address. */
+export function isPrivate(address: string): boolean {
+  return isPrivateIp(ipOf(address) ?? "") === true;
 }

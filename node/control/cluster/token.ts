@@ -2,7 +2,10 @@
  * The text of an invitation (token). It is base64url, so that it survives a shell, a chat and a mail.
  *
  *   token = u8 version · name cluster · name inviter · varint expiry (seconds since 1970)
- *           varint count · name address … · secret[32] · checksum[4], the beginning of the SHA-256 of all before
+ *           varint count · name address … · relays · secret[32] · checksum[4], the beginning of the SHA-256 of all before
+ *   relays = nothing in version 1; in version 2: varint count · name address …
+ *
+ * Earlier versions of Sojourn read only version 1, so only a token with relays has version 2.
  *
  * The secret gives the right to join, and is the key of the joining connection. The inviter finds its invitation by
  * the key id, which is derived from the secret. The expiry in the token only informs the joiner: the inviter checks
@@ -24,25 +27,37 @@ export type Token = {
   readonly expiresAtMs: number;
   /** The inviter's addresses: multiaddrs without its id. */
   readonly addresses: readonly string[];
+  /** If the inviter cannot be dialled: the addresses of the members at which it has left a seat for the joiner. */
+  readonly relays?: readonly string[];
   readonly secret: Uint8Array;
 };
 
 const TOKEN_LENGTH_MAX = 4096;
 
 const VERSION = 1;
+const VERSION_WITH_RELAYS = 2;
 const SECRET_SIZE = 32;
 const CHECKSUM_SIZE = 4;
 const CLUSTER_ID_LENGTH = 64;
 const SECONDS_MAX = 2 ** 40;
 
-export function formatToken({ cluster, inviter, expiresAtMs, addresses, secret }: Token): string {
+export function formatToken({
+  cluster,
+  inviter,
+  expiresAtMs,
+  addresses,
+  relays = [],
+  secret,
+}: Token): string {
   const to = new FieldWriter();
-  to.integer(VERSION);
+  to.integer(relays.length === 0 ? VERSION : VERSION_WITH_RELAYS);
   to.name(cluster, CLUSTER_ID_LENGTH);
   to.name(inviter, HOST_ID_LENGTH_MAX);
   to.integer(Math.ceil(expiresAtMs / 1000));
-  to.integer(addresses.length);
-  for (const address of addresses) to.name(address, ADDRESS_LENGTH_MAX);
+  for (const list of relays.length === 0 ? [addresses] : [addresses, relays]) {
+    to.integer(list.length);
+    for (const address of list) to.name(address, ADDRESS_LENGTH_MAX);
+  }
   const body = Buffer.concat([to.finish(), secret]);
   return Buffer.concat([body, sha256(body).subarray(0, CHECKSUM_SIZE)]).toString("base64url");
 }
@@ -120,14 +135,19 @@ function read(body: Buffer): Token {
     vbds: undefined,
     bitmapBytesMax: 0,
   });
-  from.integer("version", { min: VERSION, max: VERSION });
+  const version = from.integer("version", { min: VERSION, max: VERSION_WITH_RELAYS });
   const cluster = from.name("cluster", CLUSTER_ID_LENGTH);
   const inviter = from.name("inviter", HOST_ID_LENGTH_MAX);
   const expiresAtMs = from.integer("expiry", { min: 0, max: SECONDS_MAX }) * 1000;
-  const count = from.integer("addresses", { min: 0, max: ADDRESSES_MAX });
-  const addresses = Array.from({ length: count }, () => from.name("address", ADDRESS_LENGTH_MAX));
+  const list = (field: string): string[] => {
+    const count = from.integer(field, { min: 0, max: ADDRESSES_MAX });
+    return Array.from({ length: count }, () => from.name("address", ADDRESS_LENGTH_MAX));
+  };
+  const addresses = list("addresses");
+  const through = version === VERSION_WITH_RELAYS && { relays: list("relays") };
   from.end();
-  return { cluster, inviter, expiresAtMs, addresses, secret: new Uint8Array(body.subarray(-SECRET_SIZE)) };
+  const secret = new Uint8Array(body.subarray(-SECRET_SIZE));
+  return { cluster, inviter, expiresAtMs, addresses, ...through, secret };
 }
 
 function invalid(reason: string, cause?: unknown): NodeError {

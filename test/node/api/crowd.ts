@@ -94,12 +94,14 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
+    reach: { wayTo: () => undefined },
+    isHidden: () => false,
     portsProblem: () => undefined,
     networks: { all: () => [] },
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
   return apiHandlers({
     ...deps,
-    guards: { look: () => undefined, claims: new Map() },
+    guards: { look: () => undefined, domains: [], claims: new Map() },
   } as unknown as ApiDeps);
 }

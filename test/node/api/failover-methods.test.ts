@@ -46,6 +46,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
         claim: { guard, owner: "alpha", copies, since: 1, term: 1, wish: "on" },
       }),
     },
+    reach: { wayTo: () => undefined },
   } as unknown as ApiDeps;
 }
 

@@ -77,6 +77,23 @@ describe("when a user asks for the status", () => {
     expect(statusOf({ ...fine, tried: [...tried, onBeta] }).wants).toEqual([]);
   });
 
+  test("a pair without a way is urgent, and is named once although both hosts tell of it", () => {
+    const told = (from: string, to: string) => ({
+      hostName: from,
+      missing: [{ hostName: to, obstacle: "no-relay", reason: "no member relays" }],
+      singleRelays: [],
+    });
+    const { isFine, wants } = statusOf({ ...fine, weakWays: [told("alpha", "beta"), told("beta", "alpha")] });
+    expect(isFine).toBe(false);
+    expect(wants).toMatchObject([
+      {
+        code: "NO_WAY",
+        says: "There is no way from alpha to beta for migrations and replicas: no member relays",
+        remedy: expect.stringContaining("forward TCP 4701 and 4702 to one of them"),
+      },
+    ]);
+  });
+
   const stuck = { ...migration, linkLostAt: "2026-01-02T03:02:05Z" };
   const failed: Migration = {
     ...migration,

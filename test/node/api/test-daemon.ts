@@ -95,6 +95,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   acknowledged: true,
   failovers: true,
   restarts: true,
+  "weak-ways": true,
   events: true,
   migrations: true,
   rates: true,

@@ -57,6 +57,18 @@ test("`invite` warns if its token can be used on this machine only", async () =>
   expect((await runSojourn(["invite"], daemon)).stderr).toContain("this host has no network address now");
 });
 
+test("`invite` warns if no host of another site can use its token", async () => {
+  const token = { token: "T", cluster: "c", host: "h", expiresAt: "2026-01-02T03:04:05.678Z", uses: 1 };
+  await using daemon = await startTestDaemon({
+    invite: () => ({ ...token, isLocal: false, isPrivate: true }),
+  });
+  const { stdout, stderr } = await runSojourn(["invite"], daemon);
+  expect({ stdout, stderr }).toEqual({
+    stdout: "T\n",
+    stderr: expect.stringContaining("forward TCP 4701 and 4702"),
+  });
+});
+
 test("`watch` names the host that reports, and prints a line for each change until it is interrupted", async () => {
   await using daemon = await startTestDaemon({
     info: () => hostInfo,

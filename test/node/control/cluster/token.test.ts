@@ -16,6 +16,18 @@ test("a token reads back as it was made, and has only characters that a shell le
   expect(parseToken(`  ${text}\n`)).toEqual(token);
 });
 
+test("only a token with relays has version 2, which earlier versions cannot read", () => {
+  const relayed = {
+    ...token,
+    addresses: [],
+    relays: ["/ip4/192.0.2.9/tcp/4701", "/dns4/hub.example/tcp/4701"],
+  };
+  expect(parseToken(formatToken(relayed))).toEqual(relayed);
+  expect(Buffer.from(formatToken(relayed), "base64url")[0]).toBe(2);
+  expect(formatToken({ ...token, relays: [] })).toBe(formatToken(token));
+  expect(Buffer.from(formatToken(token), "base64url")[0]).toBe(1);
+});
+
 test("a token can still be read after a mail program has broken its lines and changed its hyphens", () => {
   // Try many tokens: the mail program changes hyphens into dashes, but only some tokens contain hyphens, and only
   // some of these contain two in a row.

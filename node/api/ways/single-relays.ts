@@ -1,0 +1,51 @@
+/** Finds the relays whose loss would suspend a guest, because its host reaches no majority of its voters without them. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { majorityOf } from "../../../protocol/guard/claim.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+import { named } from "../words.ts";
+import type { WayDeps } from "./way-rows.ts";
+
+type Deps = WayDeps & Pick<ApiDeps, "guards">;
+
+/** Returns the names of such relays for each of these VMs. Only a VM with failover on this host can have any. */
+export async function singleRelays(deps: Deps, domains: readonly string[]): Promise<Map<string, string[]>> {
+  const guards = domains.flatMap((domain) => {
+    const look = deps.guards.look(domain);
+    return look?.role === "holder" ? [{ domain, guard: look.claim.guard }] : [];
+  });
+  const voters = [...new Set(guards.flatMap(({ guard }) => guard.voters))];
+  const needs = new Map(
+    await Promise.all(voters.map(async (voter) => [voter, await onlyRelayTo(deps, voter)] as const)),
+  );
+  return new Map(
+    guards.map(({ domain, guard }) => {
+      const relays = new Set(guard.voters.flatMap((voter) => needs.get(voter) ?? []));
+      const isFatal = (relay: string): boolean =>
+        guard.voters.filter((voter) => voter !== relay && needs.get(voter) !== relay).length <
+        majorityOf(guard);
+      return [domain, [...relays].filter(isFatal).map((relay) => hostNameOf(deps, relay))];
+    }),
+  );
+}
+
+/** Returns the relay without which this host would not reach the other one; undefined if it needs none, or has two. */
+async function onlyRelayTo({ reach }: Deps, host: string): Promise<string | undefined> {
+  const way = reach.wayTo(host);
+  if (way?.kind !== "relayed") return undefined;
+  return (await reach.relaysTo(host)).every((relay) => relay === way.relay) ? way.relay : undefined;
+}
+
+export type SingleRelay = { hostName: string; relayName: string; domains: readonly string[] };
+
+export function singleRelayText({ hostName, relayName, domains }: SingleRelay): {
+  says: string;
+  remedy: string;
+} {
+  const witness = toType`sojourn protect ${domains[0] ?? "DOMAIN"} --restart --witness HOST`;
+  return {
+    says: `The loss of ${relayName} alone would suspend ${named(domains)}: ${hostName} reaches a majority of the voters only through that relay`,
+    remedy: `let a second member be dialled (forward TCP 4701 and 4702 to it), or choose a voter that ${hostName} reaches without ${relayName}: ${witness}`,
+  };
+}

@@ -1,0 +1,50 @@
+/** Describes the way on which this host reaches another one: directly, through a punched hole, or by a relay. */
+
+import type { Way } from "../../contract/api.ts";
+import { formatSize } from "../../system/sizes.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+import { named } from "../words.ts";
+
+export type WayDeps = Pick<ApiDeps, "self" | "hostName" | "peers" | "membership" | "reach">;
+
+/** Returns the way of control messages. Undefined if this host has not needed one yet, or the other is not alive. */
+export function wayTo(deps: WayDeps, host: string): Way | undefined {
+  const way = deps.reach.wayTo(host);
+  if (way === undefined || deps.membership.statusOf(host) !== "alive") return undefined;
+  switch (way.kind) {
+    case "direct":
+      return { kind: "direct", says: "direct" };
+    case "punched":
+      return { kind: "punched", says: "direct, punched through NAT" };
+    case "relayed":
+      return relayedBy(hostNameOf(deps, way.relay));
+    case "none":
+      return { kind: "none", says: `none: ${way.reason}` };
+  }
+}
+
+/** Returns the way that disks and memory would take. If that is a relay, asks for its limits. */
+export async function dataWayTo(deps: WayDeps, host: string): Promise<Way | undefined> {
+  const { reach } = deps;
+  const way = reach.wayTo(host);
+  if (way?.kind !== "relayed") return wayTo(deps, host);
+  const relays = [...new Set([way.relay, ...(await reach.relaysTo(host))])];
+  const terms = await Promise.all(relays.map((relay) => reach.termsOf(relay)));
+  const index = terms.findIndex((each) => each?.carriesData);
+  if (index >= 0) return relayedBy(hostNameOf(deps, relays[index]!), terms[index]!.bytesPerSecondMax);
+  // A relay that has not answered may carry data.
+  if (terms.includes(undefined)) return wayTo(deps, host);
+  const names = named(relays.map((relay) => hostNameOf(deps, relay)));
+  return {
+    kind: "none",
+    says: `none: ${names} ${relays.length === 1 ? "relays" : "relay"} no disk data now`,
+  };
+}
+
+function relayedBy(relayName: string, bytesPerSecondMax?: number): Way {
+  const says = `relayed by ${relayName}`;
+  if (bytesPerSecondMax === undefined) return { kind: "relayed", says, relayName };
+  const limit = `at most ${formatSize(bytesPerSecondMax)}/s`;
+  return { kind: "relayed", says: `${says}, ${limit}`, relayName, bytesPerSecondMax };
+}
