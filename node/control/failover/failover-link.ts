@@ -3,6 +3,7 @@
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Answer, Request } from "../../../protocol/guard/state.ts";
+import { withoutFileLayers } from "../../../protocol/layers.ts";
 import { FAILOVER_PROTOCOL } from "../../../protocol/limits.ts";
 import { GuardName, Ordinal, StoredClaim } from "../../../storage/metadata/guard-repository.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
@@ -151,7 +152,9 @@ export class FailoverLink {
   }
 
   async fitness(host: string, { id, name, hypervisor, config }: FailoverCandidate): Promise<Fitness> {
-    return Fitness.parse(await this.#ask(host, { ask: "fitness", domain: { id, name, hypervisor, config } }));
+    // CDs and kernels do not matter for fencing, and an earlier version could not read settings with their layers.
+    const domain = withoutFileLayers({ id, name, hypervisor, config });
+    return Fitness.parse(await this.#ask(host, { ask: "fitness", domain }));
   }
 
   async leased(host: string, domain: string, timeoutMs: number): Promise<void> {

@@ -7,6 +7,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { withLayers } from "../../../protocol/layers.ts";
 import {
   adoptionOf,
   type Decision,
@@ -311,7 +312,9 @@ export class Recovery {
   async #custody(domain: string): Promise<Custody> {
     const data = this.#deps.data();
     const found = await data.recovery.find(domain);
-    return { testimony: await data.recovery.testify(domain), description: found?.description };
+    // The asking host stores this only if it has never had the VM. An earlier version could not read layers in it.
+    const description = found && { ...found.description, config: withLayers(found.description.config, []) };
+    return { testimony: await data.recovery.testify(domain), description };
   }
 
   /**
