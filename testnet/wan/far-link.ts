@@ -19,6 +19,8 @@ const TUNSETIFF = 0x400454ca;
 const TUNSETOFFLOAD = 0x400454d0;
 const TAP_FLAGS = 0x0002 | 0x1000 | 0x4000; // IFF_TAP, IFF_NO_PI, IFF_VNET_HDR
 const OFFLOADS = 0x01 | 0x02 | 0x04; // TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6
+const POLLIN = 1;
+const FRAMES_AT_ONCE = 64;
 const NAME_BYTES = 16;
 const REQUEST_BYTES = 40;
 const FRAME_BYTES_MAX = 1 << 17;
@@ -47,12 +49,20 @@ export type FarLinkOptions = {
   congestionControl?: string | undefined;
 };
 
-type Calls = { ioctl(fd: number, request: number, argument: Buffer | number): number };
+type Calls = {
+  ioctl(fd: number, request: number, argument: Buffer | number): number;
+  /** Reads a frame if one is waiting, and returns its length. Never blocks. */
+  readWaiting(fd: number, target: Buffer): number;
+};
 
-const ioctls = systemCalls<Calls>((libc) => {
+const tapCalls = systemCalls<Calls>((libc) => {
   const withBuffer = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
   const withNumber = libc.func("int ioctl(int fd, unsigned long request, unsigned long argument)");
+  const poll = libc.func("int poll(void *fds, unsigned long count, int timeout)");
+  const readNow = libc.func("long read(int fd, void *target, size_t size)");
   return {
+    readWaiting: (fd, target) =>
+      poll(Int32Array.of(fd, POLLIN), 1, 0) > 0 ? Number(readNow(fd, target, target.length)) : 0,
     ioctl: (fd, request, argument) =>
       (typeof argument === "number" ? withNumber : withBuffer)(fd, request, argument) as number,
   };
@@ -141,7 +151,7 @@ export function frameBytesAt(bitsPerSecond: number): number {
  * card.
  */
 export function openTap(name: string): number {
-  const calls = ioctls();
+  const calls = tapCalls();
   if (calls === undefined) throw new Error("a far link needs Linux and the package koffi");
   const fd = openSync("/dev/net/tun", "r+");
   const request = Buffer.alloc(REQUEST_BYTES);
@@ -175,16 +185,24 @@ export function carry(from: number, to: number, link: FarLinkOptions): void {
     setTimeout(deliver, Math.max(0, queue[0]!.dueMs - performance.now()));
   };
   const room = Buffer.alloc(FRAME_BYTES_MAX);
+  const admit = (length: number): void => {
+    const { bitsPerSecond, roundTripMs, lossShare = 0, queueMs = QUEUE_MS } = link;
+    const bytesPerMs = bitsPerSecond / 8 / 1000;
+    const now = performance.now();
+    if (sentAtMs - now > queueMs || Math.random() < lossShare) return;
+    sentAtMs = Math.max(sentAtMs, now - CATCH_UP_MS) + length / bytesPerMs;
+    const arrivesAtMs = Math.max(sentAtMs, now) + roundTripMs / 2;
+    queue.push({ dueMs: arrivesAtMs, frame: Buffer.from(room.subarray(0, length)) });
+  };
   const next = (): void =>
     read(from, room, 0, room.length, null, (error, length) => {
       if (error !== null) return;
-      const { bitsPerSecond, roundTripMs, lossShare = 0, queueMs = QUEUE_MS } = link;
-      const bytesPerMs = bitsPerSecond / 8 / 1000;
-      const now = performance.now();
-      if (sentAtMs - now <= queueMs && Math.random() >= lossShare) {
-        sentAtMs = Math.max(sentAtMs, now - CATCH_UP_MS) + length / bytesPerMs;
-        const arrivesAtMs = Math.max(sentAtMs, now) + roundTripMs / 2;
-        queue.push({ dueMs: arrivesAtMs, frame: Buffer.from(room.subarray(0, length)) });
+      admit(length);
+      // Take the frames that wait at once: a turn of the thread pool for each is too slow for small ones.
+      for (let left = FRAMES_AT_ONCE; left > 0; left--) {
+        const waiting = tapCalls()?.readWaiting(from, room) ?? 0;
+        if (waiting <= 0) break;
+        admit(waiting);
       }
       schedule();
       next();
