@@ -35,7 +35,9 @@ const HOSTS = ["gamma", "delta"] as const;
 const RATE_SHARE_MIN = 0.9;
 const ADDED_MS_MAX = 0.5;
 const NEAR_SECONDS = 2;
-const RESTING_PINGS = 100;
+/** The first pings are not counted: V8 optimises the code of a new switch process meanwhile. */
+const WARM_UP_PINGS = "-c 1500 -i 0.001";
+const RESTING_PINGS = "-c 300 -i 0.003";
 
 const COLUMNS: readonly Column<Row>[] = [
   { title: "LINE", cell: (row) => row.line },
@@ -125,7 +127,8 @@ async function measure(
   { seconds, switches }: { seconds: number; switches: readonly number[] },
 ): Promise<Omit<Row, "line" | "path">> {
   await run(from, `ping -c 1 -w 30 ${to.ip}`);
-  const resting = await pings(from, `-c ${RESTING_PINGS} -i 0.01 ${to.ip}`);
+  await run(from, `ping -q ${WARM_UP_PINGS} ${to.ip}`);
+  const resting = await pings(from, `${RESTING_PINGS} ${to.ip}`);
   const server = spawn("ip", [
     "netns",
     "exec",
