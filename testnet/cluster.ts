@@ -20,7 +20,7 @@ import { type Build, commandLine, environmentOf } from "./executable.ts";
 import { editConfig, type HostPlan, initHost, invite, joinHost, type Ports } from "./forming.ts";
 import { freePorts } from "./free-ports.ts";
 import { LinkProxy } from "./link-proxy.ts";
-import { childrenOf, isRunning, killProcessesOf, killQuietly } from "./processes.ts";
+import { childrenOf, isRunning, isSessionLeader, killProcessesOf, killQuietly } from "./processes.ts";
 import { removeDeadlines } from "./restarts/fuses.ts";
 
 export type ClusterOptions = {
@@ -244,11 +244,11 @@ export class ClusterHost {
 
   /**
    * Returns the ids of the daemon's processes: first the control process, then the data process. Empty while the
-   * daemon is down.
+   * daemon is down. The switch process is left out, because it outlives the daemon.
    */
   pids(): number[] {
     const pid = this.isUp ? this.#child?.pid : undefined;
-    return pid === undefined ? [] : [pid, ...childrenOf(pid)];
+    return pid === undefined ? [] : [pid, ...childrenOf(pid).filter((child) => !isSessionLeader(child))];
   }
 
   /** Opens a connection to the daemon, for several calls or for a long one. The caller has to close it. */

@@ -30,6 +30,11 @@ export function childrenOf(pid: number): number[] {
   return pids().filter((candidate) => parentOf(candidate) === pid);
 }
 
+/** True for a process that was started in a session of its own, so that it outlives its parent. */
+export function isSessionLeader(pid: number): boolean {
+  return Number(statOf(pid)?.[3]) === pid;
+}
+
 /** Returns the processes in `roots` that exist, with their children, their children's children, and so on. */
 export function withDescendants(roots: readonly number[]): number[] {
   const children = Map.groupBy(pids(), parentOf);

@@ -36,7 +36,7 @@ const RATE_SHARE_MIN = 0.9;
 const ADDED_MS_MAX = 0.5;
 const NEAR_SECONDS = 2;
 /** The first pings are not counted: V8 optimises the code of a new switch process meanwhile. */
-const WARM_UP_PINGS = "-c 1500 -i 0.001";
+const WARM_UP_PINGS = "-w 2 -i 0.001";
 const RESTING_PINGS = "-c 300 -i 0.003";
 
 const COLUMNS: readonly Column<Row>[] = [

@@ -92,7 +92,10 @@ export async function runSilence(argv: readonly string[]): Promise<boolean> {
     const answers = await startClient(cluster);
     for (let from = "alpha"; moves.length < options.moves; from = moves.at(-1)!.to) {
       const to = route[moves.length % route.length]!;
-      say(`move ${moves.length + 1} of ${options.moves}: ${from} to ${to}`);
+      const last = moves.slice(-1).flatMap((done) => COLUMNS.map(({ cell }) => cell(done)));
+      say(
+        `move ${moves.length + 1} of ${options.moves}${last.length > 0 ? `, after ${last.join(", ")}` : ""}`,
+      );
       moves.push(await move(cluster, answers, { from, to }));
     }
   } finally {
