@@ -56,6 +56,12 @@ export function diskLayersOf(domain: { config: string }, disk?: string): DiskLay
   );
 }
 
+/** Returns the file name of the layer that the disk's header names; undefined if the disk has no base image. */
+export function baseNameOf(domain: { config: string }, disk: string): string | undefined {
+  const [layer] = diskLayersOf(domain, disk);
+  return layer && layerName(layer);
+}
+
 /** Returns the layer with the contents of a CD or a kernel; undefined if the settings have none for it. */
 export function fileLayerOf(domain: { config: string }, file: string): FileLayer | undefined {
   return layersOf(domain).find((layer): layer is FileLayer => "file" in layer && layer.file === file);

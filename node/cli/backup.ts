@@ -3,7 +3,7 @@
 import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { resolve } from "node:path";
+import { parse, resolve } from "node:path";
 import type { Command } from "commander";
 import type { Api, Backup } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
@@ -177,9 +177,16 @@ function pointId({ point, takenAt }: Pick<Backup, "point" | "takenAt">): string 
   return `${point}@${takenAt}`;
 }
 
+/** Returns the disks, and their base images. `NAME.FORMAT` is the file name by which a disk's image names those. */
+function disksOf({ vbds, layers = [] }: Backup): Omit<Backup["vbds"][number], "changedBytes">[] {
+  const bases = layers.filter(({ isBase }) => isBase);
+  return [...vbds, ...bases.map((layer) => ({ ...layer, name: parse(layer.file).name }))];
+}
+
 function forEachDisk(command: string): Work {
-  return async ({ name: domain, point, takenAt, vbds }) => {
-    for (const { name, format, uri, sizeBytes } of vbds) {
+  return async (backup) => {
+    const { name: domain, point, takenAt } = backup;
+    for (const { name, format, uri, sizeBytes } of disksOf(backup)) {
       const env = {
         ...process.env,
         URI: uri,
@@ -204,7 +211,7 @@ function forEachDisk(command: string): Work {
 function untilInterrupted(options: ApiOptions): Work {
   return async (backup, signal) => {
     const stopped = Promise.race(["SIGINT", "SIGTERM"].map((name) => once(process, name, { signal })));
-    const disks = formatFields(backup.vbds.map(({ name, uri }) => [name, uri]));
+    const disks = formatFields(disksOf(backup).map(({ name, uri }) => [name, uri]));
     printResult(options, backup, () => `serving ${pointText(backup)}, read-only, until Ctrl-C\n${disks}`);
     await stopped;
   };

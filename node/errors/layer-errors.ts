@@ -17,11 +17,4 @@ export const LAYER_ERRORS = {
     ({ domain, path, use }) => `this host lacks ${use} of ${domain}${path === undefined ? "" : `: ${path}`}`,
     () => "copy the file of this name from a host on which the VM has been, or from a backup",
   ),
-  LAYERS_UNSUPPORTED: entry<{ domain: string; disk: string; feature: string; remedy: string }>(
-    1,
-    "The command does not work yet for a VM whose disk has a base image.",
-    ({ domain, disk, feature }) =>
-      `${feature} does not work yet for ${domain}: its disk ${disk} has a base image`,
-    ({ remedy }) => remedy,
-  ),
 } as const;

@@ -3,6 +3,7 @@
  * disks.
  */
 
+import type { Layer } from "../../protocol/layers.ts";
 import type { Reserve } from "../../storage/files/free-space.ts";
 import type { TrialSchedule } from "../../storage/metadata/trial-record.ts";
 
@@ -45,6 +46,8 @@ export type ServedPoint = ReadPoint & {
   settings: { hypervisor: string; memoryBytes: number; config: string };
   socketPath: string;
   vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; changedBytes: number }[];
+  /** The layers that `settings` name, each once. They are served under their file names. */
+  layers?: readonly (Layer & { file: string; isBase: boolean; below?: string })[];
 };
 
 export interface BackupSide {

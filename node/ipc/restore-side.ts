@@ -9,6 +9,8 @@ export type RestoredState = {
   settings: { hypervisor: string; memoryBytes: number; config: string };
   /** `isPadded`: a qcow2 image is followed by zeroes up to `sizeBytes`. */
   vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; isPadded: boolean }[];
+  /** The file names of the layers that the source has. */
+  layers?: readonly string[];
   /** Warnings about the restored state, for the user. */
   notes: readonly string[];
 };

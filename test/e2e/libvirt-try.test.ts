@@ -1,6 +1,6 @@
 /** Two hosts with a real libvirt each. One boots a throw-away guest from its copy of the other's running domain. */
 
-import { randomUUID } from "node:crypto";
+import { randomBytes, randomUUID } from "node:crypto";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -22,6 +22,12 @@ const XML = `<domain type='qemu'>
     <disk type='file' device='disk'>
       <driver name='qemu' type='qcow2'/><source file='${IMAGES}/vm.img'/><target dev='vda' bus='virtio'/>
     </disk>
+    <disk type='file' device='disk'>
+      <driver name='qemu' type='qcow2'/><source file='${IMAGES}/data.img'/><target dev='vdb' bus='virtio'/>
+    </disk>
+    <disk type='file' device='cdrom'>
+      <driver name='qemu' type='raw'/><source file='${IMAGES}/seed.iso'/><target dev='sda' bus='sata'/>
+    </disk>
     <interface type='user'><model type='virtio'/></interface>
     <serial type='pty'/><memballoon model='none'/>
   </devices>
@@ -41,9 +47,16 @@ test.skipIf(LACK !== undefined)(
       await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
       libvirt.reload(name);
     }
-    await makeImage(join(folder, "vm.img"));
+    await makeImage(join(folder, "base.img"));
+    await writeFile(join(folder, "seed.iso"), randomBytes(33 * 2048).fill("CD001", 0x8001, 0x8006));
     await writeFile(join(folder, "vm.xml"), XML);
-    await libvirt.run("alpha", "cp", join(folder, "vm.img"), IMAGES);
+    await libvirt.run("alpha", "cp", join(folder, "base.img"), join(folder, "seed.iso"), IMAGES);
+    // The guest boots from the lowest file of a chain. Its second disk is a single file.
+    const create = (name: string, ...args: string[]): Promise<string> =>
+      libvirt.run("alpha", "qemu-img", "create", "-f", "qcow2", `${IMAGES}/${name}`, ...args);
+    await create("box.img", "-b", "base.img", "-F", "qcow2");
+    await create("vm.img", "-b", "box.img", "-F", "qcow2");
+    await create("data.img", "1M");
     await libvirt.virsh("alpha", "define", join(folder, "vm.xml"));
     await libvirt.virsh("alpha", "start", "vm");
     await libvirt.run(

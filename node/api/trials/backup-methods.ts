@@ -67,11 +67,13 @@ function baseOf(since: string): Pick<BackupRequest, "since" | "sinceAtMs"> {
   return Number.isNaN(sinceAtMs) ? { since } : { since: name, sinceAtMs };
 }
 
-function backupOf({ atMs, vbds, ...served }: ServedPoint): Backup {
+function backupOf({ atMs, vbds, layers, ...served }: ServedPoint): Backup {
   const socket = encodeURIComponent(served.socketPath).replaceAll("%2F", "/");
+  const uriOf = (name: string): string => `nbd+unix:///${name}?socket=${socket}`;
   return {
     ...served,
     takenAt: new Date(atMs).toISOString(),
-    vbds: vbds.map((vbd) => ({ ...vbd, uri: `nbd+unix:///${vbd.name}?socket=${socket}` })),
+    vbds: vbds.map((vbd) => ({ ...vbd, uri: uriOf(vbd.name) })),
+    ...(layers && { layers: layers.map((layer) => ({ ...layer, uri: uriOf(layer.file) })) }),
   };
 }

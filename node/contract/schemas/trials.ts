@@ -38,6 +38,21 @@ export const Backup = z.strictObject({
       }),
     )
     .readonly(),
+  layers: z
+    .array(
+      z.strictObject({
+        file: z.string().describe("the name by which an image in the same folder finds it"),
+        sha256: z.string(),
+        format: z.enum(["raw", "qcow2"]),
+        sizeBytes: Count,
+        isBase: z.boolean().describe("true for a disk's base image, false for a CD or a kernel"),
+        below: z.string().describe("the file name of this base image's own base image").exactOptional(),
+        uri: z.string(),
+      }),
+    )
+    .readonly()
+    .describe("the VM's base images, CDs and kernels")
+    .exactOptional(),
 });
 export type Backup = z.infer<typeof Backup>;
 

@@ -16,6 +16,7 @@ import { accessSync, constants, existsSync, lstatSync } from "node:fs";
 import { mkdir, rename, rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
+import { baseNameOf } from "../../../protocol/layers.ts";
 import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
@@ -34,6 +35,7 @@ import {
   writeList,
 } from "./backup-list.ts";
 import { FolderImage, lostFileOf, temporaryFilesOf } from "./folder-image.ts";
+import { dropLayers, keepLayer } from "./folder-layers.ts";
 import type { TakeSpace } from "./image-blocks.ts";
 
 /** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
@@ -93,8 +95,10 @@ export class BackupFolder {
     if (list === "damaged") refuse(this.path, `its ${LIST} is not Sojourn's, or is damaged`);
     this.#list = list;
     if (list?.next === undefined) return;
-    for (const { file, ...image } of list.next.vbds)
-      this.#images.set(file, new FolderImage(this.#pathOf(file), image, () => undefined));
+    for (const { file, ...image } of list.next.vbds) {
+      const shape = { ...image, layer: baseNameOf(list.next, image.name) };
+      this.#images.set(file, new FolderImage(this.#pathOf(file), shape, () => undefined));
+    }
     if (lostFileOf(this.path, list.next) !== undefined) return this.#giveUp(list);
     for (const image of this.#images.values()) await image.reserve();
     await this.#finish(list.next);
@@ -130,16 +134,19 @@ export class BackupFolder {
       );
   }
 
-  /** Reads the disks, or only their changes, into temporary files. Returns the number of bytes read. */
+  /** Reads new layers, and then the disks, or only their changes, into temporary files. Returns the number of bytes read. */
   async read(backup: Backup): Promise<number> {
     const take = this.#meter(backup);
     await this.#claim(backup);
+    const { socketPath, layers = [], settings } = backup;
     let bytes = 0;
+    for (const layer of layers) bytes += await keepLayer(this.path, layer, { socketPath, take });
     for (const { name: exportName, file, sizeBytes } of imagesOf(backup)) {
-      const image = new FolderImage(this.#pathOf(file), { sizeBytes }, take);
+      const layer = baseNameOf(settings, exportName);
+      const image = new FolderImage(this.#pathOf(file), { sizeBytes, layer }, take);
       this.#images.set(file, image);
       const isIncremental = backup.since !== undefined;
-      bytes += await image.read({ socketPath: backup.socketPath, exportName, isIncremental });
+      bytes += await image.read({ socketPath, exportName, isIncremental });
     }
     return bytes;
   }
@@ -183,6 +190,7 @@ export class BackupFolder {
       throw error;
     }
     await this.#finish(next);
+    await dropLayers(this.path, { former: { config: former.config ?? "" }, present: settings });
     const isFirst = former.point === undefined;
     const isBesideGuests = spaceAt(this.path, backup.reserves ?? []).reserveBytes > 0;
     return [

@@ -23,7 +23,6 @@ import type { BackupRequest, BackupSide, ServedPoint } from "../../ipc/reader-si
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
-import { notYetWithLayers } from "../layers/not-yet.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
@@ -31,13 +30,14 @@ import type { DiskSnapshot } from "./disk-snapshot.ts";
 import { cutInstant, type OwnSnapshotDeps, restingInstant } from "./own-snapshot.ts";
 import { Reading, Readings } from "./reading.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "./replica-snapshot.ts";
+import { openLayers } from "./served-layers.ts";
 
 export type BackupsDeps = ReplicaSnapshotDeps &
   OwnSnapshotDeps & {
     self: string;
     hostName: string;
     metadata: Metadata;
-    domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit">;
+    domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit" | "layers">;
     marks: BackupMarks;
     points: Pick<IncomingPoints, "held">;
     room: Pick<ReceptionRoom, "reserves">;
@@ -76,14 +76,9 @@ export class Backups implements BackupSide {
       this.#instants.set(backup, instant);
       const changed =
         instant.changed ?? instant.vbds.map(({ store }) => BlockBitmap.full(blockCountOf(store.sizeBytes)));
-      const socketPath = await this.#serve(backup, instant, changed);
-      const {
-        id: domain,
-        name,
-        hypervisor,
-        memoryBytes,
-        config,
-      } = notYetWithLayers(instant.domain, "`backup`");
+      const { config, layers, stores } = await openLayers(this.#deps.domains.layers, instant.domain, backup);
+      const socketPath = await this.#serve(backup, instant, { changed, layers: stores });
+      const { id: domain, name, hypervisor, memoryBytes } = instant.domain;
       return {
         domain,
         name,
@@ -97,6 +92,7 @@ export class Backups implements BackupSide {
         generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
         reserves: await this.#deps.room.reserves(await this.#deps.metadata.vbds.list()),
         settings: { hypervisor, memoryBytes, config },
+        ...(layers.length > 0 && { layers }),
         vbds: withFormats(instant.domain, instant.vbds).map(
           ({ name, isQcow2, store: { sizeBytes } }, vbd) => {
             return {
@@ -176,16 +172,17 @@ export class Backups implements BackupSide {
     });
   }
 
-  /** Exports the disks under their names. Returns the path of the socket. */
+  /** Exports the disks and the layers under their names. Returns the path of the socket. */
   async #serve(
     backup: Reading<string | undefined>,
     instant: DiskSnapshot,
-    changed: readonly BlockBitmap[],
+    { changed, layers }: { changed: readonly BlockBitmap[]; layers: DiskSnapshot["vbds"] },
   ): Promise<string> {
     const exports = new ExportRegistry();
-    for (const [vbd, { name, store }] of instant.vbds.entries()) {
-      const extentsOf = (offset: number, length: number) =>
-        writtenExtents([changed[vbd]!], { offset, length });
+    for (const [vbd, { name, store }] of [...instant.vbds, ...layers].entries()) {
+      // A layer counts as changed: it is not known whether the earlier backup had it.
+      const marks = changed[vbd] ?? BlockBitmap.full(blockCountOf(store.sizeBytes));
+      const extentsOf = (offset: number, length: number) => writtenExtents([marks], { offset, length });
       exports.add({
         name,
         readOnly: true,

@@ -54,12 +54,12 @@ export class FolderImage {
 
   constructor(
     path: string,
-    { sizeBytes, how = "new" }: { sizeBytes: number; how?: FolderImage["how"] },
+    { sizeBytes, layer, how = "new" }: Omit<ImageShape, "format"> & { how?: FolderImage["how"] },
     take: TakeSpace,
   ) {
     this.#path = path;
     [this.#newPath, this.#changesPath] = temporaryFilesOf(path);
-    this.#shape = { format: formatOf(path), sizeBytes };
+    this.#shape = { format: formatOf(path), sizeBytes, layer };
     this.how = how;
     this.#take = take;
   }
@@ -189,11 +189,15 @@ export class FolderImage {
   }
 
   #patch(file: string, work: (image: BlockStore, changes: Changes) => Promise<void>): Promise<void> {
-    const { format, sizeBytes } = this.#shape;
+    const { format, sizeBytes, layer } = this.#shape;
     return this.#withFile(file, async (fd, path, later) => {
       const changes = later(new Changes(this.#changesPath));
       if (format === "raw") ftruncateSync(fd, sizeBytes);
-      const image = later((format === "raw" ? FileBlockStore : Qcow2FileStore).open(path, { sizeBytes }));
+      const image = later(
+        format === "raw"
+          ? FileBlockStore.open(path, { sizeBytes })
+          : Qcow2FileStore.open(path, { sizeBytes, layer }),
+      );
       await work(image, changes);
       if (format === "qcow2") coverClusters(path, sizeBytes);
       await image.flush();

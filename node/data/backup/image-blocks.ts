@@ -11,7 +11,8 @@ export const PIECE_BYTES = 4 << 20;
 /** A store is asked for its holes in ranges of this size, which bounds the length of the answer. */
 const WINDOW_BYTES = 256 << 20;
 
-export type ImageShape = { format: "raw" | "qcow2"; sizeBytes: number };
+/** `layer`: the file name of the base image that a qcow2 image may name. */
+export type ImageShape = { format: "raw" | "qcow2"; sizeBytes: number; layer?: string | undefined };
 
 /** Called before `bytes` are written. Throws if they do not fit. */
 export type TakeSpace = (bytes: number) => void;
@@ -22,10 +23,13 @@ export function readImage(path: string, sizeBytes: number): BlockStore {
 }
 
 /** Creates an empty image. A qcow2 file grows as it is written: see `coverClusters`. */
-export async function createImage(path: string, { format, sizeBytes }: ImageShape): Promise<BlockStore> {
+export async function createImage(
+  path: string,
+  { format, sizeBytes, layer }: ImageShape,
+): Promise<BlockStore> {
   if (format === "raw") return FileBlockStore.create(path, { sizeBytes });
   await FileBlockStore.create(path, { sizeBytes: 0 }).close();
-  return Qcow2FileStore.open(path, { sizeBytes });
+  return Qcow2FileStore.open(path, { sizeBytes, layer });
 }
 
 export function* piecesOf({ offset, length }: ByteRange): Generator<ByteRange> {

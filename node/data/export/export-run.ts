@@ -1,17 +1,18 @@
 /**
  * Writes the disks of one of this host's VMs to an export file:
  *
- *    compare what an earlier attempt has written ──▶ copy a snapshot (`snapshot/take.ts`)
+ *    compare what an earlier attempt has written ──▶ write the layers ──▶ copy a snapshot (`snapshot/take.ts`)
  *
  * The VM's recovery points and backups go on meanwhile. A stopped VM must stay stopped.
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
 import type { Disks } from "../snapshot/disks.ts";
 import {
   copySnapshot,
@@ -21,10 +22,14 @@ import {
 } from "../snapshot/take.ts";
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
 import type { Blocks } from "../transfer/copy.ts";
-import { blockDigests, type PieceHead } from "./file/format.ts";
+import { blockDigests, layersInFile, type PieceHead } from "./file/format.ts";
+import { layerPieces } from "./file-layers.ts";
 import type { ExportTarget } from "./file-link.ts";
 
-export type ExportDeps = SnapshotDeps & { faults: Pick<FaultPoints, "point"> };
+export type ExportDeps = SnapshotDeps & {
+  faults: Pick<FaultPoints, "point">;
+  domains: Pick<HostDomains, "layers">;
+};
 
 /** The snapshot is taken when no more than this is left, or when the guest writes faster than the file grows. */
 const SNAPSHOT_BYTES_MAX = 64 << 20;
@@ -38,6 +43,8 @@ export class ExportRun {
   readonly #signal: AbortSignal;
   /** Per disk: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
+  /** By the `vbd` of its pieces: how much of a layer an earlier attempt has written. */
+  readonly #keptOfLayer = new Map<number, number>();
   /** The earliest time for the next progress report to the command. Infinite while the last report is unanswered. */
   #progressAtMs = 0;
 
@@ -62,6 +69,7 @@ export class ExportRun {
       const writes = disks.writes.track();
       try {
         const blocks = await this.#lacking(domain.vbds.map((_, vbd) => disks.store(vbd)));
+        await this.#writeLayers(bytesOf(blocks));
         const facts = await copySnapshot(this.#deps, disks, {
           ...request,
           domain,
@@ -92,9 +100,26 @@ export class ExportRun {
       const allocated = await allocatedNonZeroBlocks(this.#watched(store, leftBytes));
       lacking.push(allocated ?? BlockBitmap.full(blockCountOf(store.sizeBytes)));
     }
-    for (let kept = await this.#file.kept(); kept !== undefined; kept = await this.#file.kept())
-      for (const piece of kept) await this.#compare(piece, stores[piece.vbd]!, lacking[piece.vbd]!);
+    for (let kept = await this.#file.kept(); kept !== undefined; kept = await this.#file.kept()) {
+      for (const piece of kept) {
+        const { vbd, runs } = piece;
+        if (vbd < stores.length) await this.#compare(piece, stores[vbd]!, lacking[vbd]!);
+        else this.#keptOfLayer.set(vbd, (runs[0]!.start + runs[0]!.count) * BLOCK_SIZE_BYTES);
+      }
+    }
     return lacking;
+  }
+
+  /** `diskBytes`: how much of the disks is left to write afterwards. */
+  async #writeLayers(diskBytes: number): Promise<void> {
+    if (layersInFile(this.#domain).length === 0) return;
+    const pieces = layerPieces(this.#deps.domains.layers, this.#domain, this.#keptOfLayer);
+    for await (const { piece, leftBytes } of pieces) {
+      await this.#deps.faults.point("source-point-exporting");
+      this.#signal.throwIfAborted();
+      if (piece === undefined) this.#showProgress(leftBytes + diskBytes);
+      else await this.#file.append(piece, leftBytes + diskBytes);
+    }
   }
 
   /**

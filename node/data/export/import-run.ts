@@ -21,12 +21,19 @@ import { PointTalk } from "../replication/point-talk.ts";
 import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";
 import { Several } from "../transfer/several.ts";
 import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
+import { PieceCursor } from "./file-layers.ts";
 import type { ImportSource } from "./file-link.ts";
 
 /** `isWhole`: the copy now equals the file's recovery point. `writtenBytes`: the data that the copy lacked. */
 export type Imported = { isWhole: boolean; writtenBytes: number };
 
-type Wish = { contents: Contents; ending: Ending | undefined; file: ImportSource };
+type Wish = {
+  contents: Contents;
+  ending: Ending | undefined;
+  file: ImportSource;
+  /** Stores the layers at the cursor. Returns false if one is damaged. */
+  takeLayers(cursor: PieceCursor): Promise<boolean>;
+};
 
 const PIECES_AT_ONCE = 8;
 const REGIONS_AT_ONCE = 256;
@@ -73,7 +80,7 @@ class ImportRun {
   }
 
   async run(): Promise<Imported> {
-    const { contents, ending, file } = this.#request;
+    const { contents, ending, file, takeLayers } = this.#request;
     const { domain, generation } = contents;
     const { copies } = await this.#talk.begin({
       type: "begin",
@@ -84,11 +91,14 @@ class ImportRun {
       dataBytes: ending?.dataBytes ?? 0,
     });
     this.#isNew = copies.map(({ kind }) => kind === "none");
-    let next = await file.next();
-    for (; !("isIntact" in next); next = await file.next())
-      for (const [index, piece] of next.entries()) await this.#take(piece, index);
+    const cursor = new PieceCursor(file);
+    const hasLayers = await takeLayers(cursor);
+    let next = await cursor.head();
+    for (; !("isIntact" in next); cursor.advance(), next = await cursor.head())
+      await this.#take(next, cursor);
     await this.#storing.below(1);
-    if (!next.isIntact || ending === undefined) return { isWhole: false, writtenBytes: this.#writtenBytes };
+    if (!next.isIntact || !hasLayers || ending === undefined)
+      return { isWhole: false, writtenBytes: this.#writtenBytes };
     for (const [vbd, isNew] of this.#isNew.entries()) if (!isNew) await this.#clearRest(vbd);
     await this.#storing.below(1);
     if (ending.isFrozen) await this.#talk.tell({ type: "frozen" });
@@ -96,15 +106,16 @@ class ImportRun {
     return { isWhole: true, writtenBytes: this.#writtenBytes };
   }
 
-  async #take(piece: PieceHead, index: number): Promise<void> {
+  async #take(piece: PieceHead, cursor: PieceCursor): Promise<void> {
     const { vbd, runs, zeroes } = piece;
-    const seen = this.#seen[vbd]!;
+    const seen = this.#seen[vbd];
+    if (seen === undefined) throw new Error("a layer is out of its place in the file");
     const all = [...runs, ...zeroes];
     // Messages are written concurrently, so wait for earlier writes before sending the same block again.
     if (all.some((run) => hasAny(seen, run))) await this.#storing.below(1);
     for (const { start, count } of all) seen.addRange(start, count);
     if (!this.#isNew[vbd] && (await this.#has(piece))) return;
-    const data = await this.#request.file.data(index);
+    const data = await cursor.data();
     if (data !== undefined) await this.#store({ vbd, runs, zeroes, data });
   }
 

@@ -5,6 +5,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -14,7 +15,6 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { changeOf } from "../domains/vbd-identity.ts";
-import { notYetWithLayers } from "../layers/not-yet.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
@@ -23,6 +23,7 @@ import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ExportDeps, ExportRun } from "./export-run.ts";
 import { Contents, Ending } from "./file/format.ts";
+import { importLayers, type PieceCursor } from "./file-layers.ts";
 import type { ExportTarget, ImportSource } from "./file-link.ts";
 import { FileSocket } from "./file-socket.ts";
 import { importFile } from "./import-run.ts";
@@ -35,7 +36,7 @@ export type SeedingDeps = ExportDeps & {
   points: Pick<IncomingPoints, "receiveFromFile">;
   protections: Pick<Replication, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
-  room: Pick<ReceptionRoom, "reserves">;
+  room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
   /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
   refuseBusy(domain: DomainRecord): void;
   /** Called when this host has got a copy of the VM. */
@@ -110,7 +111,8 @@ export class Seeding implements SeedingSide {
     const { domains, metadata, freezer, self, hostName } = this.#deps;
     const { domain, isRunning } = await domains.promptly(known, async () => {
       const surveyed = await domains.survey(await domains.fit(await domains.mine(known.id)));
-      const domain = notYetWithLayers(surveyed, "`export`");
+      // CDs and kernels alone do not justify a file that earlier versions cannot read. They come over the network.
+      const domain = diskLayersOf(surveyed).length > 0 ? surveyed : withoutFileLayers(surveyed);
       await domains.closeLeft(domain);
       return {
         domain,
@@ -190,7 +192,8 @@ export class Seeding implements SeedingSide {
       );
     if (await this.#hasAlready(contents, ending, refuse)) return { ...facts, isWhole: true, writtenBytes: 0 };
     try {
-      return { ...facts, ...(await importFile(points, { contents, ending, file })) };
+      const takeLayers = (cursor: PieceCursor): Promise<boolean> => importLayers(this.#deps, domain, cursor);
+      return { ...facts, ...(await importFile(points, { contents, ending, file, takeLayers })) };
     } catch (error) {
       if (!(error instanceof PointRefused)) throw error;
       return refuse(error.message, "mend that, and run the same command again: it continues");

@@ -2,6 +2,7 @@
 
 import { rm } from "node:fs/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import type { Testimony } from "../../../protocol/recovery.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
@@ -67,6 +68,8 @@ export async function own(
   const files = await domains.vbds.vbdsOf(next);
   // Points come from another host, and QEMU would open any file that their images name.
   for (const { path, isQcow2, layer } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path, layer);
+  // A guest that boots on a changed base image would damage its disk.
+  if (!isFrozen && diskLayersOf(next).length > 0) await domains.layers.place(withoutFileLayers(next), files);
   await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(deps, next);
   const reason = "the domain runs on it";

@@ -2,6 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
+import { diskLayersOf } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -66,6 +67,17 @@ export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
   const hasMore = (one: Vbds, other: Vbds): boolean =>
     one.vbds.some(({ name }) => other.vbds.every((vbd) => vbd.name !== name));
   return hasMore(known, domain) && hasMore(domain, known);
+}
+
+/**
+ * Whether a disk lies on another base image now, or on none, as after `virsh blockpull`. The replica's points name the
+ * former one, which the new settings no longer allow.
+ */
+export function hasOtherBase(known: DomainRecord, domain: DomainDescription): boolean {
+  const baseOf = (of: { config: string }, disk: string): string | undefined =>
+    diskLayersOf(of, disk)[0]?.sha256;
+  const kept = known.vbds.filter(({ name }) => domain.vbds.some((vbd) => vbd.name === name));
+  return kept.some(({ name }) => baseOf(known, name) !== baseOf(domain, name));
 }
 
 /** Whether the record describes the VM as its host does now. */

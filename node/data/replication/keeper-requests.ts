@@ -9,6 +9,7 @@ import { wordsOf } from "../../errors/peer-words.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
 import { say } from "./point-link.ts";
+import { asHostTakesIt } from "./replica-layers.ts";
 
 /**
  * A host that has not answered after this time counts as absent. With `wan` timings, the handshake alone may take 45 s.
@@ -22,13 +23,20 @@ export async function greet(
   { host, keep = 1, name }: Schedule & { name: string },
 ): Promise<void> {
   const protection = { domain: domain.id, host };
-  const point = new OutgoingPoint(deps, { domain, protection, limiter: new RateLimiter(deps.clock, []) });
-  const timer = setTimeout(() => point.end(new Error("it does not answer")), ANSWER_MS);
+  const late = new AbortController();
+  const timer = setTimeout(() => late.abort(new Error("it does not answer")), ANSWER_MS);
+  const ask = async ({ signal }: AbortController): Promise<readonly string[]> => {
+    const taken = await asHostTakesIt(deps, domain, { host, signal });
+    const limiter = new RateLimiter(deps.clock, []);
+    const point = new OutgoingPoint(deps, { domain: taken, protection, limiter });
+    signal.throwIfAborted();
+    signal.addEventListener("abort", () => point.end(signal.reason as Error));
+    return point.greet();
+  };
   const refused = (reason: string, remedy: string): NodeError =>
     new NodeError("PROTECTION_REFUSED", { domain: domain.name, host: name, reason, remedy });
   const update = `install this version on ${name}, too`;
-  const abilities = await point
-    .greet()
+  const abilities = await ask(late)
     .catch((error: unknown) => {
       if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
         throw refused("it runs an earlier version of Sojourn", update);

@@ -9,6 +9,7 @@ import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { layersOf } from "../../../protocol/layers.ts";
 import type { CopyAtDestination, DomainDescription } from "../../../protocol/messages.ts";
 import {
   type Point,
@@ -30,7 +31,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { unlessDamaged } from "../domains/undo-files.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
-import { hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
+import { hasOtherBase, hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateDeps,
   isUntouched,
@@ -47,7 +48,7 @@ import { keepTerms, type Told } from "./terms.ts";
 
 export type ReceptionDeps = CopiesDeps &
   CopyStateDeps & {
-    domains: Pick<HostDomains, "hypervisorFor" | "vbds">;
+    domains: Pick<HostDomains, "hypervisorFor" | "vbds" | "layers">;
     room: ReceptionRoom;
     faults: FaultPoints;
     kept: KeptPoints;
@@ -117,7 +118,8 @@ export class PointReception {
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
     const end = isReplica ? wholeOf(copies) : undefined;
     let whole = record === undefined ? end : record.whole;
-    if (known !== undefined && hasReplacedVbd(known, domain)) whole = undefined;
+    if (known !== undefined && (hasReplacedVbd(known, domain) || hasOtherBase(known, domain)))
+      whole = undefined;
     // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
     // replica.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
@@ -353,6 +355,12 @@ export class PointReception {
     const { whole: from, arriving } = this.#arriving ?? {};
     if (generation !== this.#begin.generation || arriving === undefined)
       throw new Error("this point was not expected");
+    if (layersOf(domain).length > 0) {
+      await this.#deps.domains.layers.place(domain).catch(async (error: unknown) => {
+        await this.#failed(error);
+        throw error;
+      });
+    }
     await this.#writer.flush();
     await faults.point("destination-point-before-whole");
     const changed = this.#writer.changed;

@@ -16,7 +16,6 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { notYetWithLayers } from "../layers/not-yet.ts";
 import type { Disks } from "../snapshot/disks.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
@@ -24,11 +23,13 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
+import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
 import { type CheckDeps, hasLostPoint, replacedProblem } from "./resting-checks.ts";
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
 
 export type ReplicationDeps = OutgoingPointDeps &
+  ReplicaLayersDeps &
   CheckDeps & {
     self: string;
     hostName: string;
@@ -388,6 +389,8 @@ export class Replication {
     try {
       schedule.problem = await this.#send(schedule, running);
     } catch (error) {
+      // The other host may have lost a layer, for example to a purge.
+      schedule.layersThere = undefined;
       schedule.problem = await this.#reasonOf(error, schedule);
       if (!running.stop.signal.aborted)
         log.info("a point was cut short", { domain, host, reason: schedule.problem });
@@ -419,7 +422,8 @@ export class Replication {
     const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
     const replaced = mayBeNewer ? await replacedProblem(this.#deps, known, host) : undefined;
     if (replaced !== undefined) return replaced;
-    const domain = await this.#described(id);
+    const describe = (): Promise<DomainRecord> => this.#described(id);
+    const domain = await afterLayers(this.#deps, { schedule, signal: running.stop.signal, describe });
     if (!isOffState(domain.state)) {
       const copies = this.#sources.running(id);
       if (copies === undefined) return "the domain's disks are not open";
@@ -485,9 +489,7 @@ export class Replication {
   /** Returns the VM's record with all that another host needs to start it. */
   #described(id: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
-    return domains.exclusive(id, async () =>
-      notYetWithLayers(await domains.survey(await domains.fit(await domains.mine(id))), "replication"),
-    );
+    return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
   }
 
   /** Returns a number that no point or export of the VM has used. */

@@ -33,6 +33,10 @@ export type Schedule = {
   /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
   sentBytesPerSecond?: number | undefined;
   notFrozen?: string | undefined;
+  /** The VM's layers, as JSON, when the other host last said that it has them. */
+  layersThere?: string | undefined;
+  /** How much of the layers that are being sent is left. */
+  layerBytesLeft?: number | undefined;
 };
 
 export function isScheduled(record: ReplicationRecord): record is ScheduledRecord {
@@ -47,7 +51,7 @@ export function lookOf(
 ): ReplicaStatus {
   const { record, more, problem, isLast, notFrozen } = schedule;
   const { host, everyMs, point } = record;
-  const leftBytes = sending?.leftBytes;
+  const leftBytes = sending?.leftBytes ?? schedule.layerBytesLeft;
   const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
   const since = copies?.since(host, point);
   const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);

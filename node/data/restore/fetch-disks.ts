@@ -1,6 +1,7 @@
-/** Copies the disks of a restore from their source to new files. */
+/** Copies the disks and layers of a restore from their source to new files. */
 
 import { truncate } from "node:fs/promises";
+import { layerName } from "../../../protocol/layers.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
 import { type Reserve, SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
@@ -8,8 +9,10 @@ import { type CloseLater, closing } from "../../system/closing.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { contentsOf, createImage, type TakeSpace, writeSparse } from "../backup/image-blocks.ts";
+import { WrongLayer } from "../domains/layers/layer-file.ts";
 import { qcow2SizeOf } from "../domains/qcow2-vbds.ts";
-import type { PlannedDisk } from "./restore-plan.ts";
+import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
+import type { Plan, PlannedDisk } from "./restore-plan.ts";
 import {
   digestsOfPiece,
   PIECE_BYTES,
@@ -32,6 +35,36 @@ export type Fetch = {
   signal: AbortSignal;
   progress: { doneBytes: number; totalBytes: number };
 };
+
+/** Puts the VM's layers where its restored disks need them. `offered`: the names of those that the source has. */
+export async function fetchLayers(
+  deps: StoredLayersDeps,
+  { record, disks }: Plan,
+  { source, signal, offered }: Pick<Fetch, "source" | "signal"> & { offered: readonly string[] },
+): Promise<void> {
+  const { layers } = deps.domains;
+  const needed = await layers.neededBy(record, disks);
+  await layers.claim(record.id, needed);
+  for (const placed of needed) {
+    const { layer } = placed;
+    const name = layerName(layer);
+    async function* read(from: number): AsyncGenerator<Uint8Array> {
+      if (!offered.includes(name)) throw new Error(`${name} is no longer on this host`);
+      for (let offset = from; offset < layer.sizeBytes; offset += PIECE_BYTES) {
+        signal.throwIfAborted();
+        yield await source.readLayer!(name, offset);
+      }
+    }
+    // The plan has named a CD or a kernel that is nowhere.
+    const isLost = "file" in layer && !offered.includes(name) && !(await layers.store.find(layer));
+    if (isLost) continue;
+    await storeLayer(deps, placed, read).catch((error: unknown) => {
+      throw error instanceof WrongLayer
+        ? new Error(`${name} in the backup is damaged: ${error.message}`)
+        : error;
+    });
+  }
+}
 
 export async function fetchDisks(disks: readonly PlannedDisk[], fetch: Fetch): Promise<void> {
   const { source, progress } = fetch;
@@ -89,8 +122,8 @@ async function fetchDisk(
   if (format === "qcow2") {
     if (isPadded) coverClusters(staged, sizeBytes);
     else await truncate(staged, sizeBytes);
-    // Throws if the file is no qcow2 image, or names another file.
-    qcow2SizeOf(staged);
+    // Throws if the file is no qcow2 image, or names another file than its layer.
+    qcow2SizeOf(staged, 0, disk.layer);
   }
   await image.flush();
 }

@@ -3,6 +3,7 @@
 import { existsSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
+import { layerName, layersOf } from "../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
@@ -22,8 +23,8 @@ import {
 } from "../backup/backup-list.ts";
 import { ChangedImage, Changes } from "../backup/changes-file.ts";
 import { lostFileOf, temporaryFilesOf } from "../backup/folder-image.ts";
-import { readImage } from "../backup/image-blocks.ts";
-import { type RestoreSource, sourceOf } from "./restore-source.ts";
+import { contentsOf, readImage } from "../backup/image-blocks.ts";
+import { PIECE_BYTES, type RestoreSource, sourceOf } from "./restore-source.ts";
 
 type OpenImage = { vbd: RestoredState["vbds"][number]; path: string; store: BlockStore; note?: string };
 
@@ -58,6 +59,7 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
   const images =
     list.next?.vbds.map((image) => openUnfinished(folder, image, later)) ??
     list.vbds.flatMap(({ name, ...image }) => (name ? [openImage(folder, { ...image, name }, later)] : []));
+  const layers = openLayers(folder, config, later);
   const state: RestoredState = {
     domain: list.domain,
     name: list.name,
@@ -65,6 +67,7 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
     atMs: Date.parse(takenAt),
     settings: { hypervisor, memoryBytes, config },
     vbds: images.map(({ vbd }) => vbd),
+    layers: [...layers.keys()],
     notes: images.flatMap(({ note }) => note ?? []),
   };
   const asOpened = await Promise.all(images.map(({ path }) => lastChangeOf(path)));
@@ -73,7 +76,20 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
       if ((await lastChangeOf(path)) !== asOpened[index])
         throw new Error(`another program changed ${path} while it was read`);
   };
-  return sourceOf(state, { stores: images.map(({ store }) => store), confirm });
+  return {
+    ...sourceOf(state, { stores: images.map(({ store }) => store), confirm }),
+    readLayer: (name, offset) => {
+      const store = layers.get(name)!;
+      return contentsOf(store, { offset, length: Math.min(PIECE_BYTES, store.sizeBytes - offset) });
+    },
+  };
+}
+
+/** Opens those of the VM's layers that the folder has, by their names. The daemon checks their contents. */
+function openLayers(folder: string, config: string, later: CloseLater): Map<string, BlockStore> {
+  const found = layersOf({ config }).filter((layer) => existsSync(join(folder, layerName(layer))));
+  const sizes = new Map(found.map((layer) => [layerName(layer), layer.sizeBytes]));
+  return new Map([...sizes].map(([name, size]) => [name, later(readImage(join(folder, name), size))]));
 }
 
 function openImage(

@@ -162,8 +162,10 @@ export class PendingRestores {
       await domains.hypervisor(record.hypervisor).manager?.resting.stays(spec);
     }
     for (const { staged } of unused) await rm(staged, { force: true });
-    if (isNew && record === undefined && (isUntouched || unused.length > 0))
+    if (isNew && record === undefined && (isUntouched || unused.length > 0)) {
       await rm(paths.domainFolder(domain), { recursive: true, force: true });
+      await domains.layers.forget(domain);
+    }
   }
 
   async #finish({ moves, switching, isNew }: PendingRestore, committed: DomainRecord): Promise<string[]> {

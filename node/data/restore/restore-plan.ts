@@ -5,6 +5,7 @@ import { accessSync, constants, existsSync, realpathSync, statSync } from "node:
 import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { baseNameOf, layerName, useOf } from "../../../protocol/layers.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
@@ -19,7 +20,6 @@ import { newFileOf } from "../domains/arriving-places.ts";
 import { isTheirs } from "../domains/boot.ts";
 import { isVbdName } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { notYetWithLayers } from "../layers/not-yet.ts";
 import { restoredSettings } from "./restored-settings.ts";
 
 export type PlanDeps = {
@@ -45,6 +45,8 @@ export type PlannedDisk = SavedDisk & {
   isFixed: boolean;
   /** The disk of this name and format that the VM has now. */
   present: VbdRecord | undefined;
+  /** The file name of its base image. */
+  layer?: string | undefined;
 };
 
 export type Plan = RestorePlan & {
@@ -74,7 +76,7 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
     "domain" in target
       ? await planOver(deps, { state, stamp, isPoint, id: target.domain })
       : await planNew(deps, { state, stamp, isPoint, ...target });
-  deps.domains.hypervisorFor(notYetWithLayers(plan.record, "`restore`"));
+  deps.domains.hypervisorFor(plan.record);
   const images = plan.disks.filter(({ format }) => format === "qcow2").map(({ name }) => name);
   if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
     refuse(
@@ -82,7 +84,28 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
       "the settings give its disks other formats than they have",
       "restore another backup",
     );
-  return plan;
+  const disks = plan.disks.map((disk) => ({ ...disk, layer: baseNameOf(plan.record, disk.name) }));
+  return { ...plan, disks, notes: [...plan.notes, ...(await lackedLayers(deps, plan.record, state))] };
+}
+
+/** Returns a note for each CD or kernel that neither this host nor the source has. Refuses if that is a base image. */
+async function lackedLayers(
+  { domains }: PlanDeps,
+  record: DomainRecord,
+  { layers: offered = [] }: RestoredState,
+): Promise<string[]> {
+  const lacked = (await domains.layers.lackedBy(record)).filter(
+    (layer) => !offered.includes(layerName(layer)),
+  );
+  return lacked.map((layer) => {
+    const text = `${useOf(layer)}, ${layerName(layer)}, is neither in the backup nor on this host`;
+    if ("file" in layer) return text;
+    return refuse(
+      record.name,
+      text,
+      "copy that file into the backup folder, from a host on which the VM has been",
+    );
+  });
 }
 
 type Common = { state: RestoredState; stamp: string; isPoint: boolean };

@@ -4,6 +4,7 @@
  */
 
 import { z } from "zod";
+import { LAYERS_MAX } from "../../../protocol/layers.ts";
 import { DIGEST_SIZE_BYTES, VBD_SIZE_BYTES_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
@@ -24,6 +25,8 @@ export type RestoreSource = {
   pieces(vbd: number, first: number): Promise<number[]>;
   /** Returns one byte for each chunk of the piece, then the chunks with data. `unpackPiece` reads that. */
   read(vbd: number, piece: number, digests?: Uint8Array): Promise<Uint8Array>;
+  /** Returns up to `PIECE_BYTES` of a layer that `describe` has named. Only a backup folder has layers. */
+  readLayer?(name: string, offset: number): Promise<Uint8Array>;
   /** Rejects if another program has changed the disks while they were read. */
   confirm(): Promise<void>;
 };
@@ -49,6 +52,7 @@ export const DescribedState: z.ZodType<RestoredState> = z.object({
       }),
     )
     .max(VBDS_MAX),
+  layers: z.array(z.string()).max(LAYERS_MAX).exactOptional(),
   notes: z.array(z.string()),
 });
 

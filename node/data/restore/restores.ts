@@ -29,7 +29,7 @@ import type { CloseLater } from "../../system/closing.ts";
 import type { ReplicaSnapshotDeps } from "../backup/replica-snapshot.ts";
 import { FileSocket } from "../export/file-socket.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
-import { fetchDisks } from "./fetch-disks.ts";
+import { fetchDisks, fetchLayers } from "./fetch-disks.ts";
 import { type PendingDeps, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
 import { openPoint, openRemotePoint, servePoints } from "./point-source.ts";
 import { replacedFolder } from "./replaced-states.ts";
@@ -41,7 +41,7 @@ export type RestoresDeps = SwitchDeps &
   PendingDeps &
   ReplicaSnapshotDeps & {
     network: Pick<Network, "dial" | "handle">;
-    room: Pick<ReceptionRoom, "reserves">;
+    room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
     addressOf(host: string): Promise<string>;
     /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
     refuseBusy(domain: DomainRecord): void;
@@ -150,9 +150,10 @@ export class Restores implements RestoreSide {
   fetch(id: string): Promise<void> {
     return this.#step(id, async (run) => {
       const { self, paths } = this.#deps;
-      const [{ origin, source }, plan] = [run.opened!, run.plan!];
+      const [{ origin, source, state }, plan] = [run.opened!, run.plan!];
       await this.#note(run, pendingOf(plan));
       makeDomainFolder(paths, plan.record.id);
+      await fetchLayers(this.#deps, plan, { source, signal: run.stop.signal, offered: state.layers ?? [] });
       await fetchDisks(plan.disks, {
         source,
         isRemote: origin !== "folder" && origin.host !== self,

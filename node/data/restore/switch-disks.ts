@@ -131,10 +131,11 @@ async function refuseUnlessEnded({ domains }: SwitchDeps, { id, hypervisor }: Do
 /** A disk that the VM has already keeps its size in the records: `HostDomains.fit` finds out later if it has grown. */
 function stagedVbd(
   { record }: Plan,
-  { name, staged, format }: PlannedDisk,
+  { name, staged, format, layer }: PlannedDisk,
   old: VbdRecord | undefined,
 ): VbdRecord {
-  const sizeBytes = old?.sizeBytes ?? (format === "qcow2" ? qcow2SizeOf(staged) : sizeOfPath(staged));
+  const sizeBytes =
+    old?.sizeBytes ?? (format === "qcow2" ? qcow2SizeOf(staged, 0, layer) : sizeOfPath(staged));
   const exportToken = randomBytes(16).toString("hex");
   return {
     domain: record.id,

@@ -17,6 +17,7 @@ import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../storage/nbd/server.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { LowerFile } from "../../hypervisors/backing-chain.ts";
 import { DomainFolder } from "../../hypervisors/domain-folder.ts";
 import { isOff, type TrialGuest, type VbdAttachment } from "../../hypervisors/hypervisor.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
@@ -38,7 +39,7 @@ import { type TrialSettingsDeps, trialSettings } from "./trial-settings.ts";
 
 export type TrialDeps = ReplicaSnapshotDeps &
   TrialSettingsDeps & {
-    domains: Pick<HostDomains, "hypervisor" | "hypervisorFor">;
+    domains: Pick<HostDomains, "hypervisor" | "hypervisorFor" | "layers">;
     exports: ExportRegistry;
     room: Pick<ReceptionRoom, "refuseMemory" | "spareBytes">;
     paths: HostPaths;
@@ -85,7 +86,7 @@ export class Trial extends Reading<TrialOutcome> {
     const xenName = trial === "xen" ? xenTrialName(name, this.#guest) : undefined;
     const own = trial === "libvirt" ? this.#libvirtGuest(diskBytes) : adapter;
     const hypervisor = xenName === undefined ? own : this.#xenGuest(adapter, xenName);
-    const vbds = this.#export(snapshot);
+    const vbds = this.#export(snapshot, await domains.layers.placeBases(snapshot.domain));
     this.defer(await watchOver(placesOf(this.#deps), this.#guest, xenName));
     this.defer(() => hypervisor.destroy(this.#guest));
     const begun = {
@@ -132,7 +133,7 @@ export class Trial extends Reading<TrialOutcome> {
     return new XenTrialGuest({ adapter, name, onText, runDir: this.#deps.paths.runDir });
   }
 
-  #export({ domain, vbds }: DiskSnapshot): VbdAttachment[] {
+  #export({ domain, vbds }: DiskSnapshot, bases: ReadonlyMap<string, LowerFile[]>): VbdAttachment[] {
     const { exports, paths } = this.#deps;
     return withFormats(domain, vbds).map(({ name, isQcow2, store: point }) => {
       const store = new ScratchStore(point, join(paths.vbds, `${domain.id}.trial`));
@@ -155,6 +156,7 @@ export class Trial extends Reading<TrialOutcome> {
         socketPath: paths.nbdSocket,
         exportName,
         ...(isQcow2 && { isQcow2 }),
+        ...(bases.has(name) && { layers: bases.get(name)! }),
       };
     });
   }
@@ -205,18 +207,18 @@ export class Trial extends Reading<TrialOutcome> {
 }
 
 /**
- * Returns the size of each disk as the guest sees it. Throws TRIAL_REFUSED if a qcow2 image names another file: the
- * image comes from another host, and QEMU would open that file on this one.
+ * Returns the size of each disk as the guest sees it. Throws TRIAL_REFUSED if a qcow2 image names another file than its
+ * layer: the image comes from another host, and QEMU would open that file on this one.
  */
 export async function diskSizesOf(
   { domain, vbds }: Pick<DiskSnapshot, "domain" | "vbds">,
   host: string,
 ): Promise<number[]> {
-  const sizes = withFormats(domain, vbds).map(async ({ name, isQcow2, store }) => {
+  const sizes = withFormats(domain, vbds).map(async ({ name, isQcow2, layer, store }) => {
     if (!isQcow2) return store.sizeBytes;
     const head = Buffer.alloc(HEAD_BYTES);
     await store.read(0, head.subarray(0, store.sizeBytes));
-    const other = otherFileIn(head);
+    const other = otherFileIn(head, layer);
     if (other === undefined) return Number(head.readBigUInt64BE(24));
     const reason = `the qcow2 image of ${name} names a ${other}`;
     throw new NodeError("TRIAL_REFUSED", {

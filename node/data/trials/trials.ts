@@ -12,7 +12,6 @@ import { NodeError } from "../../errors/errors.ts";
 import type { BegunTrial, TrialOutcome, TrialRequest, TrialSide } from "../../ipc/reader-side.ts";
 import type { Log } from "../../system/log.ts";
 import { Readings } from "../backup/reading.ts";
-import { notYetWithLayers } from "../layers/not-yet.ts";
 import { placesOf, Trial, type TrialDeps } from "./trial.ts";
 import { removeRemains } from "./trial-remains.ts";
 import { trialSettings } from "./trial-settings.ts";
@@ -113,7 +112,7 @@ export class Trials implements TrialSide {
     const { metadata, self, hostName: host } = this.#deps;
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
-    if (record.owner !== self) return notYetWithLayers(record, "`try`");
+    if (record.owner !== self) return record;
     const remedy = `${toType`sojourn try ${record.name} --on HOST`} boots the copy on another host`;
     throw new NodeError("TRIAL_REFUSED", {
       domain: record.name,

@@ -3,18 +3,23 @@
  * libvirt ends that VM when the connection that has created it closes, at the latest with this process.
  *
  * libvirt's QEMU can only open sockets in a folder that exists once it runs. So the VM is created paused, with empty
- * files as its disks, and gets our exports before it runs.
+ * files as its disks, and gets our exports before it runs. For a disk with base images, that file is an empty overlay on
+ * them, so that libvirt opens and labels them.
  */
 
+import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { createWriteStream } from "node:fs";
 import { rm, truncate, writeFile } from "node:fs/promises";
 import { connect, createServer } from "node:net";
 import { join } from "node:path";
+import { promisify } from "node:util";
 import { makeFolder } from "../../../storage/files/own-files.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
-import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
+import type { DomainSpec, DomainStatus, TrialGuest, VbdAttachment } from "../hypervisor.ts";
+import { backingNodeOf, formatNodeOf } from "../qmp/libvirt-disks.ts";
+import type { QmpClient } from "../qmp/qmp-client.ts";
 import { exportOptions } from "../qmp/vbd-nodes.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { askStatus } from "./domain-state.ts";
@@ -36,7 +41,7 @@ export type LibvirtTrialDeps = {
   serveExports(unixPath: string): Promise<unknown>;
 };
 
-type BlockDevice = { qdev?: string; inserted?: { image: { filename: string } } };
+type BlockDevice = { qdev?: string; inserted?: { "node-name": string; image: { filename: string } } };
 
 export class LibvirtTrialGuest implements TrialGuest {
   readonly #deps: LibvirtTrialDeps;
@@ -55,24 +60,26 @@ export class LibvirtTrialGuest implements TrialGuest {
     // libvirt gives the files to QEMU's user, who must be able to enter their folder.
     makeFolder(filesFolder, 0o711);
     const files = new Map(vbds.map((vbd) => [vbd.name, join(filesFolder, `${vbd.name}.img`)]));
-    for (const [index, vbd] of vbds.entries()) {
-      await writeFile(files.get(vbd.name)!, "", { mode: 0o600 });
-      await truncate(files.get(vbd.name)!, diskBytes[index]);
-    }
+    for (const [index, vbd] of vbds.entries())
+      await makeEmptyDisk(files.get(vbd.name)!, vbd, diskBytes[index]!);
+    const overlays = vbds.filter(({ layers = [] }) => layers.length > 0).map((vbd) => vbd.name);
     const { definition, xml, state } = parseLibvirtConfig(spec.config);
     const nvram = join(filesFolder, "VARS.fd");
     if (state?.nvram !== undefined) await writeFile(nvram, unpacked(state.nvram), { mode: 0o600 });
     const serialPath = folder.streamPath("serial");
-    const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, nvram, serialPath, bridge };
+    const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, overlays, nvram, serialPath, bridge };
     const transient = await libvirt.createTransient(trialXml(forThisHost(definition || xml, {}), machine));
     this.#ends.push(() => transient.close());
     const { exports: socketPath } = await new LibvirtSockets(libvirt, serveExports).of(uuid);
     const devices = (await this.#execute(uuid, "query-block", {})) as BlockDevice[];
     for (const [index, { name: vbd, exportName, isQcow2 }] of vbds.entries()) {
-      const device = devices.find(({ inserted }) => inserted?.image.filename === files.get(vbd))?.qdev;
+      const overlay = overlays.includes(vbd) ? await this.#overlayNodes(uuid, files.get(vbd)!) : undefined;
+      const device = devices.find(({ inserted }) =>
+        overlay ? inserted?.["node-name"] === overlay.format : inserted?.image.filename === files.get(vbd),
+      )?.qdev;
       // Skip a disk that was removed from the VM's definition: the test boot uses that definition.
       if (device === undefined) continue;
-      const format = isQcow2 ? { driver: "qcow2", backing: null } : { driver: "raw" };
+      const format = isQcow2 ? { driver: "qcow2", backing: overlay?.backing ?? null } : { driver: "raw" };
       const node = `trial${index}`;
       const file = exportOptions(`${node}-export`, { socketPath, exportName });
       await this.#execute(uuid, "blockdev-add", { ...format, "node-name": node, discard: "unmap", file });
@@ -100,6 +107,19 @@ export class LibvirtTrialGuest implements TrialGuest {
     for (const end of this.#ends.splice(0)) end();
     await rm(this.#deps.filesFolder, { recursive: true, force: true });
     await this.#folder(id).remove();
+  }
+
+  /** Returns libvirt's block nodes for an overlay and its first base image; undefined if the guest lacks that disk. */
+  async #overlayNodes(uuid: string, path: string): Promise<{ format: string; backing: string } | undefined> {
+    const execute = (command: string, args = {}): Promise<unknown> => this.#execute(uuid, command, args);
+    const qmp = { execute } as Pick<QmpClient, "execute">;
+    const nodes = await qmp.execute("query-named-block-nodes", { flat: true });
+    const format = formatNodeOf(nodes, path);
+    if (format === undefined) return undefined;
+    const backing = await backingNodeOf(qmp, nodes, format);
+    if (backing !== undefined) return { format: format["node-name"]!, backing };
+    const reason = `libvirt has not opened the base image of ${path}`;
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
   }
 
   async #execute(uuid: string, execute: string, args: object): Promise<unknown> {
@@ -135,4 +155,15 @@ export class LibvirtTrialGuest implements TrialGuest {
   #folder(id: string): DomainFolder {
     return new DomainFolder({ runDir: this.#deps.runDir, id });
   }
+}
+
+async function makeEmptyDisk(
+  path: string,
+  { layers: [base] = [] }: VbdAttachment,
+  sizeBytes: number,
+): Promise<void> {
+  await writeFile(path, "", { mode: 0o600 });
+  if (base === undefined) return truncate(path, sizeBytes);
+  const overlay = ["-u", "-f", "qcow2", "-F", base.format, "-b", base.path];
+  await promisify(execFile)("qemu-img", ["create", "-q", ...overlay, path, String(sizeBytes)]);
 }

@@ -12,6 +12,8 @@ export type TrialMachine = {
   name: string;
   /** The raw file in place of each disk, by the disk's name. */
   files: ReadonlyMap<string, string>;
+  /** The disks whose file is a qcow2 overlay instead. */
+  overlays?: readonly string[];
   /** The file for the UEFI variables. If it is missing, libvirt makes it from the firmware's template. */
   nvram: string;
   /** The socket on which QEMU offers the first serial port. */
@@ -40,7 +42,7 @@ export function trialObstacle(xml: string, bridge: string | undefined): string |
  */
 export function trialXml(
   original: string,
-  { uuid, name, files, nvram, serialPath, bridge }: TrialMachine,
+  { uuid, name, files, overlays = [], nvram, serialPath, bridge }: TrialMachine,
 ): string {
   const domain = parseXml(withNvram(original, nvram));
   const partsOf = ({ children }: XmlTree, ...names: string[]): XmlTree[] =>
@@ -50,7 +52,7 @@ export function trialXml(
     // Skip a disk that only the definition for the next start has: this host's replica does not include it.
     if (file === undefined) return [];
     return treeOf("disk", { type: "file", device: "disk" }, [
-      treeOf("driver", { name: "qemu", type: "raw", discard: "unmap" }),
+      treeOf("driver", { name: "qemu", type: overlays.includes(disk) ? "qcow2" : "raw", discard: "unmap" }),
       treeOf("source", { file }),
       ...partsOf(element, "target", "address", "boot", "serial", "wwn", "blockio"),
     ]);

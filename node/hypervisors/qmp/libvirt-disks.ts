@@ -87,7 +87,7 @@ export function formatNodeOf(
 
 /** Returns the name of the node that holds the backing file of a qcow2 image; undefined if it has none. */
 export async function backingNodeOf(
-  qmp: QmpClient,
+  qmp: Pick<QmpClient, "execute">,
   nodes: readonly BlockNodeInfo[],
   format: BlockNodeInfo,
 ): Promise<string | undefined> {

@@ -91,7 +91,6 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   HOST_AMBIGUOUS: { query: "12D3", matches: ["12D3a", "12D3b"] },
   LAYER_CHANGED: { domain: "web", path: "/images/layer", use: "a base image of vda" },
   LAYER_MISSING: { domain: "web", path: "/images/layer", use: "a base image of vda" },
-  LAYERS_UNSUPPORTED: { domain: "web", disk: "vda", feature: "backup", remedy: "make the disk one file" },
   MIGRATION_UNKNOWN: { migration: "m-77" },
   MIGRATION_BUSY: { domain: "web", migration: "m-77" },
   MIGRATION_TO_SELF: { domain: "web", host: "alpha" },

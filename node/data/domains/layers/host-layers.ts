@@ -16,6 +16,7 @@ import {
   type UsedLayer,
   useOf,
   withLayers,
+  withoutFileLayers,
 } from "../../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
@@ -23,7 +24,7 @@ import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
-import { backingOf, readChain } from "../../../hypervisors/backing-chain.ts";
+import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
 import type { Log } from "../../../system/log.ts";
@@ -186,6 +187,18 @@ export class HostLayers {
       if (isOwn !== true) needed.unshift(placed);
     }
     return needed;
+  }
+
+  /** Like `place`, for the base images alone. Returns their files by disk, each chain from the top. */
+  async placeBases(domain: LayeredDomain): Promise<Map<string, LowerFile[]>> {
+    const bases = await this.#placesOf(withoutFileLayers(domain));
+    await this.#put(domain, bases.toReversed());
+    const chains = new Map<string, LowerFile[]>();
+    for (const { layer, path } of bases) {
+      if ("disk" in layer)
+        chains.set(layer.disk, [...(chains.get(layer.disk) ?? []), { path, format: layer.format }]);
+    }
+    return chains;
   }
 
   /** Returns the layers that another host would have to send for the VM, each once. Changes nothing. */

@@ -133,7 +133,8 @@ export class LayerWriter {
     await this.#file.sync();
     await rename(partOf(this.#path), this.#path);
     // Only now: after a crash, a daemon that is not root could not open a read-only temporary file again.
-    await this.#file.chmod(READ_ONLY);
+    // Ignore the error: a backup's disk may have a file system without modes, and the mode is 0600 so far.
+    await this.#file.chmod(READ_ONLY).catch(() => undefined);
     await syncPath(dirname(this.#path));
   }
 

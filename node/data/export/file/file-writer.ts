@@ -11,6 +11,8 @@ import {
   type Contents,
   type Ending,
   FOOTER_BYTES,
+  FORMAT_VERSIONS,
+  layersInFile,
   PIECE_BYTES_MAX,
   PIECES_MAX,
   type Piece,
@@ -122,12 +124,15 @@ export class FileWriter implements ExportTarget {
       if (id !== contents.domain.id) throw badFile(this.#path, `it has another domain: ${name}, ${id}`, ANEW);
       if (!isDeepStrictEqual(vbds, contents.domain.vbds))
         throw badFile(this.#path, `it was begun when ${name} had other disks, or other sizes of them`, ANEW);
+      if (!isDeepStrictEqual(layersInFile(was.domain), layersInFile(contents.domain)))
+        throw badFile(this.#path, `it was begun when ${name} had other base images or CDs`, ANEW);
       this.#file!.limitParts(this.#options.partBytesMax ?? Infinity);
     });
   }
 
   async #create(contents: Contents): Promise<void> {
-    const { preamble, seal } = await newSeal(this.#passphrase);
+    const version = FORMAT_VERSIONS[layersInFile(contents.domain).length > 0 ? "withLayers" : "plain"];
+    const { preamble, seal } = await newSeal(this.#passphrase, version);
     const file = this.#file ?? (await PartedFile.create(this.#path));
     this.#file = file;
     file.limitParts(this.#options.partBytesMax ?? Infinity);

@@ -1,6 +1,7 @@
 /** The contents and layout of an export file. docs/reference/export-format.md describes it for other programs. */
 
 import { z } from "zod";
+import { layerName, layersOf, type UsedLayer } from "../../../../protocol/layers.ts";
 import {
   BLOCK_COUNT_MAX,
   BLOCKS_PER_MESSAGE_MAX,
@@ -11,7 +12,8 @@ import {
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 
-export const FORMAT_VERSION = 1;
+/** Only a file with layers gets version 2, so that hosts of earlier versions go on reading all others. */
+export const FORMAT_VERSIONS = { plain: 1, withLayers: 2 } as const;
 export const RECORD_MARK = Buffer.from("SJRC");
 /** Size of the prefix of each record: `RECORD_MARK`, and the length of the record's sealed head. */
 export const FRAME_BYTES = 8;
@@ -98,9 +100,19 @@ export function pieceHeadOf({ vbd, runs, zeroes, digests }: StoredPiece): PieceH
   return { vbd, runs: runsOf(runs), zeroes: runsOf(zeroes), digests: Buffer.from(digests, "base64") };
 }
 
-/** Whether the piece lies within the VM's disks, and has a digest for each block. */
-export function fits({ vbd, runs, zeroes, digests }: PieceHead, { domain }: Contents): boolean {
-  const sizeBytes = domain.vbds[vbd]?.sizeBytes;
+/** Returns the VM's layers, each once. In a piece's `vbd`, they are numbered on after the disks. */
+export function layersInFile(domain: { config: string }): UsedLayer[] {
+  return [...new Map(layersOf(domain).map((layer) => [layerName(layer), layer])).values()];
+}
+
+/** Returns the sizes of the disks and layers, by a piece's `vbd`. */
+export function sizesOf({ domain }: Contents): number[] {
+  return [...domain.vbds, ...layersInFile(domain)].map(({ sizeBytes }) => sizeBytes);
+}
+
+/** Whether the piece lies within a disk or layer of these sizes, and has a digest for each block. */
+export function fits({ vbd, runs, zeroes, digests }: PieceHead, sizes: readonly number[]): boolean {
+  const sizeBytes = sizes[vbd];
   const all = [...runs, ...zeroes];
   return (
     sizeBytes !== undefined &&

@@ -18,6 +18,7 @@ import {
   pieceHeadOf,
   RECORD_MARK,
   type StoredPiece,
+  sizesOf,
 } from "./format.ts";
 import type { PartedFile } from "./parted-file.ts";
 import { PREAMBLE_BYTES, readPreamble, type Seal, TAG_BYTES } from "./seal.ts";
@@ -36,11 +37,13 @@ export class Records {
   readonly seal: Seal;
   /** The VM's description from the file's first record. */
   readonly contents: Contents;
+  readonly #sizes: readonly number[];
 
   constructor(file: PartedFile, seal: Seal, contents: Contents) {
     this.file = file;
     this.seal = seal;
     this.contents = contents;
+    this.#sizes = sizesOf(contents);
   }
 
   /**
@@ -71,7 +74,7 @@ export class Records {
   /** Returns the record at this offset; undefined if its head is damaged, or the file ends before its data does. */
   async at(offset: number): Promise<StoredRecord | undefined> {
     const record = await readRecord(this.file, this.seal, offset);
-    return record?.pieces.every(({ head }) => fits(head, this.contents)) ? record : undefined;
+    return record?.pieces.every(({ head }) => fits(head, this.#sizes)) ? record : undefined;
   }
 
   /**
@@ -101,7 +104,7 @@ export class Records {
     const octets = this.seal.open(sealed, place);
     if (octets === undefined || sealed.subarray(-TAG_BYTES).toString("base64") !== stored.tag)
       return undefined;
-    const vbdBytes = this.contents.domain.vbds[head.vbd]!.sizeBytes;
+    const vbdBytes = this.#sizes[head.vbd]!;
     const sizeBytes = head.runs.reduce((sum, run) => sum + byteRangeOf(run, vbdBytes).length, 0);
     const data = stored.isPacked
       ? await unpack({ type: "packed", sizeBytes, data: octets }).catch(() => undefined)

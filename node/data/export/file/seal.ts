@@ -5,7 +5,7 @@
 
 import { createCipheriv, createDecipheriv, createHash, randomBytes, scrypt } from "node:crypto";
 import { crc32 } from "node:zlib";
-import { FORMAT_VERSION } from "./format.ts";
+import { FORMAT_VERSIONS } from "./format.ts";
 
 const MAGIC = Buffer.from("SOJOURN-COURIER\n");
 const AT = { version: 16, isEncrypted: 18, cost: 19, salt: 20, check: 52, crc: 68 } as const;
@@ -29,10 +29,13 @@ export type Preamble =
   | { kind: "newer"; version: number }
   | { kind: "ours"; isEncrypted: boolean; unlock(passphrase?: string): Promise<Seal | undefined> };
 
-export async function newSeal(passphrase: string | undefined): Promise<{ preamble: Buffer; seal: Seal }> {
+export async function newSeal(
+  passphrase: string | undefined,
+  version: number,
+): Promise<{ preamble: Buffer; seal: Seal }> {
   const preamble = Buffer.alloc(PREAMBLE_BYTES);
   MAGIC.copy(preamble);
-  preamble.writeUInt16BE(FORMAT_VERSION, AT.version);
+  preamble.writeUInt16BE(version, AT.version);
   randomBytes(AT.check - AT.salt).copy(preamble, AT.salt);
   if (passphrase !== undefined) preamble.set([1, COST], AT.isEncrypted);
   const keys = passphrase === undefined ? undefined : await keysOf(preamble, passphrase);
@@ -52,7 +55,7 @@ export function readPreamble(preamble: Buffer): Preamble {
     preamble.readUInt32BE(AT.crc) === crc32(preamble.subarray(0, AT.crc));
   if (!isIntact) return { kind: "damaged" };
   const version = preamble.readUInt16BE(AT.version);
-  if (version !== FORMAT_VERSION) return { kind: "newer", version };
+  if (!Object.values<number>(FORMAT_VERSIONS).includes(version)) return { kind: "newer", version };
   if (preamble[AT.isEncrypted] === 0)
     return { kind: "ours", isEncrypted: false, unlock: async () => checksums(preamble) };
   if (preamble[AT.cost]! < 1 || preamble[AT.cost]! > COST_MAX) return { kind: "damaged" };

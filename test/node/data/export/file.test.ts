@@ -223,10 +223,10 @@ test("an export leaves room on a file system that guests write to, and only ther
 test("a file of a later version, a folder, a device and a missing folder are refused with their cause", async () => {
   await write();
   const later = readFileSync(path);
-  later.writeUInt16BE(2, 16);
+  later.writeUInt16BE(3, 16);
   later.writeUInt32BE(crc32(later.subarray(0, 68)), 68);
   writeFileSync(path, later);
-  await expect(read()).rejects.toThrow(/version 2 of the format/);
+  await expect(read()).rejects.toThrow(/version 3 of the format/);
   path = folder;
   await expect(write()).rejects.toThrow(/is a folder/);
   path = join(folder, "pipe");

@@ -84,7 +84,11 @@ async function importIt({ isSalvage = false, beforeNext = async (): Promise<void
     next: () => beforeNext().then(() => reader.next()),
     data: (index) => reader.data(index),
   };
-  return importFile(hosts.points, { ...(await reader.describe()), file }).finally(() => reader.close());
+  return importFile(hosts.points, {
+    ...(await reader.describe()),
+    file,
+    takeLayers: async () => true,
+  }).finally(() => reader.close());
 }
 
 /** Lets an import fail when it has handed on the file's only record of blocks. */

@@ -1,0 +1,34 @@
+/** Stores layers that come from a backup folder or an export file, and not over a connection. */
+
+import { dirname } from "node:path";
+import type { HostLayers } from "../domains/layers/host-layers.ts";
+import type { LayerWriter } from "../domains/layers/layer-file.ts";
+import type { Placed } from "../domains/layers/layer-store.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+
+export type StoredLayersDeps = {
+  domains: { layers: HostLayers };
+  room: Pick<ReceptionRoom, "meter" | "demand">;
+};
+
+/**
+ * Puts the layer in its place. Calls `read` only if this host has the contents nowhere; it yields the layer's bytes from
+ * `offset` on. Throws DESTINATION_FULL, `WrongLayer`.
+ */
+export function storeLayer(
+  { domains: { layers }, room }: StoredLayersDeps,
+  placed: Placed,
+  read: (offset: number) => AsyncIterable<Uint8Array>,
+): Promise<void> {
+  const folder = dirname(placed.path);
+  const fill = async (writer: LayerWriter): Promise<void> => {
+    const meter = room.meter({ folder });
+    for await (const bytes of read(writer.offset)) {
+      if (!meter.take(bytes.length)) await room.demand(bytes.length, { folder });
+      await writer.write(bytes);
+    }
+  };
+  return layers.store.exclusive(placed.path, async () => {
+    if (!(await layers.store.put(placed))) await layers.store.write(placed, fill);
+  });
+}
