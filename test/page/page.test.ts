@@ -57,10 +57,12 @@ test.skipIf(LACKING !== undefined)(
       const answer = await route.fetch();
       const body = await answer.json();
       body.items[0].hostName = HOSTILE + REVERSED;
+      body.items[0].way = { kind: "relayed", says: `relayed by ${HOSTILE}` };
       await route.fulfill({ response: answer, json: body });
     });
     await page.getByRole("link", { name: "Hosts" }).click();
     await page.getByRole("link", { name: `${HOSTILE}?`, exact: true }).waitFor();
+    await page.getByRole("cell", { name: `relayed by ${HOSTILE}` }).waitFor();
     expect(await page.locator("img").count()).toBe(0);
     expect(await page.title()).not.toBe("broken");
 
