@@ -12,6 +12,16 @@ import { FrameReader } from "./stream-frames.ts";
  */
 export type HeadReader = (head: Buffer) => number;
 
+/**
+ * Parses whole records directly in `data`, from `at` on, and adds their extents. `offset` is where `data` begins in the
+ * stream. Returns where it has stopped: at a record that is cut off, or that it leaves to the `HeadReader`.
+ */
+export type RecordSkimmer = (
+  data: Uint8Array,
+  at: number,
+  into: { offset: number; extents: MemoryExtent[] },
+) => number;
+
 /** Maximum number of bytes of a head that a finder may ask for. */
 const HEAD_BYTES_MAX = 16 << 10;
 
@@ -22,6 +32,7 @@ export class ExtentReader {
   #headBytes = 0;
   #needed = 0;
   #read: HeadReader | undefined;
+  #skim: RecordSkimmer | undefined;
   /** The bodies that come before the next header. A body without an `address` does not hold the guest's memory. */
   #bodies: { length: number; left: number; address: number | undefined }[] = [];
   #offset = 0;
@@ -38,8 +49,12 @@ export class ExtentReader {
     return body?.address === undefined ? 0 : body.length - body.left;
   }
 
-  /** Lets `read` parse the next header once `needed` bytes are there. Without `read`, ignores the rest of the stream. */
-  expect(read: HeadReader | undefined, needed = 1): 0 {
+  /**
+   * Lets `read` parse the next header once `needed` bytes are there. Without `read`, ignores the rest of the stream. `skim`
+   * is a faster way for records that repeat: it gets the bytes first.
+   */
+  expect(read: HeadReader | undefined, needed = 1, skim?: RecordSkimmer): 0 {
+    this.#skim = skim;
     this.#read = read;
     this.#needed = needed;
     return 0;
@@ -61,14 +76,13 @@ export class ExtentReader {
       }
       if (part.type !== "data") continue;
       const offset = this.#offset + part.data.byteOffset - bytes.byteOffset;
-      extents.push(...this.#take(part.data, offset));
+      this.#take(part.data, offset, extents);
     }
     this.#offset += bytes.length;
     return extents;
   }
 
-  #take(data: Uint8Array, offset: number): MemoryExtent[] {
-    const extents: MemoryExtent[] = [];
+  #take(data: Uint8Array, offset: number, extents: MemoryExtent[]): void {
     for (let at = 0; at < data.length && this.#read !== undefined; ) {
       const body = this.#bodies[0];
       if (body !== undefined) {
@@ -88,13 +102,13 @@ export class ExtentReader {
         at += length;
         continue;
       }
+      if (this.#headBytes === 0 && this.#skim !== undefined) at = this.#skim(data, at, { offset, extents });
       const part = data.subarray(at, at + this.#needed - this.#headBytes);
       this.#head.set(part, this.#headBytes);
       this.#headBytes += part.length;
       at += part.length;
       if (this.#headBytes === this.#needed) this.#readHead();
     }
-    return extents;
   }
 
   #readHead(): void {

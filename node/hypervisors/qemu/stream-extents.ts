@@ -8,7 +8,7 @@
  *   page that is the same byte everywhere) or 4096 bytes
  */
 
-import { ExtentReader } from "../extent-reader.ts";
+import { ExtentReader, type RecordSkimmer } from "../extent-reader.ts";
 import type { ExtentFinder, MemoryExtent } from "../memory-extents.ts";
 
 const SECTION = { start: 1, part: 2, end: 3, command: 8, footer: 0x7e } as const;
@@ -22,6 +22,7 @@ const FLAG = { same: 0x02, page: 0x08, end: 0x10, sameBlock: 0x20, flush: 0x200 
 /** The lowest bits of a page's address are flags. */
 const FLAGS = 0xfffn;
 const PAGE_BYTES = 4096;
+const PAGE_HEAD_BYTES = 8;
 
 export class QemuExtents implements ExtentFinder {
   readonly #reader: ExtentReader;
@@ -72,8 +73,28 @@ export class QemuExtents implements ExtentFinder {
   }
 
   #expectPage(): 0 {
-    return this.#reader.expect((page) => this.#page(page), 8);
+    return this.#reader.expect((page) => this.#page(page), PAGE_HEAD_BYTES, this.#skimPages);
   }
+
+  /** Reads pages of the same block as the last one. Nearly all of a stream is such pages: 262,144 for each GiB. */
+  readonly #skimPages: RecordSkimmer = (data, from, { offset, extents }) => {
+    const view = new DataView(data.buffer, data.byteOffset, data.length);
+    let at = from;
+    while (at + PAGE_HEAD_BYTES < data.length) {
+      const low = view.getUint32(at + 4);
+      const flags = low % PAGE_BYTES;
+      if (flags === (FLAG.same | FLAG.sameBlock)) {
+        at += PAGE_HEAD_BYTES + 1;
+        continue;
+      }
+      const start = at + PAGE_HEAD_BYTES;
+      if (flags !== (FLAG.page | FLAG.sameBlock) || start + PAGE_BYTES > data.length) break;
+      const address = this.#block + view.getUint32(at) * 2 ** 32 + low - flags;
+      extents.push({ offset: offset + start, length: PAGE_BYTES, address });
+      at = start + PAGE_BYTES;
+    }
+    return at;
+  };
 
   #page(head: Buffer): number {
     const word = head.readBigUInt64BE();
