@@ -12,6 +12,7 @@
 import { Uint8ArrayList } from "uint8arraylist";
 
 export const FRAME_HEADER_SIZE = 4;
+const VIEW_BYTES_MIN = 64 << 10;
 
 /** Returns the frame as a list of buffers, without copying them. */
 export function encodeFrame(parts: readonly Uint8Array[], sizeBytes: number): Uint8ArrayList {
@@ -24,6 +25,22 @@ export function sizeOf(parts: readonly Uint8Array[]): number {
   let sizeBytes = 0;
   for (const part of parts) sizeBytes += part.byteLength;
   return sizeBytes;
+}
+
+/**
+ * Returns the bytes in one piece. A long frame whose parts follow each other in memory is not copied: see tls-reading.ts.
+ * A short one always is, because a view would keep the whole large buffer alive.
+ */
+function joined(list: Uint8ArrayList): Uint8Array {
+  const parts = [...list];
+  const [first] = parts;
+  if (first === undefined || list.byteLength < VIEW_BYTES_MIN) return Buffer.concat(parts);
+  let end = first.byteOffset;
+  for (const { buffer, byteOffset, byteLength } of parts) {
+    if (buffer !== first.buffer || byteOffset !== end) return Buffer.concat(parts);
+    end += byteLength;
+  }
+  return new Uint8Array(first.buffer, first.byteOffset, list.byteLength);
 }
 
 /** Splits received bytes into frames. */
@@ -48,7 +65,7 @@ export class FrameDecoder {
   next(): Uint8Array | undefined {
     const sizeBytes = this.announcedSize();
     if (sizeBytes === undefined || this.#pending.byteLength < FRAME_HEADER_SIZE + sizeBytes) return undefined;
-    const body = this.#pending.subarray(FRAME_HEADER_SIZE, FRAME_HEADER_SIZE + sizeBytes);
+    const body = joined(this.#pending.sublist(FRAME_HEADER_SIZE, FRAME_HEADER_SIZE + sizeBytes));
     this.#pending.consume(FRAME_HEADER_SIZE + sizeBytes);
     // Return a plain Uint8Array, whose `slice` copies. `body` is often a Buffer, whose `slice` shares the
     // memory.

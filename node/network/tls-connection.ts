@@ -13,6 +13,7 @@ import type { AbortOptions } from "@libp2p/interface";
 import { AbstractMultiaddrConnection } from "@libp2p/utils";
 import type { Uint8ArrayList } from "uint8arraylist";
 import { writeAll } from "./counted-tcp.ts";
+import { TlsReading } from "./tls-reading.ts";
 
 /**
  * Takes the socket away from its TCP connection, so that TLS can use it. Bytes that were already read are put back: a
@@ -52,16 +53,21 @@ export class TlsConnection extends AbstractMultiaddrConnection {
     });
     this.#raw = raw;
     this.#tls = tls;
-    tls.on("data", (bytes: Buffer) => {
+    const reading = new TlsReading(tls, (bytes) => {
       if (!this.#leaving) this.onData(bytes);
     });
     tls.on("drain", () => this.safeDispatchEvent("drain"));
     tls.on("error", (error) => {
+      reading.flush();
       raw.abort(error);
       this.abort(error);
     });
-    tls.once("end", () => this.onTransportClosed());
-    tls.once("close", () => this.onTransportClosed());
+    const ended = (): void => {
+      reading.flush();
+      this.onTransportClosed();
+    };
+    tls.once("end", ended);
+    tls.once("close", ended);
     this.#takePlaceOf(raw);
   }
 
