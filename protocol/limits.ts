@@ -54,6 +54,9 @@ export const BLOCKS_PER_MESSAGE_MAX = 256;
 /** One `memory` message has at most this many bytes of the hypervisor's memory stream. */
 export const MEMORY_CHUNK_SIZE_MAX = 256 << 10;
 
+/** The same limit for a destination with the ability `long-chunks`. It holds only for `memory`, not for shortened forms. */
+export const LONG_CHUNK_SIZE_MAX = 1 << 20;
+
 /** For the ability `page-changes`, each host caches at most this many pages of a migrating VM's memory: 256 MiB. */
 export const CACHED_PAGES_MAX = 1 << 16;
 

@@ -7,6 +7,7 @@ import {
   DIGEST_SIZE_BYTES,
   DIGESTS_PER_MESSAGE_MAX,
   FRAME_BODY_SIZE_MAX,
+  LONG_CHUNK_SIZE_MAX,
   MEMORY_CHUNK_SIZE_MAX,
   NAME_LENGTH_MAX,
   VBD_SIZE_BYTES_MAX,
@@ -131,13 +132,13 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     number: 0x0007,
     isBulk: true,
     write({ offset, data }, to) {
-      assert(data.length <= MEMORY_CHUNK_SIZE_MAX, "a chunk of memory over its limit");
+      assert(data.length <= LONG_CHUNK_SIZE_MAX, "a chunk of memory over its limit");
       to.integer(offset);
       return data;
     },
     read(from) {
       const offset = from.integer("offset");
-      const data = from.rest("data", { min: 0, max: MEMORY_CHUNK_SIZE_MAX });
+      const data = from.rest("data", { min: 0, max: LONG_CHUNK_SIZE_MAX });
       if (!Number.isSafeInteger(offset + data.length)) throw from.wrong("offset", "beyond any stream");
       return { type: "memory", offset, data };
     },

@@ -1,35 +1,54 @@
 /**
- * Reads QEMU's memory stream in the same large pieces in which QEMU writes it, and puts each into one frame, up to the end
- * of its last whole page. A Node stream would read at most 64 KiB at a time. That would be slower, because sending a frame to
- * the other host takes about the same time whatever the frame's size is.
+ * Reads QEMU's memory stream, and puts it into frames that end with a whole page. Sending a frame to the other host takes
+ * about the same time whatever its size is, so frames should be large. A Node stream would read at most 64 KiB at a time,
+ * and QEMU writes 128 KiB at a time. So while the first pass flows fast, several reads are gathered into one frame.
  */
 
 import type { Socket } from "node:net";
-import { MEMORY_CHUNK_SIZE_MAX } from "../../../protocol/limits.ts";
+import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../protocol/limits.ts";
 import { type Receiver, receiveFrom } from "../../../storage/nbd/receiving-socket.ts";
-import { frameHead, PageFrames } from "../stream-frames.ts";
+import { frameHead } from "../stream-frames.ts";
 import { QemuExtents } from "./stream-extents.ts";
 
 const PAGE_BYTES = 4096;
+const HEAD_BYTES = frameHead("data").length;
 /**
  * At most this many bytes are read at once. With the frame's header and an incomplete page held back from the last read,
  * they still fit into one chunk, the unit in which memory is sent to the other host.
  */
-const READ_BYTES = MEMORY_CHUNK_SIZE_MAX - frameHead("data").length - PAGE_BYTES;
+const READ_BYTES = MEMORY_CHUNK_SIZE_MAX - HEAD_BYTES - PAGE_BYTES;
 /** At most this many frames are buffered: one that is being sent, and one that is ready when the reader returns. */
 const WAITING_MAX = 2;
+/** A read that is shorter than this ends its frame: QEMU has no more to send for now. */
+const LONG_READ_BYTES = 32 << 10;
+/** A gathered frame waits at most this long for the next read. */
+const GATHER_MS = 2;
+/**
+ * Reads are gathered if the last `bytes` have flowed within `ms`. On a slower link, a frozen guest would wait long for the
+ * buffered frames. The buffers on the way hold 16 MiB, so the rate of fewer bytes could be theirs.
+ */
+const FAST = { bytes: 24 << 20, ms: 600 } as const;
 
 export class MemoryPieces implements Receiver {
   readonly receivesPayload = true;
   readonly #socket: Socket;
+  readonly #nowMs: () => number;
   readonly #finder = new QemuExtents({ isFramed: false });
-  readonly #frames = new PageFrames();
   readonly #waiting: Uint8Array[] = [];
+  /** The next frame, which has `#length` bytes so far, its header included. */
+  #frame = Buffer.allocUnsafeSlow(HEAD_BYTES);
+  #length = HEAD_BYTES;
+  #gathering: NodeJS.Timeout | undefined;
+  #flow: { sinceMs: number; bytes: number; isFast: boolean };
+  #isFirstPass = true;
+  #lastAddress = -1;
   #isOver = false;
   #wake: (() => void) | undefined;
 
   /** `accepted`: QEMU's connection, from a server with `pauseOnConnect`, so that no data was read before. */
-  constructor(accepted: Socket) {
+  constructor(accepted: Socket, nowMs = (): number => performance.now()) {
+    this.#nowMs = nowMs;
+    this.#flow = { sinceMs: nowMs(), bytes: 0, isFast: false };
     this.#socket = receiveFrom(accepted, this, { staticBufferSizeBytes: READ_BYTES });
     // An error only ends the stream; QEMU reports how the migration ended.
     this.#socket.on("error", () => {});
@@ -38,13 +57,19 @@ export class MemoryPieces implements Receiver {
   }
 
   received(bytes: Buffer, length: number): void {
-    const data = bytes.subarray(0, length);
-    this.#finder.push(data);
-    const frame = this.#frames.take(data, this.#finder.begunPageBytes);
-    if (frame === undefined) return;
-    this.#waiting.push(frame);
-    if (this.#waiting.length >= WAITING_MAX) this.#socket.pause();
-    this.#wake?.();
+    const gathers = this.#isFirstPass && this.#isFast(length) && length >= LONG_READ_BYTES;
+    if (this.#length + length > (gathers ? LONG_CHUNK_SIZE_MAX : MEMORY_CHUNK_SIZE_MAX)) this.#endFrame();
+    if (this.#length + length > this.#frame.length) {
+      const frame = Buffer.allocUnsafeSlow(gathers ? LONG_CHUNK_SIZE_MAX : this.#length + length);
+      this.#frame.copy(frame, 0, 0, this.#length);
+      this.#frame = frame;
+    }
+    this.#length += bytes.copy(this.#frame, this.#length, 0, length);
+    const address = this.#finder.push(bytes.subarray(0, length)).at(-1)?.address ?? this.#lastAddress;
+    if (address < this.#lastAddress) this.#isFirstPass = false;
+    this.#lastAddress = address;
+    if (!gathers) this.#endFrame();
+    else this.#gathering = this.#gathering?.refresh() ?? setTimeout(() => this.#gathered(), GATHER_MS);
   }
 
   /** Yields frames until QEMU ends its stream or `destroy` is called. */
@@ -53,6 +78,7 @@ export class MemoryPieces implements Receiver {
       const frame = this.#waiting.shift();
       if (frame !== undefined) {
         if (this.#socket.isPaused()) this.#socket.resume();
+        this.#gathering?.refresh();
         yield frame;
       } else if (this.#isOver) {
         return;
@@ -68,10 +94,40 @@ export class MemoryPieces implements Receiver {
     this.#socket.destroy();
   }
 
+  /** Counts bytes that were read, and returns whether the stream flows fast. */
+  #isFast(length: number): boolean {
+    const flow = this.#flow;
+    const nowMs = this.#nowMs();
+    flow.bytes += length;
+    const isLate = nowMs - flow.sinceMs > FAST.ms;
+    if (isLate || flow.bytes >= FAST.bytes) this.#flow = { sinceMs: nowMs, bytes: 0, isFast: !isLate };
+    return this.#flow.isFast;
+  }
+
+  /** No more has come for `GATHER_MS`. If the reader still has frames to take, the socket may only have been paused. */
+  #gathered(): void {
+    if (this.#waiting.length === 0) this.#endFrame();
+  }
+
+  /** Passes on what was read, but for the last `heldBytes`: an incomplete page, with which the next frame begins. */
+  #endFrame(heldBytes = this.#finder.begunPageBytes): void {
+    const end = this.#length - heldBytes;
+    if (end === HEAD_BYTES) return;
+    const frame = this.#frame.subarray(0, end);
+    frame.set(frameHead("data", end - HEAD_BYTES));
+    // Copy a frame that fills little of its buffer: the sender limits the bytes that it keeps, not the buffers.
+    this.#waiting.push(2 * end < this.#frame.length ? Buffer.from(frame) : frame);
+    this.#frame = Buffer.concat([frameHead("data"), this.#frame.subarray(end, this.#length)]);
+    this.#length = this.#frame.length;
+    if (this.#waiting.length >= WAITING_MAX) this.#socket.pause();
+    this.#wake?.();
+  }
+
   #end(): void {
+    clearTimeout(this.#gathering);
+    this.#gathering = undefined;
     // Send the bytes that were held back: the finder may have mistaken them for the beginning of a page.
-    const rest = this.#frames.rest();
-    if (rest !== undefined) this.#waiting.push(rest);
+    this.#endFrame(0);
     this.#isOver = true;
     this.#wake?.();
   }

@@ -12,6 +12,12 @@ const DATA = randomBytes(2 << 20);
 const hosts = new Hosts();
 afterEach(() => hosts.stop());
 
+async function framesOf(channel: Channel): Promise<Uint8Array[]> {
+  const frames: Uint8Array[] = [];
+  for await (const frame of channel.frames()) frames.push(frame);
+  return frames;
+}
+
 /** Sends each list of frames on a channel of its own, all at once on one connection. Returns the frames that arrive. */
 async function arriving(lists: readonly (readonly Buffer[])[]): Promise<Uint8Array[][]> {
   const [here, there] = await Promise.all([hosts.start(), hosts.start()]);
@@ -21,7 +27,7 @@ async function arriving(lists: readonly (readonly Buffer[])[]): Promise<Uint8Arr
       const opened = Promise.withResolvers<Channel>();
       await there.handle(`/frames/${index}`, (channel) => opened.resolve(channel));
       const channel = await connection.open(`/frames/${index}`);
-      const reading = opened.promise.then((far) => Array.fromAsync(far.frames()));
+      const reading = opened.promise.then(framesOf);
       for (const frame of frames) await channel.send(frame);
       await channel.close();
       return reading;

@@ -34,6 +34,8 @@ import { type TooBusy, tooBusyReason } from "./too-busy.ts";
 
 /** Wait at most this long for the disk's flush before a freeze: a slow disk must not delay the migration for ever. */
 const FLUSH_PATIENCE_MS = 500;
+/** A guest counts as busy when this much of its memory has been sent again. */
+const BUSY_RESENT_BYTES = 32 << 20;
 /** How long a stop, a handover and a start take, unless the hypervisor knows better. */
 const SWITCH_MS = 50;
 /**
@@ -152,13 +154,14 @@ export class MemoryCopy {
     // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the VM could
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
-    const wantsChanges = (pass: number): boolean => this.#wantsChanges(pass);
+    const wantsChanges = (resentBytes: number): boolean => this.#wantsChanges(resentBytes);
     const relay: MemoryRelay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
       limiter,
       isWindowFull: () => judge.isWindowFull,
       hasSparseSums: () => this.#link.has("sparse-sums"),
+      takesLongChunks: () => this.#link.has("long-chunks"),
       pages: source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges }),
     });
     const { gauge, judge } = this.#judge(source, relay);
@@ -431,13 +434,13 @@ export class MemoryCopy {
   }
 
   /**
-   * Whether to cache the pages of this pass, counted from 0, and to send their changes. On a link that is not slow, most
-   * guests need no cache, so it begins only with the pages that are sent again.
+   * Whether to cache pages and to send their changes. On a link that is not slow, most guests need no cache, so it begins
+   * only when much memory has been sent again.
    */
-  #wantsChanges(pass: number): boolean {
+  #wantsChanges(resentBytes: number): boolean {
     if (!this.#hasMemoryForChanges || !this.#link.has("page-changes")) return false;
     const pace = paceFrom(this.#connection?.pace(), this.#link.pace);
-    return (pass === 0 ? isSlow : isSlowerThanComparing)(pace, this.#run.limiter);
+    return (resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing)(pace, this.#run.limiter);
   }
 
   /** Deletes the file with the VM's memory: the VM stays here. */

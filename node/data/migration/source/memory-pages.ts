@@ -50,26 +50,26 @@ export class KnownPages {
 export type MemoryPagesDeps = {
   known: KnownPages;
   file: MemoryFile | undefined;
-  /** Whether to send the changes of pages in this pass over the memory, counted from 0. */
-  wantsChanges?: (pass: number) => boolean;
+  /** Whether to send the changes of pages. `resentBytes`: how much memory the stream has had since its first pass. */
+  wantsChanges?: (resentBytes: number) => boolean;
 };
 
 export class MemoryPages {
   #finder: ExtentFinder | undefined;
   readonly #known: KnownPages;
   readonly #file: MemoryFile | undefined;
-  readonly #wantsChanges: (pass: number) => boolean;
+  readonly #wantsChanges: (resentBytes: number) => boolean;
   readonly #sent = new SentPages();
   /** Extents of guest memory whose data has not completely appeared in the stream yet. */
   #open: MemoryExtent[] = [];
   /** The whole pages in the stream, in order; only those that the destination may still need. */
   readonly #pages: StreamPage[] = [];
   #last = { address: -1, pass: 0 };
+  #resentBytes = 0;
   /** The shortened messages that the destination has not taken yet: where each ends, and how many bytes it leaves out. */
   #short: { end: number; leftOutBytes: number }[] = [];
   /** How often the destination has lacked a page. */
   #refusals = 0;
-  /** Once changes are wanted, they stay so: they leave the link idle, and its measured speed then means nothing. */
   #sendsChanges = false;
   #takenBytes = 0;
 
@@ -93,9 +93,16 @@ export class MemoryPages {
   /** Call this with each piece of the stream, in order. */
   see({ offset, data }: Piece): void {
     const end = offset + data.length;
+    // After the first pass, changes leave the link idle, and its measured speed means nothing. So do not ask again.
+    const isSettled = this.#sendsChanges && this.#resentBytes > 0;
+    this.#sendsChanges =
+      isSettled || (this.#refusals < REFUSALS_MAX && this.#wantsChanges(this.#resentBytes));
     const found = this.#find(data);
-    for (const extent of found) this.#notePages(extent);
-    this.#sendsChanges ||= this.#refusals < REFUSALS_MAX && this.#wantsChanges(this.#last.pass);
+    const areNeeded = this.mayLeaveOut();
+    for (const extent of found) {
+      this.#countPass(extent);
+      if (areNeeded) this.#notePages(extent);
+    }
     if (this.#file === undefined) return;
     const extents = [...this.#open, ...found];
     this.#open = extents.filter((extent) => extent.offset + extent.length > end);
@@ -116,13 +123,17 @@ export class MemoryPages {
     }
   }
 
-  #notePages({ offset, length, address }: MemoryExtent): void {
+  #countPass({ length, address }: MemoryExtent): void {
     const last = this.#last;
     if (address <= last.address) last.pass += 1;
     last.address = address;
+    if (last.pass > 0) this.#resentBytes += length;
+  }
+
+  #notePages({ offset, length, address }: MemoryExtent): void {
     for (let at = 0; at + PAGE_BYTES <= length; at += PAGE_BYTES) {
       const number = Math.floor((address + at) / PAGE_BYTES);
-      this.#pages.push({ offset: offset + at, number, pass: last.pass });
+      this.#pages.push({ offset: offset + at, number, pass: this.#last.pass });
     }
   }
 

@@ -4,7 +4,7 @@
  * waits; the guest runs on.
  */
 
-import { MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
@@ -49,6 +49,8 @@ export type MemoryRelayHooks = {
   limiter: RateLimiter;
   /** Whether the destination has the ability `sparse-sums`. */
   hasSparseSums?: () => boolean;
+  /** Whether the destination has the ability `long-chunks`. */
+  takesLongChunks?: () => boolean;
   /** True while the hypervisor has to wait, because a frozen guest would wait too long for what is in flight. */
   isWindowFull?: () => boolean;
   /** Leaves out the pages, and the parts of pages, that the destination already has. */
@@ -63,6 +65,7 @@ export class MemoryRelay {
   readonly #onSent: MemoryRelayHooks["onSent"];
   readonly #limiter: RateLimiter;
   readonly #hasSparseSums: () => boolean;
+  readonly #takesLongChunks: () => boolean;
   readonly #pages: MemoryPages | undefined;
   readonly #isWindowFull: () => boolean;
   readonly #retained: Chunk[] = [];
@@ -90,6 +93,7 @@ export class MemoryRelay {
     this.#onSent = hooks.onSent;
     this.#limiter = hooks.limiter;
     this.#hasSparseSums = hooks.hasSparseSums ?? (() => false);
+    this.#takesLongChunks = hooks.takesLongChunks ?? (() => false);
     this.#isWindowFull = hooks.isWindowFull ?? (() => false);
     this.#pages = hooks.pages || undefined;
   }
@@ -124,7 +128,7 @@ export class MemoryRelay {
   async produce(): Promise<void> {
     for await (const bytes of this.#source.stream) {
       this.#pages?.see({ offset: this.#produced, data: bytes });
-      const chunkBytes = Math.min(MEMORY_CHUNK_SIZE_MAX, this.#limiter.pieceBytesMax);
+      const chunkBytes = Math.min(this.#chunkBytesMax(), this.#limiter.pieceBytesMax);
       for (let from = 0; from < bytes.length; from += chunkBytes) {
         const data = bytes.subarray(from, from + chunkBytes);
         this.#retained.push({ offset: this.#produced, data });
@@ -253,6 +257,11 @@ export class MemoryRelay {
     this.#next = 0;
   }
 
+  #chunkBytesMax(): number {
+    const isLong = this.#takesLongChunks() && this.#pages?.mayLeaveOut() !== true;
+    return isLong ? LONG_CHUNK_SIZE_MAX : MEMORY_CHUNK_SIZE_MAX;
+  }
+
   #isFull(): boolean {
     return (
       this.#retainedBytes >= RETAINED_BYTES_MAX || this.leftBytes >= this.#window || this.#isWindowFull()
@@ -268,7 +277,10 @@ export class MemoryRelay {
     while (first !== undefined && endOf(first) <= this.#sent) first = this.#retained[++this.#next];
     if (first === undefined) return undefined;
     const { offset, data } = first;
-    const part = { offset: this.#sent, data: data.subarray(this.#sent - offset) };
+    const part = {
+      offset: this.#sent,
+      data: data.subarray(this.#sent - offset).subarray(0, this.#chunkBytesMax()),
+    };
     if (this.#pages?.mayLeaveOut() !== true) return part;
     const bytesMax = Math.min(MEMORY_CHUNK_SIZE_MAX, Math.max(part.data.length, this.#limiter.pieceBytesMax));
     const parts = [part.data];

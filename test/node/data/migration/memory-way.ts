@@ -85,7 +85,8 @@ type Way = {
   knownPagesMin?: number;
   /** Returns what is sent instead of a frame. */
   pack?: PackFrame;
-  wantsChanges?: (pass: number) => boolean;
+  takesLongChunks?: boolean;
+  wantsChanges?: (resentBytes: number) => boolean;
 };
 
 /** Sends pages again as differences from what was sent before. */
@@ -105,6 +106,7 @@ export async function send(
     knownPagesMin = 0,
     pack = async (frame) => frame,
     wantsChanges = () => false,
+    takesLongChunks = false,
   }: Way = {},
 ): Promise<{ arrived: Buffer; sentBytes: number; pagesLeftOut: number }> {
   const hub = new MemoryHub();
@@ -118,6 +120,7 @@ export async function send(
     onLost: () => undefined,
     limiter,
     pages,
+    takesLongChunks: () => takesLongChunks,
     onSent: (_bytes, leftOut) => {
       pagesLeftOut += leftOut;
     },

@@ -13,10 +13,11 @@ import { MemoryEncoder } from "../../../../node/hypervisors/wasm/memory-stream.t
 import { WasmExtents } from "../../../../node/hypervisors/wasm/stream-extents.ts";
 import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
-import { CACHED_PAGES_MAX } from "../../../../protocol/limits.ts";
+import { CACHED_PAGES_MAX, LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import { applyChanges, CHANGES_BYTES_MAX, writeChanges } from "../../../../protocol/page-changes.ts";
 import { seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
+import { qemuStreamOf } from "../../hypervisors/qemu/made-stream.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
 import { send } from "./memory-way.ts";
 
@@ -55,17 +56,10 @@ function memoriesOf({ passes, changedBytes }: { passes: number; changedBytes: nu
 }
 
 function qemuStream(memories: readonly Buffer[]): Buffer[] {
-  const word = (value: number): Buffer => Buffer.from(value.toString(16).padStart(16, "0"), "hex");
-  const text = (value: string): Buffer => Buffer.from(value, "latin1");
-  const sizeBytes = memories[0]!.length;
-  const start = [text("\x01\0\0\0\x02\x03ram\0\0\0\0\0\0\0\x04"), word(sizeBytes + 4)];
-  const head = Buffer.concat([...start, text("\x06pc.ram"), word(sizeBytes)]);
   const pages = memories.flatMap((memory) =>
-    NUMBERS.map((number) => [word(number * PAGE_BYTES + 8), text("\x06pc.ram"), pageOf(memory, number)]),
+    NUMBERS.map((number) => ({ number, page: pageOf(memory, number) })),
   );
-  const frames = [dataFrame(head)];
-  while (pages.length > 0) frames.push(dataFrame(Buffer.concat(pages.splice(0, 30).flat())));
-  return frames;
+  return [dataFrame(qemuStreamOf(pages))];
 }
 
 function xenStream(memories: readonly Buffer[]): Buffer[] {
@@ -144,6 +138,29 @@ describe("a stream with changes", () => {
     expect(presentAbilities(2 ** 31)).toContain("page-changes");
     expect(presentAbilities(2 ** 29)).not.toContain("page-changes");
   });
+});
+
+describe("a long piece of the stream", () => {
+  it.each([
+    { takesLongChunks: true, hasChanges: false, bytesMax: LONG_CHUNK_SIZE_MAX },
+    { takesLongChunks: false, hasChanges: false, bytesMax: MEMORY_CHUNK_SIZE_MAX },
+    { takesLongChunks: true, hasChanges: true, bytesMax: MEMORY_CHUNK_SIZE_MAX },
+  ])(
+    "is sent in messages of up to $bytesMax bytes: %o",
+    async ({ takesLongChunks, hasChanges, bytesMax }) => {
+      const pieces = qemuStream(memoriesOf({ passes: 2, changedBytes: PAGE_BYTES }));
+      let longest = 0;
+      const pack: PackFrame = async (frame) => {
+        const message = codec.decodeSource().decode(Buffer.concat(frame))!;
+        if ("data" in message) longest = Math.max(longest, message.data.length);
+        return frame;
+      };
+      const way = { finder: new QemuExtents(), pack, takesLongChunks, wantsChanges: () => hasChanges };
+      expect((await send(pieces, NO_FILE, way)).arrived.equals(Buffer.concat(pieces))).toBe(true);
+      expect(longest).toBeLessThanOrEqual(bytesMax);
+      expect(longest).toBeGreaterThan(bytesMax / 2);
+    },
+  );
 });
 
 describe("the cache", () => {

@@ -8,12 +8,15 @@ import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { MemoryPieces } from "../../../../node/hypervisors/qemu/memory-pieces.ts";
 import { QemuExtents } from "../../../../node/hypervisors/qemu/stream-extents.ts";
 import { FrameReader } from "../../../../node/hypervisors/stream-frames.ts";
+import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import { recordedQemuStream } from "../recorded-streams.ts";
+import { qemuStreamOf } from "./made-stream.ts";
 
 const STREAM = recordedQemuStream("10");
 const PIECE_BYTES = 3000;
 
-describe("when QEMU writes its memory stream in pieces that are smaller than a page", () => {
+describe("QEMU's memory stream in frames", () => {
+  let nowMs: () => number;
   let folder: string;
   let qemu: Socket;
   let pieces: MemoryPieces;
@@ -22,7 +25,8 @@ describe("when QEMU writes its memory stream in pieces that are smaller than a p
     folder = mkdtempSync(join(tmpdir(), "sojourn-pieces-"));
     const server = createServer({ pauseOnConnect: true }).listen(join(folder, "socket"));
     qemu = connect(join(folder, "socket"));
-    pieces = new MemoryPieces((await once(server, "connection"))[0]);
+    nowMs = () => 0;
+    pieces = new MemoryPieces((await once(server, "connection"))[0], () => nowMs());
     server.close();
   });
 
@@ -51,10 +55,50 @@ describe("when QEMU writes its memory stream in pieces that are smaller than a p
     return Buffer.concat(parts.map((part) => (part.type === "data" ? part.data : Buffer.alloc(0))));
   }
 
-  it("no frame cuts a page in two", async () => {
+  it("no frame cuts a page in two, even if QEMU writes less than a page at a time", async () => {
     const frames = await framesOf(STREAM);
     expect(dataIn(frames).equals(STREAM)).toBe(true);
     expect(new QemuExtents().push(frames).map(({ length }) => length)).toEqual(Array(12).fill(4096));
+  });
+
+  /** Gives 40 MiB of a first pass, and 4 MiB of a second one, to `pieces`. Returns the frames' lengths by pass. */
+  async function lengthsOfPasses(): Promise<{ first: number[]; second: number[] }> {
+    const page = Buffer.alloc(4096, 7);
+    const passes = [10_240, 1024].map((count) =>
+      Array.from({ length: count }, (_, number) => ({ number, page })),
+    );
+    const stream = qemuStreamOf(passes.flat());
+    // Without a turn of the event loop in between, no timer can end a frame early.
+    for (let from = 0; from < stream.length; from += 130_000) {
+      const read = stream.subarray(from, from + 130_000);
+      pieces.received(read, read.length);
+    }
+    qemu.end();
+    const frames: Uint8Array[] = [];
+    for await (const frame of pieces.frames()) frames.push(frame);
+    const all = Buffer.concat(frames);
+    expect(dataIn(all).equals(stream)).toBe(true);
+    expect(new QemuExtents().push(all).every(({ length }) => length === 4096)).toBe(true);
+    const lengths = { first: [] as number[], second: [] as number[] };
+    let offset = 0;
+    for (const { length } of frames) {
+      lengths[offset < 41 << 20 ? "first" : "second"].push(length);
+      offset += length;
+    }
+    return lengths;
+  }
+
+  it("a fast first pass has long frames, and a later pass has short ones", async () => {
+    const { first, second } = await lengthsOfPasses();
+    expect(Math.max(...first)).toBeGreaterThan(3 * MEMORY_CHUNK_SIZE_MAX);
+    expect(Math.max(...first)).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);
+    expect(Math.max(...second)).toBeLessThanOrEqual(MEMORY_CHUNK_SIZE_MAX);
+  });
+
+  it("a slow stream has short frames", async () => {
+    let ms = 0;
+    nowMs = () => (ms += 10);
+    expect(Math.max(...(await lengthsOfPasses()).first)).toBeLessThanOrEqual(MEMORY_CHUNK_SIZE_MAX);
   });
 
   it("every byte of a stream that ends within a page is in a frame", async () => {
