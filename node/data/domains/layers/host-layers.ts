@@ -70,7 +70,13 @@ export class HostLayers {
   constructor(deps: HostLayersDeps) {
     this.#deps = deps;
     this.#notes = new LayerNotes(deps.paths.dataDir, deps.log);
-    this.store = new LayerStore(this.#notes, deps.room);
+    this.store = new LayerStore(this.#notes, {
+      room: deps.room,
+      isForeign: (folder) =>
+        [...deps.hypervisors.values()].some(
+          ({ manager }) => manager !== undefined && dirname(manager.arrivingFile("", "")) === folder,
+        ),
+    });
     this.#overlays = new Overlays(this.store, this.#notes);
   }
 

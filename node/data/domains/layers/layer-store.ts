@@ -28,15 +28,21 @@ import type { LayerNotes } from "./layer-notes.ts";
 /** A layer, and where this host needs it. `below`: the name of the next layer in its disk's chain. */
 export type Placed = { layer: Layer; path: string; below?: string | undefined };
 
+export type LayerStoreDeps = {
+  room: Pick<ReceptionRoom, "demand"> | undefined;
+  /** True for a folder that belongs to another program, such as libvirt. */
+  isForeign(folder: string): boolean;
+};
+
 export class LayerStore {
   readonly #notes: LayerNotes;
-  readonly #room: Pick<ReceptionRoom, "demand"> | undefined;
+  readonly #deps: LayerStoreDeps;
   readonly #hashing = new KeyedLock();
   readonly #writing = new KeyedLock();
 
-  constructor(notes: LayerNotes, room: Pick<ReceptionRoom, "demand"> | undefined) {
+  constructor(notes: LayerNotes, deps: LayerStoreDeps) {
     this.#notes = notes;
-    this.#room = room;
+    this.#deps = deps;
   }
 
   /**
@@ -98,11 +104,11 @@ export class LayerStore {
     const from = source ?? { path: await this.find(layer) };
     if (from.path === undefined) return false;
     if (source?.head === undefined) refuseOtherFiles({ ...placed, path: from.path });
-    await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+    await this.#makeFolder(dirname(path));
     // A file with this name and other contents was written to. Its other name, if it has one, stays.
     await rm(path, { force: true });
     if (source?.head === undefined && (await isLinked(from.path, path))) return this.has(placed);
-    await this.#room?.demand(occupiedBytes(from.path), { folder: dirname(path) });
+    await this.#deps.room?.demand(occupiedBytes(from.path), { folder: dirname(path) });
     await this.write(placed, async (writer) => {
       const pieces = piecesOf({ path: from.path!, head: source?.head }, { offset: writer.offset });
       for await (const piece of pieces) await writer.write(piece);
@@ -117,7 +123,7 @@ export class LayerStore {
   async write({ layer, path, below }: Placed, fill: (writer: LayerWriter) => Promise<void>): Promise<void> {
     let writer: LayerWriter | undefined;
     try {
-      await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+      await this.#makeFolder(dirname(path));
       writer = await LayerWriter.open(path, layer);
       await fill(writer);
       await writer.finish(below);
@@ -127,6 +133,16 @@ export class LayerStore {
       await writer?.close();
     }
     await this.#remember(path, { sha256: layer.sha256, over: undefined });
+  }
+
+  /** Never makes libvirt's folder: its guests could not enter it, and its file system may only be unmounted. */
+  async #makeFolder(path: string): Promise<void> {
+    if (this.#deps.isForeign(path) && !existsSync(path)) {
+      const reason = "this folder for libvirt's disks and layers is missing";
+      const remedy = "mount or create it, or name another with libvirt.imageFolder in config.json";
+      throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
+    }
+    await mkdir(path, { recursive: true, mode: 0o700 });
   }
 
   #remember(path: string, { sha256, over }: { sha256: string; over: string | undefined }): Promise<void> {

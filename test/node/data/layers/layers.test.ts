@@ -17,9 +17,12 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { LayerNotes } from "../../../../node/data/domains/layers/layer-notes.ts";
+import { LayerStore } from "../../../../node/data/domains/layers/layer-store.ts";
 import { backingOf, readChain } from "../../../../node/hypervisors/backing-chain.ts";
 import { parseXenConfig } from "../../../../node/hypervisors/xen/config.ts";
 import { xlConfig } from "../../../../node/hypervisors/xen/xl-config.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
 import { type DiskLayer, layerName, layersOf, withLayers } from "../../../../protocol/layers.ts";
 import { withLayerIn } from "../../../../storage/blocks/qcow2-backing.ts";
 import { Qcow2FileStore } from "../../../../storage/blocks/qcow2-file-store.ts";
@@ -125,6 +128,19 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
     const record = await alpha.takeOver(top);
     qemuImg("rebase", "-f", "qcow2", "-b", "", top);
     expect(await alpha.layers.checked(record)).toBe('{"qcow2":["root"]}');
+  });
+
+  it("is not put into a missing folder of libvirt's, which would hide that the folder is missing", async () => {
+    const [layer] = layersOf(await alpha.takeOver(overlay("top.qcow2")));
+    const unmounted = join(folder, "unmounted");
+    const notes = new LayerNotes(alpha.paths.dataDir, NO_LOG);
+    const store = new LayerStore(notes, { room: undefined, isForeign: (path) => path === unmounted });
+    const placed = { layer: layer!, path: join(unmounted, layerName(layer!)) };
+    await expect(store.put(placed)).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
+    await expect(store.write(placed, async () => undefined)).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
+    expect(existsSync(unmounted)).toBe(false);
+    mkdirSync(unmounted);
+    expect(await store.put(placed)).toBe(true);
   });
 
   it("is refused if its guest could read another VM's disk, or a file that is no image", async () => {
