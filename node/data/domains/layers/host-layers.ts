@@ -19,6 +19,7 @@ import {
   withoutFileLayers,
 } from "../../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
+import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -159,7 +160,7 @@ export class HostLayers {
     if (diskLayersOf(domain).length === 0) return domain.config;
     const disks = await this.#deps.metadata.vbds.list(domain.id);
     const overlays = disks.filter(
-      ({ name, path }) => diskLayersOf(domain, name).length > 0 && (!existsSync(path) || backingOf(path)),
+      ({ name, path }) => diskLayersOf(domain, name).length > 0 && !isOneFile(path),
     );
     const isUsed = (layer: UsedLayer): boolean =>
       "file" in layer || overlays.some(({ name }) => name === layer.disk);
@@ -429,6 +430,12 @@ function chainAt(image: string, layers: readonly DiskLayer[]): PlacedLayer[] {
     const next = layers[index + 1];
     return { layer, path: join(dirname(image), layerName(layer)), below: next && layerName(next) };
   });
+}
+
+/** True for a qcow2 image without a backing file. A missing or damaged image still needs its layers, for its restore. */
+function isOneFile(path: string): boolean {
+  const image = existsSync(path) ? readQcow2Header(path) : undefined;
+  return image !== undefined && image.backing === undefined;
 }
 
 /** True if the disk's header names the first of its layers. */

@@ -130,6 +130,13 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
     expect(await alpha.layers.checked(record)).toBe('{"qcow2":["root"]}');
   });
 
+  it("keeps the layers of a disk whose header is damaged, because its recovery points need them", async () => {
+    const top = overlay("top.qcow2");
+    const record = await alpha.takeOver(top);
+    writeFileSync(top, Buffer.alloc(4096), { flag: "r+" });
+    expect(await alpha.layers.checked(record)).toBe(record.config);
+  });
+
   it("is not put into a missing folder of libvirt's, which would hide that the folder is missing", async () => {
     const [layer] = layersOf(await alpha.takeOver(overlay("top.qcow2")));
     const unmounted = join(folder, "unmounted");
