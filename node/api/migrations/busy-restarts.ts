@@ -102,11 +102,12 @@ export class BusyRestarts {
       generation,
       atMs: Date.now(),
     };
-    const stays = (what: string, error: unknown): NodeError =>
+    const stays = (what: string, error: unknown, busyRemedy?: string): NodeError =>
       new NodeError("MIGRATION_FAILED", {
         domain: domain.name,
         host,
         reason: `${reason}; ${what}: ${messageOf(error)}`,
+        ...(busyRemedy !== undefined && { busyRemedy }),
       });
     try {
       await this.#announce(note);
@@ -121,7 +122,12 @@ export class BusyRestarts {
       // The guest may still be shutting down if the daemon has not answered.
       if (PASSING.has(nodeErrorOf(error).code)) void this.#finish(note, { mayStillRun: true });
       else await this.#notes.remove(note);
-      throw stays("its shutdown failed", error);
+      const start = toType`sojourn start ${domain.name}`;
+      throw stays(
+        "its shutdown failed",
+        error,
+        `the guest may still power off; ${start} then boots it again`,
+      );
     }
     const migrate = async (): Promise<HopReport> =>
       data().migrations.migrate(domain.id, to, { ...options, ifBusy: ["stay"], first: true });
