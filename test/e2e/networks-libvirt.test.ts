@@ -12,6 +12,7 @@ const HOSTS = ["alpha", "beta"];
 const DEFAULT_NETWORK = `<network><name>default</name><forward mode='open'/><bridge name='virbr0' stp='off'/><dns enable='no'/>
   <ip address='192.168.122.1' netmask='255.255.255.0'/></network>`;
 const DOMAIN = `<domain type='qemu'><name>web</name><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc'>hvm</type></os>
+  <features><acpi/></features>
   <devices>
     <disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='${IMAGES}/web.img'/><target dev='vda' bus='virtio'/></disk>
     <interface type='network'><source network='default'/><model type='virtio'/><rom enabled='no'/></interface>

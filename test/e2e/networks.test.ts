@@ -4,7 +4,7 @@
  */
 
 import { execFile } from "node:child_process";
-import { existsSync, globSync, readdirSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, globSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
@@ -217,6 +217,17 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     await expect.poll(() => rolesAt("far", "office")).toEqual({ a1: "tied", a2: "tied", far: "bridge" });
   });
 
+  test("a host whose records are damaged keeps its bridge, and gets its tie back from the others", async () => {
+    const bridge = (): Promise<string> => run("a2", "cat", "/sys/class/net/office/ifindex");
+    const [a2, index] = [cluster.host("a2"), await bridge()];
+    await a2.stop();
+    writeFileSync(join(a2.dataDir, "networks", "records.json"), "{");
+    await a2.start();
+    await expect.poll(() => rolesAt("a2", "office")).toEqual({ a1: "tied", a2: "tied", far: "bridge" });
+    expect(await bridge()).toBe(index);
+    await cluster.formed();
+  });
+
   test("a network without a LAN gives addresses and a way out, only to its hosts", async () => {
     await sojourn("a1", "network create lab --hosts a2 --subnet 10.77.0.0/24");
     await expect.poll(() => rolesAt("far", "lab")).toEqual({ a1: "gateway", a2: "bridge" });
@@ -287,11 +298,15 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     expect(await rolesAt("a1", "br0")).toEqual({ a1: "tied", a2: "none", far: "none" });
     await sojourn("a2", "network attach br0 --lan br0");
     expect(await run("far", "ls", "/sys/class/net/br0/brif")).toBe("");
-    await sojourn("far", "set web --nic 52:54:00:00:00:01=br0");
-    await cluster.host("far").call("migrate", { domain: "web", to: "a1" });
-    const plan = await sojourn("a1", "plan web");
+    expect(await rolesAt("a2", "br0")).toEqual({ a1: "tied", a2: "tied", far: "none" });
+    // This VM stays off: QEMU would need a line in this machine's bridge.conf for a bridge that is not Sojourn's.
+    const vm = { name: "shop", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" };
+    await cluster.host("a1").call("create", { ...vm, vbds: [{ name: "root", sizeBytes: 1 << 20 }] });
+    await cluster.host("a1").call("destroy", { domain: "shop" });
+    await sojourn("a1", "set shop --nic br0");
+    const plan = await sojourn("a1", "plan shop");
     expect(plan).toContain("far: br0 there is another LAN: it has a bridge br0 of its own");
-    expect(plan).toContain("a2: web keeps its address in br0\n");
+    expect(plan).not.toContain("a2: br0 there");
   });
 
   test("purging the package leaves every host's network as it was", async () => {

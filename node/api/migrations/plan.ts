@@ -94,7 +94,7 @@ export async function plan(
   );
   const fresh = protections.length === 0 ? [] : await protectionOf(deps, id);
   const outlooks = await Promise.all(
-    answers.map(({ host, reachable }) => (reachable ? networkOutlook(deps, candidate.domain, host) : [])),
+    answers.map(({ host, probe }) => ("copies" in probe ? networkOutlook(deps, candidate.domain, host) : [])),
   );
   const ways = await Promise.all(answers.map(({ host }) => dataWayTo(deps, host)));
   return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
