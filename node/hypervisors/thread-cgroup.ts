@@ -67,7 +67,6 @@ export async function capThreads(
 /** Lifts the cap and removes its cgroup. Idempotent. */
 export async function uncapThreads({ version, folder }: ThreadGroup): Promise<void> {
   const { threads, quota, unlimited } = FILES[version];
-  if (!existsSync(folder)) return;
   if (existsSync(join(folder, quota))) await writeFile(join(folder, quota), unlimited);
   // The cap is lifted. Ignore errors from here on: the threads may be ending, and an empty cgroup does no harm.
   const members = await readFile(join(folder, threads), "utf8").catch(() => "");

@@ -59,7 +59,7 @@ describe.skipIf(!CAN_RUN_QEMU)("when the migration of a QEMU guest has trouble",
 
   test("if the link is too slow for the guest's memory, the guest runs on at the source, and the error says so", async () => {
     const { alpha, name } = stage;
-    const options = { bandwidthMaxBytesPerSecond: 10_000 };
+    const options = { bandwidthMaxBytesPerSecond: 20_000, ifBusy: ["stay" as const] };
     await expect(alpha.call("migrate", { domain: name, to: "beta", options })).rejects.toMatchObject({
       code: "MIGRATION_FAILED",
       message: expect.stringContaining("the link is too slow for what it writes"),

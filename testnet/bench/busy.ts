@@ -46,7 +46,7 @@ export async function runBusy(argv: readonly string[]): Promise<boolean> {
   try {
     for (const cell of cellsOf(options)) {
       const say = (what: string): void =>
-        status.update(`${cell.mbit} Mbit/s, ${cell.changes}, ${cell.times}×: ${what}`);
+        status.update(`${cell.mbit} Mbit/s, ${cell.changes}, ${cell.times}×`, what);
       const linkBytesPerSecond = (cell.mbit * 1e6) / 8;
       const work = {
         ...cell,

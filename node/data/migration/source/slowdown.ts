@@ -1,8 +1,8 @@
 /** Slows one migration's guest by a cap on its vCPUs, in steps, and measures how far and for how long. */
 
-import { messageOf } from "../../../../protocol/errors.ts";
 import type { CpuCap } from "../../../hypervisors/hypervisor.ts";
 import type { Log } from "../../../system/log.ts";
+import { reasonOf } from "../session.ts";
 
 export type SlowdownDeps = {
   domain: string;
@@ -71,7 +71,7 @@ export class Slowdown {
     this.#isWanted = true;
     this.#step ??= this.#tighten(factor, isNeeded)
       .catch(async (error: unknown) => {
-        this.#obstacle = messageOf(error);
+        this.#obstacle = reasonOf(error);
         this.#deps.log.warn("the guest cannot be slowed", { reason: this.#obstacle });
         await this.#lift();
       })
@@ -106,7 +106,7 @@ export class Slowdown {
     this.#cappedMs = this.cappedMs;
     this.#cappedSinceMs = undefined;
     await cap?.lift(domain).catch((error: unknown) => {
-      log.warn("the guest is still slowed; lifting its cap is tried again", { reason: messageOf(error) });
+      log.warn("the guest is still slowed; lifting its cap is tried again", { reason: reasonOf(error) });
     });
   }
 }
