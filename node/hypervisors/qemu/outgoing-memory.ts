@@ -412,7 +412,14 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#undoing = this.#goOn().catch((error: unknown) => {
       throw this.#guestEnd ?? error;
     });
-    this.#undoing.catch((error: unknown) => this.#ended.reject(error));
+    this.#undoing.then(
+      () => {
+        // What QEMU had buffered was dropped with its stream. No further pass will say so before the freeze.
+        const { last } = this.#passes;
+        if (this.#state === "passes" && last !== undefined) this.#passes.ended({ ...last, bufferedBytes: 0 });
+      },
+      (error: unknown) => this.#ended.reject(error),
+    );
   }
 
   /**

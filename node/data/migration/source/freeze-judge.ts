@@ -112,8 +112,13 @@ export class FreezeJudge {
 
   /** Call this when the destination has taken more of the stream. */
   taken(): void {
-    this.#deps.gauge.taken();
-    this.#windowBytes = this.#nextWindow();
+    const { gauge, offsets } = this.#deps;
+    gauge.taken();
+    // Small passes leave the link idle, and make it look slow. So only a backlog narrows the window: otherwise the last
+    // memory of a frozen guest would wait for round trips.
+    const bytes = this.#nextWindow();
+    const hasBacklog = offsets.producedBytes - offsets.takenBytes > bytes && !this.#isResting;
+    if (hasBacklog || bytes > this.#windowBytes) this.#windowBytes = bytes;
     // An idle guest makes no further pass, and has only waited for the memory in flight.
     if (!this.#isReady) this.#lookAgain();
   }
@@ -190,7 +195,7 @@ export class FreezeJudge {
     // During a freeze, hypervisors report passes before they have sent all that the last one left.
     if (!this.#isFreezing && passBytes >= DENSITY.passBytesMin)
       this.#density = Math.min(1, Math.max(DENSITY.min, (endOffset - this.#endOffset) / passBytes));
-    this.#endOffset = Math.max(this.#endOffset, endOffset);
+    this.#endOffset = pass.bufferedBytes === undefined ? Math.max(this.#endOffset, endOffset) : endOffset;
     this.#pass = pass;
   }
 

@@ -165,6 +165,50 @@ describe("by default", () => {
   });
 });
 
+describe("over a link with a round trip of 40 ms", () => {
+  function stage() {
+    const offsets = { producedBytes: 0, sentBytes: 0, takenBytes: 0 };
+    const state = { atMs: 0, isReady: false };
+    const nowMs = (): number => state.atMs;
+    const gauge = new MemoryGauge(offsets, { nowMs, bytesPerSecondMax: () => Number.POSITIVE_INFINITY });
+    const judge = new FreezeJudge({
+      rules: pauseRulesOf({ freezeTimeoutMs: 10_000 }),
+      slowdown: new Slowdown({ domain: "vm", cap: undefined, gapMsMax: 500, log: NO_LOG, nowMs }),
+      offsets,
+      gauge,
+      switchMs: 50,
+      log: NO_LOG,
+      nowMs,
+      tell: (isReady) => (state.isReady = isReady),
+      giveUp: () => {},
+    });
+    const carry = (bytes: number): void => {
+      offsets.sentBytes = offsets.producedBytes += bytes;
+      gauge.sent(bytes);
+      state.atMs += 40;
+      offsets.takenBytes = offsets.sentBytes;
+      judge.taken();
+    };
+    return { offsets, state, judge, carry };
+  }
+
+  it("an idle guest's small passes do not narrow the window for its last memory", () => {
+    const { offsets, judge, carry } = stage();
+    for (let pass = 0; pass < 100; pass++) carry(8 << 10);
+    offsets.producedBytes += MIB / 2;
+    expect(judge.isWindowFull).toBe(false);
+  });
+
+  it("a guest does not wait for bytes that its hypervisor had buffered, and has dropped", () => {
+    const { state, judge, carry } = stage();
+    carry(8 << 10);
+    judge.passed({ number: 1, remainingBytes: 0, converged: true, bufferedBytes: MIB });
+    expect(state.isReady).toBe(false);
+    judge.passed({ number: 1, remainingBytes: 0, converged: true, bufferedBytes: 0 });
+    expect(state.isReady).toBe(true);
+  });
+});
+
 describe("with a chosen limit", () => {
   it("a guest is slowed until its pause fits", async () => {
     const { pauseMs } = await play({ link: 100, writes: 1000, hotMib: 40, settings: { downtimeMaxMs: 200 } });
