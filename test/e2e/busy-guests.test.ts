@@ -8,6 +8,7 @@ import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import type { HopReport, MigrateOptions, MigrationSummary } from "../../node/contract/api.ts";
 import { busyImage, saidByBusy, untilBooted, untilChecked } from "../../testnet/bench/busy-guest.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
+import { FaultLog } from "../../testnet/faults/stage.ts";
 import { until } from "../../testnet/waiting.ts";
 import { mayCapThreads } from "../node/hypervisors/capped-threads.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
@@ -61,18 +62,22 @@ describe("the embedded guest", () => {
 
   test("an idle guest is not frozen while its first pass still waits for a slow link", async () => {
     await create({ touchedMemoryBytes: 6 * MIB });
-    const seen: MigrationSummary[] = [];
-    const report = await migrate({}, seen);
-    const atFreeze = seen.find(({ phase }) => phase === "freezing")!;
-    expect(report.memoryBytesSent).toBeGreaterThan(5 * MIB);
-    expect(report.memoryBytesSent - atFreeze.memoryBytes).toBeLessThan(2 * MIB);
+    const faults = new FaultLog(alpha);
+    const point = "source-freezing";
+    await alpha.call("arm-fault", { point, action: "stall:600000" });
+    const moved = migrate({});
+    await faults.fired(point);
+    const { migration } = await alpha.call("show", { domain: name });
+    await alpha.call("arm-fault", { point, action: "release" });
+    const report = await moved;
+    expect(migration?.memoryBytes).toBeGreaterThan(4 * MIB);
     expect(report.slowed).toBeUndefined();
     await expectUnharmed(beta, name);
   });
 
   test("a busy guest is slowed, and arrives", async () => {
-    await create(BUSY);
-    const report = await migrate({ downtimeMaxMs: 800 });
+    await create({ ...BUSY, touchedMemoryBytes: 4 * MIB });
+    const report = await migrate({});
     expect(report.slowed?.cpuShare).toBeLessThan(0.3);
     await expectUnharmed(beta, name);
   });
@@ -153,7 +158,14 @@ describe.skipIf(!CAN_RUN_QEMU)("a QEMU guest that writes four times as fast as t
 
   function isCapped(): boolean {
     const { pid } = JSON.parse(readFileSync(join(alpha.runDir, id, "process.json"), "utf8"));
-    const cgroupsOf = (thread: string): string => readFileSync(`/proc/${pid}/task/${thread}/cgroup`, "utf8");
+    const cgroupsOf = (thread: string): string => {
+      try {
+        return readFileSync(`/proc/${pid}/task/${thread}/cgroup`, "utf8");
+      } catch {
+        // The thread has ended, which no vCPU's does.
+        return "";
+      }
+    };
     return readdirSync(`/proc/${pid}/task`).some((thread) => cgroupsOf(thread).includes("sojourn-slowed"));
   }
 
