@@ -111,7 +111,7 @@ export class Seeding implements SeedingSide {
     const { domains, metadata, freezer, self, hostName } = this.#deps;
     const { domain, isRunning } = await domains.promptly(known, async () => {
       const surveyed = await domains.survey(await domains.fit(await domains.mine(known.id)));
-      // CDs and kernels alone do not justify a file that earlier versions cannot read. They come over the network.
+      // Without base images the file stays readable for earlier versions. The importing host then needs its own CDs.
       const domain = diskLayersOf(surveyed).length > 0 ? surveyed : withoutFileLayers(surveyed);
       await domains.closeLeft(domain);
       return {
