@@ -149,6 +149,16 @@ describe.runIf(maySites())("the links of a network", () => {
     expect(hash.digest("hex")).toBe(createHash("sha256").update(data).digest("hex"));
   });
 
+  it("frames from a claimed address are dropped on every other link", async () => {
+    // Such frames are on their way from the old host when a guest has just moved.
+    const late = await addGuest("delta", 101);
+    late.probe.send("late frame", EVERYONE);
+    await db.probe.reach(client.ip);
+    await db.probe.reach(nested.ip);
+    expect([db, client, nested].map(({ probe }) => probe.count("late frame"))).toEqual([1, 0, 0]);
+    lab.sites.ip("delta", [`link del ${late.card}`]);
+  });
+
   it("a claim alone leads the LAN's traffic to a guest's new host, and the old copy draws none", async () => {
     const moved = lab.addGuest("delta", 101);
     // The new copy must not announce itself.
