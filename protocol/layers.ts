@@ -35,8 +35,8 @@ export function formatOfLayerName(name: string): LayerFormat | undefined {
 }
 
 /**
- * Returns the VM's layers. The hypervisor's adapter checks the setting. Entries with a wrong name are left out here all
- * the same, because names become parts of paths.
+ * Returns the VM's base images, CDs and kernels, from the field `layers` of its settings. Leaves out an entry with a
+ * malformed hash or format, because these become a file name. The hypervisor's adapter checks the rest.
  */
 export function layersOf({ config }: { config: string }): readonly UsedLayer[] {
   if (!config.includes('"layers"')) return [];

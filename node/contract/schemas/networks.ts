@@ -24,7 +24,7 @@ export const NetworkHost = z.strictObject({
 });
 export type NetworkHost = z.infer<typeof NetworkHost>;
 
-/** A link of the answering host. */
+/** The tunnel that carries a network's frames between this host and another one. */
 export const NetworkLink = z.strictObject({
   host: z.string(),
   hostName: z.string(),

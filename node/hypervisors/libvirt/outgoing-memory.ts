@@ -11,7 +11,7 @@ import type { FrozenGuests } from "./frozen-guests.ts";
 export type LeavingDeps = {
   uuid: string;
   client: QmpClient;
-  /** Records on disk that the VM may be on another host. */
+  /** Notes durably that the VM may now be on another host, so that libvirt does not start it here. */
   leaves(): Promise<void>;
   /** Called when the VM remains on this host. */
   stays(): Promise<void>;

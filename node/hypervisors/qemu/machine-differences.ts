@@ -1,6 +1,6 @@
 /**
- * Finds the reasons why another QEMU could not load a machine's state, or why its guest would miss something there. QEMU
- * itself reports them only after everything has been copied. Differences that QEMU accepts are not reported:
+ * Finds the reasons why another QEMU could not load a machine's state, or would lack a feature that the guest uses.
+ * QEMU itself reports them only after everything has been copied. Differences that QEMU accepts are not reported:
  * survey.test.ts compares with a real QEMU.
  */
 

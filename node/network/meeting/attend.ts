@@ -53,7 +53,7 @@ export async function attend({ endpoints, ticket }: Seat, how: How): Promise<Att
   }
 }
 
-/** Connects to a member that has given this host a ticket for a socket of their own, without a relay. */
+/** Connects directly to a member, and shows the one-time ticket from which it knows this host. */
 export async function knock({ endpoints, ticket }: Seat, how: How): Promise<Socket> {
   const socket = await connectToAny(endpoints, how);
   try {

@@ -50,7 +50,7 @@ export type DestinationDeps = {
   /** Opens this host's copies of the disks for the arriving blocks. No VM uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly SyncChoice[]): Promise<Copies>;
   closeCopies(copies: Copies | undefined): Promise<void>;
-  /** The disks on which this host looks for blocks that the source offers. */
+  /** This host's other disks. The source sends hashes first, and blocks that are found here need not be sent. */
   knownDisks(): Promise<KnownDisks>;
   /** The memory that the VM had when it last ran here, if this host has kept it. */
   keptMemory: {
