@@ -136,21 +136,9 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a VM on base images"
     await qemuImg("compare", file("web"), file("run", "root.qcow2"));
   });
 
-  test("is restored over itself from a point, and adopted from its replica", async () => {
-    const point = await sendPoint();
-    await alpha.call("start", { domain: "web" });
-    await works(alpha, id);
-    await sojournJson(alpha, "restore", "web", "--point", point, "--force", "--yes");
-    await alpha.call("destroy", { domain: "web" });
-    await sendPoint();
-    await alpha.kill9();
-    await sojournJson(beta, "recover", "web", "--adopt", "--reason", "alpha is lost");
-    await works(beta, id);
-  });
-
   test("is restored on a host without its layers, unless the backup lacks one", async () => {
-    await beta.call("destroy", { domain: "web" });
-    await beta.call("purge", { domain: "web", onlyCopy: true });
+    await alpha.call("unprotect", { domain: "web" });
+    await beta.call("purge", { domain: "web" });
     const restore = ["restore", "web", "--from", file("backup"), "--as", "again", "--yes"];
     renameSync(file("backup", base), file("aside"));
     expect((await refusal(beta, restore, "RESTORE_REFUSED")).message).toContain(base);
@@ -163,5 +151,18 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a VM on base images"
     await qemuImg("compare", file("backup", "root.qcow2"), join(folder, "root.qcow2"));
     await beta.call("start", { domain: "again" });
     await works(beta, domain!);
+    await beta.call("destroy", { domain: "again" });
+  });
+
+  test("is restored over itself from a point, and adopted from its replica", async () => {
+    const point = await sendPoint();
+    await alpha.call("start", { domain: "web" });
+    await works(alpha, id);
+    await sojournJson(alpha, "restore", "web", "--point", point, "--force", "--yes");
+    await alpha.call("destroy", { domain: "web" });
+    await sendPoint();
+    await alpha.kill9();
+    await sojournJson(beta, "recover", "web", "--adopt", "--reason", "alpha is lost");
+    await works(beta, id);
   });
 });
