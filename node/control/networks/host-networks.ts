@@ -266,7 +266,8 @@ export class HostNetworks {
   }
 
   async #withBridge(part: Part, usage: Usage, care: Care): Promise<Part> {
-    const obstacle = this.#prohibition(part) ?? (await this.setup.bridge(part, care));
+    const before = this.records.own().parts.find(({ id }) => id === part.id)?.obstacle;
+    const obstacle = this.#prohibition(part) ?? (await this.setup.bridge(part, care, before));
     const failure = this.#failures.get(part.id);
     const lasting = failure && performance.now() - failure.atMs < RETRY_MS ? failure.obstacle : undefined;
     const noExit = obstacle ? undefined : ((await this.setup.exitObstacle(part)) ?? lasting);

@@ -4,6 +4,7 @@
  */
 
 import { join } from "node:path";
+import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import type { Obstacle, Part } from "../../../../protocol/networks/records.ts";
 import { PID_FILE } from "../../../switch/orders.ts";
@@ -56,11 +57,12 @@ export class HostSetup {
     for (const name of this.#scriptsOfOthers(parts)) await this.#scripts.undo(name);
   }
 
-  /** Makes the network's bridge. Returns why that is not possible. */
-  bridge(part: Part, care: Care): Promise<Obstacle | undefined> {
+  /** Makes the network's bridge. Returns why that is not possible. `before`: what the last call returned. */
+  bridge(part: Part, care: Care, before: Obstacle | undefined): Promise<Obstacle | undefined> {
     const { lan, definition } = part;
     const site = this.#siteOf(part);
     return obstacleOf(async () => {
+      if (before?.isOtherLan && !part.isAttached) keepNameFree(part, before);
       // libvirt starts its networks only when it is first asked something.
       if (
         lan !== undefined &&
@@ -163,6 +165,20 @@ export class HostSetup {
   #siteOf({ id, definition }: Part): Site {
     return { id, name: definition.name, self: this.#options.self };
   }
+}
+
+/**
+ * A host's own bridge or libvirt network is gone for a while at boot, and when its owner restarts it. A bridge made
+ * meanwhile would keep it from coming back, or get its network card and close a loop. Throws Hindered.
+ */
+function keepNameFree({ definition: { name, libvirt } }: Part, before: Obstacle): void {
+  if (libvirt !== undefined) throw new Hindered(before);
+  if (interfaceCalled(name) !== undefined) return;
+  throw new Hindered({
+    reason: `its own bridge ${name} is missing`,
+    remedy: `if that is for good, run ${toType`sojourn network attach ${name}`} there`,
+    isOtherLan: true,
+  });
 }
 
 /** Runs `work`, and returns why it has failed, in words that fit into a record. */
