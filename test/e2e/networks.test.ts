@@ -127,7 +127,12 @@ describe.skipIf(!CAN_RUN)("networks", () => {
       each: { a2: { config: { qemu, http: { listen: "127.0.0.1:4700" } } } },
     });
     for (const host of ["a1", "a2"]) bridgeToLan(cluster.sites, host, "br0");
-    cluster.sites.ip("far", ["link add br0 up type bridge", "address add 172.20.0.1/24 dev br0"]);
+    cluster.sites.ip("far", [
+      "link add br0 up type bridge",
+      "link add eth1 up master br0 type veth peer name cable",
+      "link set cable up",
+      "address add 172.20.0.1/24 dev br0",
+    ]);
     const { token } = await (await cluster.found("far")).call("invite", { uses: 3 });
     await Promise.all([
       cluster.join("a1", token),
@@ -297,7 +302,7 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     await sojourn("a1", "network create br0 --lan br0");
     expect(await rolesAt("a1", "br0")).toEqual({ a1: "tied", a2: "none", far: "none" });
     await sojourn("a2", "network attach br0 --lan br0");
-    expect(await run("far", "ls", "/sys/class/net/br0/brif")).toBe("");
+    expect(await run("far", "ls", "/sys/class/net/br0/brif")).toBe("eth1\n");
     expect(await rolesAt("a2", "br0")).toEqual({ a1: "tied", a2: "tied", far: "none" });
     // This VM stays off: QEMU would need a line in this machine's bridge.conf for a bridge that is not Sojourn's.
     const vm = { name: "shop", hypervisor: "qemu", memoryBytes: SECTOR_GUEST_MEMORY_BYTES, config: "{}" };
