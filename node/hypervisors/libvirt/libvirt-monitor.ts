@@ -9,7 +9,7 @@
 
 import { Duplex } from "node:stream";
 import { messageOf } from "../../../protocol/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { CommandOrder, type Request } from "./command-order.ts";
 import { listenToDomain } from "./domain-events.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, LibvirtError } from "./libvirt-error.ts";
@@ -17,13 +17,11 @@ import type { RpcConnection } from "./rpc-connection.ts";
 import { domainArgument } from "./rpc-protocol.ts";
 import * as xdr from "./xdr.ts";
 
-type Request = { execute: string };
 type Answer = { return?: unknown; error?: { class: string; desc: string } };
 
 export class LibvirtMonitor extends Duplex {
   readonly #uuid: string;
-  /** libvirt keeps no order among concurrent calls, so each command waits for the one before it. */
-  readonly #commands = new Turns();
+  readonly #commands = new CommandOrder();
   #connection: RpcConnection | undefined;
 
   /** `ready` resolves when libvirt accepts commands for this VM. The monitor connects before that, to save time. */
@@ -41,7 +39,7 @@ export class LibvirtMonitor extends Duplex {
   override _write(line: string, _encoding: string, done: () => void): void {
     const { id, ...request } = JSON.parse(line) as Request & { id: string };
     this.#commands
-      .run(async () => this.#send({ ...(await this.#answer(request)), id }))
+      .run(request, async () => this.#send({ ...(await this.#answer(request)), id }))
       .catch((error: unknown) => this.#fail(error));
     done();
   }

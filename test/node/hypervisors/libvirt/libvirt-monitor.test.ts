@@ -7,6 +7,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { afterEach, beforeEach, expect, it, vi } from "vitest";
 import { LibvirtMonitor } from "../../../../node/hypervisors/libvirt/libvirt-monitor.ts";
 import { QmpClient } from "../../../../node/hypervisors/qmp/qmp-client.ts";
+import { exportOptions, upperOptions } from "../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { RecordedHost } from "./recorded-host.ts";
 
 const VM = { name: "a': {b", uuid: "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001", id: 1 };
@@ -64,6 +65,34 @@ it("sends a command only when the one before it is answered, because libvirt kee
     client.execute("stop"),
   ]);
   expect([asked(), counts.most]).toEqual([["query-version", "stop", "resume", "query-status", "stop"], 1]);
+});
+
+it("sends queries together, and new nodes on exports together, but neither beside another command", async () => {
+  const client = await connect();
+  const answer = host.server.handlers.DOMAIN_MONITOR_COMMAND!;
+  const together: number[] = [];
+  let open = 0;
+  // The commands of each group are answered only when all of them have arrived.
+  const groups = [2, 2, 1, 1].map((size) => ({ size, ...Promise.withResolvers<void>() }));
+  host.server.handlers.DOMAIN_MONITOR_COMMAND = async (values) => {
+    together.push(++open);
+    const group = groups[0]!;
+    if (--group.size === 0) groups.shift()!.resolve();
+    await group.promise;
+    await nextTurn();
+    open--;
+    return answer(values);
+  };
+  const file = exportOptions("below", { socketPath: "/none", exportName: "disk" });
+  await Promise.allSettled([
+    client.execute("query-status"),
+    client.execute("query-block"),
+    client.execute("blockdev-add", file),
+    client.execute("blockdev-add", { driver: "raw", "node-name": "one", file }),
+    client.execute("blockdev-add", upperOptions("other", "below")),
+    client.execute("query-status"),
+  ]);
+  expect(together).toEqual([1, 2, 1, 2, 1, 1]);
 });
 
 it("reports events from the first moment on, with QEMU's time, whatever the domain is called", async () => {
