@@ -13,6 +13,7 @@ import { rename, rm } from "node:fs/promises";
 import { Socket } from "node:net";
 import { setTimeout as pause } from "node:timers/promises";
 import { promisify } from "node:util";
+import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
 
 const MAGIC = "LibvirtQemudSave";
 const HEADER_BYTES = 92;
@@ -56,6 +57,7 @@ export async function servePipe(path: string, xml: string, opened: Promise<unkno
     }
     await opened;
     if (pipe === undefined) throw new Error(`libvirt has not opened ${path}`);
+    enlargeWriteBuffer(pipe);
     return pipe;
   } catch (error) {
     pipe?.destroy();

@@ -6,6 +6,7 @@
 import { randomBytes } from "node:crypto";
 import type { Socket } from "node:net";
 import { connectUnix } from "../../system/connect-unix.ts";
+import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
 import { type DomainFolder, lifeOf } from "../domain-folder.ts";
 import { badStream } from "../errors.ts";
 import { FramedIncomingMemory, type StreamTaker } from "../framed-memory.ts";
@@ -45,6 +46,7 @@ export async function receiveStream(
   // reset-fault.ts.
   await client.execute("migrate-set-parameters", { "announce-rounds": 1 });
   const socket = folder.isGuarded() ? await passStream(client) : await connectStream(client, folder);
+  enlargeWriteBuffer(socket);
   touchMemory(client);
   return { client, socket, isAlive: lifeOf(pid) };
 }
