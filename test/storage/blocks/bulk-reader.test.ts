@@ -179,13 +179,18 @@ describe.skipIf(!hasReader)(
 
     test("a single block that is on the disk only does not stop the event loop either", async () => {
       const store = FileBlockStore.open(path);
-      const target = Buffer.alloc(pageBytes);
-      const done = store.read(9 * MIB, target, "bulk");
-      expect(done).toBeInstanceOf(Promise);
-      // Closing waits for the read.
+      // Looking into the cache makes the kernel fetch the block. If this process loses its core just then, the block is
+      // there in time. So one block of each MiB is read.
+      const reads = Array.from({ length: SIZE_BYTES / MIB }, (_, index) => {
+        const target = Buffer.alloc(pageBytes);
+        return { offset: index * MIB, target, done: store.read(index * MIB, target, "bulk") };
+      });
+      expect(reads.some(({ done }) => done instanceof Promise)).toBe(true);
+      // Closing waits for the reads.
       await store.close();
-      expect(target.equals(contents.subarray(9 * MIB, 9 * MIB + pageBytes))).toBe(true);
-      await done;
+      for (const { offset, target } of reads)
+        expect(target.equals(contents.subarray(offset, offset + pageBytes))).toBe(true);
+      await Promise.all(reads.map(({ done }) => done));
     });
 
     test("a file that was truncated is an error", async () => {
