@@ -11,16 +11,20 @@ export type GuestKind = {
   number: number;
   /** The processor that `virt-install` gives it. Without one it is a `qemu` domain of Sojourn's own. */
   cpu?: "host-model" | "host-passthrough";
+  /** True if its image is an overlay on a base image, and it has a CD. */
+  hasLayers?: boolean;
 };
 
 /** What the guest says of itself. `lastEnd` is how it ended before this boot. */
 export type GuestState = { bootId: string; note: string; lastEnd: string; clockErrorS: number };
 
 export const WEB: GuestKind = { name: "web", number: 0x11, cpu: "host-model" };
-export const DB: GuestKind = { name: "db", number: 0x12, cpu: "host-passthrough" };
+export const DB: GuestKind = { name: "db", number: 0x12, cpu: "host-passthrough", hasLayers: true };
 export const PLAIN: GuestKind = { name: "plain", number: 0x13 };
 
 export const IMAGES = "/var/lib/libvirt/images";
+const BASE = "/srv/base.qcow2";
+const CD = `${IMAGES}/seed.iso`;
 const VOLUME_BYTES = 4 << 20;
 const BOOT_TIMEOUT_MS = 300_000;
 const ANSWER_TIMEOUT_S = 60;
@@ -31,6 +35,7 @@ export class Guest {
   readonly #lab: Lab;
   readonly #kind: GuestKind;
   readonly #mac: string;
+  readonly #address: string;
 
   constructor(lab: Lab, kind: GuestKind) {
     this.name = kind.name;
@@ -38,13 +43,19 @@ export class Guest {
     this.#lab = lab;
     this.#kind = kind;
     this.#mac = `52:54:00:cc:00:${kind.number.toString(16)}`;
+    this.#address = `192.168.122.${kind.number}`;
   }
 
   /** Makes the guest with a qcow2 image and a logical volume, and resolves when it has booted. */
   async install(host: KvmHost): Promise<void> {
-    const { name, cpu } = this.#kind;
+    const { name, cpu, hasLayers } = this.#kind;
     const image = `${cpu === undefined ? "/srv" : IMAGES}/${name}.qcow2`;
-    await host.must(`qemu-img convert -O qcow2 /srv/guest.raw ${image}`);
+    await host.must(`qemu-img convert -O qcow2 /srv/guest.raw ${hasLayers ? BASE : image}`);
+    if (hasLayers)
+      await host.must(
+        `qemu-img create -f qcow2 -F qcow2 -b ${BASE} ${image} && xorrisofs -quiet -o ${CD} /etc/hosts && ` +
+          `chmod 600 ${BASE} ${CD} && sha256sum ${BASE} >${BASE}.sha256`,
+      );
     const volume = await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
     if (cpu === undefined) {
       const nics = [{ mac: this.#mac, backend: { type: "bridge", bridge: "virbr0" } }];
@@ -59,6 +70,7 @@ export class Guest {
         "--boot uefi,firmware.feature0.name=secure-boot,firmware.feature0.enabled=no --tpm emulator",
         `--disk ${image},format=qcow2 --disk ${volume} --network network=default,mac=${this.#mac}`,
         "--graphics vnc",
+        ...(hasLayers ? [`--disk ${CD},device=cdrom`] : []),
       ];
       await host.must(`virt-install ${options.join(" ")}`);
     }
@@ -84,6 +96,19 @@ export class Guest {
   /** Runs a script in the guest, over its network card. */
   shell(host: KvmHost, script: string): Promise<string> {
     return host.must(this.#inGuest(script));
+  }
+
+  /** Opens a TCP connection from the host to the guest. Returns a function that checks that it still carries data. */
+  async connect(host: KvmHost): Promise<(when: string) => Promise<void>> {
+    const file = `/run/connection-${randomUUID()}`;
+    await host.must(`mkfifo ${file}; setsid nc ${this.#address} 23 <>${file} >${file}.answers 2>&1 & true`);
+    return async (when) => {
+      const word = randomUUID();
+      const { code, output } = await host.run(
+        `echo 'echo ${word}' 1<>${file}; timeout ${ANSWER_TIMEOUT_S} sh -c 'until grep ${word} ${file}.answers; do sleep 1; done'`,
+      );
+      this.#lab.expect(`${when}: ${this.name} answers on its old connection`, code === 0, output);
+    };
   }
 
   /** Resolves when the guest answers, from another boot than `formerBootId`. */
@@ -129,6 +154,10 @@ export class Guest {
     const { verified, status } = await this.#askWorkload(host);
     expect("finds what it wrote", /"errors":0\b/.test(verified), verified);
     expect("writes", /"blocksWritten":[1-9]/.test(status), status);
+    if (this.#kind.hasLayers && this.#lab.hosts[0].isOn) {
+      const { code, output } = await this.#lab.hosts[0].run(`sha256sum -c ${BASE}.sha256`);
+      expect("has left its base image unchanged", code === 0, output);
+    }
     if (this.isOfLibvirt) {
       const marks = await this.shell(host, "firmware");
       expect("has its UEFI variables and its TPM", marks === "uefi\ntpm", `found: ${marks}`);
@@ -159,7 +188,7 @@ export class Guest {
   }
 
   #inGuest(script: string): string {
-    const address = `192.168.122.${this.#kind.number}`;
+    const address = this.#address;
     // Each host has a NAT network of its own. The host's ARP request tells the guest the gateway's new address.
     return `ip neigh flush to ${address}; echo '${script}; exit' | nc -w ${ANSWER_TIMEOUT_S} ${address} 23`;
   }

@@ -9,6 +9,7 @@ import { rememberFiles } from "./audit.ts";
 import { DB, Guest, type GuestKind, IMAGES, PLAIN, WEB } from "./guest.ts";
 import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
+import { migrate, travel, travelBusy, travelOnNetwork } from "./moves.ts";
 import { withWitness } from "./witness.ts";
 
 export type Step = {
@@ -49,6 +50,8 @@ export const STEPS: readonly Step[] = [
     isAlongside: true,
     run: (lab) => travel(lab, PLAIN),
   },
+  { name: "network", what: "moves db there and back with an open connection", run: travelOnNetwork },
+  { name: "busy", what: "moves web while it writes too much memory", run: travelBusy },
   { name: "protect", what: "replicates web with --quiesce, and backs up its replica", run: protect },
   { name: "try", what: "boots web's replica", run: tryReplica },
   { name: "backup", what: "backs up db and plain on their hosts", isAlongside: true, run: backUp },
@@ -59,8 +62,6 @@ export const STEPS: readonly Step[] = [
   { name: "no-apparmor", what: "moves db to a libvirt without AppArmor, and back", run: leaveAppArmor },
 ];
 
-/** By how many seconds a guest's clock may differ from its host's after a migration. */
-const CLOCK_ERROR_S = 2;
 const WAIT_MS = 300_000;
 
 async function boot(lab: Lab): Promise<void> {
@@ -114,36 +115,6 @@ async function takeOver(lab: Lab, kind: GuestKind): Promise<void> {
   await guest.install(host);
   await rememberFiles(lab, host);
   await host.must(`sojourn create --from-libvirt ${guest.name}`);
-}
-
-async function travel(lab: Lab, kind: GuestKind): Promise<void> {
-  const guest = new Guest(lab, kind);
-  await migrate(lab, guest, "there");
-  const { host, rung } = await migrate(lab, guest, "back");
-  lab.expect(`back: ${guest.name} sends only what changed`, rung === "bitmaps", rung);
-  const { bootId } = await guest.state(host);
-  await guest.shell(host, "setsid /sbin/shutdown -r </dev/null >/dev/null 2>&1 & true");
-  await guest.untilItAnswers(host, bootId);
-  await migrate(lab, guest, "after its reboot");
-}
-
-/** Migrates the guest to the other host, and checks it there. */
-async function migrate(lab: Lab, guest: Guest, when: string): Promise<{ host: KvmHost; rung: string }> {
-  const from = await guest.place();
-  const host = lab.other(from);
-  const note = await guest.writeNote(from);
-  const before = await guest.state(from);
-  const output = await from.must(`sojourn migrate ${guest.name} ${host.name} --json`);
-  const rung = /"rung": ?"(\w+)"/.exec(output)?.[1] ?? `no report: ${output}`;
-  lab.say(`${guest.name} has moved to ${host.name} (${rung})`);
-  const { bootId, clockErrorS } = await guest.verify(host, { when, note });
-  lab.expect(
-    `${when}: ${guest.name} ran on`,
-    bootId === before.bootId,
-    `boot ${before.bootId}, now ${bootId}`,
-  );
-  lab.expect(`${when}: ${guest.name}'s clock`, clockErrorS <= CLOCK_ERROR_S, `${clockErrorS} s wrong`);
-  return { host, rung };
 }
 
 async function protect(lab: Lab): Promise<void> {
