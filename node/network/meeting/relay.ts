@@ -5,7 +5,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { HostId } from "../network.ts";
 import type { NetworkLog } from "../network-log.ts";
 import { watchQueue } from "../queue-watch.ts";
-import { setUrgent, tcpInfo } from "../socket-options.ts";
+import { setUnsentMax, setUrgent, tcpInfo } from "../socket-options.ts";
 import { sendSteadily } from "../steady-sending.ts";
 import type { PathWatch } from "./path-watch.ts";
 import { RelayMeter } from "./relay-meter.ts";
@@ -14,10 +14,11 @@ import { canonicalIp } from "./targets.ts";
 import { type Arrival, TICKET_MS, type Tickets } from "./tickets.ts";
 import { type Endpoint, encodeIntroduction, readExactly, VERDICT } from "./wire.ts";
 
-const BUFFER_BYTES = { control: 16 << 10, data: 1 << 20 };
+const BUFFER_BYTES = { control: 16 << 10, data: 256 << 10 };
 const BUFFER_BYTES_MIN = 4 << 10;
 /** With a limited rate, a buffer holds at most this share of a second. A message waits behind the others' buffers. */
 const BUFFER_SECONDS_MAX = 0.05;
+const UNSENT_BYTES_MAX = 128 << 10;
 /** A host that answers none of this many retransmissions is gone. Its peer cannot see that, so the relay tells it. */
 const TIMEOUTS_MAX = { control: 5, data: 4 };
 /** Maximum number of meetings and relayed connections that one member may have asked for. */
@@ -167,6 +168,7 @@ async function introduce(
 
 /** Gives a relayed connection the settings that its hosts give their own ends. */
 function tune(socket: Socket, role: "control" | "data"): void {
+  setUnsentMax(socket, UNSENT_BYTES_MAX);
   if (role === "control") setUrgent(socket);
   else {
     sendSteadily(socket);

@@ -1,13 +1,8 @@
 /** Copies bytes between two sockets, in both directions. An orderly end is passed on as such, a failure as a reset. */
 
 import type { Socket } from "node:net";
-import { setUnsentMax, tcpInfo } from "../socket-options.ts";
-import { Batching } from "./batching.ts";
 import type { RelayMeter } from "./relay-meter.ts";
 import { renewed, reset } from "./sockets.ts";
-
-/** The kernel takes this many batches that it cannot send yet, so that a write seldom has to wait. */
-const UNSENT_BATCHES = 2;
 
 export type PairOptions = {
   /** Each direction has one buffer of this size, and reads again when the other socket has taken it. */
@@ -27,8 +22,7 @@ export class RelayedPair {
   constructor(one: Socket, other: Socket, options: PairOptions) {
     this.#options = options;
     if (one.destroyed || other.destroyed) throw new Error("the meeting was ended");
-    const roundTripMs = ((tcpInfo(one)?.minRttUs ?? 0) + (tcpInfo(other)?.minRttUs ?? 0)) / 1000;
-    this.sockets = [this.#reading(one, 0, roundTripMs), this.#reading(other, 1, roundTripMs)];
+    this.sockets = [this.#reading(one, 0), this.#reading(other, 1)];
     this.closed = Promise.all(this.sockets.map((socket) => new Promise((end) => socket.once("close", end))));
   }
 
@@ -50,27 +44,17 @@ export class RelayedPair {
   }
 
   /** Reuses one buffer, because `pipe` allocates one for each read, which costs more than the copying. */
-  #reading(socket: Socket, index: 0 | 1, roundTripMs: number): Socket {
+  #reading(socket: Socket, index: 0 | 1): Socket {
     const buffer = Buffer.allocUnsafeSlow(this.#options.bufferBytes);
-    const batching = new Batching({ bytesMax: buffer.length, roundTripMs });
-    let toldBytes = 0;
-    const callback = (size: number): boolean => {
-      const gatherMs = batching.after(size, performance.now());
-      if (batching.batchBytes !== toldBytes) {
-        toldBytes = batching.batchBytes;
-        setUnsentMax(this.sockets[1 - index]!, UNSENT_BATCHES * toldBytes);
-      }
-      return this.#pass(index, buffer.subarray(0, size), gatherMs);
-    };
-    const nextBatch = (): Buffer => buffer.subarray(0, batching.batchBytes);
-    return renewed(socket, { allowHalfOpen: true, onread: { buffer: nextBatch, callback } });
+    const callback = (size: number): boolean => this.#pass(index, buffer.subarray(0, size));
+    return renewed(socket, { allowHalfOpen: true, onread: { buffer, callback } });
   }
 
   /** Returns whether the socket may read on at once. Otherwise resumes it later. */
-  #pass(index: 0 | 1, bytes: Buffer, gatherMs: number): boolean {
+  #pass(index: 0 | 1, bytes: Buffer): boolean {
     const { meter, onUsedUp } = this.#options;
     const [from, to] = [this.sockets[index], this.sockets[1 - index]!];
-    const waitMs = Math.max(gatherMs, meter.spend(bytes.length));
+    const waitMs = meter.spend(bytes.length);
     const resumeAtMs = performance.now() + waitMs;
     let isPaused = false;
     to.write(bytes, (error) => {

@@ -100,8 +100,7 @@ it("when the month's bytes are used up, data is cut and refused until the next m
   await expect(echo(await alpha.dialData(beta), randomFrames(64))).rejects.toThrow("connection was lost");
   await hub.bulk.meetings.relay.meter.settle();
   expect(hub.reach.usage.monthBytes).toBeGreaterThanOrEqual(limitBytes);
-  // The batch that reaches the limit, at most 1 MiB, is still passed on.
-  expect(hub.reach.usage.monthBytes).toBeLessThan(2.1 * limitBytes);
+  expect(hub.reach.usage.monthBytes).toBeLessThan(1.3 * limitBytes);
   await expect(alpha.dialData(beta)).rejects.toThrow("relay.bytesPerMonthMax");
   await control.ping();
   hub.aheadMs = 32 * 24 * 60 * 60_000;
