@@ -45,4 +45,9 @@ export const LONG_TESTS = [
   "test/node/hypervisors/wasm/guest-machine.test.ts",
   "test/node/network/libp2p-{admission,traps}.test.ts",
   "test/storage/nbd/server-limits.test.ts",
+  "test/node/cli/{cli,drain,remedies,doubtful-settings,local}.test.ts",
+  "test/node/data/replication/{kept-points,replication,points}.test.ts",
+  "test/node/hypervisors/libvirt/{managed-domain,installed-domain}.test.ts",
+  "test/node/api/http/http.test.ts",
+  "test/node/network/mdns.test.ts",
 ];

@@ -41,7 +41,7 @@ test("the program gets its arguments unchanged, and its exit code is passed on",
   await expect(run(...withStandardStreamsOnly("no-such-program", []))).rejects.toMatchObject({ code: 127 });
 });
 
-test("the control process starts programs only in the two places that close its descriptors", () => {
+test("the control process starts programs only in the places that close its descriptors", () => {
   const files = new Map(sources().map((file) => [file.path, file]));
   const loaded = new Set(["node/daemon.ts"]);
   // The loop also visits what it adds to the set.
@@ -53,5 +53,14 @@ test("the control process starts programs only in the two places that close its 
   const starters = [...loaded].filter((path) =>
     /^import (?!type )[^;]* from "node:child_process"/m.test(files.get(path)!.text),
   );
-  expect(starters.sort()).toEqual(["node/control/data-process.ts", "node/system/accounts.ts"]);
+  expect(starters.sort()).toEqual([
+    "node/control/data-process.ts",
+    "node/control/networks/host/programs.ts",
+    "node/control/switch/taps.ts",
+    "node/switch/switch-folder.ts",
+    "node/system/accounts.ts",
+  ]);
+  // The data process closes them itself.
+  for (const path of starters.slice(1))
+    expect(files.get(path)!.text, path).toMatch(/withStandardStreamsOnly\(/);
 });
