@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { describe, expect, onTestFinished, test } from "vitest";
 import { OthersMeter, ProcessMeter } from "../../testnet/bench/process-meter.ts";
-import { atRest, costOf } from "../../testnet/cluster/resources.ts";
+import { atRest, costOf, peakBytesOf } from "../../testnet/cluster/resources.ts";
 import { childrenOf, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 
@@ -57,6 +57,11 @@ describe("ProcessMeter", () => {
     const meter = new ProcessMeter(() => processesOf(folder));
     await load.order("burn 0.6");
     expectSeconds(meter.end(), 0.6);
+  });
+
+  test("fails if it finds no process", () => {
+    expect(() => new ProcessMeter(() => []).end()).toThrow("no process");
+    expect(new ProcessMeter(() => []).end({ mayBeNone: true })).toBe(0);
   });
 
   test("leaves out a vCPU thread, also after its end", async () => {
@@ -129,6 +134,7 @@ describe("the cost of a process", () => {
     expectSeconds(worked.cpuSeconds - before.cpuSeconds, 0.7);
     await load.order("fill 128");
     const filled = costOf(load.pid);
+    expect(peakBytesOf(load.pid) - worked.rssBytes).toBeGreaterThan(120 << 20);
     for (const kind of ["rssBytes", "pssBytes"] as const) {
       // The share of Node's own pages changes when other processes of Node start or end.
       const slackMiB = kind === "rssBytes" ? 8 : 40;

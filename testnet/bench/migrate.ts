@@ -18,8 +18,9 @@ import { copyImage } from "../../node/data/domains/vbd-image.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
+import { peakBytesOf } from "../cluster/resources.ts";
 import type { Cluster, ClusterHost } from "../cluster.ts";
-import { argumentsOf, processesOf } from "../processes.ts";
+import { processesOf } from "../processes.ts";
 import { BeatListener } from "../qemu/beat-listener.ts";
 import { GuestConsole } from "../qemu/guest-console.ts";
 import { makeFileSystem } from "../qemu/guest-disk.ts";
@@ -170,7 +171,7 @@ class Bench {
           const { pauseMs } = await pauseOf({ source: from, destination: to, domain });
           const { totalMs, diskBytesSent: diskBytes, memoryBytesSent: memoryBytes } = report;
           const lackedBytes = (report.blocksChanged + report.blocksResent) * BLOCK_SIZE_BYTES;
-          const daemonBytes = Math.max(...pids().filter(isDataProcess).map(peakMemoryOf));
+          const daemonBytes = Math.max(dataPeakOf(a), dataPeakOf(b));
           return { totalMs, diskBytes, lackedBytes, memoryBytes, pauseMs, daemonBytes };
         }),
       );
@@ -244,7 +245,7 @@ class Bench {
       // compare.
       const args = ["--inplace", "--no-whole-file", "--ignore-times", "--stats", from, to];
       const stdout = await outputOf("rsync", args);
-      const [totalMs, cpuSeconds] = [performance.now() - begunMs, meter.end()];
+      const [totalMs, cpuSeconds] = [performance.now() - begunMs, meter.end({ mayBeNone: true })];
       if (stdout === undefined) {
         process.stderr.write("rsync is not installed here (apt-get install rsync): no line of it\n");
         return [];
@@ -299,12 +300,10 @@ class Bench {
   }
 }
 
-function isDataProcess(pid: number): boolean {
-  return argumentsOf(pid).some((argument) => /\/main\.[jt]s$/.test(argument));
-}
-
-function peakMemoryOf(pid: number): number {
-  return 1024 * Number(/VmHWM:\s+(\d+)/.exec(readFileSync(`/proc/${pid}/status`, "latin1"))?.[1]);
+function dataPeakOf(host: ClusterHost): number {
+  const [, dataPid] = host.pids();
+  if (dataPid === undefined) throw new Error(`${host.name} has no data process to measure`);
+  return peakBytesOf(dataPid);
 }
 
 function isRsync(pid: number): boolean {

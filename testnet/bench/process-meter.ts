@@ -23,6 +23,7 @@ export class ProcessMeter {
   /** The time of each vCPU thread ever seen. A process's time still includes a thread that has ended. */
   readonly #vcpuSeconds = new Map<number, number>();
   readonly #startSeconds: number;
+  #hasFoundProcess = false;
   readonly #timer: NodeJS.Timeout;
 
   /**
@@ -35,16 +36,23 @@ export class ProcessMeter {
     this.#timer = setInterval(() => this.#sample(), SAMPLE_EVERY_MS);
   }
 
-  /** Ends the measurement, and returns the CPU seconds of all processes together. */
-  end(): number {
+  /**
+   * Ends the measurement, and returns the CPU seconds of all processes together. Throws if no sample has found a
+   * process, unless `mayBeNone`: a program may be missing, or may start and end between two samples.
+   */
+  end({ mayBeNone = false } = {}): number {
     clearInterval(this.#timer);
-    return this.#sample() - this.#startSeconds;
+    const seconds = this.#sample() - this.#startSeconds;
+    if (!this.#hasFoundProcess && !mayBeNone)
+      throw new Error("the CPU meter has found no process to measure");
+    return seconds;
   }
 
   /** Reads the counters, and returns the time of all measured processes since their starts. */
   #sample(): number {
     const before = this.#processes;
     this.#processes = accountsOf(withDescendants([...this.#roots(), ...before.keys()]));
+    this.#hasFoundProcess ||= this.#processes.size > 0;
     for (const [pid, account] of before)
       if (!this.#processes.has(pid) && !this.#isInherited(account, before))
         this.#endedSeconds += totalOf(account);

@@ -147,7 +147,9 @@ async function timed<T>(
   const begunMs = performance.now();
   const result = await work();
   const seconds = (performance.now() - begunMs) / 1000;
-  return { result, seconds, sourceCpu: meters[0].end(), destinationCpu: meters[1].end() };
+  // `cp` has only one end, and is done with a small file before the first sample.
+  const [sourceCpu = 0, destinationCpu = 0] = meters.map((meter) => meter.end({ mayBeNone: true }));
+  return { result, seconds, sourceCpu, destinationCpu };
 }
 
 /** Copies with two processes of a program in `testnet/stream`. `nodeFlags`: Node's flags for both. */

@@ -26,6 +26,13 @@ export function costOf(pid: number): Cost {
   };
 }
 
+/** Returns the largest RSS that the process has had since its start. Throws if the process has ended. */
+export function peakBytesOf(pid: number): number {
+  const kiB = /^VmHWM:\s+(\d+) kB$/m.exec(readFileSync(`/proc/${pid}/status`, "latin1"))?.[1];
+  if (kiB === undefined) throw new Error(`process ${pid} ended while it was measured`);
+  return Number(kiB) * 1024;
+}
+
 export type Rest = { cpuPercent: number; rssMiB: number; pssMiB: number };
 
 /** Measures what each process uses in `seconds` of rest. */

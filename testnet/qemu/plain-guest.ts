@@ -12,6 +12,7 @@ import { launchQemu } from "../../node/hypervisors/qemu/qemu-process.ts";
 import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
 import { QmpConnections, type QmpLease } from "../../node/hypervisors/qmp/qmp-connections.ts";
 import { childNode, nativeOptions, upperOptions, vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
+import { messageOf } from "../../protocol/errors.ts";
 import { freePorts } from "../free-ports.ts";
 import { isRunning } from "../processes.ts";
 import { pause } from "../waiting.ts";
@@ -41,6 +42,7 @@ export type PlainQemu = {
   pid: number;
   serialPath: string;
   folder: string;
+  logTail(): Promise<string>;
 };
 
 export type MemoryHop = { pauseMs: number; totalMs: number; bytes: number };
@@ -51,6 +53,8 @@ export const DOWNTIME_LIMIT_MS = 20;
 
 export class PlainGuest {
   readonly #options: PlainOptions;
+  /** All QEMU processes of the guest have the same UUID: `multifd` refuses a source with another one. */
+  readonly #id = randomUUID();
   readonly #qmp = new QmpConnections();
   readonly #all = new Set<PlainQemu>();
   #current: PlainQemu;
@@ -88,7 +92,7 @@ export class PlainGuest {
     { waits = false }: { waits?: boolean } = {},
   ): Promise<PlainQemu> {
     const { executable, acceleration, kernelFolder, memoryBytes, config, arguments: further } = this.#options;
-    const spec = { id: randomUUID(), name: "plain", memoryBytes, vbds: [], config: "" };
+    const spec = { id: this.#id, name: "plain", memoryBytes, vbds: [], config: "" };
     // As `create` does. With QEMU's default model, an emulated Linux does twice as many requests, and no comparison holds.
     const processor = { cpuModel: NEW_CPU_MODEL };
     const folder = new DomainFolder({ runDir: this.#options.folder, id: `q${this.#launched++}` });
@@ -110,7 +114,14 @@ export class PlainGuest {
       qmp: this.#qmp,
       onExit: () => {},
     });
-    const qemu = { client: lease.client, lease, pid, serialPath: folder.serialPath, folder: folder.path };
+    const qemu = {
+      client: lease.client,
+      lease,
+      pid,
+      serialPath: folder.serialPath,
+      folder: folder.path,
+      logTail: () => folder.logTail(),
+    };
     this.#all.add(qemu);
     return qemu;
   }
@@ -220,6 +231,8 @@ export async function migrate({
       ...parameters,
     });
     const resumed = destination.client.nextEvent("RESUME");
+    // This line only avoids an unhandled rejection: the source's error comes first.
+    resumed.catch(() => undefined);
     const isOver = ({ status }: Readonly<Record<string, unknown>>): boolean =>
       ["completed", "failed", "cancelled"].includes(status as string);
     const over = source.client.nextEvent("MIGRATION", { matches: isOver });
@@ -230,6 +243,9 @@ export async function migrate({
       throw new Error(`QEMU's migration is ${data.status}: ${info["error-desc"]}`);
     const { timestampMs } = await resumed;
     return { pauseMs: timestampMs - stoppedAtMs, bytes: info.ram?.transferred ?? Number.NaN };
+  } catch (error) {
+    const [here, there] = await Promise.all([source.logTail(), destination.logTail()]);
+    throw new Error(`${messageOf(error)}\nthe source's log: ${here}\nthe destination's log: ${there}`);
   } finally {
     stopListening();
   }
