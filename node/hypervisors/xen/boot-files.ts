@@ -4,7 +4,7 @@
  */
 
 import { existsSync } from "node:fs";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { layerName } from "../../../protocol/layers.ts";
 import type { ReadOnlyFiles } from "../layer-support.ts";
 import { parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
@@ -17,6 +17,13 @@ export function bootFile(name: string, { layers = [] }: Pick<XenConfig, "layers"
   const layer = layers.find((each) => "file" in each && each.file === name);
   if (existsSync(own) || layer === undefined || host.layerFolder === undefined) return own;
   return join(host.layerFolder, layerName(layer));
+}
+
+/** Returns the name that the VM's settings have for the file at `path`, which may be another host's layer. */
+export function bootFileName(path: string, { layers = [] }: Pick<XenConfig, "layers">): string {
+  const name = basename(path);
+  const layer = layers.find((each) => "file" in each && layerName(each) === name);
+  return layer !== undefined && "file" in layer ? layer.file : name;
 }
 
 export function xenFiles(host: Folders): ReadOnlyFiles | undefined {

@@ -8,11 +8,11 @@
  * schema of its own.
  */
 
-import { basename } from "node:path";
 import { z } from "zod";
 import { badStream } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { CPUS_MAX, KernelName, MacAddress, NICS_MAX, Word } from "../settings.ts";
+import { bootFileName } from "./boot-files.ts";
 import {
   DEFAULT_BRIDGE,
   largestBytes,
@@ -133,7 +133,7 @@ function cdromsOf(
   if (lost !== undefined) throw badStream(`its guest has the disk ${lost.pdev_path}, which does not move`);
   return config.cdroms?.map(({ vdev }) => {
     const path = disks.find((disk) => disk.vdev === vdev)?.pdev_path ?? "";
-    const image = KernelName.safeParse(basename(path)).data;
+    const image = KernelName.safeParse(bootFileName(path, config)).data;
     return { vdev, ...(image !== undefined && { image }) };
   });
 }

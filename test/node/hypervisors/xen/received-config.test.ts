@@ -1,8 +1,12 @@
-import { describe, expect, it } from "vitest";
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { describe, expect, it, onTestFinished } from "vitest";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { parseXenConfig } from "../../../../node/hypervisors/xen/config.ts";
 import { ownConfig } from "../../../../node/hypervisors/xen/received-config.ts";
 import { xlConfig } from "../../../../node/hypervisors/xen/xl-config.ts";
+import { layerName } from "../../../../protocol/layers.ts";
 
 const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
 const HOST = { xl: "xl", kernelFolder: "/kernels", configFolder: "/cfg" };
@@ -147,6 +151,26 @@ describe("when a Xen domain arrives with its xl configuration", () => {
       /the disk \/etc\/shadow, which does not move/,
     );
   });
+
+  it.each(["kernelFolder", "layerFolder"] as const)(
+    "an arriving domain keeps a CD that its source has as a layer, and this host in its %s",
+    (place) => {
+      const root = mkdtempSync(join(tmpdir(), "sojourn-cd-"));
+      onTestFinished(() => rmSync(root, { recursive: true }));
+      const host = { ...HOST, kernelFolder: join(root, "kernels"), layerFolder: join(root, "layers") };
+      const layer = { file: "a.iso", sha256: "a".repeat(64), sizeBytes: 2, format: "raw" } as const;
+      const path = join(host[place], place === "kernelFolder" ? layer.file : layerName(layer));
+      mkdirSync(host[place]);
+      writeFileSync(path, "CD");
+      const settings = { type: "hvm", cdroms: [{ vdev: "hdc", image: layer.file }], layers: [layer] };
+      const spec = { ...SPEC, config: JSON.stringify(settings) };
+      const drive = { vdev: "hdc", is_cdrom: 1, pdev_path: `/theirs/layers/${layerName(layer)}` };
+      const received = JSON.stringify({ ...CONFIG, disks: [DISK, drive], nics: [] });
+      expect(ownConfig(received, { spec, host, mayJoin: () => false })).toContain(
+        `"vdev=hdc, devtype=cdrom, access=ro, target=${path}"`,
+      );
+    },
+  );
 
   it("an arriving domain has a screen only if its settings have one", () => {
     const screen = { ...CONFIG, vfbs: [{ devid: 0, vnc: { listen: "0.0.0.0" } }], vkbs: [{ devid: 0 }] };
