@@ -80,6 +80,11 @@ export class XenOutgoingMemory implements OutgoingMemory {
   #whole = Promise.withResolvers<number>();
   /** Resolves when another stream has begun, as it does after a thaw, or when none will follow. */
   #further = Promise.withResolvers<void>();
+  /**
+   * Resolves when `#beginAgain` has ended. No other xl may begin before that: Xen has one log of a guest's changed pages,
+   * which an xl turns off when it ends. The other one would then miss changes.
+   */
+  #replaced: Promise<unknown> = Promise.resolve();
 
   private constructor(deps: OutgoingDeps, migrate: XlMigrate) {
     this.#deps = deps;
@@ -151,6 +156,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#whole.promise.catch(() => {});
     this.#state = "passes";
     unwanted.reject(gone("the domain was thawed"));
+    await this.#replaced;
     if (isUnderWay) await this.#migrate.abandon();
     await this.#deps.resume();
     this.#released = Promise.withResolvers();
@@ -168,6 +174,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#whole.reject(gone("the migration was cancelled"));
     this.#released.resolve();
     this.#further.resolve();
+    await this.#replaced;
     await this.#migrate.abandon();
     // xl may have reached the end of its stream and been killed there, which left the guest suspended. Resume it.
     if (!isFrozen) await this.#deps.resume();
@@ -204,7 +211,11 @@ export class XenOutgoingMemory implements OutgoingMemory {
       // that is not complete.
       if (error instanceof HypervisorError) end.reject(error);
     }
-    if (isTooLong) return this.#beginAgain(migrate, end);
+    if (isTooLong) {
+      const replacing = this.#beginAgain(migrate, end);
+      this.#replaced = replacing.catch(() => undefined);
+      return replacing;
+    }
     if (reader.isWhole) await migrate.kill();
     // The VM was thawed meanwhile, and another stream follows.
     if (this.#whole !== end) return;
@@ -257,7 +268,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     if (isWanted()) await this.#deps.resume();
     if (!isWanted()) return;
     const next = await this.#deps.begin();
-    // A thaw has begun its own xl meanwhile, or the migration was cancelled.
+    // The VM was thawed meanwhile, or the migration was cancelled.
     if (!isWanted()) return next.abandon();
     this.#migrate = next;
     const further = this.#further;

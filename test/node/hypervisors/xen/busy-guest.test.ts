@@ -1,3 +1,5 @@
+import { Readable } from "node:stream";
+import { setImmediate } from "node:timers/promises";
 import { expect, it, onTestFinished } from "vitest";
 import type { MemoryPass } from "../../../../node/hypervisors/memory-passes.ts";
 import { FrameReader } from "../../../../node/hypervisors/stream-frames.ts";
@@ -74,4 +76,46 @@ it("xl's stream begins again if its fifth pass shows that the guest would stand 
 it("xl goes on if a longer pause is accepted at its last pass", async () => {
   const { marks } = await freeze([BUSY], (passes) => (passes.some(({ isLast }) => isLast) ? 300 : 20));
   expect(marks).toEqual(["whole"]);
+});
+
+it.each(["thaw", "cancel"] as const)("a %s waits for an xl that is just beginning again", async (method) => {
+  const xl = new StandInXl(BUSY);
+  onTestFinished(() => xl.remove());
+  const [asked, allowed, held] = [1, 2, 3].map(() => Promise.withResolvers<void>());
+  const begun: XlMigrate[] = [];
+  let begins = 0;
+  const outgoing = await XenOutgoingMemory.begin({
+    memoryBytes: 400 * PAGE_BYTES,
+    begin: async () => {
+      if (++begins === 2) {
+        asked!.resolve();
+        await allowed!.promise;
+      }
+      begun.push(await XlMigrate.begin({ xl: xl.command, domid: 1, logPath: xl.logPath }));
+      return begun.at(-1)!;
+    },
+    resume: async () => {},
+    settled: async () => undefined,
+    whole: () => {},
+    lastWords: async () => "",
+  });
+  outgoing.keepTo({ restBytesMax: () => 0, isUrgent: () => false, unaskedMsMax: 0, stopped: () => {} });
+  outgoing.onPass(() => held!.resolve());
+  const reading = Readable.from(outgoing.stream).toArray();
+  await held!.promise;
+  const frozen = outgoing.freeze().catch(() => "given up");
+  await asked!.promise;
+  let hasEnded = false;
+  const ending = outgoing[method]().then(() => {
+    hasEnded = true;
+  });
+  await setImmediate();
+  expect({ begins, hasEnded }).toEqual({ begins: 2, hasEnded: false });
+  allowed!.resolve();
+  await ending;
+  expect(begun[1]!.stream.destroyed).toBe(true);
+  expect(begins).toBe(method === "thaw" ? 3 : 2);
+  expect(await frozen).toBe("given up");
+  await outgoing.cancel();
+  await reading;
 });
