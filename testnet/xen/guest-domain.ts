@@ -1,6 +1,7 @@
 /** Creates the domains of `npm run xen` on their first host, with Sojourn or from an xl configuration. */
 
 import { makeVolume } from "../nested-host.ts";
+import { LAN, NETWORK } from "./network.ts";
 import { untilItWorks, writeLines } from "./shell.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
 import { type GuestType, isJourney, type XenRunOptions } from "./xen-options.ts";
@@ -57,7 +58,7 @@ async function create(host: XenHost, guest: Guest, { options, initrd }: Making):
     backend: options.disks,
     kernel: "vmlinuz",
     tscMode: "native",
-    vifs: [{ mac: guest.mac }],
+    vifs: [{ mac: guest.mac, bridge: bridgeOf(options) }],
   };
   const boot = bootOf(host, options, initrd);
   await host.call("create", {
@@ -131,7 +132,10 @@ async function takeOver(host: XenHost, guest: Guest, options: XenRunOptions): Pr
   const settings = [
     ...[`name = "${guest.name}"`, 'type = "hvm"', `memory = ${memory >> 20}`, 'tsc_mode = "native"'],
     ...Object.entries(HARDWARE).map(([key, value]) => `${key} = ${value}`),
-    ...[`disk = [ ${disk.join(", ")} ]`, `vif = [ "mac=${guest.mac}, type=vif" ]`],
+    ...[
+      `disk = [ ${disk.join(", ")} ]`,
+      `vif = [ "mac=${guest.mac}, bridge=${bridgeOf(options)}, type=vif" ]`,
+    ],
   ];
   const loader = ["default linux", "label linux", "kernel vmlinuz", "initrd guest.gz", `append ${append}`];
   const make = [
@@ -165,7 +169,7 @@ async function takeOverPv(host: XenHost, guest: Guest, { options, initrd }: Maki
       ? ['bootloader = "pygrub"']
       : ['kernel = "/lab/vmlinuz"', `ramdisk = "/lab/${boot.initrd}"`, `extra = "${boot.append}"`]),
     `disk = [ ${disks.map(({ path }, index) => `"${path},raw,xvd${"abc"[index]},rw"`).join(", ")} ]`,
-    `vif = [ "mac=${guest.mac}" ]`,
+    `vif = [ "mac=${guest.mac}, bridge=${bridgeOf(options)}" ]`,
   ];
   await host.must(`${writeLines(file, settings)} && xl create -q ${file}`);
   const firstLife = [untilItWorks(consoles), `xl shutdown -w ${guest.name}`, `rm ${consoles}`];
@@ -212,6 +216,10 @@ async function images(
     `mkdir -p ${folder} && truncate -s ${diskSize} ${paths[0]} && mke2fs -q -F -t ext4 ${paths[0]} && truncate -s ${secondSize} ${paths[1]}`,
   );
   return paths.map((path) => ({ path }));
+}
+
+function bridgeOf({ network }: XenRunOptions): string {
+  return network ? NETWORK : LAN;
 }
 
 /** Returns where xl's configuration of the domain is on its first host. */

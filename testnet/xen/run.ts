@@ -12,7 +12,7 @@ import { type Dom0, type XenImages, xenImages } from "./dom0-image.ts";
 import { XEN_CACHE, xenPackages } from "./packages.ts";
 import { tellStory } from "./story.ts";
 import { XenCluster } from "./xen-cluster.ts";
-import { parseXenOptions, RELEASES } from "./xen-options.ts";
+import { isJourney, parseXenOptions, RELEASES } from "./xen-options.ts";
 import { formatXenRun, summaryOf } from "./xen-report.ts";
 import { XenRun } from "./xen-run.ts";
 
@@ -47,6 +47,7 @@ async function main(): Promise<boolean> {
     guestCount: options.type.length,
     hasPvhDom0: options.pvhDom0 === true,
     hasWitness: options.restart === true,
+    sendsKernels: isJourney(options),
   });
   started = cluster;
   const runs = options.type.map((type) => new XenRun(cluster, { options, type, say }));

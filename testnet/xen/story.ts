@@ -3,6 +3,7 @@
 import type { Check } from "../tour-checks.ts";
 import { hopsOf } from "../tour-options.ts";
 import { rebootHosts } from "./host-reboots.ts";
+import { createNetwork } from "./network.ts";
 import { migrateWithXl } from "./plain-xl.ts";
 import { restarts } from "./restarts.ts";
 import { tryCopy } from "./trials.ts";
@@ -20,6 +21,10 @@ export async function tellStory(
 ): Promise<Pick<XenSummary, "fsck" | "checks" | "plainXl">> {
   const [run] = runs as [XenRun];
   const begun: Check[] = [];
+  if (options.network) {
+    say("the hosts make a network");
+    await createNetwork(cluster);
+  }
   for (const each of runs) {
     await each.begin();
     begun.push(...(await each.snapshot()));
@@ -57,12 +62,14 @@ async function journey(
   const checks: Check[] = [];
   for (const [index, hop] of hops.entries()) {
     for (const run of runs) {
-      const result = await run.hop(hop);
+      const result = await run.hop(hop, { isSlowed: options.busy === true && index === hops.length - 1 });
       if (options.json) process.stdout.write(`${JSON.stringify(result)}\n`);
       if (index === 0 && options.reboot) checks.push(...(await run.reboot(hop.to)));
     }
   }
-  return { at: hops.at(-1)!.to, checks };
+  const { from, to: at } = hops.at(-1)!;
+  if (options.busy) checks.push(...(await runs[0]!.cancelSlowed({ from: at, to: from })));
+  return { at, checks };
 }
 
 async function finish(

@@ -17,6 +17,8 @@ export const DAEMON_LOG = "/var/log/sojourn.log";
 const DAEMON = "sojourn.* up --data-dir";
 const SETTINGS = {
   ...SLOW_HOST_SETTINGS,
+  // On emulated hosts every guest would count as busy, and its memory would be sent several times. See `--busy`.
+  migration: { ...SLOW_HOST_SETTINGS.migration, ifBusy: ["stay"] },
   // Allow fault points, which are places in the code where a test can cause a failure. Some cases kill the daemons
   // there.
   faults: true,
@@ -48,6 +50,8 @@ export type XenClusterParts = {
   hasPvhDom0?: boolean;
   /** Adds a host without Xen that only votes, and gives the others a watchdog. */
   hasWitness?: boolean;
+  /** Only the first host has the guests' kernel and ramdisks. The others get them as layers. */
+  sendsKernels?: boolean;
 };
 
 export const WITNESS = "witness";
@@ -59,8 +63,10 @@ export class XenCluster {
   /** These, and the witness if there is one. */
   readonly members: readonly XenHost[];
   readonly network: Switch;
+  readonly #sendsKernels: boolean;
 
-  constructor(folder: string, hosts: readonly XenHost[], network: Switch) {
+  constructor(folder: string, hosts: readonly XenHost[], network: Switch, { sendsKernels = false } = {}) {
+    this.#sendsKernels = sendsKernels;
     this.folder = folder;
     this.hosts = hosts.filter(({ name }) => name !== WITNESS);
     this.members = hosts;
@@ -69,7 +75,7 @@ export class XenCluster {
 
   static async start(
     xenHosts: readonly string[],
-    { qemu, say, countsInstructions = false, ...deps }: XenClusterParts,
+    { qemu, say, countsInstructions = false, sendsKernels = false, ...deps }: XenClusterParts,
   ): Promise<XenCluster> {
     const names = deps.hasWitness ? [...xenHosts, WITNESS] : xenHosts;
     const folder = await mkdtemp(join(tmpdir(), "sojourn-xen-"));
@@ -100,7 +106,7 @@ export class XenCluster {
         diskBytes: DISK_BYTES[images.dom0],
       });
     });
-    const cluster = new XenCluster(folder, hosts, network);
+    const cluster = new XenCluster(folder, hosts, network, { sendsKernels });
     try {
       say("the Xen hosts boot");
       await Promise.all(hosts.map((host) => host.start()));
@@ -161,9 +167,9 @@ export class XenCluster {
 
   /** Starts the host's daemon. It may have died before. Resolves when the daemon answers. */
   async up(host: XenHost): Promise<void> {
-    await host.must(
-      `mkdir -p ${DATA_DIR}/kernels; ln -sf /lab/vmlinuz /lab/*-initrd.gz ${DATA_DIR}/kernels/`,
-    );
+    const kernels = `${DATA_DIR}/kernels`;
+    const link = this.hasKernels(host) ? `; ln -sf /lab/vmlinuz /lab/*-initrd.gz ${kernels}/` : "";
+    await host.must(`mkdir -p ${kernels}${link}`);
     const ups = `grep -c '"daemon is up"' ${DAEMON_LOG} 2>/dev/null || true`;
     const before = Number(await host.must(ups));
     await host.must(START[host.isDebian ? "debian" : "minimal"]);
@@ -174,6 +180,11 @@ export class XenCluster {
     }).catch(async (error: Error) => {
       throw new Error(`the daemon of ${host.name}: ${error.message}: ${await daemonLog(host, 10)}`);
     });
+  }
+
+  /** Whether the host's folder of kernels has the guests' kernel and ramdisks. */
+  hasKernels(host: XenHost): boolean {
+    return !this.#sendsKernels || host === this.hosts[0];
   }
 
   /** Whether a process of the host's daemon exists. */

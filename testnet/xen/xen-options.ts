@@ -21,6 +21,8 @@ export type XenRunOptions = {
   filesPerSecond: number;
   fast?: boolean;
   reboot?: boolean;
+  busy?: boolean;
+  network?: boolean;
   off?: boolean;
   powerCut?: boolean;
   restart?: boolean;
@@ -48,6 +50,8 @@ const TYPES = ["pvh", "hvm", "pv", "pvshim"] as const;
 const BACKENDS = ["phy", "qdisk"] as const;
 const ROUTE = ["A", "B", "C", "A"];
 const FAST_ROUTE = ["A", "B", "A"];
+/** About 4 MiB/s. Emulated hosts send memory at about 1 MiB/s. */
+const BUSY_PAGES_PER_SECOND = 1000;
 
 export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const command = new Command("xen")
@@ -82,6 +86,16 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     .option("--route <hosts>", "where the domain goes, one name after the other", route, ROUTE)
     .option("--fast", `two hosts: ${FAST_ROUTE.join(",")}`)
     .option("--reboot", "the guest reboots after the first hop, and after what was broken")
+    .addOption(
+      new Option(
+        "--busy",
+        "the guest writes more memory than the link carries, and is slowed for its last hop",
+      ).implies({ pagesPerSecond: BUSY_PAGES_PER_SECOND }),
+    )
+    .option(
+      "--network",
+      "the guest's card is on a network of the cluster, which extends the first host's LAN",
+    )
     .option(
       "--break <steps>",
       `breaks a migration each: ${Object.keys(BREAKS).join(", ")}; several with commas between, or all; with --fast after the journey`,
@@ -149,6 +163,8 @@ function conflictIn({
     return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
   if (dom0 !== "minimal" && isBroken)
     return "--break, --power-cut, --try and --restart need --dom0 minimal: systemd starts a daemon by itself";
+  if ((options.busy || options.network) && isBroken)
+    return "--busy and --network cannot be combined with --break, --power-cut, --try or --restart";
   return type.length > 1 && (isBroken || options.off)
     ? "--break, --off, --power-cut, --try and --restart take one domain"
     : undefined;

@@ -3,14 +3,18 @@
  * outside.
  */
 
+import { basename } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import type { DomainDetail, HopReport } from "../../node/contract/api.ts";
+import type { DomainDetail, HopReport, MigrationSummary } from "../../node/contract/api.ts";
+import { formatOfLayerName } from "../../protocol/layers.ts";
 import { untilOnHost } from "../nested-host.ts";
 import { type FioFigures, figuresOf, fioCommand } from "../qemu/guest-fio.ts";
 import { type Check, check } from "../tour-checks.ts";
 import type { Hop } from "../tour-options.ts";
 import { BREAKS } from "./breaks.ts";
+import { cancelSlowed, checkSlowed, SLOWING } from "./busy.ts";
 import { GUEST_GROUP, GUEST_VOLUME_BYTES, type Guest, guestOf, makeDomain } from "./guest-domain.ts";
+import { checkNetwork } from "./network.ts";
 import { checkSnapshot } from "./snapshot.ts";
 import { silenceOf } from "./stages.ts";
 import { daemonLog, type XenCluster } from "./xen-cluster.ts";
@@ -62,7 +66,7 @@ export class XenRun {
     this.#say = (what) => say(`${this.guest.name}: ${what}`);
   }
 
-  /** Creates the domain. `initrd` is the name of a file in the kernels' folder of every host. */
+  /** Creates the domain. `initrd` is the name of a file in the first host's folder of kernels. */
   async begin({ initrd = "guest-initrd.gz" } = {}): Promise<void> {
     const host = this.#cluster.host(this.#options.route[0]!);
     this.#say(`the guest boots on ${host.name}`);
@@ -82,9 +86,12 @@ export class XenRun {
 
   /**
    * Migrates the domain once, with all checks. `rung` is the expected way to find the blocks to send, if it is not
-   * the usual one for a first visit or a return.
+   * the usual one for a first visit or a return. `isSlowed`: the guest is busy, and has to be slowed.
    */
-  async hop({ from, to }: Hop, rung?: HopReport["rung"]): Promise<XenHop> {
+  async hop(
+    { from, to }: Hop,
+    { rung, isSlowed = false }: { rung?: HopReport["rung"]; isSlowed?: boolean } = {},
+  ): Promise<XenHop> {
     const [source, destination] = [this.#cluster.host(from), this.#cluster.host(to)];
     const hop = this.hops.length + 1;
     this.#say(`hop ${hop}, ${from} -> ${to}`);
@@ -93,9 +100,12 @@ export class XenRun {
     const sinceMs = performance.now();
     const report = await source.call(
       "migrate",
-      { domain: this.guest.name, to },
-      { onEvent: (progress) => this.#say(`hop ${hop}, ${from} -> ${to}: ${progress.phase}`) },
+      { domain: this.guest.name, to, ...(isSlowed && { options: SLOWING }) },
+      { onEvent: (progress) => this.#say(`hop ${hop}, ${from} -> ${to}: ${stepOf(progress)}`) },
     );
+    const network = this.#options.network
+      ? await checkNetwork(this.#cluster, destination, this.guest.mac)
+      : [];
     this.#say(`hop ${hop}, ${from} -> ${to}: the guest verifies its disks and memory`);
     const guestErrors = await this.verify(destination);
     const blackout = this.#cluster.network.heard.blackout(sinceMs, performance.now(), this.guest.mac);
@@ -138,6 +148,9 @@ export class XenRun {
         ),
         check("outside of a window the disks are the host's own", !EXPORT.test(below), below),
         check("the guest was heard on its network", blackout.beats > 10, `${blackout.beats} beats`),
+        ...(await this.#kernels(report, { destination, isReturn })),
+        ...(isSlowed ? await checkSlowed(report, { domain: this.guest.name, source, destination }) : []),
+        ...network,
         ...(await this.#volumesInDom0()),
         ...byHand,
       ],
@@ -159,7 +172,7 @@ export class XenRun {
     const { state } = await this.#show(host);
     await host.call("start", { domain: this.guest.name });
     await this.works(host);
-    const hop = await this.hop({ from, to }, "hashes");
+    const hop = await this.hop({ from, to }, { rung: "hashes" });
     const wholeBytes = this.#options.diskSize + this.#options.secondSize;
     return {
       hop,
@@ -168,6 +181,15 @@ export class XenRun {
         check("power cut: not the whole disk", hop.diskBytesSent < wholeBytes / 2, `${hop.diskBytesSent}`),
       ],
     };
+  }
+
+  /** Cancels a migration while the guest is slowed. */
+  async cancelSlowed({ from, to }: Hop): Promise<Check[]> {
+    const [source, destination] = [this.#cluster.host(from), this.#cluster.host(to)];
+    this.#say(`a migration from ${from} to ${to} is cancelled while the guest is slowed`);
+    const checks = await cancelSlowed({ domain: this.guest.name, source, destination });
+    const errors = await this.verify(this.#cluster.host(await this.settled()));
+    return [...checks, check("cancel: the guest's verification", errors === 0, `${errors} errors`)];
   }
 
   /** Shuts the domain down, moves it while it is off, and starts it on the other host. */
@@ -267,7 +289,7 @@ export class XenRun {
     const brokenAtMs = performance.now();
     say("waiting until it has settled");
     const said = new Set<string>();
-    const runsOn = await this.#settled(said);
+    const runsOn = await this.settled(said);
     const settledMs = Math.round(performance.now() - brokenAtMs);
     say(`the guest verifies on ${runsOn}`);
     const guestErrors = await this.verify(this.#cluster.host(runsOn));
@@ -292,7 +314,7 @@ export class XenRun {
    * Waits until Xen and every daemon agree on the host that runs the domain, and no migration is running. Returns
    * that host's name. Adds the daemons' different answers to `said`.
    */
-  async #settled(said: Set<string>): Promise<string> {
+  async settled(said = new Set<string>()): Promise<string> {
     let running: string[] = [];
     const look = async (): Promise<string | undefined> => {
       const shown = await Promise.all(this.#cluster.hosts.map((host) => this.#show(host)));
@@ -392,6 +414,25 @@ export class XenRun {
     return [check("a disk of xl's domain is refused to others", /in use by Xen's domain/.test(said), said)];
   }
 
+  /** Checks that the kernel and the ramdisk have travelled if the destination lacked them, and otherwise not. */
+  async #kernels(
+    { layers }: HopReport,
+    { destination, isReturn }: { destination: XenHost; isReturn: boolean },
+  ): Promise<Check[]> {
+    const sent = `${layers?.bytesSent ?? 0} bytes`;
+    if (isReturn) return [check("no layer is sent on a return", layers === undefined, sent)];
+    const { output } = await destination.run(
+      `sed -nE 's/^(kernel|ramdisk) = "(.*)"$/\\2/p' /etc/xen/sojourn/${this.guest.name}.cfg`,
+    );
+    // A guest without these lines has its kernel on its own disk.
+    if (this.#cluster.hasKernels(destination) || output === "") return [];
+    const [kernel = "", ramdisk = ""] = output.trim().split("\n");
+    const compared = await destination.run(`cmp /lab/vmlinuz ${kernel} && test -s ${ramdisk}`);
+    const areLayers = [kernel, ramdisk].every((path) => formatOfLayerName(basename(path)) !== undefined);
+    const detail = `${sent}: ${kernel}, ${ramdisk} ${compared.output}`;
+    return [check("the kernel and the ramdisk are layers", areLayers && compared.code === 0, detail)];
+  }
+
   /** Checks that no host's LVM has activated the guest's volume group. */
   async #volumesInDom0(): Promise<Check[]> {
     const hosts = this.#cluster.hosts.filter(({ isDebian }) => isDebian);
@@ -454,6 +495,14 @@ export class XenRun {
       throw new Error(`${error.message}: ${text.slice(-1000)}`);
     });
   }
+}
+
+/** Describes a migration's step. The text changes once for each pass over the memory. */
+function stepOf({ phase, memoryPass }: MigrationSummary): string {
+  if (memoryPass === undefined) return phase;
+  const { number, cpuShare } = memoryPass;
+  const slowed = cpuShare === undefined ? "" : `, guest slowed to ${Math.round(cpuShare * 100)} %`;
+  return `${phase}, memory pass ${number}${slowed}`;
 }
 
 /** Parses a line of the guest's program. Returns an empty list for a line that the guest's kernel printed. */
