@@ -225,6 +225,12 @@ class Half {
   }
 }
 
+/**
+ * A timer waits at least a millisecond, and a fast line carries a chunk of 64 KiB in about that time or less. So such a
+ * line makes up for the time by which a timer was late. Otherwise none would carry more than some 50 MB/s.
+ */
+const FAST_LINE = { bytesPerSecond: 50e6, catchUpMs: 5 };
+
 /** Limits the speed: computes when a line with the given rate would have sent all bytes so far. */
 class Pace {
   bytesPerSecondMax: number | undefined;
@@ -238,7 +244,8 @@ class Pace {
   spend(bytes: number): number {
     if (this.bytesPerSecondMax === undefined) return 0;
     const now = performance.now();
-    this.#freeAtMs = Math.max(this.#freeAtMs, now) + (bytes * 1000) / this.bytesPerSecondMax;
-    return this.#freeAtMs - now;
+    const earliestMs = this.bytesPerSecondMax > FAST_LINE.bytesPerSecond ? now - FAST_LINE.catchUpMs : now;
+    this.#freeAtMs = Math.max(this.#freeAtMs, earliestMs) + (bytes * 1000) / this.bytesPerSecondMax;
+    return Math.max(0, this.#freeAtMs - now);
   }
 }

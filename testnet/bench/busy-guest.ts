@@ -12,6 +12,7 @@ const SOURCE = join(import.meta.dirname, "busy-guest.S");
 const PAGE_BYTES = 4096;
 const TICKS_PER_SECOND = 100;
 const DISK_BYTES = 1 << 20;
+const MEASURE_MS = 1_000;
 
 /** Returns the path of a disk image in `folder`, and the memory that its guest needs. */
 export async function busyImage(
@@ -43,6 +44,21 @@ export async function saidByBusy(
 /** Waits until the guest has filled its memory. */
 export async function untilBooted(consolePath: string): Promise<void> {
   await until("the guest boots", async () => ((await saidByBusy(consolePath)).boots > 0 ? true : undefined));
+}
+
+/** Measures how often in a second the guest rewrites its memory. An emulated guest may not reach the rate that it was given. */
+export async function roundsPerSecondOf(consolePath: string): Promise<number> {
+  const nextRound = async (): Promise<{ rounds: number; atMs: number }> => {
+    const { rounds: before } = await saidByBusy(consolePath);
+    return until("the guest rewrites its memory", async () => {
+      const { rounds } = await saidByBusy(consolePath);
+      return rounds > before ? { rounds, atMs: performance.now() } : undefined;
+    });
+  };
+  const first = await nextRound();
+  let last = first;
+  while (last.atMs - first.atMs < MEASURE_MS) last = await nextRound();
+  return (1000 * (last.rounds - first.rounds)) / (last.atMs - first.atMs);
 }
 
 /** Waits until the guest has checked every page once more. Throws if it finds an error. */

@@ -16,7 +16,7 @@ import { messageOf } from "../../protocol/errors.ts";
 import { Cluster } from "../cluster.ts";
 import { qemuPackages } from "../qemu/packages.ts";
 import { StatusLine } from "../status-line.ts";
-import { type BusyWork, busyImage, untilBooted, untilChecked } from "./busy-guest.ts";
+import { type BusyWork, busyImage, roundsPerSecondOf, untilBooted, untilChecked } from "./busy-guest.ts";
 import { type BusyResult, migrateWithQemu, type QemuCell } from "./busy-qemu.ts";
 
 type Options = {
@@ -28,7 +28,9 @@ type Options = {
   json?: boolean;
 };
 type Cell = { mbit: number; times: number; changes: BusyWork["changes"] };
-type Row = Cell & { sojourn?: BusyResult; qemu?: BusyResult };
+/** `timesReached`: the rate at which the guest really wrote before its migration, as a multiple of the link's. */
+type SojournResult = BusyResult & { timesReached: number };
+type Row = Cell & { sojourn?: SojournResult; qemu?: BusyResult };
 
 const HOT_SECONDS = 3;
 const PAUSE_MS_MAX = 1_000;
@@ -121,7 +123,7 @@ async function migrateWithSojourn(
     patienceMs,
     say,
   }: QemuCell & { name: string; say(what: string): void },
-): Promise<BusyResult> {
+): Promise<SojournResult> {
   const [from, to] = [cluster.host("A"), cluster.host("B")];
   const { domain } = await from.call("create", {
     name,
@@ -131,6 +133,7 @@ async function migrateWithSojourn(
     config: "{}",
   });
   await untilBooted(join(from.runDir, domain, "console.log"));
+  const timesReached = HOT_SECONDS * (await roundsPerSecondOf(join(from.runDir, domain, "console.log")));
   for (const { data } of cluster.links) data.limit(linkBytesPerSecond);
   const sentBytes = (): number => cluster.links.reduce((sum, { data }) => sum + data.bytes().sent, 0);
   const [bytesBefore, sinceMs] = [sentBytes(), performance.now()];
@@ -150,7 +153,12 @@ async function migrateWithSojourn(
     ),
   ]);
   clearTimeout(patience);
-  const figures = { totalMs: performance.now() - sinceMs, bytes: sentBytes() - bytesBefore, cpuShare };
+  const figures = {
+    totalMs: performance.now() - sinceMs,
+    bytes: sentBytes() - bytesBefore,
+    cpuShare,
+    timesReached,
+  };
   const host = moved.status === "fulfilled" ? to : from;
   await untilChecked(join(host.runDir, domain, "console.log"));
   await host.call("destroy", { domain });
@@ -178,6 +186,11 @@ const COLUMNS: readonly Column<Row>[] = [
   { title: "MBIT/S", align: "right", cell: ({ mbit }) => `${mbit}` },
   { title: "CHANGES", cell: ({ changes }) => changes },
   { title: "RATE", align: "right", cell: ({ times }) => `${times}×` },
+  {
+    title: "REACHED",
+    align: "right",
+    cell: ({ sojourn }) => (sojourn ? `${sojourn.timesReached.toFixed(1)}×` : "-"),
+  },
   ...columnsOf("sojourn"),
   ...columnsOf("qemu"),
   { title: "NOTE", cell: ({ sojourn }) => sojourn?.note ?? "" },
