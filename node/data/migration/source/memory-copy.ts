@@ -13,10 +13,11 @@ import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { MemoryFile } from "../../domains/kept-memory.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
-import { isSlow, isSlowerThanComparing, paceFrom } from "../../transfer/slow-link.ts";
+import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { Session } from "../session.ts";
+import { ChangesChoice } from "./changes-choice.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FlushAhead } from "./flush-ahead.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
@@ -34,8 +35,6 @@ import { type TooBusy, tooBusyReason } from "./too-busy.ts";
 
 /** Wait at most this long for the disk's flush before a freeze: a slow disk must not delay the migration for ever. */
 const FLUSH_PATIENCE_MS = 500;
-/** A guest counts as busy when this much of its memory has been sent again. */
-const BUSY_RESENT_BYTES = 32 << 20;
 /** How long a stop, a handover and a start take, unless the hypervisor knows better. */
 const SWITCH_MS = 50;
 /**
@@ -154,7 +153,7 @@ export class MemoryCopy {
     // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the VM could
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
-    const wantsChanges = (resentBytes: number): boolean => this.#wantsChanges(resentBytes);
+    const wantsChanges = this.#choiceOfChanges();
     const relay: MemoryRelay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
@@ -433,14 +432,17 @@ export class MemoryCopy {
     return isSlow(this.#link.pace, this.#run.limiter);
   }
 
-  /**
-   * Whether to cache pages and to send their changes. On a link that is not slow, most guests need no cache, so it begins
-   * only when much memory has been sent again.
-   */
-  #wantsChanges(resentBytes: number): boolean {
-    if (!this.#hasMemoryForChanges || !this.#link.has("page-changes")) return false;
-    const pace = paceFrom(this.#connection?.pace(), this.#link.pace);
-    return (resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing)(pace, this.#run.limiter);
+  /** Returns the function that says for one stream whether to cache pages and to send their changes. */
+  #choiceOfChanges(): (resentBytes: number) => boolean {
+    const { limiter, deps } = this.#run;
+    const choice = new ChangesChoice({
+      pace: () => paceFrom(this.#connection?.pace(), this.#link.pace),
+      limiter,
+      isPauseTooLong: () => (this.#stream?.judge.progress()?.pauseMs ?? 0) > this.#rules.goalMs,
+      nowMs: () => deps.clock.nowMs(),
+    });
+    return (resentBytes) =>
+      this.#hasMemoryForChanges && this.#link.has("page-changes") && choice.wantsChanges(resentBytes);
   }
 
   /** Deletes the file with the VM's memory: the VM stays here. */

@@ -1,0 +1,44 @@
+/**
+ * Decides whether the memory stream sends the changes of pages (PROTOCOL.md §2.10). That takes up to 256 MiB on both hosts
+ * and a digest of every message, also while the guest is frozen. So it is only worth it on a link that is really slow.
+ */
+
+import type { Pace } from "../../../network/network.ts";
+import type { RateLimiter } from "../../transfer/rate-limiter.ts";
+import { isSlow, isSlowerThanComparing } from "../../transfer/slow-link.ts";
+
+/** On a link that is not slow, most guests need no cache. It begins only when this much memory has been sent again. */
+const BUSY_RESENT_BYTES = 32 << 20;
+/**
+ * Within one site, the kernel measures a link over less than a millisecond. Whenever the destination is busy for a moment,
+ * even loopback looks slow. So such a link has to look slow for this long.
+ */
+const LASTING_MS = 1_000;
+
+export type ChangesDeps = {
+  pace(): Pace | undefined;
+  limiter: Pick<RateLimiter, "bytesPerSecond">;
+  /** Whether the predicted pause is longer than the goal. */
+  isPauseTooLong(): boolean;
+  nowMs(): number;
+};
+
+export class ChangesChoice {
+  readonly #deps: ChangesDeps;
+  #slowSinceMs: number | undefined;
+
+  constructor(deps: ChangesDeps) {
+    this.#deps = deps;
+  }
+
+  /** Call this for each piece of the stream. `resentBytes`: how much memory the stream has had since its first pass. */
+  wantsChanges(resentBytes: number): boolean {
+    const { limiter, isPauseTooLong } = this.#deps;
+    const [pace, nowMs] = [this.#deps.pace(), this.#deps.nowMs()];
+    const isWorthIt = resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing;
+    this.#slowSinceMs = isWorthIt(pace, limiter) ? (this.#slowSinceMs ?? nowMs) : undefined;
+    if (this.#slowSinceMs === undefined) return false;
+    const isCertain = pace?.isNear !== true || isWorthIt(undefined, limiter);
+    return isCertain || nowMs - this.#slowSinceMs >= LASTING_MS || isPauseTooLong();
+  }
+}
