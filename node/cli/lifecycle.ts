@@ -126,7 +126,7 @@ function addReboot(program: Command): void {
 
 /**
  * Warns that some hosts do not answer and may run the VM, too. Only the user can find out whether they are off. Also
- * says that a disk may be an older one.
+ * says that a disk may be an older one, or that failover is still off.
  */
 function risk({ unheard = [], notes = [] }: Started): string {
   const noted = notes.map((note) => `; ${printable(note)}`).join("");

@@ -216,7 +216,7 @@ export function formatReport(report: HopReport): string {
   ])}`;
 }
 
-function guestOf({ slowed, wasRestarted }: HopReport): string | undefined {
+function guestOf({ slowed, wasRestarted, bootNotes = [] }: HopReport): string | undefined {
   const steps = [
     ...(slowed
       ? [
@@ -224,6 +224,7 @@ function guestOf({ slowed, wasRestarted }: HopReport): string | undefined {
         ]
       : []),
     ...(wasRestarted ? ["shut down and booted again, because it wrote too much memory"] : []),
+    ...bootNotes,
   ];
   return steps.length === 0 ? undefined : steps.join("; ");
 }

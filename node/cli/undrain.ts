@@ -67,17 +67,17 @@ async function startAgain(
 ): Promise<Row> {
   const { domain, name } = note;
   let unheard: readonly string[] = [];
-  let replaced: readonly string[] = [];
+  let warnings: readonly string[] = [];
   const failure = await attempt(async () => {
     const row = own.find(({ id }) => id === domain);
-    ({ unheard = [], notes: replaced = [] } = await client.call(
+    ({ unheard = [], notes: warnings = [] } = await client.call(
       "start",
       row ? targetOf({ self }, row) : { domain },
     ));
   });
   const risks = [
     ...(unheard.length > 0 ? [`look whether it runs on ${unheard.join(" or ")}, too: no answer`] : []),
-    ...replaced,
+    ...warnings,
   ];
   const isElsewhere = failure !== undefined && ELSEWHERE.has(failure.code);
   if (failure === undefined || isElsewhere) await notes.remove(note);

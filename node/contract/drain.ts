@@ -287,10 +287,9 @@ export class HostDrain {
       to: to.query,
       ...(Object.keys(busy).length > 0 && { options: busy }),
     };
-    const report = await watch.around(call("migrate", params, { onEvent }));
-    return report.wasRestarted
-      ? "it wrote too much memory to move while it ran, and was restarted"
-      : undefined;
+    const { wasRestarted, bootNotes = [] } = await watch.around(call("migrate", params, { onEvent }));
+    if (!wasRestarted) return undefined;
+    return ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes].join("; ");
   }
 
   /**

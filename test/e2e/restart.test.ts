@@ -211,6 +211,40 @@ test("`drain` moves a guarded domain to the host that would take over", async ()
   await expectUnharmed(beta, "web");
 }, 120_000);
 
+test("a busy VM that `migrate` or `drain` restarts has failover again at its destination", async () => {
+  const config = { migration: { bandwidthMaxBytesPerSecond: "2MiB" } };
+  cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], config });
+  const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+  const work = {
+    workload: "idle",
+    fillBytes: 2 ** 18,
+    memoryPagesPerSecond: 20_000,
+    touchedMemoryBytes: 2 ** 21,
+  };
+  await alpha.call("create", {
+    name: "web",
+    hypervisor: "wasm",
+    memoryBytes: 2 ** 23,
+    vbds: [{ name: "root", sizeBytes: 2 ** 20 }],
+    config: JSON.stringify(work),
+  });
+  await expectUnharmed(alpha, "web");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--witness", "gamma");
+  await untilShown(alpha, isReady);
+  const busy = ["--max-downtime", "100ms", "--if-busy", "restart"];
+  for (const [from, to, command, words] of [
+    [alpha, beta, ["migrate", "web", "beta"], "shut down and booted again"],
+    [beta, alpha, ["drain", "--to", "alpha"], "was restarted"],
+  ] as const) {
+    const { code, stdout, stderr } = await sojourn(from, ...command, ...busy);
+    expect({ code, stdout }, stderr).toEqual({ code: 0, stdout: expect.stringContaining(words) });
+    expect(stdout).not.toContain("failover is not on");
+    expect((await untilShown(to, isReady)).restart?.takesOver).toBe(from.name);
+    await untilShown(gamma, ({ restart }) => restart?.state === "ready" && restart.takesOver === from.name);
+    await expectUnharmed(to, "web");
+  }
+}, 240_000);
+
 test("a voter whose journal comes from a backup is blank, and one that has only lost power is not", async () => {
   const [alpha, , gamma] = await threeHosts();
   await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "3");

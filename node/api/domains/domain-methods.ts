@@ -4,7 +4,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
-import { toldOff } from "../failover/failover-commands.ts";
+import { toldOff, toldOn } from "../failover/failover-commands.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
 import { domainHere } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
@@ -51,14 +51,14 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     start: async ({ domain, generation }) => {
       const id = await domainHere(deps, domain, generation);
       const unheard = await deps.recovery.mayRun(id);
-      const notes = await replacedDisks(deps, id);
+      const replaced = await replacedDisks(deps, id);
       await deps.guards.beforeStart(id);
       // Look the VM up again: it may have moved to another host meanwhile.
       const started = done(
         await deps.data().domains.start(await domainHere(deps, domain, generation)),
         "running",
       );
-      await deps.guards.told(id);
+      const notes = [...replaced, ...(await toldOn(deps, { id, name: started.name }))];
       return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
     },
     stop: async ({ domain, drain = false, generation }) =>

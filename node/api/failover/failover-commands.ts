@@ -15,6 +15,16 @@ export async function toldOff({ guards }: ApiDeps, id: string): Promise<{ notes?
   return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
 }
 
+/** Tells the voters that the VM was started. Returns a warning if no majority has heard that. */
+export async function toldOn(
+  { guards }: ApiDeps,
+  { id, name }: { id: string; name: string },
+): Promise<string[]> {
+  if (await guards.told(id)) return [];
+  const show = toType`sojourn show ${name}`;
+  return [`failover is not on again until a majority of its voters answers; ${show} names the silent ones`];
+}
+
 /**
  * Throws HOST_UNFIT if the VM has automatic failover, and the migration's destination could not run it under a lease.
  */

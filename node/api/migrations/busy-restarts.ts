@@ -35,8 +35,10 @@ const Question = z.strictObject({
   domain: IdText,
   generation: z.int().min(1),
 });
+/** The part of the result of `start` that the migration's caller has to know. */
+const Started = z.object({ notes: z.array(z.string()).exactOptional() });
 /** `later`: the VM still migrates, or a host does not answer. */
-const Boot = z.object({
+const Boot = Started.extend({
   outcome: z.enum(["done", "later", "failed"]),
   reason: z.string().max(4096).optional(),
 });
@@ -142,9 +144,11 @@ export class BusyRestarts {
       throw afterShutdown(moved.reason, { domain: domain.name, host, problem });
     if (problem !== undefined)
       throw new NodeError("MIGRATION_NOT_BOOTED", { domain: domain.name, host: to.name, reason: problem });
-    const { wasOff: _, ...report } = moved.value;
+    // Leave out the forecast: it was made for the VM that was off, and has neither the shutdown nor the boot.
+    const { wasOff: _, forecast: __, ...report } = moved.value;
     const downtimeMs = performance.now() - sinceMs;
-    return { ...report, wasRestarted: true, downtimeMs, disruptionMs: downtimeMs, totalMs: downtimeMs };
+    const times = { downtimeMs, disruptionMs: downtimeMs, totalMs: downtimeMs };
+    return { ...report, ...times, wasRestarted: true, ...(boot.notes && { bootNotes: boot.notes }) };
   }
 
   /** Makes sure that the destination will boot the VM, before its guest is shut down. */
@@ -250,20 +254,20 @@ export class BusyRestarts {
     method: "start" | "stop",
     params: { domain: string; generation: number },
     by: string,
-  ): Promise<void> {
+  ): Promise<unknown> {
     const { self, hostName, peers, dispatcher } = this.#deps;
     const name = by === self ? hostName : peers.nameOf(by);
     const caller = { kind: "host", host: by, name, user: USER } as const;
     const client = { caller, from: name, emit: () => {}, signal: this.#stopping.signal };
     const answer = await dispatcher.answer({ method, params }, client);
     if ("error" in answer) throw new ApiError(answer.error);
+    return answer.result;
   }
 }
 
 async function bootOf(start: Promise<unknown>): Promise<Boot> {
   try {
-    await start;
-    return { outcome: "done" };
+    return { outcome: "done", ...Started.safeParse(await start).data };
   } catch (error) {
     const { code, message } = nodeErrorOf(error);
     return { outcome: PASSING.has(code) ? "later" : "failed", reason: message.slice(0, 4096) };

@@ -138,7 +138,9 @@ export const domainMethods = {
       unheard: Texts.describe(
         "hosts that do not answer; if one of them has adopted the VM, it runs there, too",
       ).exactOptional(),
-      notes: Texts.describe("disks that another program wrote while the VM was off").exactOptional(),
+      notes: Texts.describe(
+        "disks that another program wrote while the VM was off, and whether its failover is still off",
+      ).exactOptional(),
     }),
     audited: [],
   }),

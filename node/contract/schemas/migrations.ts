@@ -175,6 +175,11 @@ export const HopReport = z.strictObject({
       "the guest wrote too much memory: it was shut down, and booted at the destination; downtimeMs spans that",
     )
     .exactOptional(),
+  bootNotes: z
+    .array(z.string())
+    .readonly()
+    .describe("warnings from the boot of a restarted guest, such as that its failover is still off")
+    .exactOptional(),
   downtimeMaxMs: Milliseconds.describe("the limit that was set for the downtime").exactOptional(),
   blocksLeft: Count.describe(
     "blocks unsent when the VM was frozen: sent in post-copy, or overwritten by the guest first",

@@ -146,7 +146,8 @@ beforeEach(async () => {
     migrate: async ({ domain, to, options }, { emit }) => {
       act(`migrate to ${to}`, domain);
       if (options !== undefined && isOld) throw badParams("migrate");
-      if (options?.ifBusy?.includes("restart")) return { wasRestarted: true } as never;
+      if (options?.ifBusy?.includes("restart"))
+        return { wasRestarted: true, bootNotes: ["failover is not on again"] } as never;
       if (linkLost !== undefined) {
         emit({ ...progress, connected: false });
         await linkLost.promise;
@@ -175,7 +176,7 @@ describe("with `sojourn drain`", () => {
       daemon,
     );
     expect(code).toBe(0);
-    expect(stdout + stderr).toContain("and was restarted");
+    expect(stdout + stderr).toContain("and was restarted; failover is not on again");
   });
 
   test("`drain` shuts nothing down because an earlier daemon refuses the options for busy guests", async () => {

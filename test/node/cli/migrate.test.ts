@@ -82,6 +82,14 @@ describe("with `sojourn migrate`", () => {
     expect(stdout).toContain("38 ms, more than the limit of 30 ms");
   });
 
+  test("`migrate` prints the warnings from the boot of a restarted guest", async () => {
+    await using daemon = await startTestDaemon({
+      migrate: () => ({ ...hopReport, wasRestarted: true, bootNotes: ["failover is not on again"] }),
+    });
+    const { stdout } = await runSojourn(["migrate", "web", "beta", "--if-busy", "restart"], daemon);
+    expect(stdout).toContain("because it wrote too much memory; failover is not on again");
+  });
+
   test.each([
     [["--if-busy", "stay,slow"], "stay excludes slow and restart"],
     [["--max-downtime", "500"], "such as 500ms"],
