@@ -126,7 +126,7 @@ async function reference(): Promise<string> {
  * Overrides the settings in the file by those on the command line. `dataDir` is left out of the result, because it is
  * always the folder in which the file lies.
  */
-function merge(existing: unknown, options: InitOptions): Record<string, unknown> {
+export function merge(existing: unknown, options: HostOptions): Record<string, unknown> {
   const { name, listen, dataListen, announce, dataAnnounce, openPorts } = options;
   const base = typeof existing === "object" && existing !== null ? (existing as Record<string, unknown>) : {};
   const control = { ...(listen && { listen }), ...(announce && { announce }) };

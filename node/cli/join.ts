@@ -5,6 +5,7 @@
  */
 
 import { existsSync } from "node:fs";
+import { isDeepStrictEqual } from "node:util";
 import type { Command } from "commander";
 import { configFile } from "../config/data-folder.ts";
 import { findSocketPath } from "../config/socket-path.ts";
@@ -15,7 +16,7 @@ import { readHandedText } from "../system/handed-text.ts";
 import { ownName } from "../system/own-user.ts";
 import { addCommand } from "./command.ts";
 import { formatCount } from "./format.ts";
-import { addHostOptions, type HostOptions, prepareHost } from "./init.ts";
+import { addHostOptions, type HostOptions, merge, prepareHost } from "./init.ts";
 import { formatFields, printJson, printWarning, UsageError } from "./output.ts";
 import { askHidden, readStandardInput } from "./secret-input.ts";
 
@@ -124,7 +125,7 @@ function socketsOf({ address, dataDir }: JoinOptions, isFolderGiven: boolean): S
 /** Asks the running daemon to join the cluster. Returns undefined if no daemon runs for this data folder. */
 function joinRunning(token: string, sockets: Sockets, options: HostOptions): Promise<Joining | undefined> {
   return withDaemon(sockets, async (client) => {
-    if (options.openPorts) await refuseClosedPorts(client);
+    await refuseLateOptions(client, options);
     const done = { ...(await client.call("join", { token })), running: true };
     // Ignore errors: the host has joined already, and hosts with the same name only cause a warning.
     const named = await namesakesOf(client, done.hostName).catch(() => ({ namesakes: [], config: "" }));
@@ -132,13 +133,36 @@ function joinRunning(token: string, sockets: Sockets, options: HostOptions): Pro
   });
 }
 
-/** Throws UsageError unless the running daemon is set to open the router's ports: it reads settings only at its start. */
-async function refuseClosedPorts(client: ControlClient): Promise<void> {
-  const { dataDir } = await client.call("info", {});
-  const { loadConfig } = await import("../config/config-file.ts");
-  if ((await loadConfig(dataDir)).config.router.openPorts) return;
+/** The options that a daemon reads only at its start, each with its setting in config.json. */
+const START_OPTIONS = [
+  { option: "name", flag: "--name", path: ["name"] },
+  { option: "listen", flag: "--listen", path: ["control", "listen"] },
+  { option: "announce", flag: "--announce", path: ["control", "announce"] },
+  { option: "dataListen", flag: "--data-listen", path: ["data", "listen"] },
+  { option: "dataAnnounce", flag: "--data-announce", path: ["data", "announce"] },
+  { option: "openPorts", flag: "--open-ports", path: ["router", "openPorts"] },
+] as const;
+
+/** Throws UsageError if an option differs from the settings of the running daemon, on which it would have no effect. */
+async function refuseLateOptions(client: ControlClient, options: HostOptions): Promise<void> {
+  const given = START_OPTIONS.filter(({ option }) => options[option]);
+  if (given.length === 0) return;
+  const { dataDir, hostName } = await client.call("info", {});
+  const { parseConfig } = await import("../config/config.ts");
+  const { readConfigFile } = await import("../config/config-file.ts");
+  const file = configFile(dataDir);
+  const settings = { ...((await readConfigFile(file)) as object), name: hostName };
+  const present = parseConfig({ ...settings, dataDir }, file);
+  const wanted = parseConfig({ ...merge(settings, options), dataDir }, "the command line");
+  const valueAt = (config: unknown, path: readonly string[]): unknown =>
+    path.reduce((value, key) => (value as Record<string, unknown>)[key], config);
+  const late = given.filter(({ path }) => !isDeepStrictEqual(valueAt(present, path), valueAt(wanted, path)));
+  if (late.length === 0) return;
+  const flags = `${late.map(({ flag }) => flag).join(", ")} ${late.length === 1 ? "comes" : "come"}`;
+  const values = Object.fromEntries(late.map(({ option }) => [option, options[option]]));
+  const text = JSON.stringify(merge({}, { dataDir, ...values }), null, 1).replace(/\s*\n\s*/g, " ");
   throw new UsageError(
-    `this host's daemon runs already, so --open-ports comes too late, and nothing was changed: write "router": { "openPorts": true } into ${configFile(dataDir)}, restart the daemon, and run this again`,
+    `this host's daemon runs already, so ${flags} too late, and nothing was changed: write ${text.slice(2, -2)} into ${file}, restart the daemon, and run this again`,
   );
 }
 

@@ -71,6 +71,20 @@ test("`join --open-ports` does not join by a running daemon that would leave the
   expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining('"openPorts": true') });
 });
 
+test("`join` by a running daemon refuses the options that differ from its settings, and only those", async () => {
+  const info = () => ({ ...hostInfo, dataDir: folder });
+  await using daemon = await startTestDaemon({ info });
+  const same = ["--name", hostInfo.hostName, "--listen", "0.0.0.0:4701"];
+  const other = ["--announce", "/dns4/a.example.org/tcp/4701", "--data-listen", "0.0.0.0:4802"];
+  const { code, stderr } = await runSojourn(["join", TOKEN, ...same, ...other], daemon);
+  expect(code).toBe(2);
+  expect(stderr).toContain("so --announce, --data-listen come too late");
+  expect(stderr).toContain(
+    'write "control": { "announce": "/dns4/a.example.org/tcp/4701" }, "data": { "listen": "0.0.0.0:4802" } into',
+  );
+  expect((await runSojourn(["join", TOKEN, ...same], daemon)).stderr).not.toContain("too late");
+});
+
 test("`join -` reads the token from standard input, even if a mail program or an editor has changed it", async () => {
   await using daemon = await daemonThatJoins();
   const inputs = [
