@@ -10,6 +10,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { RESTORE_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
+import { NetworkError } from "../../network/errors.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
@@ -133,7 +134,10 @@ export async function openRemotePoint(
   const ask = async (request: Request): Promise<Uint8Array> => {
     // Both calls keep their order among concurrent callers.
     const [, answer] = await Promise.all([channel.send(jsonOf(request)), answers.next()]);
-    if (answer.done) throw new Error(`the connection to ${hostName} was lost`);
+    if (answer.done) {
+      const reason = `${hostName} has closed it`;
+      throw new NetworkError({ code: "NETWORK_LOST", peer: channel.peer, reason });
+    }
     const body = answer.value.subarray(1);
     if (answer.value[0] === DONE) return body;
     throw new Error(`${hostName} says: ${Buffer.from(body.subarray(0, 1000)).toString()}`);

@@ -32,6 +32,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { fetchDisks, fetchLayers } from "./fetch-disks.ts";
 import { type PendingDeps, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
 import { openPoint, openRemotePoint, servePoints } from "./point-source.ts";
+import { reconnecting } from "./reconnecting-source.ts";
 import { replacedFolder } from "./replaced-states.ts";
 import { type Plan, planRestore } from "./restore-plan.ts";
 import { DescribedState, type RestoreSource } from "./restore-source.ts";
@@ -117,8 +118,9 @@ export class Restores implements RestoreSide {
     const { self, network, addressOf, nameOf } = this.#deps;
     if (host === self) return openPoint(this.#deps, wanted, later);
     const hostName = await nameOf(host);
-    const remote = { ...wanted, hostName, address: await addressOf(host) };
-    return openRemotePoint(network, remote, later).catch((error: unknown) => {
+    const open = async (point: string, closeLater: CloseLater): Promise<RestoreSource> =>
+      openRemotePoint(network, { ...wanted, point, hostName, address: await addressOf(host) }, closeLater);
+    return reconnecting({ open, point: wanted.point, hostName }, later).catch((error: unknown) => {
       if ((error as { code?: string }).code !== "NETWORK_NO_PROTOCOL") throw error;
       throw new Error(
         `${hostName} runs an earlier version; back the point up there, and restore from that folder`,

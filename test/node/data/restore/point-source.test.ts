@@ -2,12 +2,14 @@
 
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { openRemotePoint, servePoints } from "../../../../node/data/restore/point-source.ts";
+import { reconnecting } from "../../../../node/data/restore/reconnecting-source.ts";
 import {
   digestsOfPiece,
   type RestoreSource,
   unpackPiece,
 } from "../../../../node/data/restore/restore-source.ts";
 import { type CloseLater, closing } from "../../../../node/system/closing.ts";
+import type { MemoryConnection } from "../../network/memory-network.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
 let hosts: TwoHosts;
@@ -20,9 +22,9 @@ beforeEach(async () => {
 });
 afterEach(() => hosts.stop());
 
-async function open(later: CloseLater): Promise<RestoreSource> {
+async function open(later: CloseLater, point = "3.1"): Promise<RestoreSource> {
   const address = await hosts.alpha.parts.addressOf("beta");
-  return openRemotePoint(hosts.alpha.network, { address, hostName: "beta", domain: ID, point: "3.1" }, later);
+  return openRemotePoint(hosts.alpha.network, { address, hostName: "beta", domain: ID, point }, later);
 }
 
 test("only what differs from the present disk travels, and newer points do not displace the one that is read", () =>
@@ -41,5 +43,58 @@ test("only what differs from the present disk travels, and newer points do not d
 test("a host that does not own the VM gets nothing of its points", async () => {
   const { domains } = hosts.beta.metadata;
   await domains.put({ ...(await domains.get(ID))!, generation: 4, owner: "gamma" }, { sync: true });
-  await expect(closing(open)).rejects.toThrow("no replica of the VM that comes from this host");
+  await expect(closing((later) => open(later))).rejects.toThrow(
+    "no replica of the VM that comes from this host",
+  );
+});
+
+function cut(): void {
+  for (const connection of hosts.alpha.network.connections()) (connection as MemoryConnection).cut();
+}
+
+test("requests are repeated on one new connection after the first was lost", () =>
+  closing(async (later) => {
+    const [wanted] = hosts.alpha.disks();
+    let opened = 0;
+    const counting = (point: string, closeLater: CloseLater): Promise<RestoreSource> => {
+      opened += 1;
+      return open(closeLater, point);
+    };
+    const source = await reconnecting({ open: counting, point: "3.1", hostName: "beta" }, later);
+    const reads = [source.read(0, 0), source.read(0, 0)];
+    cut();
+    for (const packed of await Promise.all(reads))
+      expect(wanted!.equals(unpackPiece(packed, wanted!.length, undefined))).toBe(true);
+    await source.confirm();
+    expect(opened).toBe(2);
+  }));
+
+test("a restore does not go on with another point than the one it has begun with", () =>
+  closing(async (later) => {
+    const points = ["3.1", "3.2"];
+    const changing = (_point: string, closeLater: CloseLater) => open(closeLater, points.shift());
+    const source = await reconnecting({ open: changing, point: "3.1", hostName: "beta" }, later);
+    await hosts.write(0, 9, 200);
+    await hosts.send();
+    cut();
+    await expect(source.read(0, 0)).rejects.toThrow("point 3.1 has changed on beta");
+  }));
+
+test("closing a source ends its wait for a new connection", async () => {
+  const { promise: dialled, resolve } = Promise.withResolvers<void>();
+  let isLost = false;
+  const hanging = (point: string, closeLater: CloseLater): Promise<RestoreSource> => {
+    if (!isLost) return open(closeLater, point);
+    resolve();
+    return new Promise(() => {});
+  };
+  const { failure } = await closing(async (later) => {
+    const source = await reconnecting({ open: hanging, point: "3.1", hostName: "beta" }, later);
+    isLost = true;
+    cut();
+    const failure = source.read(0, 0).catch((error: Error) => error.message);
+    await dialled;
+    return { failure };
+  });
+  expect(await failure).toBe("it was interrupted");
 });
