@@ -16,6 +16,7 @@ export const LONG_TESTS = [
   "test/node/data/leases/leases.test.ts",
   "test/node/fencing/fuse.test.ts",
   "test/node/switch/links.test.ts",
+  "test/node/control/networks/host-setup.test.ts",
   "test/node/hypervisors/recorded-streams.test.ts",
   "test/node/hypervisors/wasm/wasm-hypervisor.test.ts",
   "test/node/control/cluster/cluster.test.ts",

@@ -96,6 +96,9 @@ ${REMOVE_OURS}
 if [ "$1" = remove ]; then
   deb-systemd-helper mask ${UNITS} >/dev/null || true
   remove_ours ${limitFiles().join(" ")}
+  if ls ${PACKAGED_DATA_FOLDER}/networks/undo/*.sh >/dev/null 2>&1; then
+    echo 'The bridges and links of the networks stay for the running VMs. "apt purge sojourn" or a reboot removes them.'
+  fi
 fi
 if [ "$1" = purge ]; then
   deb-systemd-helper purge ${UNITS} >/dev/null || true

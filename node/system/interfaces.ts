@@ -56,6 +56,18 @@ export function isNetworkInterface(name: string, root = "/"): boolean {
   }
 }
 
+/** Returns how long spanning tree blocks a new port of the bridge; 0 if it is off, or there is no such bridge. */
+export function blockingMs(bridge: string, root = "/"): number {
+  const setting = (name: string): number =>
+    Number(readFileSync(join(root, "sys/class/net", bridge, "bridge", name), "utf8"));
+  try {
+    // The port listens for one delay, and learns for another. The unit is 10 ms.
+    return setting("stp_state") === 0 ? 0 : 2 * 10 * setting("forward_delay");
+  } catch {
+    return 0;
+  }
+}
+
 export function bridgeNames(root = "/"): string[] {
   const folder = join(root, "sys/class/net");
   return existsSync(folder)

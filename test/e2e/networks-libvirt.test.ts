@@ -9,7 +9,7 @@ import { until } from "../../testnet/waiting.ts";
 
 const HOSTS = ["alpha", "beta"];
 /** libvirt makes the bridge and its address, as for its usual network. The hosts have neither dnsmasq nor a firewall. */
-const DEFAULT_NETWORK = `<network><name>default</name><forward mode='open'/><bridge name='virbr0' stp='off'/><dns enable='no'/>
+const DEFAULT_NETWORK = `<network><name>default</name><forward mode='open'/><bridge name='virbr0' stp='on' delay='0'/><dns enable='no'/>
   <ip address='192.168.122.1' netmask='255.255.255.0'/></network>`;
 const DOMAIN = `<domain type='qemu'><name>web</name><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc'>hvm</type></os>
   <features><acpi/></features>
@@ -24,6 +24,8 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     lab.libvirt.virsh(host, "net-dumpxml", "default", ...options);
   const addressesAt = (host: string) =>
     lab.libvirt.run(host, "ip", "-4", "-o", "address", "show", "dev", "virbr0");
+  const spanningTreeAt = async (host: string) =>
+    (await lab.libvirt.run(host, "cat", "/sys/class/net/virbr0/bridge/stp_state")).trim();
 
   beforeAll(async () => {
     lab = await LibvirtSites.start({
@@ -54,6 +56,7 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
       "beta lacks virbr0: libvirt has a network default of its own there",
     );
     expect(await addressesAt("beta")).toContain("192.168.122.1");
+    expect(await Promise.all(HOSTS.map(spanningTreeAt))).toEqual(["0", "1"]);
     expect(await lab.sojourn("alpha", "plan", "web")).toContain("beta: virbr0 there is another LAN");
 
     await lab.sojourn("beta", "network", "attach", "virbr0");
@@ -87,5 +90,24 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     );
     for (const host of HOSTS) expect(await addressesAt(host)).toContain("192.168.122.1");
     expect(await defaultAt("beta")).toContain("<forward mode='open'/>");
+    expect(await Promise.all(HOSTS.map(spanningTreeAt))).toEqual(["1", "1"]);
+  }, 120_000);
+
+  test("a stopped network keeps its name and its bridge's name, until the host is attached", async () => {
+    const interfaces = () => lab.libvirt.run("beta", "ls", "/sys/class/net");
+    await lab.libvirt.virsh("beta", "net-destroy default");
+    await expect(lab.sojourn("beta", "network", "create", "virbr0")).rejects.toThrow(
+      "libvirt's stopped network default has a bridge virbr0",
+    );
+    expect(await lab.sojourn("alpha", "network", "create", "virbr0", "--lan", "virbr0")).toContain(
+      "beta lacks virbr0: libvirt has a network default of its own there",
+    );
+    expect(await interfaces()).not.toContain("virbr0");
+
+    await lab.sojourn("beta", "network", "attach", "virbr0");
+    expect(await defaultAt("beta")).toContain("<forward mode='bridge'/>");
+    await lab.sojourn("beta", "network", "detach", "virbr0");
+    expect(await interfaces()).not.toContain("virbr0");
+    await lab.libvirt.virsh("beta", "net-start default");
   }, 120_000);
 });

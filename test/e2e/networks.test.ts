@@ -105,7 +105,7 @@ function plug(guest: string, host: string, bridge: string, mac: string): void {
 /** Boots a host whose power was cut. Its namespace has survived, so delete what a reboot would have taken. */
 async function reboot(host: string): Promise<void> {
   const script = `for link in $(grep -l "^sojourn network" /sys/class/net/*/ifalias | cut -d/ -f5); do ip link del $link || true; done`;
-  await run(host, "sh", "-c", `${script}; nft list tables | grep sojourn_ | xargs -r nft delete`);
+  await run(host, "sh", "-c", `${script}; nft list tables | grep sojourn_ | xargs -r -L1 nft delete`);
   // The script that undoes a gateway also tells the daemon that the host has not booted since it became the gateway.
   for (const file of globSync(join(cluster.host(host).dataDir, "networks", "undo", "1-gateway*")))
     rmSync(file);
@@ -312,6 +312,17 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     const plan = await sojourn("a1", "plan shop");
     expect(plan).toContain("far: br0 there is another LAN: it has a bridge br0 of its own");
     expect(plan).not.toContain("a2: br0 there");
+  });
+
+  test("a revoked host takes down the networks that none of its VMs is on", async () => {
+    const interfaces = (): Promise<string> => run("a2", "ls", "/sys/class/net");
+    await sojourn("a2", "network create unused");
+    await sojourn("a2", "network create used --hosts a2");
+    await sojourn("a2", "set db --nic 52:54:00:00:00:02=used");
+    expect(await interfaces()).toMatch(/^unused$/m);
+    await cluster.host("far").call("revoke", { host: "a2", force: true });
+    await until("the bridge is gone", async () => !/^unused$/m.test(await interfaces()) || undefined);
+    expect(await interfaces()).toMatch(/^used$/m);
   });
 
   test("purging the package leaves every host's network as it was", async () => {

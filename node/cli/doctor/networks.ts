@@ -6,6 +6,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { NetworkHost, NetworkRow } from "../../contract/api.ts";
 import { ControlClient } from "../../contract/client.ts";
 import { exitWords } from "../../contract/network-words.ts";
+import { blockingMs } from "../../system/interfaces.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run } from "./finding.ts";
 
 /** A network that this host is in, with this host's part. */
@@ -43,6 +44,8 @@ export async function examineNetworks(networks: readonly OwnNetwork[], probes: P
   return [
     ...networks.map(examineNetwork),
     ...examineTaps(probes),
+    ...present.flatMap((network) => examineVlans(network, probes)),
+    ...present.flatMap((network) => examineSpanningTree(network, probes)),
     ...present.flatMap((network) => examineBridgeFilter(network, filters, probes)),
     ...present.flatMap((network) => examineGatewayFilter(network, filters)),
     ...(present.some(({ subnet }) => subnet !== undefined) ? await examineGatewayPrograms(probes) : []),
@@ -81,6 +84,37 @@ function examineTaps({ root }: Probes): Finding[] {
   const remedy = "modprobe tun; a container needs the device from its host";
   return [
     { what: "network", state: "missing", found: "no /dev/net/tun", costs: "no links to other hosts", remedy },
+  ];
+}
+
+/** A bridge that filters VLANs gives a new port only its default VLAN. A link's tap gets all; a tie's veth does not. */
+function examineVlans({ name, own: { lan } }: OwnNetwork, { root }: Probes): Finding[] {
+  if (lan === undefined || lan === name) return [];
+  const setting = join(root, "sys/class/net", lan, "bridge/vlan_filtering");
+  if (!existsSync(setting) || readFileSync(setting, "utf8").trim() !== "1") return [];
+  return [
+    {
+      what: "VLANs",
+      state: "limited",
+      found: `${lan} filters VLANs`,
+      costs: `the VMs on ${name} reach only its default VLAN`,
+      remedy: `for all VLANs, replace ${name} by a network with the bridge's name: ${toType`sojourn network create ${lan} --lan ${lan}`}`,
+    },
+  ];
+}
+
+/** Links and guests are ports of the LAN's own bridge if the network has its name. */
+function examineSpanningTree({ name }: OwnNetwork, { root }: Probes): Finding[] {
+  const seconds = blockingMs(name, root) / 1000;
+  if (seconds === 0) return [];
+  return [
+    {
+      what: "spanning tree",
+      state: "limited",
+      found: `${name} blocks each new port for ${seconds} s`,
+      costs: "a VM that moves may be unreachable for that long",
+      remedy: `unless ${name} has two cables into the LAN: ${toType`ip link set dev ${name} type bridge stp_state 0`}, and the same in the host's network settings`,
+    },
   ];
 }
 

@@ -40,7 +40,7 @@ export type HostNetworksDeps = {
   identity: Identity;
   network: KeyedNetwork;
   gossip: Pick<ClusterView, "links" | "membership">;
-  cluster: Pick<Cluster, "members" | "onChange">;
+  cluster: Pick<Cluster, "list" | "members" | "onChange">;
   metadata: Pick<Metadata, "domains" | "points">;
   links: NetworkLinks;
   log: Log;
@@ -226,6 +226,11 @@ export class HostNetworks {
     const isOurs = (id: string): boolean => wanted.parts.some((part) => part.id === id);
     const removed = [...new Set([...wanted.removed, ...ended.filter(isOurs)])].slice(-REMOVED_MAX);
     let parts = networksOfHost(networks, this.#self).map((network) => this.#partIn(network));
+    // A revoked host keeps only the networks that its own VMs are on.
+    if (this.#deps.cluster.list()?.revoked().has(this.#self)) {
+      const usageOf = await this.#usage.read();
+      parts = parts.filter(({ definition }) => usageOf(definition).domains > 0);
+    }
     const kept = parts.filter((part) => !this.setup.owesLibvirt(part));
     if (this.setup.hasOthers(kept)) {
       const plans = this.#planned.map(({ plan }) => plan);

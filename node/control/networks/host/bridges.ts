@@ -1,6 +1,6 @@
 /**
  * Makes a network's bridge on this host, and ties it to the host's own bridge in a LAN with a pair of veth interfaces.
- * An interface is Sojourn's only if it has the network's alias; no other interface is changed or deleted.
+ * An interface is Sojourn's only if it has the network's alias; no other interface is deleted.
  */
 
 import { existsSync, writeFileSync } from "node:fs";
@@ -9,6 +9,7 @@ import type { Lan } from "../../../../protocol/networks/records.ts";
 import { sha256 } from "../../../network/signing.ts";
 import {
   ALIAS_BEGINNING,
+  blockingMs,
   DEFAULT_ROUTE,
   interfaceCalled,
   neighbourMac,
@@ -44,12 +45,16 @@ export function refuseForeign(site: Site, { hasLan }: { hasLan: boolean }): void
   if (found.ports === undefined)
     throw new Hindered({ reason: `${name} is a network card`, remedy: otherName });
   throw new Hindered({
-    reason: `it has a bridge ${name} of its own`,
+    reason: ownBridgeReason(name),
     remedy: hasLan
       ? `if that is the same LAN, run ${toType`sojourn network attach ${name} --lan ${name}`} there; if not, ${otherName}`
       : otherName,
     isOtherLan: true,
   });
+}
+
+export function ownBridgeReason(name: string): string {
+  return `it has a bridge ${name} of its own`;
 }
 
 /** Makes the bridge, or brings it up again. Call `refuseForeign` first. Throws Hindered. */
@@ -99,6 +104,18 @@ export async function keepTie(site: Site, lanBridge: string, scripts: UndoScript
     `link set dev ${inNetwork} alias "${aliasOf(site)}" master ${site.name} up`,
     `link set dev ${inLan} alias "${aliasOf(site)}" master ${lanBridge} up`,
   );
+}
+
+/**
+ * Turns spanning tree off on a bridge that libvirt has made. libvirt turns it on by default, and the kernel then blocks
+ * each new link and each arriving guest for 4 s. Such a bridge has no cable that could close a loop. Throws Hindered.
+ */
+export async function keepUnblocked(site: Site, bridge: string, scripts: UndoScripts): Promise<void> {
+  if (blockingMs(bridge) === 0) return;
+  await scripts.write(scriptName("3-spanning-tree", site.id), [
+    commandLine`if [ -e /sys/class/net/${bridge}/bridge ]; then ip link set dev ${bridge} type bridge stp_state 1; fi`,
+  ]);
+  await ip(`link set dev ${bridge} type bridge stp_state 0`);
 }
 
 /** Describes the LAN behind one of the host's own bridges. Throws Hindered. */
@@ -159,6 +176,6 @@ function deleteIfThere(name: string): string {
   return commandLine`if [ -e /sys/class/net/${name} ]; then ip link del dev ${name}; fi`;
 }
 
-function hashOf(text: string): string {
+export function hashOf(text: string): string {
   return sha256(Buffer.from(text)).toString("hex");
 }

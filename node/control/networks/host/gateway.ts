@@ -3,11 +3,11 @@
  * answers DHCP and DNS, and nftables masquerades. All of that outlives the daemon.
  */
 
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { commandLine } from "../../../../protocol/command-text.ts";
 import { addressText, overlap, parseSubnet, prefixLength } from "../../../../protocol/networks/subnets.ts";
-import { interfaceCalled, isNetworkInterface, routes } from "../../../system/interfaces.ts";
+import { interfaceCalled, routes } from "../../../system/interfaces.ts";
 import { aliasOf, bridgeMac, ipv4Setting, macOf, type Site } from "./bridges.ts";
 import { Hindered, ip, runProgram } from "./programs.ts";
 import { endProcess, hasAlias, scriptName, type UndoScripts } from "./undo-scripts.ts";
@@ -15,7 +15,6 @@ import { endProcess, hasAlias, scriptName, type UndoScripts } from "./undo-scrip
 /** `folder`: where dnsmasq keeps its leases. */
 export type Gateway = Site & { subnet: string; folder: string };
 
-const ALL_FORWARD = "/proc/sys/net/ipv4/ip_forward";
 /** Routes up to this length cover a large part of all addresses, as those of a VPN do. They hide no neighbour. */
 const WIDE_PREFIX_MAX = 7;
 
@@ -64,23 +63,6 @@ export async function keepGateway(
     await ip(`address replace ${own} broadcast + dev ${name}`, `link set dev ${name} address ${mac}`);
   }
   if (!isDnsmasqRunning(gateway)) await runProgram("dnsmasq", dnsmasqArguments(gateway));
-}
-
-/**
- * Lets answers from the outside pass to the guests. Turns forwarding on for single interfaces, because the setting for
- * all of them could not be taken back: libvirt or Docker may rely on it by then.
- */
-export async function keepForwarding(scripts: UndoScripts): Promise<void> {
-  const names = new Set(routes().map(({ interfaceName }) => interfaceName));
-  for (const name of names) {
-    const [setting, script] = [ipv4Setting(name, "forwarding"), scriptName("2-forwarding", name)];
-    if (!existsSync(setting) || isNetworkInterface(name)) continue;
-    if (readFileSync(setting, "utf8").trim() !== "0") continue;
-    await scripts.write(script, [
-      commandLine`if [ -e ${setting} ] && grep -qx 0 ${ALL_FORWARD}; then echo 0 >${setting}; fi`,
-    ]);
-    writeFileSync(setting, "1");
-  }
 }
 
 function rulesOf({ id, name, subnet }: Gateway): string {

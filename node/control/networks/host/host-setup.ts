@@ -12,8 +12,18 @@ import { switchFolder } from "../../../switch/switch-folder.ts";
 import { interfaceCalled } from "../../../system/interfaces.ts";
 import type { Log } from "../../../system/log.ts";
 import { OBSTACLE_LENGTH_MAX } from "../signed-record.ts";
-import { aliasOf, bridgeOfLan, keepBridge, keepTie, refuseForeign, type Site } from "./bridges.ts";
-import { keepForwarding, keepGateway, refuseOverlap } from "./gateway.ts";
+import {
+  aliasOf,
+  bridgeOfLan,
+  keepBridge,
+  keepTie,
+  keepUnblocked,
+  ownBridgeReason,
+  refuseForeign,
+  type Site,
+} from "./bridges.ts";
+import { endForwarding, keepForwarding } from "./forwarding.ts";
+import { keepGateway, refuseOverlap } from "./gateway.ts";
 import { LibvirtNetworks } from "./libvirt-networks.ts";
 import { Hindered } from "./programs.ts";
 import { endProcess, networkOfScript, scriptName, UndoScripts } from "./undo-scripts.ts";
@@ -35,6 +45,7 @@ export class HostSetup {
   readonly #scripts: UndoScripts;
   /** By network: what the last check of libvirt's network has found. */
   readonly #libvirtChecks = new Map<string, Obstacle | undefined>();
+  #hasWokenLibvirt = false;
 
   constructor(options: HostSetupOptions) {
     this.#options = options;
@@ -63,17 +74,12 @@ export class HostSetup {
     const site = this.#siteOf(part);
     return obstacleOf(async () => {
       if (before?.isOtherLan && !part.isAttached) keepNameFree(part, before);
-      // libvirt starts its networks only when it is first asked something.
-      if (
-        lan !== undefined &&
-        definition.libvirt !== undefined &&
-        care.isThorough &&
-        !interfaceCalled(lan.bridge)
-      )
-        await this.libvirt.ownerOf(lan.bridge).catch(() => undefined);
+      if (lan !== undefined && definition.libvirt !== undefined && care.isThorough)
+        await this.#wakeLibvirt(lan.bridge);
       if (lan?.bridge === site.name) return void bridgeOfLan(site.name);
       const make = async (): Promise<void> => {
         refuseForeign(site, { hasLan: definition.subnet === undefined });
+        await this.#refuseLibvirtsName(part);
         await keepBridge(site, this.#scripts);
       };
       if (lan === undefined && definition.libvirt !== undefined) await this.#followLibvirt(part, make, care);
@@ -93,13 +99,15 @@ export class HostSetup {
   tie(part: Part): Promise<Obstacle | undefined> {
     const [site, bridge] = [this.#siteOf(part), part.lan!.bridge];
     return obstacleOf(async () => {
+      if (part.definition.libvirt !== undefined) await keepUnblocked(site, bridge, this.#scripts);
       if (bridge !== site.name) await keepTie(site, bridge, this.#scripts);
     });
   }
 
   /** Throws Hindered. */
-  untie({ id }: Part): Promise<void> {
-    return this.#scripts.undo(scriptName("3-tie", id));
+  async untie({ id }: Part): Promise<void> {
+    await this.#scripts.undo(scriptName("3-spanning-tree", id));
+    await this.#scripts.undo(scriptName("3-tie", id));
   }
 
   /** Whether this host has been the network's gateway since it booted, and still is. */
@@ -112,7 +120,7 @@ export class HostSetup {
     const gateway = { ...this.#siteOf(part), subnet: part.definition.subnet!, folder: this.#options.folder };
     return obstacleOf(async () => {
       await keepGateway(gateway, this.#scripts, care);
-      await keepForwarding(this.#scripts);
+      await keepForwarding(this.#scripts, care);
     });
   }
 
@@ -122,9 +130,8 @@ export class HostSetup {
   }
 
   /** Turns forwarding off again where it was turned on for the gateways. Throws Hindered. */
-  async endForwarding(): Promise<void> {
-    for (const name of this.#scripts.names())
-      if (name.startsWith("2-forwarding")) await this.#scripts.undo(name);
+  endForwarding(): Promise<void> {
+    return endForwarding(this.#scripts);
   }
 
   /** Call this before the links get their first plan, and after their last. The links end their process themselves. */
@@ -136,17 +143,42 @@ export class HostSetup {
       await this.#scripts.write(script, endProcess(join(folder, PID_FILE), folder));
   }
 
+  /** libvirt starts its networks only when it is first asked something. Waits for the answer only the first time. */
+  async #wakeLibvirt(bridge: string): Promise<void> {
+    if (interfaceCalled(bridge) !== undefined) return;
+    if (this.#hasWokenLibvirt && !this.libvirt.isAnswering()) return;
+    this.#hasWokenLibvirt = true;
+    await this.libvirt.ownerOf(bridge).catch(() => undefined);
+  }
+
+  /**
+   * Before a network's bridge is first made: throws Hindered if a stopped libvirt network has a bridge of that name. It
+   * could not be started any more.
+   */
+  async #refuseLibvirtsName({ id, definition: { name, libvirt } }: Part): Promise<void> {
+    if (this.#scripts.text(scriptName("5-bridge", id)) !== undefined) return;
+    const owner = await this.libvirt.ownerOf(name, { orStopped: true }).catch(() => undefined);
+    if (owner === undefined || owner === libvirt) return;
+    throw new Hindered({
+      reason: `libvirt's stopped network ${owner} has a bridge ${name} there`,
+      remedy: `give the network another name, or run ${toType`virsh net-undefine ${owner}`} and ${toType`sojourn network attach ${name}`} there`,
+      isOtherLan: true,
+    });
+  }
+
   async #followLibvirt(part: Part, makeBridge: () => Promise<void>, { isThorough }: Care): Promise<void> {
     const [site, libvirt] = [this.#siteOf(part), part.definition.libvirt!];
-    if (isThorough || !this.#libvirtChecks.has(part.id)) {
+    const isMade = (): boolean => interfaceCalled(site.name)?.alias === aliasOf(site);
+    // Only the check before the bridge is made waits for a libvirt that may hang.
+    const isFirst = this.#libvirtChecks.get(part.id) === undefined && !isMade();
+    if (isFirst || (isThorough && this.libvirt.isAnswering())) {
       const found = await obstacleOf(async () => {
         if (!(await this.libvirt.makeWay(site, libvirt, part))) return;
         await makeBridge();
         await this.libvirt.lead(site, libvirt);
       });
       // A libvirt that restarts is no reason to cut off the guests that run on the bridge.
-      const isPassing =
-        found?.isOtherLan === undefined && interfaceCalled(site.name)?.alias === aliasOf(site);
+      const isPassing = found?.isOtherLan === undefined && isMade();
       if (found !== undefined && isPassing)
         this.#options.log.warn("libvirt's network was not checked", { network: site.name, ...found });
       this.#libvirtChecks.set(part.id, isPassing ? undefined : found);
@@ -158,8 +190,14 @@ export class HostSetup {
   #scriptsOfOthers(parts: readonly Part[]): string[] {
     return this.#scripts.names().filter((name) => {
       const network = networkOfScript(name);
-      return network !== undefined && !parts.some(({ id }) => id === network);
+      const part = parts.find(({ id }) => id === network);
+      return network !== undefined && (part === undefined || this.#isOfFormerKey(part));
     });
+  }
+
+  /** Whether this host has made the network's bridge under another key: it was revoked, and has joined again. */
+  #isOfFormerKey(part: Part): boolean {
+    return this.#scripts.text(scriptName("5-bridge", part.id))?.includes(this.#options.self) === false;
   }
 
   #siteOf({ id, definition }: Part): Site {
@@ -174,6 +212,7 @@ export class HostSetup {
 function keepNameFree({ definition: { name, libvirt } }: Part, before: Obstacle): void {
   if (libvirt !== undefined) throw new Hindered(before);
   if (interfaceCalled(name) !== undefined) return;
+  if (before.reason !== ownBridgeReason(name)) throw new Hindered(before);
   throw new Hindered({
     reason: `its own bridge ${name} is missing`,
     remedy: `if that is for good, run ${toType`sojourn network attach ${name}`} there`,

@@ -20,16 +20,35 @@ type Described = { uuid: string; bridge: string | undefined; isBridged: boolean 
 export class LibvirtNetworks {
   readonly #socketFolder: string;
   readonly #scripts: UndoScripts;
+  #hasAnswered = false;
+  #probe: Promise<unknown> | undefined;
 
   constructor(socketFolder: string, scripts: UndoScripts) {
     this.#socketFolder = socketFolder;
     this.#scripts = scripts;
   }
 
-  /** Returns the name of the libvirt network that has made this bridge. Throws Hindered. */
-  async ownerOf(bridge: string): Promise<string | undefined> {
+  /**
+   * Whether libvirt has answered the last question. If not, asks it again in the background. A hung libvirt holds up
+   * each question for 20 s, so a routine check asks this first.
+   */
+  isAnswering(): boolean {
+    if (this.#hasAnswered || this.#uri() === undefined) return true;
+    this.#probe ??= this.#names()
+      .catch(() => undefined)
+      .finally(() => {
+        this.#probe = undefined;
+      });
+    return false;
+  }
+
+  /**
+   * Returns the name of the libvirt network that has made this bridge. `orStopped`: or that would make it when it is
+   * started. Throws Hindered.
+   */
+  async ownerOf(bridge: string, { orStopped = false } = {}): Promise<string | undefined> {
     if (this.#uri() === undefined) return undefined;
-    for (const name of (await this.#names()).filter(isPlainName)) {
+    for (const name of (await this.#names(...(orStopped ? ["--all"] : []))).filter(isPlainName)) {
       const described = await this.#describe(name);
       if (described.bridge === bridge && !described.isBridged) return name;
     }
@@ -37,26 +56,31 @@ export class LibvirtNetworks {
   }
 
   /**
-   * Stops this host's own libvirt network of that name, if a user has asked for that and no guest is on it. Returns
-   * whether `lead` has to follow. Throws Hindered.
+   * Stops this host's own libvirt network of that name, if a user has asked for that and no guest is on it. One that
+   * is stopped already is not replaced unasked either. Returns whether `lead` has to follow. Throws Hindered.
    */
   async makeWay(site: Site, libvirt: string, { isAttached }: { isAttached: boolean }): Promise<boolean> {
     if (this.#uri() === undefined) return false;
-    if (!(await this.#names()).includes(libvirt)) return true;
+    const isActive = (await this.#names()).includes(libvirt);
+    if (!isActive && !(await this.#names("--all")).includes(libvirt)) return true;
     const { bridge = "", isBridged } = await this.#describe(libvirt);
-    if (isBridged && bridge === site.name) return false;
+    if (isBridged && bridge === site.name) return !isActive;
     const attach = toType`sojourn network attach ${site.name}`;
     const reason = `libvirt has a network ${libvirt} of its own there`;
     if (!isAttached) throw new Hindered({ reason, remedy: `${attach} there replaces it`, isOtherLan: true });
+    const script = scriptName("6-libvirt-start", site.id);
+    if (!isActive) {
+      // There is nothing to start afterwards. The script only notes that `detach` has to give the name back.
+      if (!this.#scripts.has(script)) await this.#scripts.write(script, []);
+      return true;
+    }
     // Older versions of libvirt put a port of their own into the bridge.
     const guests = interfaceCalled(bridge)?.ports?.filter((port) => port !== `${bridge}-nic`) ?? [];
     if (guests.length > 0) {
       const remedy = `shut down the guests on ${bridge}, and run ${attach} there`;
       throw new Hindered({ reason: `${reason}, which is in use`, remedy, isOtherLan: true });
     }
-    await this.#scripts.write(scriptName("6-libvirt-start", site.id), [
-      `${this.#line("net-start", libvirt)} >/dev/null 2>&1 || true`,
-    ]);
+    await this.#scripts.write(script, [`${this.#line("net-start", libvirt)} >/dev/null 2>&1 || true`]);
     await this.#virsh("net-destroy", libvirt);
     return true;
   }
@@ -88,8 +112,11 @@ export class LibvirtNetworks {
     };
   }
 
-  #virsh(...words: readonly string[]): Promise<string> {
-    return runProgram("virsh", ["--quiet", "--connect", this.#uri()!, ...words]);
+  async #virsh(...words: readonly string[]): Promise<string> {
+    this.#hasAnswered = false;
+    const output = await runProgram("virsh", ["--quiet", "--connect", this.#uri()!, ...words]);
+    this.#hasAnswered = true;
+    return output;
   }
 
   #line(...words: readonly string[]): string {

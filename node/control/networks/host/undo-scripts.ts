@@ -18,6 +18,7 @@ const KINDS = [
   "0-switch",
   "1-gateway",
   "2-forwarding",
+  "3-spanning-tree",
   "3-tie",
   "4-libvirt",
   "5-bridge",
@@ -49,8 +50,13 @@ export class UndoScripts {
 
   /** Whether the script was written since the host booted. */
   has(name: string): boolean {
+    return this.text(name)?.startsWith(head()) ?? false;
+  }
+
+  /** Returns the script's text, also if it was written before the host booted; undefined if there is none. */
+  text(name: string): string | undefined {
     const path = join(this.#folder, name);
-    return existsSync(path) && readFileSync(path, "utf8").startsWith(head());
+    return existsSync(path) ? readFileSync(path, "utf8") : undefined;
   }
 
   /** `lines` must do no harm if the change was never made, or only in part. */

@@ -1,5 +1,5 @@
 /**
- * Run by `own-bridge.test.ts` in a network namespace of its own: `own-bridge-process FOLDER`. Deletes a host's own
+ * Run by `host-setup.test.ts` in a network namespace of its own: `own-bridge-process FOLDER`. Deletes a host's own
  * bridge between two passes, and prints what each pass has found.
  */
 
