@@ -5,13 +5,14 @@
  *    vbds/replaced/<the VM's id>/<when>/backup.json, root.raw, …
  *
  * A file outside the VM's folder may be on another file system. It is renamed where it is, and the backup folder has a
- * symbolic link to it.
+ * symbolic link to it. Base images are linked into the folder, so they take no more space.
  */
 
-import { existsSync, readdirSync, readlinkSync, statSync } from "node:fs";
-import { mkdir, rm, rmdir, symlink } from "node:fs/promises";
+import { existsSync, readdirSync, readlinkSync, realpathSync, statSync } from "node:fs";
+import { link, mkdir, rm, rmdir, symlink } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
+import { diskLayersOf, formatOfLayerName, layerName } from "../../../protocol/layers.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
@@ -24,7 +25,7 @@ import { copyToFile } from "../backup/image-blocks.ts";
 import { isOwnFile, type PurgeDeps } from "../domains/purge.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { meterAt } from "./fetch-disks.ts";
-import type { Plan } from "./restore-plan.ts";
+import type { Plan, PlannedDisk } from "./restore-plan.ts";
 
 export type Rename = { from: string; to: string };
 
@@ -37,7 +38,7 @@ function topOf(paths: HostPaths): string {
 }
 
 type Keeping = {
-  plan: Plan;
+  plan: Pick<Plan, "stamp"> & { disks: readonly Pick<PlannedDisk, "present" | "place" | "isFixed">[] };
   record: DomainRecord;
   vbds: readonly VbdRecord[];
   reserves: readonly Reserve[];
@@ -75,6 +76,8 @@ export async function prepareReplaced(
       renames.push({ from, to: `${from}.replaced-${plan.stamp}` });
       await symlink(renames.at(-1)!.to, image);
     }
+    for (const name of diskLayersOf(record, vbd.name).map(layerName))
+      await linkLayer(join(dirname(vbd.path), name), join(folder, name));
     const holder = disk?.isFixed ? image : from;
     images.push({ name: vbd.name, file, ...(statSync(holder).isFile() && { asWritten: stampOf(holder) }) });
   }
@@ -82,6 +85,13 @@ export async function prepareReplaced(
   await writeList(folder, { domain: id, name, ...taken, hypervisor, memoryBytes, config, vbds: images });
   for (const path of [folder, dirname(folder), topOf(paths)]) syncDirectoryOf(path);
   return renames;
+}
+
+/** Skips a lost layer, so that a restore can bring it back, and one that another disk has linked already. */
+async function linkLayer(layer: string, to: string): Promise<void> {
+  if (!existsSync(layer) || existsSync(to)) return;
+  // A hard link fails across file systems.
+  await link(realpathSync(layer), to).catch(() => symlink(layer, to));
 }
 
 /** Lists the replaced states on this host, for `sojourn purge`. */
@@ -95,7 +105,9 @@ export async function replacedStates(paths: HostPaths): Promise<LeftOver[]> {
         takenAt = "an unknown time",
         generation = 0,
       } = list === "damaged" ? {} : (list ?? {});
-      const bytes = filesOf(path).reduce((sum, file) => sum + occupiedBytes(file), 0);
+      const bytes = filesOf(path)
+        .filter((file) => !isSharedLayer(file))
+        .reduce((sum, file) => sum + occupiedBytes(file), 0);
       const undo = toType`sojourn restore ${name} --from ${path}`;
       found.push({
         domain,
@@ -136,6 +148,11 @@ function filesOf(folder: string): string[] {
     const target = readlinkSync(path);
     return target.endsWith(`.replaced-${basename(folder)}`) && existsSync(target) ? [target] : [];
   });
+}
+
+/** True for a layer that has another name, so that deleting this one frees nothing. */
+function isSharedLayer(file: string): boolean {
+  return formatOfLayerName(basename(file)) !== undefined && statSync(file).nlink > 1;
 }
 
 function namesIn(folder: string): string[] {

@@ -19,6 +19,11 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { LayerNotes } from "../../../../node/data/domains/layers/layer-notes.ts";
 import { LayerStore } from "../../../../node/data/domains/layers/layer-store.ts";
+import {
+  prepareReplaced,
+  removeReplaced,
+  replacedStates,
+} from "../../../../node/data/restore/replaced-states.ts";
 import { backingOf, readChain } from "../../../../node/hypervisors/backing-chain.ts";
 import { parseXenConfig } from "../../../../node/hypervisors/xen/config.ts";
 import { xlConfig } from "../../../../node/hypervisors/xen/xl-config.ts";
@@ -183,6 +188,24 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
     );
     await expect(alpha.takeOver(top)).rejects.toThrow(reason);
     expect(readdirSync(images)).toEqual(["top.qcow2"]);
+  });
+});
+
+describe.skipIf(!isInstalled("qemu-img"))("the state that a restore replaces", () => {
+  it("has its base images in its folder, which take no space", async () => {
+    const top = overlay("top.qcow2", overlay("box.qcow2"), "qcow2");
+    const record = await alpha.takeOver(top);
+    const { paths, metadata } = alpha;
+    const vbds = await metadata.vbds.list(record.id);
+    const plan = { stamp: "now", disks: [{ present: vbds[0], place: top, isFixed: false }] };
+    const deps = { paths, metadata, hypervisors: new Map() };
+    for (const { from, to } of await prepareReplaced(deps, { plan, record, vbds, reserves: [], atMs: 0 }))
+      renameSync(from, to);
+    const [state] = await replacedStates(paths);
+    qemuImg("compare", "-f", "qcow2", "-F", "raw", join(state!.path, "root.qcow2"), base);
+    expect(state!.bytes).toBeLessThan(MIB);
+    await removeReplaced(state!.path);
+    expect(layersAt(images)).toHaveLength(2);
   });
 });
 
