@@ -1,10 +1,16 @@
 /** Tests the parts of `npm run week` that decide whether it finds a fault, and how it reports one. */
 
-import { afterEach, describe, expect, it, vi } from "vitest";
+import { linkSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { bytesOf, type Contents, differenceOf, stampsOf } from "../../testnet/week/contents.ts";
+import { isInstalled } from "../../testnet/is-installed.ts";
+import { bytesOf, type Contents, differenceOf, stampsOf, UNREADABLE } from "../../testnet/week/contents.ts";
 import { History, includes } from "../../testnet/week/history.ts";
+import { checkBases, checkLayersIn, makeChain } from "../../testnet/week/layers.ts";
 import { remediesIn } from "../../testnet/week/remedies.ts";
+import { readImage } from "../../testnet/week/saved-files.ts";
 import { shrink } from "../../testnet/week/shrink.ts";
 import { lineOf, parseSteps } from "../../testnet/week/steps.ts";
 
@@ -32,6 +38,34 @@ describe("the contents of disks", () => {
     expect(differenceOf(new Map(), root(1))).toBe("block 0 of root has zeroes, not stamp 1");
   });
 });
+
+describe.runIf(["qemu-img", "qemu-io", "as", "ld"].every((tool) => isInstalled(tool)))(
+  "a chain of images",
+  () => {
+    it("is read through all its files, and a changed or lost one is noticed", async () => {
+      const folder = mkdtempSync(join(tmpdir(), "sojourn-chain-"));
+      onTestFinished(() => rmSync(folder, { recursive: true }));
+      const chain = await makeChain(join(folder, "images"));
+      const [base, sha256] = [...chain.bases][0]!;
+      expect(readImage(chain.overlay)).toEqual(chain.stamps);
+      checkBases(chain);
+      checkLayersIn(folder);
+
+      const layer = join(folder, `sojourn-layer-${sha256}.raw`);
+      linkSync(base, layer);
+      checkLayersIn(folder);
+      // Change the last byte of the boot sector's block.
+      writeFileSync(layer, readFileSync(base).fill(1, BLOCK_SIZE_BYTES - 1, BLOCK_SIZE_BYTES));
+      expect(readImage(chain.overlay)).not.toEqual(chain.stamps);
+      expect(() => checkBases(chain)).toThrow("base.img has another SHA-256");
+      expect(() => checkLayersIn(folder)).toThrow(".raw has another SHA-256");
+
+      for (const path of [layer, join(folder, "images", "box.img")]) rmSync(path);
+      expect(() => checkLayersIn(folder)).toThrow("names box.img, which is gone");
+      expect(readImage(chain.overlay)).toEqual(Uint32Array.of(UNREADABLE));
+    });
+  },
+);
 
 describe("the history", () => {
   it("knows which state the disks had at a time, also after an adoption of an older one", () => {

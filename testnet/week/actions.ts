@@ -4,6 +4,7 @@ import type { Action } from "./action.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
 import { FAILOVER_ACTIONS } from "./actions/failover.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
+import { RELEASE_ACTIONS } from "./actions/release.ts";
 import { REPLICATION_ACTIONS } from "./actions/replication.ts";
 import { RESTORE_ACTIONS } from "./actions/restore.ts";
 import { VM_ACTIONS } from "./actions/vm.ts";
@@ -15,4 +16,5 @@ export const ACTIONS: readonly Action[] = [
   ...RESTORE_ACTIONS,
   ...FAILOVER_ACTIONS,
   ...HOST_ACTIONS,
+  ...RELEASE_ACTIONS,
 ];

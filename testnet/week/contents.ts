@@ -9,8 +9,10 @@ import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 /** The stamps of each disk, by the disk's name. Stamp 0 is a block of zeroes. */
 export type Contents = ReadonlyMap<string, Uint32Array>;
 
-/** Stands for a block that the guest cannot have written. */
-const GARBAGE = 0xffff_ffff;
+/** Any other block, such as the boot sector's, has a stamp from here on, which comes from its hash. */
+const GARBAGE = 0x8000_0000;
+/** Stands for an image that `qemu-img` cannot read. */
+export const UNREADABLE = 0x7fff_ffff;
 /** Word n of a block is the stamp times factor n. The first factor is 1, and the others keep it from being compressed. */
 const FACTORS = Uint32Array.from({ length: BLOCK_SIZE_BYTES / 4 }, (_, word) =>
   word === 0 ? 1 : hash("sha256", String(word), "buffer").readUInt32BE() | 1,
@@ -27,11 +29,16 @@ export function stampsOf(image: Buffer): Uint32Array {
   const words = new Int32Array(image.buffer, image.byteOffset, Math.floor(image.length / 4));
   return Uint32Array.from({ length: Math.ceil(image.length / BLOCK_SIZE_BYTES) }, (_, block) => {
     const first = block * FACTORS.length;
-    const stamp = words[first] ?? GARBAGE;
+    const stamp = words[first] ?? 0;
     for (let word = 0; word < FACTORS.length; word++)
-      if (words[first + word] !== Math.imul(stamp, FACTORS[word]!)) return GARBAGE;
+      if (words[first + word] !== Math.imul(stamp, FACTORS[word]!)) return garbageAt(image, block);
     return stamp;
   });
+}
+
+function garbageAt(image: Buffer, block: number): number {
+  const bytes = image.subarray(block * BLOCK_SIZE_BYTES, (block + 1) * BLOCK_SIZE_BYTES);
+  return GARBAGE | hash("sha256", bytes, "buffer").readUInt32BE();
 }
 
 /**
@@ -54,5 +61,6 @@ export function isSame(one: Contents, other: Contents): boolean {
 }
 
 function nameOf(stamp: number): string {
-  return stamp === 0 ? "zeroes" : stamp === GARBAGE ? "garbage" : `stamp ${stamp}`;
+  if (stamp === UNREADABLE) return "nothing that qemu-img can read";
+  return stamp === 0 ? "zeroes" : stamp >= GARBAGE ? "garbage" : `stamp ${stamp}`;
 }

@@ -66,10 +66,13 @@ export async function untilPoint(operator: Operator, host: string, sinceMs: numb
 /** Takes the VM's settings from its host, after they have come from a copy or from a restored folder. */
 export async function adoptSettings(operator: Operator): Promise<void> {
   const { vm, wasThrottled } = operator.model;
-  const { name, memoryBytes, vbds, protection = [], restart } = await operator.show(vm.owner);
+  const { name, memoryBytes, protection = [], restart } = await operator.show(vm.owner);
+  // Only `list` has the size that the guest sees of a qcow2 image.
+  const rows = await operator.site.call(vm.owner, "list", {});
+  const { vbds } = rows.find(({ id }) => id === operator.domain)!;
   vm.name = name;
   vm.memoryBytes = memoryBytes;
-  vm.disks = new Map(vbds.map((vbd) => [vbd.name, vbd.sizeBytes]));
+  vm.disks = new Map(vbds.map((vbd) => [vbd.name, vbd.guestBytes ?? vbd.sizeBytes]));
   vm.schedules = new Map(
     protection.map(({ hostName, everySeconds }) => [
       hostName,

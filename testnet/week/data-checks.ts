@@ -1,16 +1,17 @@
 /** The checks of every step that look at data: nothing is wrong, and nothing is lost. */
 
-import { readdirSync, readFileSync } from "node:fs";
+import { readdirSync } from "node:fs";
 import { join } from "node:path";
 import { messageOf } from "../../protocol/errors.ts";
-import { differenceOf, isSame, stampsOf } from "./contents.ts";
+import { differenceOf, isSame } from "./contents.ts";
 import { filesOf, readPoint } from "./copies.ts";
 import { eventually, Fault } from "./fault.ts";
-import type { Rescued, Saved } from "./model.ts";
+import { checkBases, checkLayersIn } from "./layers.ts";
+import { HOSTS, type Rescued, type Saved } from "./model.ts";
 import type { Operator } from "./operator.ts";
 import type { Reports } from "./report-checks.ts";
-import { readBackup, readExport, type SavedFiles } from "./saved-files.ts";
-import { UNMOUNTED } from "./site.ts";
+import { readBackup, readExport, readImage, type SavedFiles } from "./saved-files.ts";
+import { BACKUP_DISK, UNMOUNTED } from "./site.ts";
 
 /** What `fill` leaves free on a host. It is far below the twentieth that copies have to leave to the guests. */
 export const HOST_LEFT_BYTES: number = 512 << 10;
@@ -18,12 +19,11 @@ export const HOST_LEFT_BYTES: number = 512 << 10;
 export async function checkData(operator: Operator, reports: Reports): Promise<void> {
   const { model, site } = operator;
   await eventually(async () => checkGuests(operator));
+  await checkKeptFiles(operator);
   if (model.hasOwner) {
     const contents = filesOf(reports.get(model.vm.owner)!.detail) ?? new Map();
     model.history.expect(`the VM on ${model.vm.owner}`, contents, [model.history.present]);
   }
-  for (const [path, saved] of model.backups) checkSaved(operator, path, saved, readBackup);
-  for (const [path, saved] of model.exports) checkSaved(operator, path, saved, readExport);
   for (const host of model.up) {
     if (host !== model.vm.owner && !model.tampered.has(host)) await checkReplica(operator, host, reports);
     const free = site.freeBytes(host);
@@ -32,6 +32,19 @@ export async function checkData(operator: Operator, reports: Reports): Promise<v
   }
   for (const rescued of model.rescued)
     if (rescued.host !== model.down) await eventually(() => checkRescued(operator, rescued), 5000);
+}
+
+/** Checks the files that no step may change: base images, layers, backups and exports. */
+export async function checkKeptFiles(operator: Operator): Promise<void> {
+  const { model, site } = operator;
+  if (model.bases !== undefined) {
+    checkBases({ bases: model.bases });
+    // A daemon may delete files while they are listed.
+    for (const disk of [...HOSTS, BACKUP_DISK])
+      await eventually(async () => checkLayersIn(site.path(disk)), 2000);
+  }
+  for (const [path, saved] of model.backups) checkSaved(operator, path, saved, readBackup);
+  for (const [path, saved] of model.exports) checkSaved(operator, path, saved, readExport);
 }
 
 function checkGuests({ site, model }: Operator): void {
@@ -104,6 +117,8 @@ async function checkRescued(operator: Operator, rescued: Rescued): Promise<void>
 
 function imagesIn(dataDir: string): Uint32Array[] {
   return readdirSync(dataDir, { recursive: true, withFileTypes: true })
-    .filter((entry) => entry.isFile() && entry.name.includes(".raw") && !entry.parentPath.includes(UNMOUNTED))
-    .map((entry) => stampsOf(readFileSync(join(entry.parentPath, entry.name))));
+    .filter(
+      (entry) => entry.isFile() && /\.(raw|qcow2)/.test(entry.name) && !entry.parentPath.includes(UNMOUNTED),
+    )
+    .map((entry) => readImage(join(entry.parentPath, entry.name)));
 }

@@ -13,6 +13,8 @@ export const FAULT_KINDS = [
   "backup-damaged",
   "newer-destroyed",
   "disk-filled",
+  "layer-changed",
+  "layer-lost",
   // A report is false.
   "false-place",
   "false-settings",

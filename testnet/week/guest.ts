@@ -1,16 +1,12 @@
-/**
- * Writes for the guest. The VM runs the embedded guest with nothing to do, and this process writes through that guest's
- * own NBD exports. So the model knows every byte, and when it was written.
- */
+/** Decides what the guest writes. So the model knows every byte, and when it was written. */
 
 import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { NbdClient } from "../../storage/nbd/client.ts";
 import { pause, within } from "../waiting.ts";
-import { bytesOf } from "./contents.ts";
 import type { Dice } from "./dice.ts";
 import type { Model } from "./model.ts";
 import type { Site } from "./site.ts";
+import { nbdWriter, serialWriter, type Writer } from "./writers.ts";
 
 export const IDLE_GUEST: string = JSON.stringify({
   fillBytes: 0,
@@ -19,7 +15,6 @@ export const IDLE_GUEST: string = JSON.stringify({
   touchedMemoryBytes: 0,
 });
 
-const RUN_BLOCKS_MAX = 32;
 const WRITE_TIMEOUT_MS = 30_000;
 const BUSY_PAUSE_MS = 40;
 
@@ -48,39 +43,38 @@ export class Guest {
     return result;
   }
 
-  /** Does nothing while the VM is off, or its host's disk is full: its writes would wait there. */
+  /** Writes nothing while the VM is off, or its host's disk is full: its writes would wait there. */
   async #connected(use: (round: () => Promise<void>) => Promise<void>): Promise<void> {
     const { site, model, domain } = this.#deps;
     const { owner } = model.vm;
-    if (!model.isRunning || model.full.has(owner)) return;
-    const { spec } = (await new DomainFolder({ runDir: site.path(owner, "run"), id: domain }).domain())!;
-    const clients = new Map<string, NbdClient>();
+    const [isFull, isOnQemu] = [model.full.has(owner), model.bases !== undefined];
+    // A guest on QEMU ignores its power button until it has booted, so wait for its answer in any case.
+    if (!model.isRunning || (isFull && !isOnQemu)) return;
+    const folder = new DomainFolder({ runDir: site.path(owner, "run"), id: domain });
+    const connecting = isOnQemu ? serialWriter(folder) : nbdWriter(folder);
+    const writer = await within("the guest's answer", connecting, WRITE_TIMEOUT_MS);
     try {
-      for (const { name, socketPath, exportName } of spec.vbds)
-        clients.set(name, await NbdClient.connect({ unixPath: socketPath }, { exportName }));
+      if (isFull) return;
       await use(async () => {
-        for (const [name, client] of clients)
-          await within(`a write to ${name}`, this.#writeRun(name, client), WRITE_TIMEOUT_MS);
+        for (const disk of writer.disks)
+          await within(`a write to ${disk}`, this.#writeRun(disk, writer), WRITE_TIMEOUT_MS);
       });
     } finally {
-      for (const client of clients.values()) client.destroy();
+      writer.close();
     }
   }
 
-  async #writeRun(disk: string, client: NbdClient): Promise<void> {
+  async #writeRun(disk: string, writer: Writer): Promise<void> {
     const { model, dice } = this.#deps;
     const { contents } = model.history.present;
     const stamps = new Uint32Array(model.vm.disks.get(disk)! / BLOCK_SIZE_BYTES);
     stamps.set(contents.get(disk)?.subarray(0, stamps.length) ?? []);
-    const count = 1 + dice.below(RUN_BLOCKS_MAX);
-    const first = dice.below(stamps.length - count + 1);
+    const { first, count } = writer.draw(disk, stamps.length, dice);
     const run = stamps.subarray(first, first + count);
     const isZeroing = dice.chance(0.15) && run.some((stamp) => stamp !== 0);
     for (const block of run.keys()) run[block] = isZeroing ? 0 : ++this.#stamp;
     const sinceMs = Date.now();
-    const offset = first * BLOCK_SIZE_BYTES;
-    if (isZeroing) await client.writeZeroes(offset, count * BLOCK_SIZE_BYTES, { fua: true });
-    else await client.write(offset, bytesOf(run), { fua: true });
+    await writer.write(disk, first, run);
     model.history.wrote(new Map([...contents, [disk, stamps]]), sinceMs);
   }
 }

@@ -13,8 +13,14 @@ type Span = { state: State; fromMs: number; untilMs: number };
 const CLOCK_SLACK_MS = 250;
 
 export class History {
-  readonly #states: State[] = [{ number: 0, contents: new Map(), parent: undefined }];
-  readonly #spans: Span[] = [{ state: this.#states[0]!, fromMs: 0, untilMs: Infinity }];
+  readonly #states: State[];
+  readonly #spans: Span[];
+
+  /** `contents`: the disks before the first write. */
+  constructor(contents: Contents = new Map()) {
+    this.#states = [{ number: 0, contents, parent: undefined }];
+    this.#spans = [{ state: this.#states[0]!, fromMs: 0, untilMs: Infinity }];
+  }
 
   get present(): State {
     return this.#spans.at(-1)!.state;

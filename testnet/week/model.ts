@@ -1,10 +1,13 @@
 /** What the operator may believe after each step. The actions keep it up to date; the checks compare the hosts with it. */
 
 import { History, type State } from "./history.ts";
+import type { Chain } from "./layers.ts";
 
 export const HOSTS: readonly string[] = ["alpha", "beta", "gamma"];
 /** The VM has one of these names at a time. */
 export const NAMES: readonly string[] = ["web", "shop"];
+/** The VM's first disk, which is a qcow2 overlay in a VM on layers. */
+export const ROOT_DISK = "root";
 
 /** `isThrottled`: its bandwidth is so low that no recovery point need arrive. */
 export type Schedule = { everySeconds: number; isThrottled: boolean };
@@ -44,8 +47,12 @@ export type Rescued = {
 };
 
 export class Model {
-  readonly history: History = new History();
+  readonly history: History;
+  /** The files below the VM's first disk; undefined if the VM has no layers. */
+  readonly bases: Chain["bases"] | undefined;
   vm: Vm;
+  /** Sojourn no longer manages the VM, so the week is over. */
+  isReleased = false;
   /** The owner's data folder is older than the VM's arrival there. No host may run the VM until one adopts it. */
   isInDoubt = false;
   /** The host that has no power. There is at most one, so that a majority is always up. */
@@ -65,8 +72,10 @@ export class Model {
   wasThrottled = false;
   rescued: Rescued[] = [];
 
-  constructor(vm: Vm) {
+  constructor(vm: Vm, chain?: Chain) {
     this.vm = vm;
+    this.history = new History(chain && new Map([[ROOT_DISK, chain.stamps]]));
+    this.bases = chain?.bases;
   }
 
   get up(): string[] {

@@ -2,6 +2,7 @@
 
 import type { DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
 import { eventually } from "./fault.ts";
+import { ROOT_DISK } from "./model.ts";
 import type { Operator } from "./operator.ts";
 
 /** An age is computed a moment before this process looks at its own clock. */
@@ -57,7 +58,7 @@ async function checkPage(operator: Operator, host: string): Promise<void> {
 }
 
 function checkList(operator: Operator, where: string, rows: readonly DomainRow[]): void {
-  const { vm, hasOwner, isInDoubt } = operator.model;
+  const { vm, hasOwner, isInDoubt, bases } = operator.model;
   const [row] = rows;
   operator.expect(rows.length === 1, "false-place", `${where} has ${rows.length} VMs`);
   if (row === undefined) return;
@@ -71,11 +72,11 @@ function checkList(operator: Operator, where: string, rows: readonly DomainRow[]
   operator.expect(isPlaced, "false-place", `${says}; the truth is ${state} on ${vm.owner}`);
   // The state `unknown` marks the whole row as old.
   if (!hasOwner) return;
-  const shown = [
-    row.name,
-    row.memoryBytes,
-    ...row.vbds.map(({ name, sizeBytes }) => `${name}=${sizeBytes}`),
-  ].join(" ");
+  // Only `list` on the VM's host says how large the guest finds a qcow2 image. Other reports give the room for its file.
+  const hasOnlyRoom = bases !== undefined && where !== `list on ${vm.owner}`;
+  const sizeOf = ({ name, sizeBytes, guestBytes }: DomainRow["vbds"][number]): number | undefined =>
+    guestBytes ?? (hasOnlyRoom && name === ROOT_DISK ? vm.disks.get(name) : sizeBytes);
+  const shown = [row.name, row.memoryBytes, ...row.vbds.map((vbd) => `${vbd.name}=${sizeOf(vbd)}`)].join(" ");
   const real = [vm.name, vm.memoryBytes, ...[...vm.disks].map(([name, bytes]) => `${name}=${bytes}`)].join(
     " ",
   );

@@ -7,6 +7,7 @@ import { Command, Option } from "commander";
 import { duration, integer } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { buildPackage } from "../executable.ts";
+import { qemuPackages } from "../qemu/packages.ts";
 import { FAULT_KINDS, type FaultKind } from "./fault.ts";
 import { shrink } from "./shrink.ts";
 import { Sites } from "./sites.ts";
@@ -19,6 +20,7 @@ type Options = {
   seed?: string[];
   replay?: string[];
   steps: number;
+  layers?: boolean;
   jobs: number;
   for?: number;
   shrink: boolean;
@@ -43,6 +45,7 @@ const program = new Command("week")
   .option("--seed <n...>", "these seeds instead")
   .option("--replay <file...>", "these lists of steps instead, as a failure prints them")
   .option("--steps <n>", "steps in a week", integer({ min: 1 }), 20)
+  .option("--layers", "the VM runs on QEMU, on an overlay with two base images")
   .option("--jobs <n>", "weeks at a time; a week mostly waits", integer({ min: 1 }), 4)
   .option("--for <duration>", "begin no week after this time", duration)
   .option("--no-shrink", "print a failed week whole")
@@ -70,7 +73,7 @@ function plans(): { name: string; plan: Plan }[] {
     options.seed?.map(integer({ min: 0 })) ??
     Array.from({ length: options.seeds }, (_, index) => options.from + index);
   return seeds.map((seed) => ({
-    name: `seed ${seed}`,
+    name: `seed ${seed}${options.layers ? " with --layers" : ""}`,
     plan: { seed, length: options.steps, without: options.without },
   }));
 }
@@ -116,7 +119,12 @@ async function shorten(failure: Failure, steps: readonly Step[], isTimeOver: () 
 setMaxListeners(0, process);
 const queue = plans();
 const wanted = queue.length;
-const sites = new Sites({ executable: await bundled(), known: new Set(options.known) });
+const qemu = options.layers ? await qemuPackages(join(ROOT, ".cache", "qemu"), say) : undefined;
+const sites = new Sites({
+  executable: await bundled(),
+  ...(qemu && { qemu: qemu.executable }),
+  known: new Set(options.known),
+});
 const startedAtMs = performance.now();
 const failures = new Map<Failure, Step[]>();
 const counts: Record<string, { worked: number; failed: number; asRemedy: number }> = {};

@@ -1,10 +1,13 @@
 /** Reads backup folders and export files as the manual describes them, without the program's own readers. */
 
-import { readFileSync } from "node:fs";
-import { join } from "node:path";
+import { spawnSync } from "node:child_process";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { basename, join } from "node:path";
 import { zstdDecompressSync } from "node:zlib";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { type Contents, stampsOf } from "./contents.ts";
+import { type Contents, stampsOf, UNREADABLE } from "./contents.ts";
+import { checkLayersIn } from "./layers.ts";
 
 /** `at` is the instant that the files name. */
 export type SavedFiles = { contents: Contents; at: string };
@@ -13,8 +16,9 @@ type BackupList = { takenAt?: string; vbds: { name: string; file: string }[] };
 
 type Piece = { vbd: number; runs: Run[]; zeroes: Run[]; isPacked?: boolean; bytes: number };
 type Run = [first: number, count: number];
+type Settings = { qcow2?: string[]; layers?: { sha256: string; format: string; sizeBytes: number }[] };
 type Head = {
-  contents?: { domain: { vbds: { name: string; sizeBytes: number }[] } };
+  contents?: { domain: { config: string; vbds: { name: string; sizeBytes: number }[] } };
   pieces?: Piece[];
   ending?: { atMs: number };
 };
@@ -23,7 +27,26 @@ const PREAMBLE_BYTES = 72;
 const TAG_BYTES = 16;
 
 export function readImages(files: readonly { name: string; path: string }[]): Contents {
-  return new Map(files.map(({ name, path }) => [name, stampsOf(readFileSync(path))]));
+  return new Map(files.map(({ name, path }) => [name, readImage(path)]));
+}
+
+/** Returns what a guest would read from a raw file, or from a qcow2 image with all its backing files. */
+export function readImage(path: string): Uint32Array {
+  if (!basename(path).includes(".qcow2")) return stampsOf(readFileSync(path));
+  return inScratch((folder) => {
+    const flat = join(folder, "flat");
+    const { status } = spawnSync("qemu-img", ["convert", "-U", "-f", "qcow2", "-O", "raw", path, flat]);
+    return status === 0 ? stampsOf(readFileSync(flat)) : Uint32Array.of(UNREADABLE);
+  });
+}
+
+function inScratch<T>(use: (folder: string) => T): T {
+  const folder = mkdtempSync(join(tmpdir(), "sojourn-image-"));
+  try {
+    return use(folder);
+  } finally {
+    rmSync(folder, { recursive: true });
+  }
 }
 
 export function readBackup(folder: string): SavedFiles {
@@ -49,10 +72,19 @@ export function readExport(path: string): SavedFiles {
       at += piece.bytes;
     }
     if (head.ending === undefined) continue;
-    const { vbds } = head.contents!.domain;
-    const images = vbds.map(({ sizeBytes }) => Buffer.alloc(sizeBytes));
+    const { vbds, config } = head.contents!.domain;
+    const { qcow2 = [], layers = [] } = JSON.parse(config) as Settings;
+    const files = [
+      ...vbds.map(({ name }) => `${name}.${qcow2.includes(name) ? "qcow2" : "raw"}`),
+      ...layers.map(({ sha256, format }) => `sojourn-layer-${sha256}.${format}`),
+    ];
+    const images = [...vbds, ...layers].map(({ sizeBytes }) => Buffer.alloc(sizeBytes));
     for (const { piece, data } of pieces) apply(piece, data, images[piece.vbd]!);
-    const contents = new Map(vbds.map(({ name }, index) => [name, stampsOf(images[index]!)]));
+    const contents = inScratch((folder) => {
+      for (const [index, name] of files.entries()) writeFileSync(join(folder, name), images[index]!);
+      checkLayersIn(folder);
+      return readImages(vbds.map(({ name }, index) => ({ name, path: join(folder, files[index]!) })));
+    });
     return { contents, at: new Date(head.ending.atMs).toISOString() };
   }
 }

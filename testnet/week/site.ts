@@ -31,6 +31,8 @@ import { type Output, Terminal } from "./terminal.ts";
 export const BACKUP_DISK = "usb";
 /** The folder of a host's own disk in which the operator has forgotten to mount the backup disk. */
 export const UNMOUNTED = "unmounted";
+/** The folder of the first host's disk with the operator's own images. */
+export const IMAGES = "images";
 
 const DISK_SIZE = "40m";
 const BALLAST = "ballast";
@@ -41,9 +43,13 @@ const CONFIG = {
   membership: { placementExchangeMs: 2000 },
 };
 
+/** `executable` is the `bin.js` of a bundle. With `qemu`, the path of a QEMU, each week has a VM on layers. */
+export type Programs = { executable: string; qemu?: string };
+
 export class Site {
   /** Paths in commands are relative to this folder. It has a folder for each host, and one for the backup disk. */
   folder = "";
+  hasLayers = false;
   readonly #within = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "w"));
   readonly #mounts: string[] = [];
   readonly #tokens = new Map<string, string>();
@@ -54,8 +60,8 @@ export class Site {
   #cluster: Cluster | undefined;
   #terminal: Terminal | undefined;
 
-  /** `executable` is the `bin.js` of a bundle. */
-  async start(executable: string): Promise<void> {
+  async start({ executable, qemu }: Programs): Promise<void> {
+    this.hasLayers = qemu !== undefined;
     process.prependOnceListener("exit", this.#unmountAtExit);
     const place = (name: string): Place => {
       this.folder = join(this.#within, readdirSync(this.#within)[0]!);
@@ -67,7 +73,7 @@ export class Site {
       names: HOSTS,
       within: this.#within,
       build: { executable },
-      config: CONFIG,
+      config: { ...CONFIG, ...(qemu !== undefined && { qemu: { executable: qemu, acceleration: "tcg" } }) },
       env,
       place,
     });
@@ -185,6 +191,13 @@ export class Site {
       for (const path of [this.path(host, UNMOUNTED), this.path(`${host}.saved`)])
         rmSync(path, { recursive: true, force: true });
     }
+  }
+
+  /** Removes the disks that stay after the end of a VM on layers: the operator's own, and released ones. */
+  removeImages(): void {
+    for (const host of HOSTS)
+      for (const path of [this.path(host, IMAGES), this.path(host, "vbds", "released")])
+        rmSync(path, { recursive: true, force: true });
   }
 
   /** Copies the daemons' logs and the transcript to a new folder, and returns its path. */

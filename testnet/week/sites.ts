@@ -1,10 +1,10 @@
 /** Runs weeks on sites that it starts when they are needed, and uses again if a week leaves them as new. */
 
 import type { FaultKind } from "./fault.ts";
-import { Site } from "./site.ts";
+import { type Programs, Site } from "./site.ts";
 import { type Outcome, type Plan, Week } from "./week.ts";
 
-export type SitesOptions = { executable: string; known: ReadonlySet<FaultKind> };
+export type SitesOptions = Programs & { known: ReadonlySet<FaultKind> };
 
 export class Sites {
   /** How many sites were started. */
@@ -35,7 +35,7 @@ export class Sites {
   async #start(): Promise<Site> {
     const site = new Site();
     this.started++;
-    await site.start(this.#options.executable);
+    await site.start(this.#options);
     this.canFill = site.canFill;
     return site;
   }

@@ -1,18 +1,20 @@
 /** One week: creates a VM, carries out steps that a seed draws or a list names, and checks everything after each. */
 
 import { messageOf } from "../../protocol/errors.ts";
+import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { type Action, isUsuallyPossible } from "./action.ts";
 import { ACTIONS } from "./actions.ts";
 import { checkData } from "./data-checks.ts";
 import { Dice } from "./dice.ts";
 import { eventually, Fault, type FaultKind } from "./fault.ts";
 import { IDLE_GUEST } from "./guest.ts";
-import { HOSTS, Model, NAMES } from "./model.ts";
+import { makeChain } from "./layers.ts";
+import { HOSTS, Model, NAMES, ROOT_DISK, type Vm } from "./model.ts";
 import { Operator } from "./operator.ts";
 import type { Remedy } from "./remedies.ts";
 import { checkReports } from "./report-checks.ts";
-import { BACKUP_DISK, type Site } from "./site.ts";
-import { lineOf, OWNER, type Step, step, verbOf } from "./steps.ts";
+import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
+import { command, lineOf, OWNER, type Step, step, verbOf } from "./steps.ts";
 
 /** `without` names commands that are not drawn. */
 type Drawing = { seed: number; length: number; without: readonly string[] };
@@ -52,27 +54,27 @@ export class Week {
 
   /** Creates the VM on the first host. */
   static async begin(site: Site, known: ReadonlySet<FaultKind>): Promise<Week> {
-    const [name, owner, memoryBytes, sizeBytes] = [NAMES[0]!, HOSTS[0]!, 4 << 20, 1 << 20];
-    const vbds = [{ name: "root", sizeBytes }];
-    const { domain } = await site.call(owner, "create", {
-      name,
-      hypervisor: "wasm",
-      memoryBytes,
-      vbds,
-      config: IDLE_GUEST,
-    });
-    const model = new Model({
+    const [name, owner] = [NAMES[0]!, HOSTS[0]!];
+    const chain = site.hasLayers ? await makeChain(site.path(owner, IMAGES)) : undefined;
+    const [memoryBytes, sizeBytes] = chain
+      ? [32 << 20, chain.stamps.length * BLOCK_SIZE_BYTES]
+      : [4 << 20, 1 << 20];
+    const machine = chain
+      ? { hypervisor: "qemu", config: "{}", vbds: [{ name: ROOT_DISK, path: chain.overlay }] }
+      : { hypervisor: "wasm", config: IDLE_GUEST, vbds: [{ name: ROOT_DISK, sizeBytes }] };
+    const { domain } = await site.call(owner, "create", { name, memoryBytes, ...machine });
+    const vm: Vm = {
       name,
       owner,
       state: "running",
       memoryBytes,
-      disks: new Map([["root", sizeBytes]]),
+      disks: new Map([[ROOT_DISK, sizeBytes]]),
       schedules: new Map(),
       hasFailover: false,
       isDrained: false,
       stay: 1,
-    });
-    return new Week(new Operator({ site, model, domain, known }));
+    };
+    return new Week(new Operator({ site, model: new Model(vm, chain), domain, known }));
   }
 
   async run(plan: Plan): Promise<Outcome> {
@@ -98,6 +100,7 @@ export class Week {
       await site.type(host, ["destroy", domain, "--purge", "--only-copy"]);
       await site.type(host, ["purge", domain]);
     }
+    site.removeImages();
     const isEmpty = async (): Promise<boolean> => {
       for (const host of HOSTS) {
         const { wants, counts } = await site.call(host, "status", {});
@@ -109,7 +112,7 @@ export class Week {
     return eventually(isEmpty, 3000).catch(() => false);
   }
 
-  /** Draws each step when the last one is done. In the end, a lost host comes back. */
+  /** Draws each step when the last one is done. In the end, a lost host comes back, and a VM on layers is released. */
   *#drawn({ seed, length, without }: Drawing): Generator<Step> {
     const { model } = this.#operator;
     const dice = new Dice(String(seed));
@@ -139,6 +142,10 @@ export class Week {
       }
     }
     if (model.down !== undefined) yield step(model.down, "boot");
+    if (model.bases === undefined) return;
+    if (model.full.has(model.vm.owner)) yield step(OWNER, "free disk");
+    if (model.isRunning) yield command(OWNER, `stop ${model.vm.name}`);
+    yield command(OWNER, `release ${model.vm.name}`);
   }
 
   /** Skips a step that is not possible now, as in a list from which shrinking has removed others. */
@@ -156,6 +163,7 @@ export class Week {
     operator.lastCode = 0;
     await actionOf(typed)!.run(operator, typed);
     done.code = operator.lastCode;
+    if (operator.model.isReleased) return;
     const reports = await checkReports(operator);
     const printed = [...operator.remedies];
     await checkData(operator, reports);
@@ -206,7 +214,10 @@ export class Week {
 
   #isPossible(typed: Step): boolean {
     const action = actionOf(typed);
-    return action !== undefined && (action.isPossible ?? isUsuallyPossible)(this.#operator.model, typed);
+    const { model } = this.#operator;
+    return (
+      action !== undefined && !model.isReleased && (action.isPossible ?? isUsuallyPossible)(model, typed)
+    );
   }
 }
 

@@ -9,6 +9,9 @@ import { HOSTS, isFast, type Model } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
+/** A small image has its tables in its first five clusters. */
+const QCOW2_DATA_START = 5 << 16;
+
 const protect: Action = {
   verb: "sojourn protect",
   weight: (model) => (!model.hasOwner ? 0 : model.vm.schedules.size === 0 ? 25 : 9),
@@ -108,7 +111,11 @@ const tamper: Action = {
     const path = (await operator.show(host)).vbdFiles?.[0]?.path;
     if (path === undefined || (await operator.replicaOn(host)) === undefined) return;
     const file = openSync(path, "r+");
-    writeSync(file, "written by another program", 40_000);
+    writeSync(
+      file,
+      "written by another program",
+      path.endsWith(".qcow2") ? QCOW2_DATA_START + 40_000 : 40_000,
+    );
     closeSync(file);
     operator.model.tampered.add(host);
   },

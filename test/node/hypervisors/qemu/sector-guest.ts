@@ -1,12 +1,12 @@
 /** A small guest that fits into a boot sector (boot-sector.S), and functions for tests of the `qemu` hypervisor. */
 
-import { execFileSync, spawnSync } from "node:child_process";
+import { spawnSync } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, readFile, rm } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { connect } from "node:net";
-import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { assembleSector } from "../../../../testnet/qemu/boot-sector.ts";
 
 const SOURCE = join(import.meta.dirname, "boot-sector.S");
 /** The path at which `npm run qemu` has unpacked QEMU, if someone has run it. */
@@ -29,17 +29,8 @@ export const QEMU_EXECUTABLE =
 export const HAS_ASSEMBLER = ["as", "ld"].every((tool) => isInstalled(tool));
 
 /** Builds the boot sector with the guest, which has 512 bytes. `grows`: each round also writes to a new part of the disk. */
-export async function bootSector({ grows = false } = {}): Promise<Buffer> {
-  const dir = await mkdtemp(join(tmpdir(), "sojourn-sector-"));
-  try {
-    const [object, sector] = [join(dir, "sector.o"), join(dir, "sector")];
-    execFileSync("as", ["--32", ...(grows ? ["--defsym", "GROWS=1"] : []), "-o", object, SOURCE]);
-    const link = ["-m", "elf_i386", "-Ttext", "0x7c00", "--oformat", "binary"];
-    execFileSync("ld", [...link, "-o", sector, object], { stdio: "ignore" });
-    return await readFile(sector);
-  } finally {
-    await rm(dir, { recursive: true, force: true });
-  }
+export function bootSector({ grows = false } = {}): Promise<Buffer> {
+  return assembleSector(SOURCE, grows ? ["--defsym", "GROWS=1"] : []);
 }
 
 /**
