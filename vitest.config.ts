@@ -1,11 +1,12 @@
 import { availableParallelism } from "node:os";
 import { defineConfig } from "vitest/config";
-import { LONG_TESTS } from "./test/long-tests.ts";
+import { LONG_TESTS, LONGEST_TESTS } from "./test/long-tests.ts";
 
-/** `npm test` runs the first, `npm run test:all` both. A file that is named runs in whichever it belongs to. */
+/** `npm test` runs the first, `npm run test:all` all. A file that is named runs in whichever it belongs to. */
 const PROJECTS = {
   quick: { include: ["test/**/*.test.ts"], exclude: LONG_TESTS },
-  long: { include: LONG_TESTS },
+  long: { include: LONG_TESTS, exclude: LONGEST_TESTS },
+  longest: { include: LONGEST_TESTS },
 };
 
 export default defineConfig({

@@ -1,6 +1,6 @@
 /**
  * The tests that `npm test` leaves out to stay within 2.5 minutes on two cores: they run clusters, QEMUs or other
- * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them, and so does CI.
+ * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them, and CI nearly all.
  */
 export const LONG_TESTS = [
   "test/simulation/points/points.test.ts",
@@ -51,4 +51,11 @@ export const LONG_TESTS = [
   "test/node/hypervisors/libvirt/{managed-domain,installed-domain}.test.ts",
   "test/node/api/http/http.test.ts",
   "test/node/network/mdns.test.ts",
+];
+
+/** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
+export const LONGEST_TESTS = [
+  "test/e2e/{restart,qemu-conditions,domains}.test.ts",
+  "test/interop/systemd.test.ts",
+  "test/page/cluster.test.ts",
 ];

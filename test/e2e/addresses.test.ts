@@ -93,12 +93,18 @@ describe.skipIf(!mayNamespaces())("a host's addresses change", () => {
     await Promise.all([finds(alpha, beta, "fd77::2"), finds(beta, alpha, "fd77::1")]);
     networks.change("alpha", ["addr del 10.213.77.11/24 dev eth0"]);
     networks.change("beta", ["addr del 10.213.77.12/24 dev eth0"]);
-    await until("only IPv6 is left", async () => {
-      const [row] = (await alpha.call("members", {})).filter(({ hostName }) => hostName === "beta");
-      return row?.state === "alive" && !row.addresses.some((each) => each.includes("10.213"))
-        ? true
-        : undefined;
-    });
+    // An old address is gone only when the member list has the new one. The next test needs that, because a host that
+    // starts knows no other addresses.
+    for (const [from, to] of [
+      [alpha, beta],
+      [beta, alpha],
+    ] as const)
+      await until(`${from.name} knows only IPv6 of ${to.name}`, async () => {
+        const row = (await from.call("members", {})).find(({ hostName }) => hostName === to.name);
+        return row?.state === "alive" && !row.addresses.some((each) => each.includes("10.213"))
+          ? true
+          : undefined;
+      });
     await beta.call("migrate", { domain: "web", to: "alpha" });
     await expectUnharmed(alpha, "web");
   });
