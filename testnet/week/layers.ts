@@ -71,7 +71,7 @@ export function checkLayersIn(folder: string): void {
       throw new Fault("layer-changed", `${path} has another SHA-256`);
     // Only the daemon reads points that it has set aside, and it finds their layers beside the VM's disks.
     if (basename(entry.parentPath).startsWith(SET_ASIDE_PREFIX)) continue;
-    const backing = entry.isFile() && entry.name.endsWith(".qcow2") && readQcow2Header(path)?.backing;
+    const backing = entry.name.endsWith(".qcow2") && existsSync(path) && readQcow2Header(path)?.backing;
     if (backing && !existsSync(resolve(dirname(path), backing)))
       throw new Fault("layer-lost", `${path} names ${backing}, which is gone`);
   }
