@@ -76,7 +76,12 @@ export class MigrationService implements MigrationSide {
     const { state } = await hypervisor.status(record.id);
     // A VM that is off has needs too if its manager has settings that belong to a host.
     const hasNeeds = state === "running" || hypervisor.manager !== undefined;
-    return hasNeeds ? hypervisor.compatibility?.needs(record.id) : undefined;
+    if (!hasNeeds) return undefined;
+    // Store the layers of the VM's kernel and CDs first, or the other host would warn that it lacks these files. Ignore
+    // the error: the migration reports it.
+    if (hypervisor.files !== undefined && hypervisor.manager === undefined)
+      await this.#deps.domains.survey(record).catch(() => undefined);
+    return hypervisor.compatibility?.needs(record.id);
   }
 
   async differences({ domain, needs }: Needy): Promise<readonly HostDifference[]> {

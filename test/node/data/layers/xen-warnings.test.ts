@@ -1,0 +1,71 @@
+import { randomUUID } from "node:crypto";
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { expect, it, onTestFinished } from "vitest";
+import { hostPaths } from "../../../../node/config/host-paths.ts";
+import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
+import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
+import {
+  MigrationService,
+  type MigrationServiceDeps,
+} from "../../../../node/data/services/migration-service.ts";
+import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
+import { XenHypervisor } from "../../../../node/hypervisors/xen/xen-hypervisor.ts";
+import { systemClock } from "../../../../node/system/clock.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { recordOf } from "./layer-host.ts";
+
+const ID = randomUUID();
+/** A stand-in for xl, on whose host the VM runs. */
+const XL = `#!/bin/sh
+[ "$1" != list ] || printf '%s\\n' 'Name ID Mem VCPUs State Time(s) UUID Reason-Code Security Label' 'web 7 96 1 -b---- 12.3 ${ID} - -'
+`;
+
+function startHost(name: string) {
+  const folder = mkdtempSync(join(tmpdir(), "sojourn-xen-"));
+  const paths = hostPaths(folder);
+  mkdirSync(paths.kernels, { recursive: true });
+  const xl = join(folder, "xl");
+  writeFileSync(xl, XL, { mode: 0o755 });
+  const host = { xl, configFolder: folder, kernelFolder: paths.kernels, layerFolder: paths.layers };
+  const hypervisor = new XenHypervisor({ runDir: paths.runDir, qmp: new QmpConnections(), host });
+  onTestFinished(() => {
+    hypervisor.close();
+    rmSync(folder, { recursive: true, force: true });
+  });
+  const metadata = new MemoryMetadata();
+  const domains = new HostDomains({
+    self: name,
+    hostName: name,
+    paths,
+    metadata,
+    log: NO_LOG,
+    exports: new ExportRegistry(),
+    clock: systemClock,
+    hypervisors: new Map([["xen", hypervisor]]),
+    changed: () => {},
+    isMoving: () => false,
+    refuseBusy: () => {},
+    attach: (_domain, options) => NbdAttachment.open(options),
+  });
+  return { paths, metadata, service: new MigrationService({ domains } as MigrationServiceDeps) };
+}
+
+it("before a Xen VM's first migration, the destination misses only the files that the source cannot send", async () => {
+  const [alpha, beta] = [startHost("alpha"), startHost("beta")];
+  writeFileSync(join(alpha.paths.kernels, "vmlinuz"), "a kernel");
+  const config = JSON.stringify({ kernel: "vmlinuz", initrd: "deleted" });
+  const record = recordOf({ id: ID, name: "web", hypervisor: "xen", config });
+  await alpha.metadata.journal.commit({ domain: { ...record, vbds: [], state: "running" } });
+  const needs = (await alpha.service.needs(ID))!;
+  const domain = (await alpha.metadata.domains.get(ID))!;
+  expect(await beta.service.differences({ domain, needs })).toEqual([
+    {
+      text: `it has no ${join(beta.paths.kernels, "deleted")}, which the domain's next boot needs`,
+      isFatal: false,
+    },
+  ]);
+});
