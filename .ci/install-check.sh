@@ -8,13 +8,13 @@ PAGE=docs/getting-started.md
 FOLDER=$(mktemp -d)
 trap 'rm -rf "$FOLDER"' EXIT
 
-# Types the page's line `npm install … WORD`, with WHAT in the place of WORD.
+# Types the page's line `npm install …` that has WORD, with WHAT in the place of WORD.
 install() { # NAME WORD WHAT
   local line
-  line=$(grep -oE "npm install [^\`]*$2\b" "$PAGE" | head -1) || { echo "$PAGE has no line that installs $2"; exit 1; }
+  line=$(grep -oE "npm install [^\`]*$2[^\`]*" "$PAGE" | head -1) || { echo "$PAGE has no line that installs $2"; exit 1; }
   echo "$line"
   mkdir "$FOLDER/$1"
-  (cd "$FOLDER/$1" && npm_config_prefix=$PWD npm_config_audit=false npm_config_fund=false ${line%"$2"}"$3")
+  (cd "$FOLDER/$1" && npm_config_prefix=$PWD npm_config_audit=false npm_config_fund=false bash -ec "${line/"$2"/"$3"}")
   # The program brings its own Node for a machine whose Node is older; units of hosts name it by this path.
   "$FOLDER/$1/lib/node_modules/sojourn/node_modules/node/bin/node" --version >/dev/null
 }
