@@ -34,7 +34,8 @@ beforeEach(() => {
     const { execute, arguments: args } = JSON.parse(values.string());
     asked.push(execute);
     before(execute);
-    if (execute === "guest-set-time") lagMs = Math.round(Date.now() - args.time / 1e6);
+    // Nanoseconds since 1970 are too many digits for a number, so they are rounded.
+    if (execute === "guest-set-time") lagMs = Date.now() - Math.round(args.time / 1e6);
     return JSON.stringify({ return: execute === "guest-get-time" ? (Date.now() - lagMs) * 1e6 : {} });
   };
   server.handlers.DOMAIN_AGENT_COMMAND = (values) => [xdr.optionalString(answer(values))];
