@@ -376,7 +376,12 @@ export class XenRun {
     const found = await destination.must(`grep -v ^uuid /etc/xen/sojourn/${this.guest.name}.cfg`);
     // The initramfs that makes logical volumes needs more memory.
     const memory = `memory = ${this.#cluster.hosts[0]!.isDebian ? 112 : 80}`;
-    const config = found.replace(/^name = .*/m, 'name = "byhand"').replace(/^memory = .*/m, memory);
+    const config = found
+      .replace(/^name = .*/m, 'name = "byhand"')
+      .replace(/^memory = .*/m, memory)
+      // The destination's layers are not on the source, where xl would fail before it gets to the disks.
+      .replace(/^kernel = .*/m, 'kernel = "/lab/vmlinuz"')
+      .replace(/^ramdisk = .*/m, 'ramdisk = "/lab/guest-initrd.gz"');
     const said = await Promise.all(
       [source, destination].map(async (host) => {
         const { code, output } = await host.run(
@@ -427,7 +432,7 @@ export class XenRun {
     // A guest without these lines has its kernel on its own disk.
     if (this.#cluster.hasKernels(destination) || output === "") return [];
     const [kernel = "", ramdisk = ""] = output.trim().split("\n");
-    const compared = await destination.run(`cmp /lab/vmlinuz ${kernel} && test -s ${ramdisk}`);
+    const compared = await destination.run(`busybox cmp /lab/vmlinuz ${kernel} && test -s ${ramdisk}`);
     const areLayers = [kernel, ramdisk].every((path) => formatOfLayerName(basename(path)) !== undefined);
     const detail = `${sent}: ${kernel}, ${ramdisk} ${compared.output}`;
     return [check("the kernel and the ramdisk are layers", areLayers && compared.code === 0, detail)];
