@@ -1,6 +1,6 @@
 /** Tests what people are told about fresh copies: how far one is behind, and why. */
 
-import { expect, test } from "vitest";
+import { afterAll, beforeAll, expect, test, vi } from "vitest";
 import { protections } from "../../../node/api/replication/replication-rows.ts";
 import { formatReplica } from "../../../node/cli/list.ts";
 import { formatFreshness, formatPoints, formatProtection } from "../../../node/cli/points.ts";
@@ -9,6 +9,10 @@ import { outrunOf } from "../../../node/data/forecast/outrun-points.ts";
 import type { ReplicaStatus } from "../../../node/ipc/data-side.ts";
 
 const MEGABIT = 125_000;
+
+// The texts have ages and rates in them, so the clock must stand still.
+beforeAll(() => void vi.useFakeTimers({ toFake: ["Date"] }));
+afterAll(() => void vi.useRealTimers());
 
 function rowOf(ageSeconds: number, look: Partial<ReplicaStatus> = {}) {
   const point = { generation: 7, number: 412, atMs: Date.now() - ageSeconds * 1000 };

@@ -71,11 +71,12 @@ it("a host's addresses are tried first, and it is asked to connect only if none 
 
 it("a connection with a nonce that was never issued is closed", async () => {
   const { edge, open } = await pair();
-  await expect(async () => {
-    await edge.dialBack(open.addresses()[0]!, "0".repeat(32));
-    // The other host now gets a nonce that it has not given out. It must end the connection instead of answering.
-    await edge.connections()[0]?.ping();
-  }).rejects.toThrow();
+  const connection = await edge.dial(open.addresses()[0]!);
+  const ended = new Promise((resolve) => connection.onClose(resolve));
+  const channel = await connection.open(DIAL_BACK_PROTOCOL);
+  await channel.send(Buffer.from("0".repeat(32)));
+  await ended;
+  await expect(connection.ping()).rejects.toThrow();
 });
 
 it("a nonce can be used for only one connection", async () => {

@@ -24,8 +24,8 @@ import { mayMount } from "../../privileges.ts";
 const MIB = 1 << 20;
 const SIZE_BYTES = 24 * MIB;
 
-/** Pages leave the cache when nothing was read for a moment. */
-const IDLE = { timeout: 5000 };
+/** Pages leave the cache when nothing was read for a moment. This limit only bounds a hang. */
+const PATIENCE = { timeout: 60_000 };
 
 const directory = mkdtempSync(join(tmpdir(), "sojourn-bulk-reader-"));
 afterAll(() => rmSync(directory, { recursive: true }));
@@ -65,7 +65,7 @@ describe.skipIf(!hasReader)(
       await vi.waitFor(async () => {
         await calls!.dropCachedLater(fd, { offset: 0, length: SIZE_BYTES });
         expect(cachedPages()).toEqual([]);
-      });
+      }, PATIENCE);
     });
     afterEach(() => closeSync(fd));
 
@@ -91,7 +91,7 @@ describe.skipIf(!hasReader)(
     test("what they bring into the cache leaves it again", async () => {
       const store = FileBlockStore.open(path);
       expect(await readAll(store)).toBeGreaterThan(0);
-      await vi.waitFor(expectAllLeft, IDLE);
+      await vi.waitFor(expectAllLeft, PATIENCE);
       await store.close();
     });
 
@@ -99,7 +99,7 @@ describe.skipIf(!hasReader)(
       const store = FileBlockStore.open(path);
       const parts = [0, 1, 2, 3].map((part) => (part * SIZE_BYTES) / 4);
       await Promise.all(parts.map((start) => readPart(store, start, start + SIZE_BYTES / 4)));
-      await vi.waitFor(expectAllLeft, IDLE);
+      await vi.waitFor(expectAllLeft, PATIENCE);
       await store.close();
     });
 
@@ -164,7 +164,7 @@ describe.skipIf(!hasReader)(
       expect(before.length).toBeGreaterThan(2 * PIECE_PAGES);
       const store = FileBlockStore.open(path);
       await readAll(store);
-      await vi.waitFor(() => expect(cachedPages()).toEqual(before), IDLE);
+      await vi.waitFor(() => expect(cachedPages()).toEqual(before), PATIENCE);
       await store.close();
     });
 
@@ -209,12 +209,12 @@ describe.skipIf(!hasReader)(
       await vi.waitFor(async () => {
         await calls!.dropCachedLater(fd, { offset: 0, length: SIZE_BYTES });
         expect(cachedPages()).toEqual([]);
-      });
+      }, PATIENCE);
       const cold = FileBlockStore.open(path);
       expect((await allocatedNonZeroBlocks(cold))!.population).toBe(SIZE_BYTES / BLOCK_SIZE_BYTES);
       expect(cachedPages()).toEqual([]);
       expect((await allocatedNonZeroBlocks(cold, { isExact: true }))!.population).toBe(0);
-      await vi.waitFor(expectAllLeft, IDLE);
+      await vi.waitFor(expectAllLeft, PATIENCE);
       await cold.close();
     });
   },

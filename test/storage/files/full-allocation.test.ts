@@ -77,7 +77,8 @@ describe("when thin files get all of their disk space", () => {
       execFileSync("cp", ["--reflink=always", file.path, copy.path]);
       const ballast = disk().fill(16 * MIB);
       expect(await allocateInFull([copy], always)).toMatchObject({ kind: "full", missingBytes: 16 * MIB });
-      rmSync(ballast);
+      // XFS frees the space of a removed file later, in the background. That of a truncated file is free at once.
+      truncateSync(ballast, 0);
       expect(await allocateInFull([copy], always)).toBeUndefined();
       expect(readFileSync(copy.path).equals(readFileSync(file.path))).toBe(true);
       disk().fill();

@@ -44,6 +44,8 @@ function noteOn(log: Log): GossipOptions["onOffence"] {
 
 export type LogLine = { level: string; message: string } & Record<string, unknown>;
 
+type GossipHostDeps = { folder: string; dialTimeoutMs: number; store?: MemoryStore };
+
 export class GossipHost {
   readonly name: string;
   readonly privateKey: Ed25519PrivateKey;
@@ -63,7 +65,7 @@ export class GossipHost {
   aheadMs = 0;
   #isStopped = false;
 
-  constructor(name: string, privateKey: Ed25519PrivateKey, deps: { folder: string; store?: MemoryStore }) {
+  constructor(name: string, privateKey: Ed25519PrivateKey, deps: GossipHostDeps) {
     this.name = name;
     this.privateKey = privateKey;
     this.id = peerIdFromPrivateKey(privateKey).toString();
@@ -81,7 +83,7 @@ export class GossipHost {
       { privateKey, log },
       { role: "control", listen: ["/ip4/127.0.0.1/tcp/0"], gossip: { onOffence: noteOn(log) } },
     );
-    this.links = new Links({ network: this.network, clock }, { dialTimeoutMs: 1000 });
+    this.links = new Links({ network: this.network, clock }, { dialTimeoutMs: deps.dialTimeoutMs });
     this.store = deps.store ?? new MemoryStore();
     this.metadata = new MemoryMetadata(this.store);
     this.sign = hostSigner(privateKey);
@@ -179,13 +181,21 @@ export class GossipHost {
 
 export class GossipHosts {
   readonly hosts: GossipHost[] = [];
+  readonly #dialTimeoutMs: number;
   #folder = "";
+
+  constructor({ dialTimeoutMs = 1000 } = {}) {
+    this.#dialTimeoutMs = dialTimeoutMs;
+  }
 
   async make(count: number): Promise<GossipHost[]> {
     this.#folder = await mkdtemp(join(tmpdir(), "sojourn-gossip-"));
     for (let index = 0; index < count; index++) {
       this.hosts.push(
-        new GossipHost(`host-${index}`, await generateKeyPair("Ed25519"), { folder: this.#folder }),
+        new GossipHost(`host-${index}`, await generateKeyPair("Ed25519"), {
+          folder: this.#folder,
+          dialTimeoutMs: this.#dialTimeoutMs,
+        }),
       );
     }
     for (const host of this.hosts) await host.listen();
@@ -194,7 +204,11 @@ export class GossipHosts {
 
   /** Starts a host again after it was stopped: with the same key, the same folder and the contents of its disk. */
   async again(host: GossipHost, store: MemoryStore): Promise<GossipHost> {
-    const next = new GossipHost(host.name, host.privateKey, { folder: this.#folder, store });
+    const next = new GossipHost(host.name, host.privateKey, {
+      folder: this.#folder,
+      dialTimeoutMs: this.#dialTimeoutMs,
+      store,
+    });
     await next.listen();
     this.hosts[this.hosts.indexOf(host)] = next;
     return next;

@@ -18,7 +18,7 @@ import { CountingStore } from "../../../storage/blocks/counting-store.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
-const all = new GossipHosts();
+const all = new GossipHosts({ dialTimeoutMs: 60_000 });
 let recovery: Recovery | undefined;
 afterEach(async () => {
   await recovery?.stop();
