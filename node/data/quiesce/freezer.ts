@@ -27,6 +27,8 @@ export type FreezeTimes = {
   frozenMs: number;
   /** The timeout of a simple request to the agent. */
   answerMs: number;
+  /** How long a caller waits for the agent to confirm a thaw. The thaw goes on after that. */
+  confirmMs: number;
   /** The timeout of a freeze or a thaw. After it, the thaw is requested over a new connection. */
   workMs: number;
   /** The pause between two attempts to thaw. */
@@ -37,7 +39,13 @@ export type FreezeTimes = {
 export type Quiesced<T> = { result: T; notFrozen: string | undefined };
 
 /** Users are promised a freeze of two seconds at most. `frozenMs` is shorter, to leave time for the thaw. */
-const TIMES: FreezeTimes = { frozenMs: 1_700, answerMs: 5_000, workMs: 20_000, retryMs: 1_000 };
+const TIMES: FreezeTimes = {
+  frozenMs: 1_700,
+  answerMs: 5_000,
+  confirmMs: 5_000,
+  workMs: 20_000,
+  retryMs: 1_000,
+};
 
 const AgentInfo = z.object({
   supported_commands: z.array(z.object({ name: z.string(), enabled: z.boolean() })),
@@ -88,7 +96,7 @@ export class Freezer {
    * anyway. Rejects only if `cut` does.
    */
   async around<T>(domain: AgentDomain, cut: () => Promise<T>): Promise<Quiesced<T>> {
-    const { frozenMs, workMs, answerMs } = this.#times;
+    const { frozenMs, workMs, confirmMs } = this.#times;
     const agent = await this.#prepare(domain).catch(messageOf);
     if (typeof agent === "string") return { result: await cut(), notFrozen: agent };
     const freezing = agent.ask("guest-fsfreeze-freeze", workMs).then(problemOfCount, messageOf);
@@ -111,7 +119,7 @@ export class Freezer {
       clearTimeout(timer);
       over.resolve(late);
     }
-    const unconfirmed = pause(answerMs, "its guest agent has not confirmed the thaw", { ref: false });
+    const unconfirmed = pause(confirmMs, "its guest agent has not confirmed the thaw", { ref: false });
     const afterwards = await Promise.race([thawing, unconfirmed]);
     return { result, notFrozen: problem ?? afterwards };
   }
@@ -120,7 +128,7 @@ export class Freezer {
   async isThawedSoon(domain: string): Promise<boolean> {
     const thawed = this.#frozen.get(domain)?.promise;
     if (thawed !== undefined)
-      await Promise.race([thawed, pause(this.#times.answerMs, undefined, { ref: false })]);
+      await Promise.race([thawed, pause(this.#times.confirmMs, undefined, { ref: false })]);
     return !this.#frozen.has(domain);
   }
 

@@ -57,7 +57,7 @@ it.skipIf(!mayCapThreads()).each(["daemon", "shell"])(
     const child = spawn("sh", ["-c", "read _; while :; do :; done"], { stdio: ["pipe", "ignore", "ignore"] });
     await once(child, "spawn");
     const pid = child.pid!;
-    const group = await threadGroupOf(pid, { name: "test", threads: [pid] });
+    const group = await threadGroupOf(pid, { name: "capped", threads: [pid] });
     onTestFinished(async () => {
       child.kill("SIGKILL");
       await uncapThreads(group);
@@ -111,13 +111,11 @@ describe("a Xen guest with a cap of its own", () => {
 
   it("gets its own cap back from the guard if that is told to end", async () => {
     await newCap().set(ID, WISH);
-    const [guard] = guards();
-    await until(
-      "it waits",
-      async () =>
-        /SigCgt:\s*\w*[4-7c-f]\w{3}\n/.test(readFileSync(`/proc/${guard}/status`, "utf8")) || undefined,
-    );
-    process.kill(guard!, "SIGTERM");
+    const guard = await until("the guard runs", () => guards()[0]);
+    // It must catch SIGTERM, and sleep in `read`: a signal between these two steps would not wake it.
+    const isWaiting = /State:\s*S.*SigCgt:\s*\w*[4-7c-f]\w{3}\n/s;
+    await until("it waits", () => isWaiting.test(readFileSync(`/proc/${guard}/status`, "utf8")) || undefined);
+    process.kill(guard, "SIGTERM");
     await until("the cap is lifted", async () => capOf() === 80 || undefined);
   });
 

@@ -58,7 +58,7 @@ describe.skipIf(!canDrop)("the page cache (needs fincore, and its files on a dis
     await copy.arrive(copies, 10, 1);
     expect(copy.cachedBlocks()).toBeGreaterThanOrEqual(64 * 32);
     await copies.flush();
-    await vi.waitFor(() => expect(copy.cachedBlocks()).toBe(0));
+    await expect.poll(() => copy.cachedBlocks()).toBe(0);
     for (const block of [5, 700, 3000]) await copy.arrive(copies, block, 1);
     await copies.flush();
     await copies.close();

@@ -2,7 +2,7 @@ import { execFileSync } from "node:child_process";
 import { chmod, mkdir, mkdtemp, readFile, rm, stat, symlink, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { type HookFacts, Hooks } from "../../../../node/data/hooks/hooks.ts";
 import { createLog } from "../../../../node/system/log.ts";
 import { until } from "../../../../testnet/waiting.ts";
@@ -157,9 +157,15 @@ describe("when the daemon runs a hook", () => {
 
   it("a hook that hangs is ended after its time limit, together with what it started", async () => {
     await install("pre-freeze", `sleep 1000 & echo $! > ${folder}/child; wait`);
-    const result = await hooks(2000).run("pre-freeze", FACTS);
-    expect(result).toEqual({ outcome: "failed", reason: "it did not end within 2000 ms" });
+    execFileSync("mkfifo", [join(folder, "child")]);
+    // The time limit passes only when the hook has started its child.
+    vi.useFakeTimers({ toFake: ["setTimeout", "clearTimeout"] });
+    onTestFinished(() => void vi.useRealTimers());
+    const result = hooks(2000).run("pre-freeze", FACTS);
     const child = Number(await readFile(join(folder, "child"), "utf8"));
+    vi.advanceTimersByTime(2000);
+    vi.useRealTimers();
+    expect(await result).toEqual({ outcome: "failed", reason: "it did not end within 2000 ms" });
     await until("what the hook started is dead, or a zombie that nobody has waited for", async () => {
       const stat = await readFile(`/proc/${child}/stat`, "latin1").catch(() => "x (x) X");
       return /^[ZX]/.test(stat.slice(stat.lastIndexOf(")") + 2)) ? true : undefined;
@@ -170,7 +176,7 @@ describe("when the daemon runs a hook", () => {
     "a hook is done when it ends, and its `%s &` runs on",
     async (line) => {
       await install("pre-freeze", `${line} & echo $! > ${folder}/child; echo the tunnel is up`);
-      const result = await hooks(2000).run("pre-freeze", FACTS);
+      const result = await hooks().run("pre-freeze", FACTS);
       // Throws if the process has ended.
       process.kill(Number(await readFile(join(folder, "child"), "utf8")));
       expect(result).toEqual({ outcome: "done" });

@@ -1,4 +1,4 @@
-import { afterEach, beforeEach, describe, expect, test, vi } from "vitest";
+import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { HopReport } from "../../../../node/contract/api.ts";
 import type { MigrationPlace } from "../../../../node/data/migration/migration-place.ts";
 import { type BegunMigration, MigrationQueue } from "../../../../node/data/migration/migration-queue.ts";
@@ -63,8 +63,8 @@ describe("if a host has many migrations", () => {
     expect(queue.domains).toEqual(["e", "c", "d"]);
     expect(await stored()).toEqual(["e", "c", "d"]);
     end("a");
-    await vi.waitFor(() => expect(atWork()).toEqual(["b", "e"]));
-    await vi.waitFor(async () => expect(await stored()).toEqual(["c", "d"]));
+    await expect.poll(atWork).toEqual(["b", "e"]);
+    await expect.poll(stored).toEqual(["c", "d"]);
   });
 
   test("a domain has one migration at a time, and a second request waits for the same one", async () => {
@@ -78,7 +78,7 @@ describe("if a host has many migrations", () => {
     await enter("d", { to: "gamma" });
     begun[0]!.isResting = true;
     queue.look();
-    await vi.waitFor(() => expect(atWork()).toEqual(["a", "b", "d"]));
+    await expect.poll(atWork).toEqual(["a", "b", "d"]);
     expect(queue.domains).toEqual(["c"]);
   });
 
@@ -90,7 +90,7 @@ describe("if a host has many migrations", () => {
     expect(queue.domains).toEqual(["b", "c"]);
     expect(refused.record.migration).not.toBe(migration);
     end("a");
-    await vi.waitFor(() => expect(atWork()).toEqual(["b", "c"]));
+    await expect.poll(atWork).toEqual(["b", "c"]);
   });
 
   test("a waiting migration that is cancelled ends with the reason for its caller", async () => {
@@ -114,9 +114,9 @@ describe("if a host has many migrations", () => {
       const released = record.domain === "c" ? certain.promise : Promise.resolve();
       queue.restore(record, { domain: record.domain, to: "beta" }, released);
     }
-    await vi.waitFor(() => expect(atWork()).toEqual(["d"]));
+    await expect.poll(atWork).toEqual(["d"]);
     certain.resolve();
-    await vi.waitFor(() => expect(atWork()).toEqual(["d", "c"]));
+    await expect.poll(atWork).toEqual(["d", "c"]);
   });
 
   test("a waiting migration keeps its bandwidth limit, even as an earlier version has stored it", async () => {

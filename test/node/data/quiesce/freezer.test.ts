@@ -61,7 +61,7 @@ function freezer(times: Partial<FreezeTimes> = {}): Freezer {
   const metadata = { domains: { get: async () => web } };
   const faults = new FaultPoints({ enabled: false });
   const parts = { runDir, metadata, faults, log: NO_LOG, libvirt: new Libvirt(runDir) };
-  return new Freezer(parts, { frozenMs: 60_000, answerMs: 60_000, retryMs: 1, ...times });
+  return new Freezer(parts, { frozenMs: 60_000, answerMs: 60_000, confirmMs: 60_000, retryMs: 1, ...times });
 }
 
 function untilAsked(wanted: string): Promise<void> {
@@ -120,7 +120,7 @@ test("the cut does not wait for a slow freeze, and the thaw follows that", async
 test("a guest counts as thawed only when the agent has confirmed it, also after the cut has returned", async () => {
   const slow = Promise.withResolvers<void>();
   agent.before = (command) => (command === "freeze" ? slow.promise : undefined);
-  const impatient = freezer({ frozenMs: 20, answerMs: 300 });
+  const impatient = freezer({ frozenMs: 20, confirmMs: 300 });
   await impatient.around(web, async () => 1);
   expect(await impatient.isThawedSoon(web.id)).toBe(false);
   slow.resolve();
@@ -229,7 +229,7 @@ describe("a domain of libvirt", () => {
     ["saved to a file", 5, 5],
   ])("that is %s between freeze and thaw is thawed when it runs again", async (_, state, reason) => {
     hasState(state, reason);
-    const impatient = freezer({ answerMs: 300 });
+    const impatient = freezer({ confirmMs: 300 });
     const { notFrozen } = await impatient.around(domain, async () => void (refusal = notRunning));
     expect([notFrozen, isFrozen, isNoted()]).toEqual([
       "its guest agent has not confirmed the thaw",
@@ -248,7 +248,7 @@ describe("a domain of libvirt", () => {
   });
 
   test("cannot delay its snapshot, or pass for ended, by the words of its agent", async () => {
-    const patient = freezer({ answerMs: 300 });
+    const patient = freezer();
     const words = `failed to connect to the hypervisor; domain is not running${"!".repeat(5_000)}`;
     await patient.around(domain, async () => undefined);
     refusal = new LibvirtError(words, 1);
@@ -257,7 +257,8 @@ describe("a domain of libvirt", () => {
     expect(notFrozen).toMatch(/^libvirt says: failed to connect.{0,200}$/);
     expect(libvirt.calls.slice(before)).toEqual(["DOMAIN_AGENT_COMMAND"]);
     refusal = undefined;
-    await patient.around(domain, async () => void (refusal = new LibvirtError(words, 1)));
+    const impatient = freezer({ confirmMs: 300 });
+    await impatient.around(domain, async () => void (refusal = new LibvirtError(words, 1)));
     expect(isNoted()).toBe(true);
     refusal = undefined;
     await expect.poll(() => isFrozen, { timeout: 60_000 }).toBe(false);

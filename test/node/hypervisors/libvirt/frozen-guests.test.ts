@@ -3,7 +3,7 @@
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FrozenGuests } from "../../../../node/hypervisors/libvirt/frozen-guests.ts";
@@ -53,16 +53,16 @@ describe("a frozen guest of libvirt", () => {
   it("ends when it is resumed, also if an earlier process has frozen it", async () => {
     await frozen.watchLeft();
     await resume();
-    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
+    await expect.poll(() => host.answer("asked")).toContain(`destroy ${UUID}`);
   });
 
   it("is watched as soon as libvirt answers, if it did not when this process started", async () => {
     host.disconnectAt("list");
     await frozen.watchLeft();
     host.recover("list");
-    await vi.waitFor(() => expect(host.answer("asked")).toContain("query-status"), 20_000);
+    await expect.poll(() => host.answer("asked")).toContain("query-status");
     await resume();
-    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
+    await expect.poll(() => host.answer("asked")).toContain(`destroy ${UUID}`);
   });
 
   it("counts as lost when its QEMU ends", async () => {
@@ -79,13 +79,13 @@ describe("a frozen guest of libvirt", () => {
     host.server.stop();
     await new Promise((resolve) => lease.client.onLoss(resolve));
     host.server.start();
-    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 20_000);
+    await expect.poll(() => host.answer("asked")).toContain(`destroy ${UUID}`);
   });
 
   it("ends if it was resumed before the watch began", async () => {
     host.giveQemu(UUID, { "query-status": { return: { status: "running" } } });
     await frozen.watch(UUID);
-    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 5_000);
+    await expect.poll(() => host.answer("asked")).toContain(`destroy ${UUID}`);
   });
 
   it("is watched again after libvirt has failed to reach its QEMU", async () => {
@@ -94,7 +94,7 @@ describe("a frozen guest of libvirt", () => {
     await frozen.watch(UUID);
     host.giveQemu(UUID, { "query-status": { return: { status: "running" } } });
     host.recover("qemu-monitor-command");
-    await vi.waitFor(() => expect(host.answer("asked")).toContain(`destroy ${UUID}`), 5_000);
+    await expect.poll(() => host.answer("asked")).toContain(`destroy ${UUID}`);
   });
 
   it("runs on once Sojourn has let it, or its domain is here again", async () => {
