@@ -16,9 +16,13 @@ const NEW_DENIALS =
   "journalctl -q -o cat --cursor-file=/var/lib/lab-cursor _TRANSPORT=kernel _TRANSPORT=audit >/run/lab-journal && " +
   "{ grep 'apparmor=\"DENIED\"' /run/lab-journal || true; }";
 
-/** Debian 12 denies this at each start of a guest with a TPM, also one that Sojourn does not know. */
-const DEBIANS_OWN =
-  /operation="open" .* name="\/etc\/ssl\/openssl\.cnf" pid=\d+ comm="swtpm" requested_mask="r"/;
+/** Debian denies these also to guests that Sojourn does not know. */
+const DEBIANS_OWN = [
+  // Debian 12, at each start of a guest with a TPM.
+  /operation="open" .* name="\/etc\/ssl\/openssl\.cnf" pid=\d+ comm="swtpm" requested_mask="r"/,
+  // Debian 13, whenever QEMU opens a logical volume.
+  /operation="open" .* name="\/sys\/devices\/virtual\/block\/dm-\d+\/queue\/zoned" .* requested_mask="r"/,
+];
 
 /** Remembers the files that libvirt has made on this host and that are not known yet. They count for both hosts. */
 export async function rememberFiles(lab: Lab, host: KvmHost): Promise<void> {
@@ -30,7 +34,7 @@ export async function audit(lab: Lab, step: string): Promise<void> {
   await lab.onBoth(async (host) => {
     if (!host.isOn) return;
     const lines = (await host.must(NEW_DENIALS)).split("\n");
-    const denials = lines.filter((line) => !DEBIANS_OWN.test(line)).join("\n");
+    const denials = lines.filter((line) => !DEBIANS_OWN.some((own) => own.test(line))).join("\n");
     lab.expect(`${step}: AppArmor has denied nothing on ${host.name}`, denials === "", denials);
     const worse = changesForTheWorse(reference(lab), await listFiles(host));
     lab.expect(`${step}: libvirt's files on ${host.name}`, worse.length === 0, worse.join("; "));
