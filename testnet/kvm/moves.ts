@@ -65,7 +65,11 @@ export async function travelOnNetwork(lab: Lab): Promise<void> {
     const label = await db.label(away);
     lab.expect("network: db is confined by AppArmor", label.endsWith("(enforce)"), label);
     await away.must("systemctl restart sojourn");
-    await expectAnswer("network: after the daemon's restart");
+    await expectAnswer("network: during the daemon's restart");
+    await untilOnHost(
+      `${away.name}'s daemon answers`,
+      async () => (await away.run("sojourn list")).code === 0,
+    );
     expectOnlyChanges(lab, "network", await typeMigrate(lab, db, away));
     await expectAnswer("network: at home again");
   } finally {
