@@ -3,7 +3,7 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync } from "node:fs";
-import { mkdtemp, writeFile } from "node:fs/promises";
+import { mkdtemp, readFile, writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { promisify } from "node:util";
 import { insist, SLOW_HOST_SETTINGS, untilOnHost } from "../nested-host.ts";
@@ -20,8 +20,10 @@ export async function withWitness(lab: Lab, work: (name: string) => Promise<void
   const sojourn = (...args: string[]) => lab.network.inside([...PROGRAM, ...args, "--data-dir", dataDir]);
   const { token } = JSON.parse(await lab.hosts[0].must("sojourn invite --json")) as { token: string };
   const listen = ["--listen", `${address}:4701`, "--data-listen", `${address}:4702`];
-  await writeFile(join(dataDir, "config.json"), JSON.stringify(SLOW_HOST_SETTINGS), { mode: 0o600 });
   await insist(lab.say, () => promisify(execFile)(...sojourn("join", token, "--name", name, ...listen)));
+  const configFile = join(dataDir, "config.json");
+  const config = JSON.parse(await readFile(configFile, "utf8")) as object;
+  await writeFile(configFile, JSON.stringify({ ...config, ...SLOW_HOST_SETTINGS }));
   const log = openSync(`${dataDir}.log`, "a");
   const daemon = spawn(...sojourn("up"), { stdio: ["ignore", log, log] });
   closeSync(log);
