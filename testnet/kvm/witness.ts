@@ -22,8 +22,9 @@ export async function withWitness(lab: Lab, work: (name: string) => Promise<void
   const listen = ["--listen", `${address}:4701`, "--data-listen", `${address}:4702`];
   await insist(lab.say, () => promisify(execFile)(...sojourn("join", token, "--name", name, ...listen)));
   const configFile = join(dataDir, "config.json");
-  const config = JSON.parse(await readFile(configFile, "utf8")) as object;
-  await writeFile(configFile, JSON.stringify({ ...config, ...SLOW_HOST_SETTINGS }));
+  // The file has comments, so the settings go in as text, behind its opening brace.
+  const opening = `${JSON.stringify(SLOW_HOST_SETTINGS).slice(0, -1)},`;
+  await writeFile(configFile, (await readFile(configFile, "utf8")).replace(/^\{/m, opening));
   const log = openSync(`${dataDir}.log`, "a");
   const daemon = spawn(...sojourn("up"), { stdio: ["ignore", log, log] });
   closeSync(log);
