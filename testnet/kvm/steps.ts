@@ -283,7 +283,8 @@ async function rebootWithDrain(lab: Lab): Promise<void> {
   );
   const watched = await watch(lab, [host]);
   await host.shutDownForReboot();
-  await together([host.boot(), expectRanOn(lab, watched, "drain", refuge)]);
+  await host.boot();
+  await expectRanOn(lab, watched, "drain", refuge);
   await expectDrainedFirst(lab, host, "drain");
   await host.must("rm /etc/default/sojourn");
 }
