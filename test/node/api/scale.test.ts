@@ -162,7 +162,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
         view: () => undefined,
       },
       reach: { wayTo: () => undefined },
-      networks: { all: () => [] },
+      networks: { all: () => [], isBeyondRouter: () => false },
       peers: {
         views: () => hosts.map((host) => ({ host, hostName: host, addresses: [] })),
         ask: async (host: string) => {
