@@ -126,7 +126,10 @@ export class PlacementTable {
    * first. More than one claim is a conflict.
    */
   claims(domain: string): readonly Placement[] {
-    const claims = [...(this.#domains.get(domain)?.values() ?? [])].map(({ placement }) => placement);
+    const claims: Placement[] = [];
+    for (const { placement } of this.#domains.get(domain)?.values() ?? []) claims.push(placement);
+    // `status` asks this of every VM, and most have one claim.
+    if (claims.length < 2) return claims;
     return claims.sort((a, b) => b.generation - a.generation || (a.host < b.host ? -1 : 1));
   }
 

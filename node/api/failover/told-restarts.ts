@@ -30,7 +30,9 @@ export async function withToldRestarts<Row extends DomainRow>(
   const isLost = (host: string): boolean =>
     host !== self &&
     (membership.statusOf(host) !== "alive" || deps.cluster.list()?.revoked().has(host) === true);
-  const orphans = rows.filter(({ host, restart }) => restart === undefined && isLost(host));
+  const lost = new Set([...new Set(rows.map(({ host }) => host))].filter(isLost));
+  if (lost.size === 0) return [...rows];
+  const orphans = rows.filter(({ host, restart }) => restart === undefined && lost.has(host));
   const asked = [...Map.groupBy(orphans, ({ host }) => host)].flatMap(([owner, ofOwner]) => {
     const replicas = ofOwner.flatMap(({ id }) => placements.view(id)?.claim.replicas ?? []);
     const hosts = new Set(replicas.map(({ host }) => host).filter((host) => host !== self && !isLost(host)));

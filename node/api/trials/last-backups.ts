@@ -101,8 +101,10 @@ class LastBackups {
   async of(isWanted: (vm: KnownVm) => boolean): Promise<LastBackup[]> {
     const { self, membership } = this.#deps;
     const vms = this.#vms().filter(isWanted);
-    const ownFirst = vms.toSorted((one, other) => Number(other.host === self) - Number(one.host === self));
-    const hosts = [...new Set(ownFirst.flatMap(({ hosts }) => hosts))]
+    const ownFirst = new Set<string>();
+    for (const vm of [...vms.filter(({ host }) => host === self), ...vms])
+      for (const host of vm.hosts) ownFirst.add(host);
+    const hosts = [...ownFirst]
       .filter((host) => host !== self && membership.statusOf(host) === "alive")
       .slice(0, HOSTS_MAX);
     const waited = new AbortController();

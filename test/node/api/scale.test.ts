@@ -31,7 +31,8 @@ test("`status` over 1000 hosts and 10,000 domains takes less than 100 ms of proc
     caller: { kind: "user", name: "anna" },
   } as const;
   const cpuMs: number[] = [];
-  for (let round = 0; round < 5; round++) {
+  // The first rounds also count the threads that compile the code.
+  for (let round = 0; round < 15; round++) {
     const before = process.cpuUsage();
     const { counts } = await handlers.status({}, call);
     const { user, system } = process.cpuUsage(before);
