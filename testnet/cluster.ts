@@ -113,7 +113,11 @@ export class Cluster {
     try {
       return await form(folder, options);
     } catch (error) {
-      removeCluster(folder);
+      try {
+        removeCluster(folder);
+      } catch {
+        // The caller may have mounted something there, and needs to know why the cluster did not start.
+      }
       throw error;
     }
   }

@@ -10,13 +10,17 @@ import { createServer } from "node:net";
 const FIRST = 20_000;
 const LAST = 32_000;
 const TRIES_MAX = 1000;
+/** A port is still free until its daemon listens. Clusters that start side by side must not get the same one. */
+const given = new Set<number>();
 
 export async function freePorts(count: number): Promise<number[]> {
   const ports = new Set<number>();
   for (let left = TRIES_MAX; ports.size < count; left--) {
     if (left === 0) throw new Error(`no ${count} ports from ${FIRST} to ${LAST} are free on 127.0.0.1`);
     const port = randomInt(FIRST, LAST);
-    if (!ports.has(port) && (await isFree(port))) ports.add(port);
+    if (given.has(port)) continue;
+    given.add(port);
+    if (await isFree(port)) ports.add(port);
   }
   return [...ports];
 }
