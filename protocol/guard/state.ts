@@ -103,8 +103,8 @@ export type Facts = {
   /** The destination of a migration from here, from just before the guest is frozen until the migration is over. */
   readonly movingTo: HostId | undefined;
   /**
-   * False if this host cannot run the VM under a lease, for example because leases do not reach its fencing process. It
-   * then asks for no lease, so that another host takes over.
+   * False if this host cannot run the VM under a lease, for example because its fencing process gets no leases. It then
+   * asks for no lease, so that another host takes over.
    */
   readonly isFit: boolean;
   /** The generation of a complete replica that this host could start now. It is only needed while `isOwnerSilent`. */
