@@ -9,6 +9,14 @@ import type { DomainId, HostId } from "./messages.ts";
 import { NOBODY } from "./recovery.ts";
 import type { Generation } from "./units.ts";
 
+/** Evidence that an adopter had a copy of the VM, although this host's records do not say so. */
+export type Vouchers = {
+  /** Hosts for which this host has voted in an election of the VM's failover. */
+  readonly elected: readonly HostId[];
+  /** The VM's owner according to the journal of the host `by`. It counts only for an adoption that took the VM from `by`. */
+  readonly named: readonly { readonly by: HostId; readonly owner: HostId }[];
+};
+
 export type ClaimFacts = {
   readonly domain: DomainId;
   /** The host that claims the VM, under a higher generation (the VM's time on one host) than `held`. */
@@ -22,6 +30,7 @@ export type ClaimFacts = {
   readonly known: readonly SignedCertificate[];
   /** Hosts that, according to this host's records, had the VM or a copy of it. */
   readonly hadIt: readonly HostId[];
+  readonly vouchers?: Vouchers;
 };
 
 /**
@@ -29,11 +38,11 @@ export type ClaimFacts = {
  * undefined if it does, else the reason why not. The chain has a certificate for each handover. It must be valid, end
  * with the claim, and continue from what this host knows. After that point, each certificate must come from the host
  * that received the VM in the certificate before. The exception is an adoption (an operator made a host the owner), by
- * a host that once had the VM.
+ * a host that once had the VM, or for which this host or the former owner vouches.
  */
 export function doubtOf(
   shown: readonly SignedCertificate[],
-  { domain, claim, self, held, holder: owner = self, known, hadIt }: ClaimFacts,
+  { domain, claim, self, held, holder: owner = self, known, hadIt, vouchers }: ClaimFacts,
   crypto: CustodyCrypto,
 ): string | undefined {
   const [problem] = verifyChain(shown, crypto).problems;
@@ -63,7 +72,11 @@ export function doubtOf(
   for (const certificate of after) {
     const { generation, kind, from, to } = certificate;
     if (kind === "adopted") {
-      if (!had.has(to)) return `generation ${generation} was adopted by ${to}, which never had the domain`;
+      const isVouchedFor =
+        vouchers?.elected.includes(to) ||
+        vouchers?.named.some(({ by, owner: named }) => by === holder && [to, claim.owner].includes(named));
+      if (!had.has(to) && !isVouchedFor)
+        return `generation ${generation} was adopted by ${to}, which never had the domain`;
     } else {
       if (from !== holder)
         return `generation ${generation} was given by ${from}, but only ${holder} could give it`;
@@ -86,7 +99,7 @@ export function doubtOf(
   return undefined;
 }
 
-export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known"> & {
+export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known" | "vouchers"> & {
   /** Hosts that keep a replica of the VM (`sojourn protect`), according to its owner. They may have adopted the VM. */
   readonly keepers?: readonly HostId[];
   /** The source of a migration to this host, and the VM's generation there. */
@@ -103,7 +116,7 @@ export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known"> & {
  */
 export function arrivalDoubtOf(
   shown: readonly SignedCertificate[],
-  { domain, source, self, recorded, known, keepers = [] }: ArrivalFacts,
+  { domain, source, self, recorded, known, keepers = [], vouchers }: ArrivalFacts,
   crypto: CustodyCrypto,
 ): string | undefined {
   if (recorded?.owner === source.owner) return undefined;
@@ -117,6 +130,7 @@ export function arrivalDoubtOf(
     claim: source,
     self,
     hadIt: keepers,
+    ...(vouchers && { vouchers }),
     held: Math.min(recorded?.generation ?? 0, source.generation - 1),
     known: isOwnerKnown ? known : [...known, ...signedHere],
     ...(isOwnerKnown && { holder: recorded.owner }),

@@ -13,13 +13,12 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { custodyCrypto } from "../../network/certificates.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { CustodyKeeper, ShownChain } from "./custody-keeper.ts";
+import { type VouchersDeps, vouchersOf } from "./vouchers.ts";
 
-export type ArrivalDeps = {
-  self: string;
+export type ArrivalDeps = VouchersDeps & {
   metadata: Pick<Metadata, "domains" | "terms">;
   custody: Pick<CustodyKeeper, "chain" | "shownBy">;
   clock: Pick<Clock, "nowMs">;
-  isMember(host: string): boolean;
 };
 
 /** The source of a migration to this host. `generation` is the VM's generation there. */
@@ -46,8 +45,9 @@ export async function doubtOfArrival(
   const recorded = record && { owner: record.owner, generation: record.generation };
   const terms = await metadata.terms.get(domain);
   // The replication schedules name the hosts that keep replicas. Any source can send schedules, so trust only those of
-  // the recorded owner.
-  const keepers = terms?.owner === record?.owner ? (terms?.schedules.map(({ host }) => host) ?? []) : [];
+  // the recorded owner, and this host's own.
+  const isTrusted = terms !== undefined && [record?.owner, self].includes(terms.owner);
+  const keepers = isTrusted ? terms.schedules.map(({ host }) => host) : [];
   const facts = { domain, source, self, recorded, keepers, known: await custody.chain(domain) };
   // First judge without any proof from the source. If this host's own records name the source as the VM's owner, that
   // is enough.
@@ -67,7 +67,9 @@ export async function doubtOfArrival(
     doubt = judge(all, facts);
     giver = told.chain.at(-1)?.certificate.to;
   }
-  return doubt;
+  if (doubt === undefined || shown === undefined) return doubt;
+  const vouchers = await vouchersOf(deps, { domain, chain: all.chain, held: recorded?.generation ?? 0 });
+  return judge(all, { ...facts, vouchers });
 }
 
 function judge(

@@ -19,6 +19,7 @@ import type { Log } from "../../system/log.ts";
 import type { CustodyKeeper } from "./custody-keeper.ts";
 import { type OlderStateDeps, refuseOlderState } from "./older-state.ts";
 import type { RecoveryAsker } from "./requests.ts";
+import { vouchersOf } from "./vouchers.ts";
 
 export type RivalsDeps = {
   self: string;
@@ -249,7 +250,9 @@ export class Rivals {
     const held = Math.min(record?.generation ?? 0, generation - 1);
     const [known, hadIt] = [await custody.chain(domain), await this.#hostsThatHad(domain)];
     const facts = { domain, claim: { owner, generation }, self, held, known, hadIt };
-    return doubtOf(shown.chain, facts, shown.crypto);
+    if (doubtOf(shown.chain, facts, shown.crypto) === undefined) return undefined;
+    const vouchers = await vouchersOf(this.#deps, { domain, chain: shown.chain, held });
+    return doubtOf(shown.chain, { ...facts, vouchers }, shown.crypto);
   }
 
   /**

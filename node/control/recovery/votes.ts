@@ -30,18 +30,26 @@ export function isVote(ballot: Ballot, { host, signature }: Vote): boolean {
 }
 
 /** Sorts the certificate's voters by whether their signatures are valid; undefined if it records no election. */
-export function votersOf({
-  kind,
-  word,
-  domain,
-  to,
-}: Certificate): { valid: string[]; forged: string[] } | undefined {
-  const election = kind === "adopted" ? Elected.safeParse(jsonOf(word)).data?.election : undefined;
+export function votersOf(certificate: Certificate): { valid: string[]; forged: string[] } | undefined {
+  const { domain, to } = certificate;
+  const election = electionOf(certificate);
   if (election === undefined) return undefined;
   const { valid = [], forged = [] } = Object.groupBy(election.votes, (vote) =>
     isVote({ ...election, domain, to }, vote) ? "valid" : "forged",
   );
   return { valid: valid.map(({ host }) => host), forged: forged.map(({ host }) => host) };
+}
+
+/** Whether the certificate records an election in which `host` has signed a vote for the adopter. */
+export function hasVoteOf(certificate: Certificate, host: string): boolean {
+  const { domain, to } = certificate;
+  const election = electionOf(certificate);
+  const vote = election?.votes.find((each) => each.host === host);
+  return election !== undefined && vote !== undefined && isVote({ ...election, domain, to }, vote);
+}
+
+function electionOf({ kind, word }: Certificate): z.infer<typeof Elected>["election"] | undefined {
+  return kind === "adopted" ? Elected.safeParse(jsonOf(word)).data?.election : undefined;
 }
 
 function octetsOf({ domain, term, generation, from, to }: Ballot): Uint8Array {

@@ -8,6 +8,7 @@ import { peerIdFromPrivateKey } from "@libp2p/peer-id";
 import { beforeEach, expect, test } from "vitest";
 import type { Custody } from "../../../../node/control/recovery/requests.ts";
 import { type Claim, Rivals } from "../../../../node/control/recovery/rivals.ts";
+import { signVote } from "../../../../node/control/recovery/votes.ts";
 import { certify, custodyCrypto } from "../../../../node/network/certificates.ts";
 import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
@@ -171,6 +172,51 @@ test("a host that got points of the domain has a copy: it is asked, and its adop
   expect(await rivals.doubt("d", claim)).toBeUndefined();
   expect(await rivals.refuse("d")).toEqual([]);
   expect(given).toEqual([C]);
+});
+
+/** B has adopted the domain from A, and then C, which A does not know as a host with a copy, from B. */
+function adoptedTwice(word = ""): Claim {
+  adoptedBy(B, 3);
+  const [first] = chains.get(B)!;
+  const facts = { kind: "adopted", domain: "d", generation: 4, from: B, to: C, timeMs: 2, word } as const;
+  const second = certify(
+    { ...facts, before: first, written: undefined },
+    { self: C, sign: hostSigner(keys[2]!) },
+  );
+  chains.set(C, [first!, second]);
+  return { host: C, generation: 4 };
+}
+
+test("an adopter that this host does not know is believed if the host that lost the domain to it says so", async () => {
+  const claim = adoptedTwice();
+  expect(await rivals.doubt("d", claim)).toContain("never had the domain");
+  answers.delete(B);
+  expect(await rivals.doubt("d", claim)).toContain("never had the domain");
+  answers.set(B, claims(C, 4));
+  expect(await rivals.doubt("d", claim)).toBeUndefined();
+});
+
+test("a host that has a mere copy cannot vouch for an adopter", async () => {
+  const facts = { kind: "adopted", domain: "d", generation: 3, from: B, to: C, timeMs: 1, word: "" } as const;
+  chains.set(C, [
+    certify({ ...facts, before: undefined, written: undefined }, { self: C, sign: hostSigner(keys[2]!) }),
+  ]);
+  answers.set(B, claims(C, 3));
+  expect(await rivals.doubt("d", { host: C, generation: 3 })).toContain("never had the domain");
+});
+
+test.each([
+  ["this host has voted for it", { voter: 0, signer: 0 }, undefined],
+  ["only another host has voted for it", { voter: 2, signer: 2 }, expect.stringContaining("never had")],
+  ["it has forged this host's vote", { voter: 0, signer: 2 }, expect.stringContaining("never had")],
+])("an unknown adopter while the former owner is down: %s", async (_, { voter, signer }, doubt) => {
+  const ballot = { term: 2, generation: 4, from: B };
+  const signature = signVote({ ...ballot, domain: "d", to: C }, hostSigner(keys[signer]!));
+  const claim = adoptedTwice(
+    JSON.stringify({ election: { ...ballot, votes: [{ host: [A, B, C][voter], signature }] } }),
+  );
+  answers.delete(B);
+  expect(await rivals.doubt("d", claim)).toEqual(doubt);
 });
 
 test("after an export any member may have a copy: all are asked, and an adoption is believed", async () => {

@@ -34,10 +34,10 @@ async function hostWith(path: string): Promise<CopiesDeps> {
     vbds: [{ ...shape, domain: ID, path, exportToken: "t" }],
     replicas: [{ domain: ID, host: "A", generation: 1, updatedAt: 0, state: "whole" }],
   });
-  const asker = { chain: async () => [], signed: async () => undefined };
+  const asker = { chain: async () => [], signed: async () => undefined, claims: async () => [] };
   const sign = () => new Uint8Array(64);
   const custody = new CustodyKeeper({ self: "A", metadata, asker, sign, log: NO_LOG });
-  const deps = { self: "A", metadata, custody, clock: systemClock, isMember: () => false };
+  const deps = { self: "A", metadata, asker, custody, clock: systemClock, isMember: () => false };
   const limits = { freeBytesMin: 1, checkMemory: true };
   return {
     metadata,
