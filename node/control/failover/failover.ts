@@ -45,6 +45,8 @@ const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
 const ANSWER_WITHIN_MS = 8_000;
 const OUTLOOK_WITHIN_MS = 3_000;
+/** How long `recover --adopt` waits for the end of a lost host's lease. With more `patience`, it may last longer. */
+const LAST_LEASE_WITHIN_MS = TIMES.promiseMs + 5_000;
 const INVITER_CHECK_MS = 250;
 /** Maximum number of VMs for which this host stores a failover record at the request of other members. */
 const DOMAINS_MAX = 50_000;
@@ -230,14 +232,43 @@ export class Failover {
   /**
    * Returns the generation that an operator's adoption has to exceed; 0 if the VM has no failover. Throws
    * DOMAIN_GUARDED if a majority of the voters answers, and either a lease still lasts or a host is about to be
-   * elected.
+   * elected. If only the last lease of a silent owner is in the way, waits for its end.
    */
   async beforeAdoption(id: string): Promise<number> {
-    const { self, link, nameOf, feed, metadata } = this.#deps;
-    const domain = this.#domains.get(id);
-    if (domain === undefined || !isGuarded(domain.state)) return 0;
-    const { claim } = domain.state.record;
-    if (!domain.isActive) return 0;
+    const { nameOf, feed, metadata, nowMs } = this.#deps;
+    const waitsUntilMs = nowMs() + LAST_LEASE_WITHIN_MS;
+    for (;;) {
+      const domain = this.#domains.get(id);
+      if (domain === undefined || !isGuarded(domain.state) || !domain.isActive) return 0;
+      const { claim } = domain.state.record;
+      const answers = await this.#outlooks(id, claim);
+      // An election raises the claim's generation by at most three.
+      const outdone = claim.generation + 3;
+      if (domain.isHolder && feed.hasLease(id, 0)) return 0;
+      const answering = answers.map(({ host }) => host);
+      if (!isMajority(claim.guard, answering)) return outdone;
+      const next = answers.find((answer) => answer.mayTakeOver);
+      if (next === undefined && !answers.some(({ isBound, host }) => isBound && host !== claim.owner))
+        return outdone;
+      if (next === undefined && !answering.includes(claim.owner) && nowMs() < waitsUntilMs) {
+        await pause(TICK_MS);
+        continue;
+      }
+      const name = (await metadata.domains.get(id))?.name ?? id;
+      const reason = answers.some(({ isBound }) => isBound)
+        ? `the lease of ${nameOf(claim.owner)} is not over yet`
+        : `its voters are about to give it to ${nameOf(next!.host)}`;
+      throw new NodeError("DOMAIN_GUARDED", {
+        domain: name,
+        reason,
+        remedy: `wait half a minute; ${toType`sojourn show ${name}`} says where it runs then`,
+      });
+    }
+  }
+
+  /** Asks the claim's parties what they are about to do. Leaves out those that do not answer. */
+  async #outlooks(id: string, claim: Claim): Promise<(Outlook & { host: string })[]> {
+    const { self, link } = this.#deps;
     const ask = (host: string): Promise<Outlook> =>
       host === self ? this.#outlook(id) : link.outlook(host, id, OUTLOOK_WITHIN_MS);
     const all = await Promise.all(
@@ -248,29 +279,7 @@ export class Failover {
         ),
       ),
     );
-    const answers = all.flat();
-    // An election raises the claim's generation by at most three.
-    const outdone = claim.generation + 3;
-    if (domain.isHolder && feed.hasLease(id, 0)) return 0;
-    if (
-      !isMajority(
-        claim.guard,
-        answers.map(({ host }) => host),
-      )
-    )
-      return outdone;
-    const next = answers.find((answer) => answer.mayTakeOver);
-    if (next === undefined && !answers.some(({ isBound, host }) => isBound && host !== claim.owner))
-      return outdone;
-    const name = (await metadata.domains.get(id))?.name ?? id;
-    const reason = answers.some(({ isBound }) => isBound)
-      ? `the lease of ${nameOf(claim.owner)} is not over yet`
-      : `its voters are about to give it to ${nameOf(next!.host)}`;
-    throw new NodeError("DOMAIN_GUARDED", {
-      domain: name,
-      reason,
-      remedy: `wait half a minute; ${toType`sojourn show ${name}`} says where it runs then`,
-    });
+    return all.flat();
   }
 
   /** Runs `adopt`, in which an operator makes this host the VM's owner. That ends the VM's failover. */
