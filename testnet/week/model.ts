@@ -106,6 +106,14 @@ export class Model {
     return this.hasOwner && host === this.vm.owner && this.isWell(host);
   }
 
+  /**
+   * Whether this message rightly refuses to write to a copy that is larger than the VM's disk, because a restored data
+   * folder has undone a resize. The `resize` that it names is typed as a remedy.
+   */
+  meetsLargerCopy(message: string): boolean {
+    return this.wasFolderRestored && /`sojourn resize [^`]+` makes/.test(message);
+  }
+
   /** Notes that the VM is on `host` now. If that host had a replica, the former owner takes its place. */
   movedTo(host: string): void {
     const { vm } = this;

@@ -61,7 +61,7 @@ export class Operator {
     this.lastCode = code;
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
-    if (codes.includes(code) || (await isExcused?.())) return output;
+    if (codes.includes(code) || this.model.meetsLargerCopy(text) || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
     const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);
     if ("source" in step && !isDiskFull)
