@@ -246,7 +246,8 @@ export class MemoryCopy {
     const { share: cpuShare, cappedMs: durationMs = 0 } = this.#slowdown ?? {};
     const { isLimitChosen, limitMs } = this.#rules;
     return {
-      ...(cpuShare !== undefined && { slowed: { cpuShare, durationMs } }),
+      // A cap that was set only as the guest stopped has not slowed it.
+      ...(cpuShare !== undefined && durationMs > 0 && { slowed: { cpuShare, durationMs } }),
       ...(isLimitChosen && { downtimeMaxMs: limitMs }),
     };
   }
