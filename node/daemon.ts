@@ -196,6 +196,7 @@ function buildDeps(host: Host): DaemonDeps {
       meetings: gossip.reach.forData,
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
+      isPointLost: (domain, asked) => recovery.isPointLost(domain, asked),
       lendLease: (domain, destination) => guards.lendLease(domain, destination),
       restartBusy: async (request) => (await restarts.promise).restart(request),
     },

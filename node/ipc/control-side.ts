@@ -3,6 +3,7 @@
  * it starts.
  */
 
+import type { Point } from "../../protocol/messages.ts";
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { HopReport, MigrateOptions } from "../contract/api.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
@@ -44,6 +45,8 @@ export type ControlSide = {
    * Call this before the migration may write to a copy of the VM on this host.
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
+  /** Whether the VM, which `owner` has now, was adopted from an older state than this recovery point. */
+  isPointLost(domain: string, asked: { owner: string; point: Point }): Promise<boolean>;
   /**
    * Waits until the destination has a lease (permission to run) for a VM with automatic failover. Call this before the
    * VM is frozen. Rejects unless the destination now runs the VM only with a lease.

@@ -209,6 +209,8 @@ export type AdoptionWord = {
   rival: Testimony | undefined;
   /** The name of the recovery point from which the VM goes on; by default the newest one. */
   point?: string;
+  /** The operator has chosen this state, and has given up later ones on other hosts. */
+  isChosen?: boolean;
   /** The votes, if the VM's voters have elected this host; absent if an operator adopts the VM. */
   election?: Election;
   /** With `election`: when the former host's next request for a lease was due, and did not come. */

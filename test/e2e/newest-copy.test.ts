@@ -3,6 +3,7 @@
  * host the operator runs the command.
  */
 
+import { join } from "node:path";
 import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
 import type { RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
@@ -86,6 +87,18 @@ test("recover --adopt compares the recovery points of two replicas of one genera
   expect(stderr).toMatch(
     new RegExp(`gamma has .* point ${newer} .* point ${older} .* adopt the domain on gamma`),
   );
-  await sojournJson(gamma, ...word);
-  await expectUnharmed(gamma, "web");
+
+  // While gamma is down, beta cannot know. Its first point must not destroy the newer one for good.
+  await gamma.stop();
+  const adopted = await sojourn(beta, ...word);
+  expect(adopted).toMatchObject({ code: 0, stdout: expect.stringContaining("gamma: no answer") });
+  await expectUnharmed(beta, "web");
+  await gamma.start();
+  await beta.call("protect", { domain: "web", host: "gamma", everyMs: 10_000 });
+  const { says, remedy } = await until("gamma has a point of beta, and names its own", async () => {
+    return (await gamma.call("status", {})).wants.find(({ code }) => code === "COPY_NEWER");
+  });
+  expect(says).toContain("gamma keeps the later one");
+  expect(remedy).toContain(`--point ${newer} `);
+  await sojournJson(gamma, "backup", "web", "--point", newer, "--to", join(three.folder, "rescued"));
 });

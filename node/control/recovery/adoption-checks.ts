@@ -91,7 +91,7 @@ function describeOwn(own: Copy, newer: Copy): string {
 }
 
 function unheardText(hosts: readonly string[]): string {
-  return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here, and will be overwritten`;
+  return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here. A newer recovery point stays there for a week`;
 }
 
 /** Whether this host's journal owns the VM, but is older than a record that this host has published. */

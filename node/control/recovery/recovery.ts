@@ -8,6 +8,7 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { withLayers } from "../../../protocol/layers.ts";
+import type { Point } from "../../../protocol/messages.ts";
 import {
   adoptionOf,
   type Decision,
@@ -28,6 +29,7 @@ import { ClaimChecks } from "./claim-checks.ts";
 import { type ArrivalSource, doubtOfArrival } from "./custody-arrival.ts";
 import { lookUpCustody } from "./custody-lookup.ts";
 import { recoverElsewhere, recoverLost } from "./elsewhere.ts";
+import { isLostIn } from "./lost-points.ts";
 import { describeStates, olderStateOf, refuseOlderState } from "./older-state.ts";
 import { outcomeOf, told } from "./recover-report.ts";
 import { type LocalDeps, type RecoveryDeps, recoveryParts } from "./recovery-deps.ts";
@@ -193,6 +195,15 @@ export class Recovery {
 
   doubtOfArrival(domain: string, source: ArrivalSource): Promise<string | undefined> {
     return doubtOfArrival(this.#deps, { domain, source });
+  }
+
+  /** Whether the history that `owner` shows has an adoption from an older state than `point`. False if it shows none. */
+  async isPointLost(domain: string, { owner, point }: { owner: string; point: Point }): Promise<boolean> {
+    const { chain = [] } = (await this.#deps.custody.shownBy(owner, domain)) ?? {};
+    return isLostIn(
+      chain.map(({ certificate }) => certificate),
+      point,
+    );
   }
 
   /**
@@ -411,7 +422,8 @@ export class Recovery {
       await refuseAlive(this.#deps, peer);
     const found = await refuseOlder(this.#deps, id, { mine, althoughOlder, point: word.point });
     const known = Math.max(heard, mine.had ?? 0);
-    const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, heard: known, rival });
+    const choice = (althoughOlder || word.point !== undefined) && { isChosen: true };
+    const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, ...choice, heard: known, rival });
     const { did } = await (guards?.adopting(id, adopt) ?? adopt());
     return { found, did: `${hostName} ${did}` };
   }

@@ -56,7 +56,8 @@ function octetsOf({ domain, term, generation, from, to }: Ballot): Uint8Array {
   return Buffer.from(JSON.stringify([LABEL, domain, term, generation, from, to]));
 }
 
-function jsonOf(word: string): unknown {
+/** Parses a certificate's `word`; undefined if that is no JSON. */
+export function jsonOf(word: string): unknown {
   try {
     return JSON.parse(word);
   } catch {

@@ -151,7 +151,8 @@ export class DomainRecovery {
     }
     const choice = { point: named, isFailover: votes.election !== undefined };
     const notes = adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : [];
-    const point = (await this.#chosen(id, adoption.from, named, whole))?.point;
+    const chosen = await this.#chosen(id, adoption.from, named, whole);
+    const point = chosen?.point;
     await migrations.forsake(id);
     const { generation } = adoption;
     if (adoption.from === "running guest") {
@@ -177,7 +178,10 @@ export class DomainRecovery {
       // A running guest looks for its disks under the export names with which it was started.
       ...(known?.guestGeneration === undefined ? {} : { guestGeneration: known.guestGeneration }),
     };
-    const dated = point === undefined ? {} : { pointAtMs: point.atMs };
+    const dated = {
+      ...(adoption.from === "replica" && { replica: chosen?.generation ?? adoption.replica }),
+      ...(point && { pointAtMs: point.atMs }),
+    };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     await own(this.#deps, record, {
       mine,

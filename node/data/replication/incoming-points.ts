@@ -9,6 +9,7 @@ import type { KeptPointsRecord } from "../../../storage/metadata/point-records.t
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
+import type { ControlSide } from "../../ipc/control-side.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
@@ -26,6 +27,7 @@ import { keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> & {
   domains: Pick<HostDomains, "hypervisor">;
+  control: Pick<ControlSide, "isPointLost">;
   /** True while a migration of the VM to or from this host is not over. */
   isMoving(domain: string): boolean;
 };
@@ -132,6 +134,11 @@ export class IncomingPoints {
   /** Throws POINTS_KEPT if a guest on the replica would destroy points, and there is no room to set them aside. */
   refuseToLose(domain: { id: string }): Promise<void> {
     return this.#aside.refuseWithoutRoom(domain.id);
+  }
+
+  /** See `KeptPoints.keepIfLost`. Call this before `setAside`. */
+  keepIfLost(domain: string, source: { owner: string; generation: number }): Promise<void> {
+    return this.#deps.kept.keepIfLost(domain, source);
   }
 
   /**

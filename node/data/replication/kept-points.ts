@@ -20,6 +20,7 @@ import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ControlSide } from "../../ipc/control-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { OpenUndoLogs, removeUndoLogs } from "../domains/undo-files.ts";
@@ -36,12 +37,14 @@ import {
 import { foreignWriteOf, warningOf } from "./foreign-writes.ts";
 import { Pin, type PinnedPoint, type PinRequest } from "./point-pins.ts";
 
+type KeptPointsDeps = CopyStateDeps & { hostName: string; control: Pick<ControlSide, "isPointLost"> };
+
 export class KeptPoints {
   readonly logs = new OpenUndoLogs();
-  readonly #deps: CopyStateDeps & { hostName: string };
+  readonly #deps: KeptPointsDeps;
   readonly #pins = new Map<string, Pin[]>();
 
-  constructor(deps: CopyStateDeps & { hostName: string }) {
+  constructor(deps: KeptPointsDeps) {
     this.#deps = deps;
   }
 
@@ -99,6 +102,23 @@ export class KeptPoints {
       newest: changed(held.newest),
       older: held.older.map(changed),
     }));
+  }
+
+  /**
+   * Keeps the newest point for a week if the VM was adopted from an older state since. Call this before `owner`, which
+   * has proved that it has the VM, writes to the replica.
+   */
+  async keepIfLost(
+    domain: string,
+    { owner, generation }: { owner: string; generation: number },
+  ): Promise<void> {
+    const { control, clock, log } = this.#deps;
+    const { point, ownEndUntilMs } = (await this.held(domain))?.newest ?? {};
+    if (point === undefined || point.generation >= generation || ownEndUntilMs !== undefined) return;
+    if (!(await control.isPointLost(domain, { owner, point }))) return;
+    const later = { ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS, isLaterState: true as const };
+    await this.commit(domain, {}, (held) => ({ ...held, newest: { ...held.newest, ...later } }));
+    log.warn("a domain was adopted from an older state than a point here, which is kept", { domain, point });
   }
 
   async endPins(domain: string, reason: string): Promise<void> {

@@ -116,6 +116,8 @@ export class PointReception {
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
     const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#deps.self));
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
+    if (!this.#isFromFile)
+      await kept.keepIfLost(domain.id, { owner: this.#channel.peer, generation: this.#begin.generation });
     const end = isReplica ? wholeOf(copies) : undefined;
     let whole = record === undefined ? end : record.whole;
     if (known !== undefined && (hasReplacedVbd(known, domain) || hasOtherBase(known, domain)))

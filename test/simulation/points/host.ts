@@ -138,7 +138,7 @@ export class Host {
       network: this.#network,
       cores: new SpareCores(clock),
       room: new ReceptionRoom({ hostName: name, paths, limits: { freeBytesMin: 1, checkMemory: false } }),
-      control: { doubtOfArrival: async () => undefined },
+      control: { doubtOfArrival: async () => undefined, isPointLost: async () => false },
       freezer: { refuseWithout: async () => undefined, around: () => Promise.reject(new Error("no agent")) },
       link: { stallTimeoutMs: 3_600_000 },
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,

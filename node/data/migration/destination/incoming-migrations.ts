@@ -42,7 +42,7 @@ export type IncomingDeps = CopiesDeps &
      * of them owns the VM now. Undefined if it did not have to ask.
      */
     thawed(domain: string): Promise<void> | undefined;
-    points: Pick<IncomingPoints, "settle" | "refuseToLose" | "setAside">;
+    points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside">;
   };
 
 /** At most this many sessions may be open without having sent their first message. */
@@ -395,6 +395,7 @@ export class IncomingMigrations {
     reception.doubt = found.doubt;
     this.#deps.room.promise(migration, found.need);
     try {
+      if (found.doubt === undefined) await points.keepIfLost(domain.id, { owner: source, generation });
       if (!incoming.mayDropPoints) await points.setAside(domain.id, signal);
     } catch (error) {
       this.#deps.room.leave(migration);

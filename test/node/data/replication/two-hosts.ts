@@ -130,7 +130,7 @@ export class PointHost {
       clock: systemClock,
       log: NO_LOG,
       room: new ReceptionRoom({ hostName: name, paths, limits }),
-      control: { doubtOfArrival: async () => undefined },
+      control: { doubtOfArrival: async () => undefined, isPointLost: async () => false },
       cores: new SpareCores(systemClock),
       link: { stallTimeoutMs: 60_000 },
       freezer: new Freezer({
