@@ -47,7 +47,10 @@ export type ApiDeps = {
   isHidden(host: string): boolean;
   clock: Pick<ClusterClock, "isSet" | "ahead">;
   placements: HostPlacements;
-  recovery: Pick<Recovery, "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun">;
+  recovery: Pick<
+    Recovery,
+    "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun" | "refuseOutdatedDisks"
+  >;
   guards: Failover;
   networks: HostNetworks;
   shutdown: HostShutdown;

@@ -69,6 +69,8 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   expect(await refused("start", "web")).toMatch(
     /here is of generation 1, last written .*had generation 3 later; beta has a copy of generation 2, of/,
   );
+  await refused("backup", "web", "--to", `${backup}-disks`);
+  await refused("export", "web", `${backup}.export`);
 
   // If no other host can be reached, the domain has to start.
   await restore(backup);
@@ -84,6 +86,7 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   // The guest runs nowhere else, so it goes on, but its disk must not replace beta's newer copy.
   await expectUnharmed(alpha, "web");
   await refused("migrate", "web", "beta");
+  await sojournJson(alpha, "backup", "web", "--to", `${backup}-disks`);
   await sojournJson(alpha, "stop", "web");
   await refused("start", "web");
   expect((await alpha.call("show", { domain: "web" })).advice).toMatch(/^OLDER STATE: .*beta has a copy of/);

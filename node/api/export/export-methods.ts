@@ -11,6 +11,7 @@ export function exportHandlers(deps: ApiDeps): Pick<ApiHandlers, "export" | "imp
   return {
     export: async ({ domain: query, quiesce = false }, { emit }) => {
       const domain = await domainHere(deps, query);
+      await deps.recovery.refuseOutdatedDisks(domain);
       const { courier } = deps.data();
       const socket = await courier.listen();
       emit({ socket });

@@ -18,6 +18,7 @@ export function backupHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       const domain = record?.id ?? (await domainHere(deps, query));
       const isNewest = request.point === undefined;
       const isReplica = record !== undefined && record.owner !== deps.self;
+      if (!isReplica && isNewest) await deps.recovery.refuseOutdatedDisks(domain);
       const age = isNewest && (isReplica ? await replicaAge(deps, record) : { isCurrent: true });
       const { backups } = deps.data();
       const { warning, ...served } = await backups.begin({

@@ -94,6 +94,17 @@ export function merged(known: BackupRecord | undefined, news: BackupRecord): Bac
   };
 }
 
+/**
+ * Returns the news of a backup on this host. If it has replaced the last good backup by an older state, the earlier
+ * backups are forgotten: only so do other hosts stop reporting that one.
+ */
+export function withoutReplaced(known: BackupRecord | undefined, news: BackupRecord): BackupRecord {
+  const [before, made, [madeAt]] = [known?.last, news.last, news.madeAt];
+  if (before?.folder === undefined || made === undefined || madeAt === undefined) return news;
+  const isReplaced = before.folder === made.folder && msOf(before.currentAt) > msOf(made.currentAt);
+  return isReplaced ? { ...news, forgottenAt: new Date(msOf(madeAt) - 1).toISOString() } : news;
+}
+
 /** Summarizes the record for users; undefined if it has no backup. */
 export function lastBackupOf(
   record: BackupRecord,

@@ -11,7 +11,7 @@ import type { ApiDeps } from "../deps.ts";
 import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
-import { BackupRecords, lastBackupOf } from "./backup-records.ts";
+import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
 
 type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics">;
 
@@ -85,7 +85,7 @@ class LastBackups {
       ...(failure !== undefined && { failure: { at: now, hostName, reason: failure } }),
       ...(forget && { forgottenAt: now }),
     };
-    await this.#add([news]);
+    await this.#add([withoutReplaced((await this.#records.all()).get(domain), news)]);
     return { domain };
   }
 

@@ -180,6 +180,17 @@ export class Recovery {
   }
 
   /**
+   * Throws DOMAIN_OUTDATED if this host's disks are older than the VM's last state, and no guest goes on from them. Call
+   * it before they are saved as the VM's present state.
+   */
+  async refuseOutdatedDisks(domain: string): Promise<void> {
+    await this.#deps.ownPast();
+    if ((await olderStateOf(this.#deps, domain)) === undefined) return;
+    const { guest } = await this.#deps.data().recovery.testify(domain);
+    if (guest === "none") await refuseOlderState(this.#deps, domain);
+  }
+
+  /**
    * Returns the host from which the VM came when `generation` began. The certificates stored here say this; undefined
    * if none of them does.
    */

@@ -163,7 +163,8 @@ export class BackupFolder {
     const vbds = imagesOf(backup).map(({ name, file, sizeBytes }) => {
       const { how } = this.#images.get(file)!;
       const [newFile] = temporaryFilesOf(this.#pathOf(file));
-      return { name, file, sizeBytes, how, ...(how === "new" && { asWritten: stampOf(newFile) }) };
+      const baseBytes = lstatSync(how === "new" ? newFile : this.#pathOf(file)).size;
+      return { name, file, sizeBytes, how, baseBytes, ...(how === "new" && { asWritten: stampOf(newFile) }) };
     });
     const next: NextBackup = {
       point,

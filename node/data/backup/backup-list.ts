@@ -48,6 +48,8 @@ const NextBackup = z.object({
       sizeBytes: z.int(),
       how: z.enum(["new", "changes"]),
       asWritten: z.string().optional(),
+      /** The size of the file that the backup builds on: the new file, or the image that gets the changes. */
+      baseBytes: z.int().optional(),
     }),
   ),
   retired: z.array(z.object({ from: ImageName, to: ImageName })),

@@ -224,14 +224,15 @@ export function temporaryFilesOf(image: string): [newFile: string, changesFile: 
   return [`${image}.new`, `${image}.changes`];
 }
 
-/** Returns a temporary file that an unfinished backup needs, and that somebody has deleted. */
+/** Returns a file that an unfinished backup needs, and that is missing or shorter than it was. */
 export function lostFileOf(folder: string, { vbds }: NextBackup): string | undefined {
-  for (const { file, how, asWritten } of vbds) {
+  for (const { file, how, asWritten, baseBytes = 0 } of vbds) {
     const image = join(folder, file);
     const [newFile, changesFile] = temporaryFilesOf(image);
-    const needed = how === "new" ? newFile : changesFile;
-    const isRenamed = how === "new" && asWritten !== undefined && asWritten === stampOf(image);
-    if (!isRenamed && !existsSync(needed)) return needed;
+    if (how === "new" && asWritten !== undefined && asWritten === stampOf(image)) continue;
+    if (how === "changes" && !existsSync(changesFile)) return changesFile;
+    const base = how === "new" ? newFile : image;
+    if ((lstatSync(base, { throwIfNoEntry: false })?.size ?? -1) < baseBytes) return base;
   }
   return undefined;
 }

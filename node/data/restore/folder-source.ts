@@ -55,7 +55,11 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
     refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", OTHER_BACKUP);
   const lost = list.next && lostFileOf(folder, list.next);
   if (lost !== undefined)
-    refuse(folder, `its backup was interrupted, and ${lost} is missing`, `put it back, or ${OTHER_BACKUP}`);
+    refuse(
+      folder,
+      `its backup was interrupted, and ${lost} is missing or incomplete`,
+      `put it back, or ${OTHER_BACKUP}`,
+    );
   const images =
     list.next?.vbds.map((image) => openUnfinished(folder, image, later)) ??
     list.vbds.flatMap(({ name, ...image }) => (name ? [openImage(folder, { ...image, name }, later)] : []));

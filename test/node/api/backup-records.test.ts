@@ -4,7 +4,12 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
-import { BackupRecords, lastBackupOf, merged } from "../../../node/api/trials/backup-records.ts";
+import {
+  BackupRecords,
+  lastBackupOf,
+  merged,
+  withoutReplaced,
+} from "../../../node/api/trials/backup-records.ts";
 import type { BackupRecord } from "../../../node/contract/api.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 
@@ -52,6 +57,17 @@ test("forgotten backups do not come back from another host", () => {
   const forget: BackupRecord = { domain: "d", madeAt: [], forgottenAt: at(3) };
   expect(seen(20, made(1), failed(2), forget, made(1), failed(2))).toBeUndefined();
   expect(seen(4, made(1), forget, made(4))).toMatchObject({ last: { point: "1.4" } });
+});
+
+test("a backup that an older state has replaced is reported by no host any more", () => {
+  const into = (folder: string, { last, ...record }: BackupRecord) => ({
+    ...record,
+    last: { ...last!, folder },
+  });
+  const first = into("/usb/web", made(2));
+  const after = (folder: string) => withoutReplaced(first, into(folder, made(3, { of: 1 })));
+  expect(seen(3, first, after("/usb/web"), made(2))?.last?.point).toBe("1.1");
+  expect(seen(3, first, after("/usb/other"), made(2))?.last?.point).toBe("1.2");
 });
 
 test("the records outlast the daemon, but not their VM; a damaged file counts as empty", async () => {

@@ -13,6 +13,7 @@ import {
   rmSync,
   statSync,
   symlinkSync,
+  truncateSync,
   writeFileSync,
   writeSync,
 } from "node:fs";
@@ -126,6 +127,31 @@ test.each(["root.raw.new", "data.raw.changes"])(
     await opened.close();
     await vm.backUp(folder, { isWhole: true });
     expect(await restored()).toEqual(digests);
+  },
+);
+
+test.each([
+  ["shortened", (path: string) => truncateSync(path, MIB)],
+  ["deleted", (path: string) => rmSync(path)],
+])(
+  "an interrupted backup whose image was %s is not restored, and the next backup is whole",
+  async (_, harm) => {
+    await vm.backUp(folder);
+    const root = vm.disks.get("root")!;
+    vm.disks.clear();
+    vm.add("first", MIB).disks.set("root", root);
+    const beforeCommit = (): void => void mkdirSync(join(folder, "first.raw", "x"), { recursive: true });
+    await expect(vm.backUp(folder, { beforeCommit })).rejects.toThrow();
+    rmSync(join(folder, "first.raw"), { recursive: true });
+    // A file system that clones files has patched a clone.
+    const file = listOf().next.vbds[1].how === "new" ? "root.raw.new" : "root.raw";
+    harm(join(folder, file));
+    await expect(restored()).rejects.toThrow(`${file} is missing or incomplete`);
+    const opened = await BackupFolder.open(folder);
+    expect(opened.base).toBeUndefined();
+    await opened.close();
+    await vm.backUp(folder, { isWhole: true });
+    expect(await restored()).toEqual(["first", "root"].map((name) => digestOf(vm.contents(name))));
   },
 );
 
