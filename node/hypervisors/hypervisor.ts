@@ -87,6 +87,8 @@ export type PauseLimit = {
   readonly unaskedMsMax: number;
   /** Called during `freeze`, as soon as the guest is known to have stopped: `agoMs` ago. */
   stopped(agoMs: number): void;
+  /** Called during `freeze` if a guest that had stopped runs again, and will be stopped later. */
+  resumed(): void;
 };
 
 /** `gapMsMax`: the longest time for which the cap should keep the guest from running. */

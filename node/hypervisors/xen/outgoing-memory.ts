@@ -267,6 +267,8 @@ export class XenOutgoingMemory implements OutgoingMemory {
     await migrate.abandon();
     if (isWanted()) await this.#deps.resume();
     if (!isWanted()) return;
+    // xl may have suspended the guest just before it was ended.
+    this.#limit?.resumed();
     const next = await this.#deps.begin();
     // The VM was thawed meanwhile, or the migration was cancelled.
     if (!isWanted()) return next.abandon();

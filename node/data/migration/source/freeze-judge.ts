@@ -143,6 +143,11 @@ export class FreezeJudge {
     this.#isReady = false;
   }
 
+  /** Call this when a guest that had stopped runs again, and its freeze goes on. */
+  resumed(): void {
+    this.#isResting = false;
+  }
+
   /** Call this when the stream flows again, and the guest runs. */
   goOn(): void {
     this.#isResting = false;

@@ -60,7 +60,8 @@ export class MemoryCopy {
   #wantedAttempt: number | undefined;
   #stream: Stream | undefined;
   readonly #rules: PauseRules;
-  #slowdown: Slowdown | undefined;
+  /** One for each stream, the present one last. */
+  readonly #slowdowns: Slowdown[] = [];
   readonly #dial: MemoryDial;
   #connection: MemoryConnection | undefined;
   #lastPhase: SourceState["phase"] | undefined;
@@ -187,7 +188,7 @@ export class MemoryCopy {
     const gauge = new MemoryGauge(relay, { nowMs, bytesPerSecondMax: () => limiter.bytesPerSecond });
     const capping = { domain: context.domain.id, cap: deps.hypervisor.cpuCap, gapMsMax: rules.goalMs / 2 };
     const slowdown = new Slowdown({ ...capping, log: deps.log, nowMs });
-    this.#slowdown = slowdown;
+    this.#slowdowns.push(slowdown);
     const judge: FreezeJudge = new FreezeJudge({
       rules,
       offsets: relay,
@@ -208,13 +209,17 @@ export class MemoryCopy {
       isUrgent: () => judge.isUrgent,
       unaskedMsMax: rules.isLimitChosen ? rules.goalMs : Number.POSITIVE_INFINITY,
       stopped: (agoMs) => this.#stopped(agoMs),
+      resumed: () => {
+        this.#standstill.end();
+        judge.resumed();
+      },
     });
     return { gauge, judge };
   }
 
   #giveUp(pauseMs: number): void {
     const { maySlow, mayRestart } = this.#rules;
-    const { obstacle, isAtFloor, share } = this.#slowdown!;
+    const { obstacle, isAtFloor, share } = this.#slowdowns.at(-1)!;
     const cpuShareMin = obstacle !== undefined ? 1 : isAtFloor ? share : undefined;
     const canRestart = this.#link.has("off-domains");
     this.tooBusy = {
@@ -243,7 +248,8 @@ export class MemoryCopy {
   }
 
   report(): Pick<HopReport, "slowed" | "downtimeMaxMs"> {
-    const { share: cpuShare, cappedMs: durationMs = 0 } = this.#slowdown ?? {};
+    const cpuShare = this.#slowdowns.findLast(({ share }) => share !== undefined)?.share;
+    const durationMs = this.#slowdowns.reduce((ms, { cappedMs }) => ms + cappedMs, 0);
     const { isLimitChosen, limitMs } = this.#rules;
     return {
       // A cap that was set only as the guest stopped has not slowed it.

@@ -9,6 +9,7 @@ import { StandInXl } from "./stand-in-xl.ts";
 import { xlStream } from "./xl-streams.ts";
 
 const PAGE_BYTES = 4096;
+const NO_LIMIT = { isUrgent: () => false, unaskedMsMax: 0, stopped: () => {}, resumed: () => {} };
 
 /** A stream whose passes have so many pages. The last one is that of the suspended guest. */
 function streamOf(...counts: number[]): Buffer {
@@ -22,7 +23,7 @@ const SLOWED = streamOf(400, 200, 100, 50, 25, 12);
 async function freeze(streams: readonly Buffer[], restPagesMax: (passes: readonly MemoryPass[]) => number) {
   const xls = streams.map((stream) => new StandInXl(stream));
   const unused = [...xls];
-  const outgoing = await XenOutgoingMemory.begin({
+  const outgoing: XenOutgoingMemory = await XenOutgoingMemory.begin({
     memoryBytes: 400 * PAGE_BYTES,
     begin: async () => {
       const { command, logPath } = unused.shift()!;
@@ -30,7 +31,8 @@ async function freeze(streams: readonly Buffer[], restPagesMax: (passes: readonl
       await migrate.begun();
       return migrate;
     },
-    resume: async () => {},
+    // As if xl had suspended the guest just before it was ended.
+    resume: async (): Promise<void> => outgoing.suspended(performance.now()),
     settled: async () => undefined,
     whole: () => {},
     lastWords: async () => "",
@@ -41,7 +43,13 @@ async function freeze(streams: readonly Buffer[], restPagesMax: (passes: readonl
   const passes: MemoryPass[] = [];
   const held = Promise.withResolvers<void>();
   const restBytesMax = (): number => restPagesMax(passes) * PAGE_BYTES;
-  outgoing.keepTo({ restBytesMax, isUrgent: () => false, unaskedMsMax: 0, stopped: () => {} });
+  const told: string[] = [];
+  outgoing.keepTo({
+    ...NO_LIMIT,
+    restBytesMax,
+    stopped: () => told.push("stopped"),
+    resumed: () => told.push("resumed"),
+  });
   outgoing.onPass((pass) => (pass.isHeld ? held.resolve() : passes.push(pass)));
   const marks: string[] = [];
   const reading = (async () => {
@@ -53,7 +61,7 @@ async function freeze(streams: readonly Buffer[], restPagesMax: (passes: readonl
   await outgoing.freeze();
   await outgoing.cancel();
   await reading;
-  return { marks, passes };
+  return { marks, passes, told };
 }
 
 it("xl is not disturbed if its passes shrink enough", async () => {
@@ -68,7 +76,9 @@ it("xl is not disturbed if its passes shrink enough", async () => {
 });
 
 it("xl's stream begins again if its fifth pass shows that the guest would stand still for too long", async () => {
-  const { marks, passes } = await freeze([BUSY, SLOWED], () => 20);
+  const { marks, passes, told } = await freeze([BUSY, SLOWED], () => 20);
+  // The pause counts from Xen's suspend, and not on while the guest runs again.
+  expect(told).toEqual(["stopped", "resumed"]);
   expect(marks).toEqual(["again", "whole"]);
   expect(passes[3]).toEqual({ number: 5, remainingBytes: 200 * PAGE_BYTES, converged: true, isLast: true });
 });
@@ -99,7 +109,7 @@ it.each(["thaw", "cancel"] as const)("a %s waits for an xl that is just beginnin
     whole: () => {},
     lastWords: async () => "",
   });
-  outgoing.keepTo({ restBytesMax: () => 0, isUrgent: () => false, unaskedMsMax: 0, stopped: () => {} });
+  outgoing.keepTo({ ...NO_LIMIT, restBytesMax: () => 0 });
   outgoing.onPass(() => held!.resolve());
   const reading = Readable.from(outgoing.stream).toArray();
   await held!.promise;
