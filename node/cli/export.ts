@@ -118,10 +118,15 @@ async function importFile(given: string, options: ImportOptions): Promise<void> 
     const done = await withClient(options, (client) => callWithFile(client, "import", { file: path }, file));
     line.end();
     const { isEncrypted } = file;
+    // The VM may have moved since the export. The import is done, so a failure here must not hide its result.
+    const rows = options.json
+      ? []
+      : await withClient(options, (client) => client.call("list", {})).catch(() => []);
+    const ownerName = rows.find(({ id }) => id === done.domain)?.hostName ?? done.sourceName;
     printResult(
       options,
       { ...done, isEncrypted },
-      () => linesOf([!isEncrypted && NOT_ENCRYPTED]) + formatImported(done),
+      () => linesOf([!isEncrypted && NOT_ENCRYPTED]) + formatImported(done, ownerName),
     );
   } finally {
     line.end();
@@ -129,13 +134,13 @@ async function importFile(given: string, options: ImportOptions): Promise<void> 
   }
 }
 
-function formatImported({ name, at, sourceName, hostName, isWhole, writtenBytes }: Imported): string {
+function formatImported({ name, at, hostName, isWhole, writtenBytes }: Imported, ownerName: string): string {
   const protect = toType`sojourn protect ${name} --on ${hostName}`;
   return linesOf([
     isWhole
       ? `${hostName} has a copy of ${name}, as it was at ${at}; ${formatSize(writtenBytes)} were written`
       : `${hostName} has what could be read of ${name} (${formatSize(writtenBytes)} were written); that cannot be started yet`,
-    `on ${sourceName}, ${protect} or ${toType`sojourn migrate ${name} ${hostName}`} now sends only what differs`,
+    `on ${ownerName}, ${protect} or ${toType`sojourn migrate ${name} ${hostName}`} now sends only what differs`,
   ]);
 }
 
