@@ -15,6 +15,7 @@ import { formatSize } from "../../node/system/sizes.ts";
 import { messageOf } from "../../protocol/errors.ts";
 import { Cluster } from "../cluster.ts";
 import { qemuPackages } from "../qemu/packages.ts";
+import { pauseOf } from "../qemu/stages.ts";
 import { StatusLine } from "../status-line.ts";
 import { type BusyWork, busyImage, roundsPerSecondOf, untilBooted, untilChecked } from "./busy-guest.ts";
 import { type BusyResult, migrateWithQemu, type QemuCell } from "./busy-qemu.ts";
@@ -28,8 +29,11 @@ type Options = {
   json?: boolean;
 };
 type Cell = { mbit: number; times: number; changes: BusyWork["changes"] };
-/** `timesReached`: the rate at which the guest really wrote before its migration, as a multiple of the link's. */
-type SojournResult = BusyResult & { timesReached: number };
+/**
+ * `timesReached`: the rate at which the guest really wrote before its migration, as a multiple of the link's.
+ * `reportedMs`: the pause by Sojourn's own report, while `pauseMs` is by QEMU's clock.
+ */
+type SojournResult = BusyResult & { timesReached: number; reportedMs?: number };
 type Row = Cell & { sojourn?: SojournResult; qemu?: BusyResult };
 
 const HOT_SECONDS = 3;
@@ -42,8 +46,9 @@ export async function runBusy(argv: readonly string[]): Promise<boolean> {
   const { executable } = await qemuPackages(CACHE, (what) => status.update(what));
   const folder = await mkdtemp(join(tmpdir(), "sojourn-busy-"));
   const config = { qemu: { executable, acceleration: "tcg" } };
-  const cluster =
-    options.only === "qemu" ? undefined : await Cluster.start({ names: ["A", "B"], links: "data", config });
+  // The logs have QEMU's events, with its own times.
+  const hosts = { names: ["A", "B"], links: "data", config, env: { SOJOURN_LOG: "info" } } as const;
+  const cluster = options.only === "qemu" ? undefined : await Cluster.start(hosts);
   const rows: Row[] = [];
   try {
     for (const cell of cellsOf(options)) {
@@ -163,7 +168,9 @@ async function migrateWithSojourn(
   await untilChecked(join(host.runDir, domain, "console.log"));
   await host.call("destroy", { domain });
   if (moved.status === "rejected") return { ...figures, note: messageOf(moved.reason) };
-  return { ...figures, pauseMs: moved.value.downtimeMs, cpuShare: moved.value.slowed?.cpuShare ?? 1 };
+  const { pauseMs } = await pauseOf({ source: from, destination: to, domain });
+  const { downtimeMs: reportedMs, slowed } = moved.value;
+  return { ...figures, pauseMs, reportedMs, cpuShare: slowed?.cpuShare ?? 1 };
 }
 
 function columnsOf(who: "sojourn" | "qemu"): Column<Row>[] {
@@ -192,6 +199,11 @@ const COLUMNS: readonly Column<Row>[] = [
     cell: ({ sojourn }) => (sojourn ? `${sojourn.timesReached.toFixed(1)}×` : "-"),
   },
   ...columnsOf("sojourn"),
+  {
+    title: "REPORTED",
+    align: "right",
+    cell: ({ sojourn }) => (sojourn?.reportedMs === undefined ? "-" : formatDuration(sojourn.reportedMs)),
+  },
   ...columnsOf("qemu"),
   { title: "NOTE", cell: ({ sojourn }) => sojourn?.note ?? "" },
 ];
