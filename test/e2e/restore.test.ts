@@ -273,6 +273,13 @@ test("the VM's host reports the backups that another host has made, also a faile
   });
   await sojournJson(beta, "backup", "shop", "--forget");
   await untilBackup((backup) => backup === undefined);
+
+  const longAgo = new Date(Date.now() - 9 * 86_400_000).toISOString();
+  await alpha.call("note-backup", { domain: "shop", made: { point, takenAt: longAgo, currentAt: longAgo } });
+  expect((await alpha.call("status", {})).wants).toContainEqual(
+    expect.objectContaining({ code: "BACKUP_OLD", domain: "shop" }),
+  );
+  await sojournJson(alpha, "backup", "shop", "--forget");
 }, 60_000);
 
 test("a crash leaves all disks as they were, or all restored", async () => {
