@@ -118,15 +118,16 @@ async function importFile(given: string, options: ImportOptions): Promise<void> 
     const done = await withClient(options, (client) => callWithFile(client, "import", { file: path }, file));
     line.end();
     const { isEncrypted } = file;
-    // The VM may have moved since the export. The import is done, so a failure here must not hide its result.
+    // The VM may have moved, or have a new name. The import is done, so a failure here must not hide its result.
     const rows = options.json
       ? []
       : await withClient(options, (client) => client.call("list", {})).catch(() => []);
-    const ownerName = rows.find(({ id }) => id === done.domain)?.hostName ?? done.sourceName;
+    const { name = done.name, hostName: ownerName = done.sourceName } =
+      rows.find(({ id }) => id === done.domain) ?? {};
     printResult(
       options,
       { ...done, isEncrypted },
-      () => linesOf([!isEncrypted && NOT_ENCRYPTED]) + formatImported(done, ownerName),
+      () => linesOf([!isEncrypted && NOT_ENCRYPTED]) + formatImported({ ...done, name }, ownerName),
     );
   } finally {
     line.end();

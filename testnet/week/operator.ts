@@ -77,7 +77,8 @@ export class Operator {
 
   /** Remembers the remedies in a message of this host. */
   read(host: string, text: string, typed?: readonly string[]): void {
-    this.remedies.push(...remediesIn(text, { host, name: this.model.vm.name, ...(typed && { typed }) }));
+    const { name, owner } = this.model.vm;
+    this.remedies.push(...remediesIn(text, { host, owner, name, ...(typed && { typed }) }));
   }
 
   /** Throws a fault unless `isTrue`, or faults of this kind are known. */

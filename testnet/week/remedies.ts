@@ -9,6 +9,8 @@ export type Remedy = Step & { source: string };
 export type RemedyContext = {
   /** The host that printed the message. */
   host: string;
+  /** The host that has the VM. */
+  owner?: string;
   /** The VM's name. */
   name: string;
   /** The command that printed the message, if it may name only the options to add. */
@@ -31,12 +33,13 @@ const NEED_A_VM = new Set([
 ]);
 
 export function remediesIn(text: string, context: RemedyContext): Remedy[] {
-  const { host, name, typed } = context;
+  const { host, owner, name, typed } = context;
   const quoted = [...text.matchAll(/`([^`]+)`/g)].flatMap((match): Remedy[] => {
     const words = wordsOf(match[1]!, name);
     if (words === undefined) return [];
     const [before, after] = [text.slice(0, match.index), text.slice(match.index + match[0].length)];
-    return [{ host: hostOf(before, after) ?? host, words, source: text }];
+    const meant = before.endsWith("on the VM's host, ") ? owner : hostOf(before, after);
+    return [{ host: meant ?? host, words, source: text }];
   });
   // --although-alive is left out: the message asks the operator to end the guest by hand first.
   const option = /\badd (--(?!although-alive)[a-z-]+)(?![a-z-]| [A-Z])/.exec(text)?.[1];

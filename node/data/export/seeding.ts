@@ -217,7 +217,7 @@ export class Seeding implements SeedingSide {
     if (known?.owner === self && known.state !== "gone")
       refuse(`the domain itself is on ${hostName}`, elsewhere);
     if (source === self) refuse(`${hostName} has exported it itself`, elsewhere);
-    const needless = `the file is not needed: ${toType`sojourn protect ${domain.name} --on ${hostName}`} and \`migrate\` send only what that copy lacks`;
+    const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that copy lacks`;
     if (known !== undefined && known.generation > generation)
       refuse(
         `it has generation ${generation}, and ${hostName} has had generation ${known.generation}`,

@@ -9,6 +9,7 @@ import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { RESTORE_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { ControlSide } from "../../ipc/control-side.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import { NetworkError } from "../../network/errors.ts";
 import type { Channel, Network } from "../../network/network.ts";
@@ -21,7 +22,12 @@ type Wanted = { domain: string; point: string };
 
 const Index = z.int().min(0);
 const Request = z.discriminatedUnion("type", [
-  z.object({ type: z.literal("open"), domain: z.string().max(256), point: z.string().max(256) }),
+  z.object({
+    type: z.literal("open"),
+    domain: z.string().max(256),
+    point: z.string().max(256),
+    generation: Index.optional(),
+  }),
   z.object({ type: z.literal("pieces"), vbd: Index, first: Index }),
   z.object({ type: z.literal("read"), vbd: Index, piece: Index, digests: z.base64().max(4096).optional() }),
   z.object({ type: z.literal("confirm") }),
@@ -65,10 +71,27 @@ export async function openPoint(
   return sourceOf(state, { stores: snapshot.vbds.map(({ store }) => store), confirm });
 }
 
+export type ServingDeps = ReplicaSnapshotDeps & {
+  metadata: Pick<Metadata, "domains">;
+  network: Pick<Network, "handle">;
+  control: Pick<ControlSide, "doubtOfArrival">;
+};
+
+/** Whether `peer` owns the VM. It has to prove that if it has sent no point since it got the VM. */
+async function isOwner(
+  { metadata, control }: ServingDeps,
+  peer: string,
+  { domain, generation = 0 }: Extract<Request, { type: "open" }>,
+): Promise<boolean> {
+  const known = await metadata.domains.get(domain);
+  if (known === undefined) return false;
+  if (known.owner === peer) return true;
+  if (generation <= known.generation) return false;
+  return (await control.doubtOfArrival(domain, { owner: peer, generation })) === undefined;
+}
+
 /** Answers the hosts that restore their VMs from this host's points. Call this before the network starts. */
-export function servePoints(
-  deps: ReplicaSnapshotDeps & { metadata: Pick<Metadata, "domains">; network: Pick<Network, "handle"> },
-): Promise<void> {
+export function servePoints(deps: ServingDeps): Promise<void> {
   return deps.network.handle(RESTORE_PROTOCOL, (channel, connection) =>
     closing(async (later) => {
       connection.outlastSilence?.();
@@ -76,7 +99,7 @@ export function servePoints(
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
         if (request.type !== "open") throw new Error("no point is open");
-        if ((await deps.metadata.domains.get(request.domain))?.owner !== channel.peer)
+        if (!(await isOwner(deps, channel.peer, request)))
           throw new Error("it has no replica of the VM that comes from this host");
         source = await openPoint(deps, request, later);
         const state = await source.describe();
@@ -122,7 +145,11 @@ async function answerFrom(source: RestoreSource, request: Request): Promise<Uint
  */
 export async function openRemotePoint(
   network: Pick<Network, "dial">,
-  { address, hostName, ...wanted }: Wanted & { address: string; hostName: string },
+  {
+    address,
+    hostName,
+    ...wanted
+  }: Wanted & { address: string; hostName: string; generation?: number | undefined },
   later: CloseLater,
 ): Promise<RestoreSource> {
   const signal = AbortSignal.timeout(DIAL_MS);

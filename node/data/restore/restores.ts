@@ -26,12 +26,11 @@ import type {
 } from "../../ipc/restore-side.ts";
 import type { Network } from "../../network/network.ts";
 import type { CloseLater } from "../../system/closing.ts";
-import type { ReplicaSnapshotDeps } from "../backup/replica-snapshot.ts";
 import { FileSocket } from "../export/file-socket.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { fetchDisks, fetchLayers } from "./fetch-disks.ts";
 import { type PendingDeps, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
-import { openPoint, openRemotePoint, servePoints } from "./point-source.ts";
+import { openPoint, openRemotePoint, type ServingDeps, servePoints } from "./point-source.ts";
 import { reconnecting } from "./reconnecting-source.ts";
 import { replacedFolder } from "./replaced-states.ts";
 import { type Plan, planRestore } from "./restore-plan.ts";
@@ -40,7 +39,7 @@ import { commitNew, commitOver, type SwitchDeps } from "./switch-disks.ts";
 
 export type RestoresDeps = SwitchDeps &
   PendingDeps &
-  ReplicaSnapshotDeps & {
+  ServingDeps & {
     network: Pick<Network, "dial" | "handle">;
     room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
     addressOf(host: string): Promise<string>;
@@ -115,11 +114,16 @@ export class Restores implements RestoreSide {
     { host, ...wanted }: Exclude<RestoreOrigin, "folder">,
     later: CloseLater,
   ): Promise<RestoreSource> {
-    const { self, network, addressOf, nameOf } = this.#deps;
+    const { self, network, addressOf, nameOf, metadata } = this.#deps;
     if (host === self) return openPoint(this.#deps, wanted, later);
     const hostName = await nameOf(host);
+    const { generation } = (await metadata.domains.get(wanted.domain)) ?? {};
     const open = async (point: string, closeLater: CloseLater): Promise<RestoreSource> =>
-      openRemotePoint(network, { ...wanted, point, hostName, address: await addressOf(host) }, closeLater);
+      openRemotePoint(
+        network,
+        { ...wanted, point, generation, hostName, address: await addressOf(host) },
+        closeLater,
+      );
     return reconnecting({ open, point: wanted.point, hostName }, later).catch((error: unknown) => {
       if ((error as { code?: string }).code !== "NETWORK_NO_PROTOCOL") throw error;
       throw new Error(

@@ -59,6 +59,8 @@ const protect: Action = {
 async function untilReady(operator: Operator): Promise<void> {
   const { vm } = operator.model;
   vm.hasFailover = true;
+  // Failover boots a VM that has crashed.
+  if (vm.state === "crashed") vm.state = "running";
   if (vm.state !== "running") return;
   await eventually(async () => {
     const { restart } = await operator.show(vm.owner);

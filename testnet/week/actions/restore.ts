@@ -37,7 +37,9 @@ const restore: Action = {
     const candidates =
       keeper === undefined ? statesInFolder(operator, step) : times.flatMap((at) => history.at(at));
     const isIntact = keeper === undefined || !model.tampered.has(keeper);
-    const mustWork = candidates.length > 0 && isIntact && model.isWell(step.host);
+    // A host sends its recovery points only to the VM's owner.
+    const mayRead = keeper === undefined || [keeper, vm.owner].includes(step.host);
+    const mustWork = candidates.length > 0 && isIntact && mayRead && model.isWell(step.host);
     const typing = { mustWork, isExcused: isReplaced };
     if (step.words.includes("--as")) return restoreAsNew(operator, step, { candidates, typing });
 
