@@ -18,6 +18,7 @@ export type RemedyContext = {
 };
 
 const HOST = `(${HOSTS.join("|")})\\b`;
+const ON_OWNER = "on the VM's host";
 
 const NEED_A_VM = new Set([
   "migrate",
@@ -38,7 +39,8 @@ export function remediesIn(text: string, context: RemedyContext): Remedy[] {
     const words = wordsOf(match[1]!, name);
     if (words === undefined) return [];
     const [before, after] = [text.slice(0, match.index), text.slice(match.index + match[0].length)];
-    const meant = before.endsWith("on the VM's host, ") ? owner : hostOf(before, after);
+    const isOnOwner = before.endsWith(`${ON_OWNER}, `) || after.startsWith(` ${ON_OWNER}`);
+    const meant = isOnOwner ? owner : hostOf(before, after);
     return [{ host: meant ?? host, words, source: text }];
   });
   // --although-alive is left out: the message asks the operator to end the guest by hand first.
