@@ -6,6 +6,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -221,6 +222,15 @@ export class Seeding implements SeedingSide {
     if (known !== undefined && known.generation > generation)
       refuse(
         `it has generation ${generation}, and ${hostName} has had generation ${known.generation}`,
+        needless,
+      );
+    // Raw disks never shrink. The size of a qcow2 file says nothing about its age.
+    const grown = known?.vbds.find(({ name, sizeBytes }) =>
+      domain.vbds.some((vbd) => vbd.name === name && vbd.sizeBytes < sizeBytes),
+    );
+    if (grown !== undefined && !qcow2Names(domain).includes(grown.name))
+      refuse(
+        `it is from before the disk ${grown.name} was enlarged, and the copy on ${hostName} is not`,
         needless,
       );
     const record = await presentPoint(metadata, { domain: domain.id, self });
