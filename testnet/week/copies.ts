@@ -6,7 +6,7 @@ import type { Contents } from "./contents.ts";
 import { eventually, Fault } from "./fault.ts";
 import type { State } from "./history.ts";
 import type { Operator } from "./operator.ts";
-import { readBackup, readImages } from "./saved-files.ts";
+import { readBackup, readImages, type SavedFiles } from "./saved-files.ts";
 import { command, optionOf, type Step } from "./steps.ts";
 
 /** A failed recovery point is tried again after up to 15 s, and the next regular one comes after 10 s. */
@@ -23,14 +23,14 @@ export function filesOf({ vbdFiles = [] }: DomainDetail): Contents | undefined {
 }
 
 /** Reads a recovery point with `sojourn backup`. */
-export async function readPoint(operator: Operator, host: string, point: string): Promise<Contents> {
+export async function readPoint(operator: Operator, host: string, point: string): Promise<SavedFiles> {
   const { site, model } = operator;
   const folder = site.path("scratch");
   rmSync(folder, { recursive: true, force: true });
   await operator.type(command(host, `backup ${model.vm.name} --point ${point} --to scratch`), {
     mustWork: true,
   });
-  return readBackup(folder).contents;
+  return readBackup(folder);
 }
 
 /** Returns the states that the host's newest copy may have: by its recovery point's time, or else by its files. */

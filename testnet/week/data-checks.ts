@@ -88,9 +88,11 @@ async function checkReplica(operator: Operator, host: string, reports: Reports):
   await eventually(async () => {
     const point = (await operator.replicaOn(host))?.point;
     if (point === undefined) return;
-    const states = history.at(point.at);
     // While the next point arrives, the files are a mixture, and only the daemon can read the last one.
-    history.expect(`point ${point.name} on ${host}`, await readPoint(operator, host, point.name), states);
+    const { contents, at } = await readPoint(operator, host, point.name);
+    // After a data folder was restored, the name may also be that of a later state, which `backup` then reads.
+    const isLater = (await operator.keptOn(host)).some((each) => each.at === at && each.laterStateUntil);
+    history.expect(`point ${point.name} on ${host}`, contents, history.at(isLater ? at! : point.at));
   }, 5000);
 }
 
@@ -107,7 +109,7 @@ async function checkRescued(operator: Operator, rescued: Rescued): Promise<void>
   if (rescued.foundAmong === points) return;
   for (const { name, at } of kept) {
     if (!operator.model.history.at(at).includes(state)) continue;
-    if (!isSame(await readPoint(operator, host, name), state.contents)) continue;
+    if (!isSame((await readPoint(operator, host, name)).contents, state.contents)) continue;
     rescued.foundAmong = points;
     return;
   }

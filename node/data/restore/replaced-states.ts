@@ -16,6 +16,7 @@ import { diskLayersOf, formatOfLayerName, layerName } from "../../../protocol/la
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
@@ -95,9 +96,18 @@ async function linkLayer(layer: string, to: string): Promise<void> {
 }
 
 /** Lists the replaced states on this host, for `sojourn purge`. */
-export async function replacedStates(paths: HostPaths): Promise<LeftOver[]> {
+export async function replacedStates({
+  paths,
+  metadata,
+  self,
+}: {
+  paths: HostPaths;
+  metadata: Pick<Metadata, "domains">;
+  self: string;
+}): Promise<LeftOver[]> {
   const found: LeftOver[] = [];
   for (const domain of namesIn(topOf(paths))) {
+    const record = await metadata.domains.get(domain);
     for (const path of foldersOf(paths, domain)) {
       const list = await readList(path).catch(() => undefined);
       const {
@@ -108,13 +118,18 @@ export async function replacedStates(paths: HostPaths): Promise<LeftOver[]> {
       const bytes = filesOf(path)
         .filter((file) => !isSharedLayer(file))
         .reduce((sum, file) => sum + occupiedBytes(file), 0);
-      const undo = toType`sojourn restore ${name} --from ${path}`;
+      const called = record?.name ?? name;
+      // Only the VM's own host can restore over it.
+      const undo =
+        record === undefined || record.owner === self
+          ? `${toType`sojourn restore ${called} --from ${path}`} brings it back`
+          : `${toType`sojourn restore ${called} --from ${path} --as NAME`} makes a new VM of it`;
       found.push({
         domain,
         path,
         bytes,
         generation,
-        reason: `a restore replaced it at ${takenAt}; ${undo} brings it back`,
+        reason: `a restore replaced it at ${takenAt}; ${undo}`,
       });
     }
   }

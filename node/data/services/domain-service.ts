@@ -124,12 +124,12 @@ export class DomainService implements DomainSide {
   }
 
   async leftOver(): Promise<readonly LeftOver[]> {
-    const { points, paths } = this.#deps;
+    const { points } = this.#deps;
     return [
       ...(await leftOverOf(this.#deps)),
       ...(await points.leftOver()),
       ...(await this.#deps.domains.layers.leftOver()),
-      ...(await replacedStates(paths)),
+      ...(await replacedStates(this.#deps)),
     ];
   }
 

@@ -201,7 +201,7 @@ describe.skipIf(!isInstalled("qemu-img"))("the state that a restore replaces", (
     const deps = { paths, metadata, hypervisors: new Map() };
     for (const { from, to } of await prepareReplaced(deps, { plan, record, vbds, reserves: [], atMs: 0 }))
       renameSync(from, to);
-    const [state] = await replacedStates(paths);
+    const [state] = await replacedStates({ paths, metadata, self: "alpha" });
     qemuImg("compare", "-f", "qcow2", "-F", "raw", join(state!.path, "root.qcow2"), base);
     expect(state!.bytes).toBeLessThan(MIB);
     await removeReplaced(state!.path);
