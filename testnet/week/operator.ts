@@ -64,7 +64,10 @@ export class Operator {
     if (codes.includes(code) || this.model.meetsLargerCopy(text) || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
     const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);
-    if ("source" in step && !isDiskFull)
+    // The week types such a remedy on the host that has printed it, which may have no copy.
+    const isOnWrongHost =
+      "source" in step && step.source.includes("on a host with a copy") && text.includes("NO_COPY_HERE");
+    if ("source" in step && !isDiskFull && !isOnWrongHost)
       this.expect(false, "remedy-fails", `after "${step.source.trim()}", ${failure}`);
     this.expect(!mustWork, "refused", failure);
     return output;
