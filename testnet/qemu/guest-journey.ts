@@ -188,7 +188,7 @@ export function guestConfig(options: Work, beatPath: string): Record<string, unk
   const { hotMemory, pagesPerSecond, blocksPerSecond, filesPerSecond } = options;
   const append = [
     ...["console=ttyS0", "quiet", "panic=1"],
-    ...[`work.memory_mib=${hotMemory >> 20}`, `work.pages_per_s=${pagesPerSecond}`],
+    ...[`work.memory_mib=${Math.floor(hotMemory / 2 ** 20)}`, `work.pages_per_s=${pagesPerSecond}`],
     `work.blocks_per_s=${blocksPerSecond}`,
     ...[`work.files_per_s=${filesPerSecond}`, "work.files=64"],
   ];
