@@ -61,7 +61,8 @@ export async function refuseOlder(
 ): Promise<string[]> {
   const goesBack = point !== undefined && (await isEarlierPoint(deps, id, { host: mine.host, point }));
   const { newer, own, silent } = await compareWithOthers(deps, id, mine);
-  const notes = silent.length === 0 ? [] : [unheardText(silent.map(deps.nameOf))];
+  const notes =
+    silent.length === 0 ? [] : [unheardText(silent.map(deps.nameOf), althoughOlder || point !== undefined)];
   if (newer === undefined) return notes;
   const host = deps.nameOf(newer.host);
   const isGivenUp = althoughOlder || (goesBack && newer.generation === own?.generation);
@@ -90,8 +91,10 @@ function describeOwn(own: Copy, newer: Copy): string {
   return isToldByPoint ? describeCopy(own) : `of ${own.generation}`;
 }
 
-function unheardText(hosts: readonly string[]): string {
-  return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here. A newer recovery point stays there for a week`;
+/** `isChosen`: the operator has given up later states, so no host keeps one. */
+function unheardText(hosts: readonly string[], isChosen: boolean): string {
+  const kept = isChosen ? "" : "; from version 0.4.0 on, a host keeps a newer recovery point for a week";
+  return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here, and will be overwritten${kept}`;
 }
 
 /** Whether this host's journal owns the VM, but is older than a record that this host has published. */

@@ -225,10 +225,12 @@ export class Seeding implements SeedingSide {
         needless,
       );
     // Raw disks never shrink. The size of a qcow2 file says nothing about its age.
-    const grown = known?.vbds.find(({ name, sizeBytes }) =>
-      domain.vbds.some((vbd) => vbd.name === name && vbd.sizeBytes < sizeBytes),
+    const grown = known?.vbds.find(
+      ({ name, sizeBytes }) =>
+        !qcow2Names(domain).includes(name) &&
+        domain.vbds.some((vbd) => vbd.name === name && vbd.sizeBytes < sizeBytes),
     );
-    if (grown !== undefined && !qcow2Names(domain).includes(grown.name))
+    if (grown !== undefined)
       refuse(
         `it is from before the disk ${grown.name} was enlarged, and the copy on ${hostName} is not`,
         needless,
