@@ -6,6 +6,7 @@ import { closeSync, openSync } from "node:fs";
 import { mkdtemp, readFile, writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { promisify } from "node:util";
+import { asUnit } from "../daemon-unit.ts";
 import { insist, SLOW_HOST_SETTINGS, untilOnHost } from "../nested-host.ts";
 import type { Lab } from "./lab.ts";
 import { OUTER_NUMBER } from "./network.ts";
@@ -17,7 +18,8 @@ export async function withWitness(lab: Lab, work: (name: string) => Promise<void
   const dataDir = await mkdtemp(join(lab.folder, "witness-"));
   const name = basename(dataDir).toLowerCase();
   const address = lab.network.address(OUTER_NUMBER);
-  const sojourn = (...args: string[]) => lab.network.inside([...PROGRAM, ...args, "--data-dir", dataDir]);
+  const sojourn = (...args: string[]) =>
+    lab.network.inside(asUnit([...PROGRAM, ...args, "--data-dir", dataDir]));
   const { token } = JSON.parse(await lab.hosts[0].must("sojourn invite --json")) as { token: string };
   const listen = ["--listen", `${address}:4701`, "--data-listen", `${address}:4702`];
   await insist(lab.say, () => promisify(execFile)(...sojourn("join", token, "--name", name, ...listen)));
