@@ -63,6 +63,7 @@ export const STEPS: readonly Step[] = [
 ];
 
 const WAIT_MS = 300_000;
+const TPM_FOLDER = "/var/lib/libvirt/swtpm";
 
 async function boot(lab: Lab): Promise<void> {
   await lab.create();
@@ -214,6 +215,10 @@ async function update(lab: Lab): Promise<void> {
   const daemons = (): Promise<string[]> =>
     lab.onBoth((host) => host.must("systemctl show -P MainPID sojourn"));
   const before = await daemons();
+  // Earlier releases left this folder closed on a host that had got a TPM from them.
+  await lab.onBoth((host) =>
+    host.must(`[ ! -d /var/lib/sojourn/libvirt/firmware ] || chmod 700 ${TPM_FOLDER}`),
+  );
   await installPackage(lab);
   const after = await daemons();
   const isNew = after.every((pid, index) => pid !== "0" && pid !== before[index]);
@@ -221,6 +226,9 @@ async function update(lab: Lab): Promise<void> {
   await lab.onBoth(async (host) => {
     const script = "sojourn list";
     await untilOnHost(`${host.name}'s daemon answers`, async () => (await host.run(script)).code === 0);
+    const isOpen = async (): Promise<boolean> =>
+      (await host.run(`stat -c %a ${TPM_FOLDER}`)).output.trim() !== "700";
+    await untilOnHost(`${host.name} opens ${TPM_FOLDER} again`, isOpen, { timeoutMs: WAIT_MS });
   });
   await expectRanOn(lab, watched, "update");
 }
