@@ -152,11 +152,12 @@ async function backUp(lab: Lab): Promise<void> {
   for (const guest of [new Guest(lab, PLAIN), new Guest(lab, DB)]) {
     const host = await guest.place();
     const folder = `/srv/backup-${guest.name}`;
+    const image = `${folder}/${guest.isOfLibvirt ? "vda" : "root"}.qcow2`;
     const note = await guest.writeNote(host);
     await host.must(`sojourn backup ${guest.name} --to ${folder}`);
     // Leaked clusters (exit code 3) are what a loss of power leaves, too.
     const { code, output } = await host.run(
-      `{ qemu-img check ${folder}/*.qcow2 || [ $? = 3 ]; } && qemu-img convert ${folder}/*.qcow2 /tmp/restored && ` +
+      `{ qemu-img check ${image} || [ $? = 3 ]; } && qemu-img convert ${image} /tmp/restored && ` +
         `grep -c ${note} /tmp/restored`,
     );
     lab.expect(`backup: ${guest.name}'s image is whole, and has its last note`, code === 0, output);
