@@ -50,7 +50,8 @@ const SSH_OPTIONS = [
   "ControlPersist=1h",
 ];
 const COMMAND_TIMEOUT_MS = 600_000;
-const SHUTDOWN_TIMEOUT_MS = 900_000;
+/** As long as systemd allows by default. A drain may move three guests in that time. */
+const SHUTDOWN_TIMEOUT_MS = 1_800_000;
 const run = promisify(execFile);
 
 export class KvmHost implements NestedHost {
