@@ -9,6 +9,7 @@ import { join, resolve } from "node:path";
 import { promisify } from "node:util";
 import type { Command } from "commander";
 import { commandLine, toType } from "../../protocol/command-text.ts";
+import { clusterFile } from "../config/data-folder.ts";
 import { isPackaged, PACKAGED_PROGRAM } from "../config/package-places.ts";
 import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
@@ -101,7 +102,8 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
     const shown = steps.map(({ action, path, what }) => ({ action, path, what }));
     return printJson({ steps: shown, done: isDone, ...(advice.length > 0 && { advice }) });
   }
-  process.stdout.write(`${isNothing ? nothingLeft(options) : whatNext(options, isDone)}\n`);
+  const isMember = existsSync(clusterFile(join(root, dataDir)));
+  process.stdout.write(`${isNothing ? nothingLeft(options) : whatNext(options, { isDone, isMember })}\n`);
   if (advice.length > 0) process.stdout.write(`\nYours to change on this host:\n${formatFindings(advice)}`);
 }
 
@@ -207,9 +209,13 @@ function nothingLeft({ undo }: SetupOptions): string {
   return undo ? "Nothing to remove." : "Nothing to do: all of it is in place.";
 }
 
-function whatNext({ undo, service, xen }: SetupOptions, isDone: boolean): string {
+function whatNext(
+  { undo, service, xen }: SetupOptions,
+  { isDone, isMember }: { isDone: boolean; isMember: boolean },
+): string {
   if (!isDone) return "Nothing was done; --yes does it.";
   if (undo) return "Removed.";
   if (!service && !xen) return "Done. Next: `sojourn create --from-libvirt DOMAIN`.";
+  if (isMember) return "Done. If the units do not run yet: `systemctl start sojourn sojourn-domains`.";
   return "Done. Next: `sojourn init` or `sojourn join`, then `systemctl start sojourn sojourn-domains`.";
 }

@@ -15,6 +15,7 @@ import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { examineService } from "../../../../node/cli/doctor/service.ts";
 import { takeSteps } from "../../../../node/cli/setup/host-entries.ts";
 import { packagedDataFolder, planRemoval, planSetup } from "../../../../node/cli/setup/plan.ts";
+import { clusterFile } from "../../../../node/config/data-folder.ts";
 import { runSojourn } from "../run-sojourn.ts";
 
 const UNIT = { program: ["/usr/bin/sojourn"], dataDir: "/var/lib/sojourn" };
@@ -88,6 +89,14 @@ describe("when `setup` prepares a host", () => {
     put("etc/xen/xl.conf");
     expect((await runSojourn(args)).code).toBe(0);
     expect(isThere("etc/xen/scripts/block-sojourn")).toBe(true);
+  });
+
+  test("`setup --service` suggests `init` or `join` only to a host that is in no cluster", async () => {
+    const args = ["setup", "--service", "--yes", "--root", root, "--data-dir", UNIT.dataDir, "--program"];
+    expect((await runSojourn([...args, "/usr/bin/sojourn"])).stdout).toContain("Next: `sojourn init`");
+    put(clusterFile(UNIT.dataDir));
+    const { stdout } = await runSojourn([...args, "/usr/local/bin/sojourn"]);
+    expect(stdout).toMatch(/\nDone\. If the units do not run yet: `systemctl start [^`]+`\.\n$/);
   });
 
   test("the nbd module's setting of an earlier version is removed, unless somebody has changed it", async () => {
