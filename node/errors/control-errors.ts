@@ -83,7 +83,8 @@ function explain(detail: ControlErrorDetail): Explanation {
     case "CONTROL_NO_DAEMON":
       return {
         message: `no daemon answers at ${detail.socketPath}`,
-        remedy: "start it with `sojourn up`, or name another socket with --address or SOJOURN_ADDR",
+        remedy:
+          "start it with `systemctl start sojourn` (without the service: `sojourn up`), or name another socket with --address or SOJOURN_ADDR",
       };
     case "CONTROL_NOT_PERMITTED":
       return {

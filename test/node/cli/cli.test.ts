@@ -347,7 +347,7 @@ describe("without a daemon", () => {
       stdout: "",
       stderr:
         "sojourn: no daemon answers at /nowhere/api.sock (CONTROL_NO_DAEMON)\n" +
-        "  remedy: start it with `sojourn up`, or name another socket with --address or SOJOURN_ADDR\n",
+        "  remedy: start it with `systemctl start sojourn` (without the service: `sojourn up`), or name another socket with --address or SOJOURN_ADDR\n",
     });
   });
 
