@@ -26,7 +26,8 @@ export const IMAGES = "/var/lib/libvirt/images";
 const BASE = "/srv/base.qcow2";
 const CD = `${IMAGES}/seed.iso`;
 const VOLUME_BYTES = 4 << 20;
-const BOOT_TIMEOUT_MS = 300_000;
+/** A boot with UEFI takes five minutes while the host moves two other guests. */
+const BOOT_TIMEOUT_MS = 900_000;
 const ANSWER_TIMEOUT_S = 60;
 
 export class Guest {
