@@ -63,6 +63,7 @@ export const STEPS: readonly Step[] = [
 ];
 
 const WAIT_MS = 300_000;
+const TRY_TIMEOUT_MS = 1_200_000;
 const TPM_FOLDER = "/var/lib/libvirt/swtpm";
 
 async function boot(lab: Lab): Promise<void> {
@@ -141,7 +142,8 @@ async function tryReplica(lab: Lab): Promise<void> {
   const host = await web.place();
   const { note, bootId } = await web.state(host);
   await untilReplicated(lab.other(host), note);
-  await lab.other(host).must(`sojourn try web --expect "booted with the note ${note}" --for 5m`);
+  const command = `sojourn try web --expect "booted with the note ${note}" --for 15m`;
+  await lab.other(host).must(command, { timeoutMs: TRY_TIMEOUT_MS });
   const after = await web.verify(host, { when: "try", note });
   lab.expect("try: web ran on", after.bootId === bootId, after.bootId);
   // A recovery point every 30 s takes much of an emulated host's time.
