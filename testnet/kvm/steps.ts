@@ -229,8 +229,8 @@ async function update(lab: Lab): Promise<void> {
   await lab.onBoth(async (host) => {
     const script = "sojourn list";
     await untilOnHost(`${host.name}'s daemon answers`, async () => (await host.run(script)).code === 0);
-    const isOpen = async (): Promise<boolean> =>
-      (await host.run(`stat -c %a ${TPM_FOLDER}`)).output.trim() !== "700";
+    const hasItsMode = `[ ! -d ${TPM_FOLDER} ] || [ "$(stat -c %a ${TPM_FOLDER})" = 711 ]`;
+    const isOpen = async (): Promise<boolean> => (await host.run(hasItsMode)).code === 0;
     await untilOnHost(`${host.name} opens ${TPM_FOLDER} again`, isOpen, { timeoutMs: WAIT_MS });
   });
   await expectRanOn(lab, watched, "update");
