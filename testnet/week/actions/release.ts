@@ -3,8 +3,10 @@
 import type { Released } from "../../../node/contract/api.ts";
 import { type Action, isUsuallyPossible } from "../action.ts";
 import { checkKeptFiles } from "../data-checks.ts";
+import { Fault } from "../fault.ts";
+import type { Operator } from "../operator.ts";
 import { readImages } from "../saved-files.ts";
-import { command, OWNER } from "../steps.ts";
+import { command, OWNER, type Step } from "../steps.ts";
 
 const release: Action = {
   verb: "sojourn release",
@@ -18,6 +20,7 @@ const release: Action = {
   async run(operator, step) {
     const { model, domain } = operator;
     const { history } = model;
+    if (model.vm.hasFailover) await endFailover(operator, step);
     const { stdout } = await operator.type({ ...step, words: [...step.words, "--json"] }, { mustWork: true });
     model.isReleased = true;
     const { vbds } = JSON.parse(stdout) as Released;
@@ -31,5 +34,15 @@ const release: Action = {
     history.expect("the released VM, after purge,", readImages(vbds), [history.present]);
   },
 };
+
+/** Checks that `release` refuses a VM with failover, which would then run twice, and types the remedy. */
+async function endFailover(operator: Operator, step: Step): Promise<void> {
+  const { code, text } = await operator.type(step);
+  if (code === 0) throw new Fault("runs-twice", `a VM with failover was released: ${text}`);
+  const remedy = operator.remedies.find(({ words }) => words.includes("--no-restart"));
+  if (remedy === undefined) throw new Fault("refused", `release names no way to end failover: ${text}`);
+  await operator.type(remedy);
+  operator.model.vm.hasFailover = false;
+}
 
 export const RELEASE_ACTIONS: readonly Action[] = [release];
