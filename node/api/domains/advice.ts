@@ -11,11 +11,15 @@ import { olderText } from "./older-rows.ts";
 
 /**
  * Returns a warning about the VM that the user must not overlook, such as a conflict over who owns it; undefined if
- * there is none.
+ * there is none. `points`: the names of the recovery points that this host keeps, if they are known.
  */
 export function alarmOf(
   row: DomainRow,
-  { newest, isMine }: { newest: HistoryRecord | undefined; isMine: boolean },
+  {
+    newest,
+    isMine,
+    points,
+  }: { newest: HistoryRecord | undefined; isMine: boolean; points?: readonly string[] | undefined },
 ): string | undefined {
   const { conflict, name } = row;
   const older = olderText(row);
@@ -32,7 +36,8 @@ export function alarmOf(
   if (newest?.outcome !== "fenced" || isMine) return undefined;
   const { files, point } = JSON.parse(newest.figures) as { files: readonly string[]; point?: string };
   if (point !== undefined) {
-    if (Date.now() - newest.endedAt > OWN_END_KEPT_MS) return undefined;
+    const isDeleted = points !== undefined && !points.includes(point);
+    if (isDeleted || Date.now() - newest.endedAt > OWN_END_KEPT_MS) return undefined;
     return `FENCED: another host adopted the domain while it was here; what this host had then is kept for a week as point ${point}, which ${toType`sojourn points ${name}`} lists`;
   }
   const kept = files.filter((file) => existsSync(file));

@@ -5,7 +5,7 @@ import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import type { DomainDetail, HopReport, LeftOver } from "../../contract/api.ts";
+import type { DomainDetail, DomainRow, HopReport, LeftOver } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
 import { rowCalled } from "../names.ts";
@@ -53,6 +53,7 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
   const kept = vbds.some((vbd) => vbd.kept !== undefined) ? await keptCopies(deps, record) : [];
   const lastHop = history.find(({ outcome }) => outcome === "completed");
   const lastMove = record.owner === self ? await lastMoveOf(deps, record) : undefined;
+  const points = history[0]?.outcome === "fenced" ? await pointsHere(deps, row) : undefined;
   return {
     ...row,
     hypervisor: record.hypervisor,
@@ -73,7 +74,7 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
     ...(lastHop === undefined ? {} : { lastHop: JSON.parse(lastHop.figures) as HopReport }),
     ...(lastMove === undefined ? {} : { lastMove }),
     advice:
-      alarmOf(row, { newest: history[0], isMine: record.owner === self }) ??
+      alarmOf(row, { newest: history[0], isMine: record.owner === self, points }) ??
       adviceOf(row, {
         isMine: record.owner === self,
         hypervisor: record.hypervisor,
@@ -92,6 +93,16 @@ export function filesOf({ vbds }: Pick<DomainRecord, "vbds">, files: readonly Vb
 async function keptCopies(deps: ApiDeps, { id }: DomainRecord): Promise<LeftOver[]> {
   const files = await leftOver(deps, id).catch(() => []);
   return files.filter(({ generation }) => generation > 0);
+}
+
+/** Returns the names of the VM's recovery points on this host; undefined while the data process cannot tell. */
+async function pointsHere(deps: ApiDeps, row: DomainRow): Promise<string[] | undefined> {
+  if (row.restarting || row.waitsForDisk) return undefined;
+  const held = await deps
+    .data()
+    .replication.heldPoints(row.id)
+    .catch(() => undefined);
+  return held && [...held.points, ...(held.setAside ?? [])].map(({ name }) => name);
 }
 
 /**

@@ -95,3 +95,13 @@ test("`show` says FENCED only while the VM is elsewhere, and what it wrote here 
   rmSync(file);
   expect(alarmOf(domainRow, { newest, isMine: false })).toBeUndefined();
 });
+
+test("`show` names the point that a fenced host has kept only until it is deleted", () => {
+  const figures = JSON.stringify({ files: [], point: "1.2" });
+  const newest = { outcome: "fenced", figures, endedAt: Date.now() } as HistoryRecord;
+  const alarmWith = (points?: string[]) => alarmOf(domainRow, { newest, isMine: false, points });
+  expect(alarmWith(["2.1", "1.2"])).toMatch(/^FENCED.* as point 1\.2/);
+  expect(alarmWith(undefined)).toMatch(/^FENCED/);
+  expect(alarmWith(["2.1"])).toBeUndefined();
+  expect(alarmWith([])).toBeUndefined();
+});
