@@ -4,7 +4,6 @@ import fs, {
   mkdirSync,
   mkdtempSync,
   openSync,
-  readSync,
   rmSync,
   truncateSync,
   writeFileSync,
@@ -12,7 +11,7 @@ import fs, {
 import { syncBuiltinESMExports } from "node:module";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, afterEach, beforeEach, describe, expect, test, vi } from "vitest";
+import { afterAll, afterEach, beforeEach, describe, expect, type TestContext, test, vi } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { BulkReader, onBulkThread } from "../../../storage/blocks/bulk-reader.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
@@ -20,9 +19,12 @@ import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { linuxCalls } from "../../../storage/files/linux.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
 import { mayMount } from "../../privileges.ts";
+import { holdPages } from "../held-pages.ts";
 
 const MIB = 1 << 20;
 const SIZE_BYTES = 24 * MIB;
+/** How much a guest has in the cache at most. A user may lock that much memory. */
+const HELD_BYTES = 4 * MIB;
 
 /** Pages leave the cache when nothing was read for a moment. This limit only bounds a hang. */
 const PATIENCE = { timeout: 60_000 };
@@ -59,6 +61,7 @@ describe.skipIf(!hasReader)(
   "a migration's reads and the page cache (needs a file system such as ext4 or XFS)",
   () => {
     let fd: number;
+    const releases: (() => void)[] = [];
     beforeEach(async () => {
       writeFileSync(path, contents, { flush: true });
       fd = openSync(path, "r");
@@ -67,7 +70,11 @@ describe.skipIf(!hasReader)(
         expect(cachedPages()).toEqual([]);
       }, PATIENCE);
     });
-    afterEach(() => closeSync(fd));
+    afterEach(() => {
+      releaseGuestPages();
+      vi.restoreAllMocks();
+      closeSync(fd);
+    });
 
     /** Returns the numbers of the file's pages that are in the cache. */
     function cachedPages(): number[] {
@@ -83,9 +90,21 @@ describe.skipIf(!hasReader)(
       expect(cachedPages().length).toBeLessThan(PIECE_PAGES / 4);
     }
 
-    /** Reads a range as a guest's server does. */
-    function useAsGuest(offset: number, length: number): void {
-      readSync(fd, Buffer.alloc(length), 0, length, offset);
+    /** Has a range in the cache, as a guest that keeps using it. */
+    function useAsGuest({ skip }: TestContext, offset: number, length: number): void {
+      releases.push(holdPages(fd, offset, length) ?? skip("needs the right to lock 4 MiB of memory"));
+    }
+
+    function releaseGuestPages(): void {
+      for (const release of releases.splice(0)) release();
+    }
+
+    /** Returns a function that lists the pages whose removal was asked for since this call. */
+    function watchRemovals(): () => Set<number> {
+      const drops = vi.spyOn(calls!, "dropCachedLater");
+      const pagesOf = ({ offset, length }: { offset: number; length: number }): number[] =>
+        Array.from({ length: length / pageBytes }, (_, index) => offset / pageBytes + index);
+      return () => new Set(drops.mock.calls.flatMap(([, range]) => pagesOf(range)));
     }
 
     test("what they bring into the cache leaves it again", async () => {
@@ -155,26 +174,31 @@ describe.skipIf(!hasReader)(
       for (const store of stores) await store.close();
     });
 
-    // The system may need memory at any time, and take pages away. So these tests may try again.
-
-    test("what the guest has in the cache stays there", { retry: 2 }, async () => {
-      useAsGuest(5 * MIB, 2 * MIB);
-      useAsGuest(12 * MIB + 300_000, pageBytes);
+    test("what the guest has in the cache stays there", async (context) => {
+      useAsGuest(context, 5 * MIB, 2 * MIB);
+      useAsGuest(context, 12.25 * MIB, pageBytes);
       const before = cachedPages();
-      expect(before.length).toBeGreaterThan(2 * PIECE_PAGES);
+      expect(before).toHaveLength(2 * PIECE_PAGES + 1);
+      const removed = watchRemovals();
       const store = FileBlockStore.open(path);
       await readAll(store);
-      await vi.waitFor(() => expect(cachedPages()).toEqual(before), PATIENCE);
+      await expect.poll(() => removed().size).toBeGreaterThanOrEqual(SIZE_BYTES / pageBytes - before.length);
       await store.close();
+      const asked = removed();
+      expect(before.filter((page) => asked.has(page))).toEqual([]);
     });
 
-    test("a disk that is in the cache is read at once, and stays", { retry: 2 }, async () => {
-      useAsGuest(0, SIZE_BYTES);
+    test("a disk that is in the cache is read at once, and stays", async (context) => {
+      useAsGuest(context, 0, HELD_BYTES);
+      const removed = watchRemovals();
       const store = FileBlockStore.open(path);
       // The kernel may be moving a page to another place in memory. Then this page has to be waited for.
-      expect(await readAll(store)).toBeLessThan(4);
+      expect(await readPart(store, 0, HELD_BYTES)).toBeLessThan(HELD_BYTES / MIB);
+      // One more piece has to leave the cache. Its removal is the sign that the reader has tidied up.
+      await readPart(store, HELD_BYTES, HELD_BYTES + MIB);
+      await expect.poll(() => removed().size).toBeGreaterThan(0);
       await store.close();
-      expect(cachedPages()).toHaveLength(SIZE_BYTES / pageBytes);
+      expect(Math.min(...removed())).toBeGreaterThanOrEqual(HELD_BYTES / pageBytes);
     });
 
     test("a single block that is on the disk only does not stop the event loop either", async () => {
@@ -200,18 +224,19 @@ describe.skipIf(!hasReader)(
       await store.close();
     });
 
-    test("the search for zero blocks leaves out what is on the disk only, unless it has to be exact", async () => {
-      writeFileSync(path, Buffer.alloc(SIZE_BYTES), { flush: true });
-      useAsGuest(0, SIZE_BYTES);
+    test("the search for zero blocks leaves out what is on the disk only, unless it has to be exact", async (context) => {
+      writeFileSync(path, Buffer.alloc(HELD_BYTES), { flush: true });
+      useAsGuest(context, 0, HELD_BYTES);
       const store = FileBlockStore.open(path);
       expect((await allocatedNonZeroBlocks(store))!.population).toBe(0);
       await store.close();
+      releaseGuestPages();
       await vi.waitFor(async () => {
         await calls!.dropCachedLater(fd, { offset: 0, length: SIZE_BYTES });
         expect(cachedPages()).toEqual([]);
       }, PATIENCE);
       const cold = FileBlockStore.open(path);
-      expect((await allocatedNonZeroBlocks(cold))!.population).toBe(SIZE_BYTES / BLOCK_SIZE_BYTES);
+      expect((await allocatedNonZeroBlocks(cold))!.population).toBe(HELD_BYTES / BLOCK_SIZE_BYTES);
       expect(cachedPages()).toEqual([]);
       expect((await allocatedNonZeroBlocks(cold, { isExact: true }))!.population).toBe(0);
       await vi.waitFor(expectAllLeft, PATIENCE);

@@ -60,9 +60,12 @@ describe.skipIf(!canDrop)("the page cache (needs fincore, and its files on a dis
     await copies.flush();
     await expect.poll(() => copy.cachedBlocks()).toBe(0);
     for (const block of [5, 700, 3000]) await copy.arrive(copies, block, 1);
+    // The kernel may take flushed pages away by itself, so the cache cannot show that they were left alone.
+    const drops = vi.spyOn(FileBlockStore.prototype, "dropCached");
     await copies.flush();
+    expect(drops).toHaveBeenCalledExactlyOnceWith([]);
+    drops.mockRestore();
     await copies.close();
-    expect(copy.cachedBlocks()).toBe(3);
     expect(readFileSync(copy.path).equals(copy.expected)).toBe(true);
   });
 
