@@ -21,7 +21,7 @@ const munmap = libc.func("int munmap(intptr_t address, size_t length)");
  * Loads the pages of a range and no others, and holds them until the returned function is called. `offset` must be
  * page-aligned. Returns undefined if this process may not lock so much memory; a user's limit is mostly 8 MiB.
  *
- * Nobody can remove held pages, so a test of what stays must look at the removals that were asked for.
+ * The kernel ignores a request to drop held pages. So a test must check the product's requests, not the cache.
  */
 export function holdPages(fd: number, offset: number, length: number): (() => void) | undefined {
   const address = mmap(null, length, PROT_READ, MAP_SHARED, fd, offset);

@@ -135,7 +135,6 @@ describe.skipIf(!hasReader)(
       await Promise.all([0, 1, 2].map((part) => store.dropCached([{ offset: part * MIB, length: MIB }])));
       expect(drops).toHaveBeenCalledTimes(3);
       expect(most).toBe(1);
-      drops.mockRestore();
       await store.close();
     });
 
@@ -148,7 +147,6 @@ describe.skipIf(!hasReader)(
       await store.close();
       await dropped;
       expect(drops).toHaveBeenCalledTimes(begun);
-      drops.mockRestore();
     });
 
     test("all stores together leave a thread to the guests", async () => {
@@ -193,7 +191,9 @@ describe.skipIf(!hasReader)(
       const removed = watchRemovals();
       const store = FileBlockStore.open(path);
       // The kernel may be moving a page to another place in memory. Then this page has to be waited for.
-      expect(await readPart(store, 0, HELD_BYTES)).toBeLessThan(HELD_BYTES / MIB);
+      let late = 0;
+      for (let read = 0; read < SIZE_BYTES; read += HELD_BYTES) late += await readPart(store, 0, HELD_BYTES);
+      expect(late).toBeLessThan(4);
       // One more piece has to leave the cache. Its removal is the sign that the reader has tidied up.
       await readPart(store, HELD_BYTES, HELD_BYTES + MIB);
       await expect.poll(() => removed().size).toBeGreaterThan(0);

@@ -2,7 +2,7 @@ import { execFileSync } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, statfsSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, describe, expect, test, vi } from "vitest";
+import { afterAll, afterEach, describe, expect, test, vi } from "vitest";
 import { CopyAttachment } from "../../../../node/data/attachment/copy-attachment.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
@@ -16,6 +16,7 @@ const TMPFS = 0x01021994;
 
 const directory = mkdtempSync(join(tmpdir(), "sojourn-copies-"));
 afterAll(() => rmSync(directory, { recursive: true }));
+afterEach(() => vi.restoreAllMocks());
 
 const showsCache = isInstalled("fincore");
 const canDrop = showsCache && linuxCalls() !== undefined && statfsSync(directory).type !== TMPFS;
@@ -64,7 +65,6 @@ describe.skipIf(!canDrop)("the page cache (needs fincore, and its files on a dis
     const drops = vi.spyOn(FileBlockStore.prototype, "dropCached");
     await copies.flush();
     expect(drops).toHaveBeenCalledExactlyOnceWith([]);
-    drops.mockRestore();
     await copies.close();
     expect(readFileSync(copy.path).equals(copy.expected)).toBe(true);
   });
@@ -77,7 +77,6 @@ describe.skipIf(!canDrop)("the page cache (needs fincore, and its files on a dis
     const drops = vi.spyOn(linuxCalls()!, "dropCachedLater");
     await Promise.all([copies.flush(), copies.close()]);
     expect(drops).not.toHaveBeenCalled();
-    drops.mockRestore();
   });
 });
 
