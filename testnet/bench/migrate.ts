@@ -407,17 +407,18 @@ const COLUMNS: readonly Column<Row>[] = [
     align: "right",
     cell: ({ guestSpeed }) => (guestSpeed === undefined ? NOTHING : `${(100 * guestSpeed).toFixed(0)} %`),
   },
+  {
+    title: "DATA PROCESS'S PEAK",
+    align: "right",
+    cell: ({ daemonBytes }) => (daemonBytes === undefined ? NOTHING : formatSize(daemonBytes)),
+  },
+  // Scripts read the CPU time from the end of a row, so these two columns stay last.
   { title: "CPU S", align: "right", cell: ({ cpuSeconds }) => cpuSeconds.toFixed(1) },
   {
     title: "CPU S/GB SENT",
     align: "right",
     cell: ({ cpuSeconds, diskBytes, memoryBytes = 0 }) =>
       ((1e9 * cpuSeconds) / (diskBytes + memoryBytes)).toFixed(1),
-  },
-  {
-    title: "DATA PROCESS'S PEAK",
-    align: "right",
-    cell: ({ daemonBytes }) => (daemonBytes === undefined ? NOTHING : formatSize(daemonBytes)),
   },
 ];
 
