@@ -33,13 +33,20 @@ export async function readPoint(operator: Operator, host: string, point: string)
   return readBackup(folder);
 }
 
-/** Returns the states that the host's newest copy may have: by its recovery point's time, or else by its files. */
+/**
+ * Returns the states that the host's newest whole copy may have: by its recovery point's time, or else by its files and
+ * by what was left there.
+ */
 export async function statesOn(operator: Operator, host: string): Promise<State[]> {
-  const { history } = operator.model;
+  const { history, leftOn } = operator.model;
   const point = (await operator.replicaOn(host))?.point;
   const contents = await filesOn(operator, host);
   const found = contents && history.find(contents);
-  if (point === undefined) return found === undefined ? [] : [found];
+  if (point === undefined) {
+    // The files may have some or all blocks of a first point that was cut short. The host undoes those before any use.
+    const left = contents && leftOn.get(host);
+    return [...new Set([left, found])].filter((state) => state !== undefined);
+  }
   const named = history.at(point.at);
   return found !== undefined && named.includes(found) ? [found] : named;
 }

@@ -78,10 +78,11 @@ function checkSaved(
 
 /** The newest recovery point of a host equals the disks at its time. */
 async function checkReplica(operator: Operator, host: string, reports: Reports): Promise<void> {
-  const { history } = operator.model;
+  const { history, leftOn } = operator.model;
   const { detail, points } = reports.get(host)!;
   const known = points.find(({ hostName }) => hostName === host)?.point;
   if (known === undefined) return;
+  leftOn.delete(host);
   const files = filesOf(detail);
   if (files !== undefined && history.at(known.at).some(({ contents }) => isSame(contents, files))) return;
   // A newer point may replace this one while it is read.

@@ -61,11 +61,12 @@ export class Model {
   readonly full: Set<string> = new Set();
   /** The hosts whose replica another program has written to. */
   readonly tampered: Set<string> = new Set();
+  /** What the VM or an import has left on a host that has had no recovery point since. */
+  readonly leftOn: Map<string, State> = new Map();
   readonly backups: Map<string, Saved> = new Map();
-
   readonly exports: Map<string, Saved> = new Map();
   /** What was true when a host's data folder was saved. */
-  readonly savedFolders: Map<string, { vm: Vm; state: State }> = new Map();
+  readonly savedFolders: Map<string, { vm: Vm; state: State; left: State | undefined }> = new Map();
   /** A restored host may have forgotten its votes, which the manual lists as a limit of automatic failover. */
   wasFolderRestored = false;
   /** Some schedule has had a bandwidth limit. `show` does not say which one has it after an adoption. */
@@ -114,12 +115,17 @@ export class Model {
     return this.wasFolderRestored && /`sojourn resize [^`]+` makes/.test(message);
   }
 
-  /** Notes that the VM is on `host` now. If that host had a replica, the former owner takes its place. */
+  /**
+   * Notes that the VM is on `host` now. If that host had a replica, the former owner takes its place. Call it while the
+   * history's present state is still that of the former owner.
+   */
   movedTo(host: string): void {
     const { vm } = this;
     const schedule = vm.schedules.get(host);
     if (schedule !== undefined && host !== vm.owner) vm.schedules.set(vm.owner, schedule);
     vm.schedules.delete(host);
+    this.leftOn.set(vm.owner, this.history.present);
+    this.leftOn.delete(host);
     vm.owner = host;
     vm.isDrained = false;
     vm.stay++;

@@ -171,6 +171,7 @@ const importVm: Action = {
     const message = `${host} had write ${held[0]?.number}, and has imported the older write ${state.number}`;
     operator.expect(held.length === 0 || !held.every(isNewer), "newer-destroyed", message);
     model.tampered.delete(host);
+    model.leftOn.set(host, state);
     // A replica may have its next recovery point already. The checks of every step look at that.
     if (!model.vm.schedules.has(host))
       model.history.expect(`the copy on ${host}`, (await filesOn(operator, host)) ?? new Map(), [state]);

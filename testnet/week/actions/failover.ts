@@ -38,6 +38,8 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
   const { model, site } = operator;
   const lost = model.vm.owner;
   const sinceMs = Date.now();
+  // A point that has arrived just before the loss may still become the newest one, so do not look at once.
+  await untilDead(operator, lost);
   const held = new Map<string, State[]>();
   for (const host of model.up) held.set(host, await statesOn(operator, host));
   let advice: string | undefined;
@@ -72,6 +74,17 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
   });
 }
 
+/** Waits until all hosts take `lost` for dead. That is long before its lease ends, and another host may take over. */
+async function untilDead({ model, site }: Operator, lost: string): Promise<void> {
+  await eventually(async () => {
+    for (const host of model.up) {
+      const member = (await site.call(host, "members", {})).find(({ hostName }) => hostName === lost);
+      if (member?.state !== "dead")
+        throw new Fault("false-status", `${host} takes ${lost} for ${member?.state}`);
+    }
+  });
+}
+
 /** Checks the disks with which `host` has started the VM, and makes it the owner. Returns their state. */
 async function goOnFrom(
   operator: Operator,
@@ -86,10 +99,10 @@ async function goOnFrom(
       state: history.present,
       why: `its last writes before ${host} took over`,
     });
+  model.movedTo(host);
   history.continueFrom(state, sinceMs);
   // Writes that the VM has again need no rescue.
   model.rescued = model.rescued.filter((each) => !includes(state, each.state));
-  model.movedTo(host);
   model.isInDoubt = false;
   vm.state = "running";
   await adoptSettings(operator);

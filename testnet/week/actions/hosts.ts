@@ -145,7 +145,9 @@ const saveFolder: Action = {
   isPossible: (model, { host }) => isAllUp(model) && !model.vm.hasFailover && !model.tampered.has(host),
   async run({ model, site }, { host }) {
     site.saveFolder(host);
-    model.savedFolders.set(host, { vm: structuredClone(model.vm), state: model.history.present });
+    const state = model.history.present;
+    const left = host === model.vm.owner ? state : model.leftOn.get(host);
+    model.savedFolders.set(host, { vm: structuredClone(model.vm), state, left });
   },
 };
 
@@ -168,6 +170,8 @@ const restoreFolder: Action = {
     site.restoreFolder(host);
     model.wasFolderRestored = true;
     model.giveUp(host);
+    if (saved.left === undefined) model.leftOn.delete(host);
+    else model.leftOn.set(host, saved.left);
     model.isInDoubt = isOwner && saved.vm.stay !== model.vm.stay;
     if (isOwner && !model.isInDoubt) {
       for (const other of model.others) {
