@@ -18,7 +18,7 @@ import {
 } from "../../../../protocol/placement-messages.ts";
 import { DOMAINS_PER_HOST_MAX, GENERATION_JUMP_MAX } from "../../../../protocol/placement-table.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
-import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
+import { type GossipHost, GossipHosts, type LogLine } from "../peers/gossip-hosts.ts";
 
 const all = new GossipHosts();
 afterEach(() => all.stop());
@@ -185,24 +185,46 @@ describe("if a member gossips false records of domains", () => {
 });
 
 describe("if a member sends too much", () => {
-  it("a member that publishes thousands of domains fills its own share of the records, and no other's", async () => {
+  /** Returns `count` messages, each with evil's records of 40 new domains. */
+  function manyDomains(evil: GossipHost, count: number): Uint8Array[] {
+    return Array.from({ length: count }, (_, message) => {
+      const said = Array.from({ length: 40 }, (_, next) => wordOf(evil, { domain: `d${message}.${next}` }));
+      return encodePlacementMessage({ type: "records", records: said.map((each) => signedBy(evil, each)) });
+    });
+  }
+
+  function untilFlooded(host: GossipHost, evil: GossipHost): Promise<void> {
+    const isFlood = ({ about, kind, offender }: LogLine): boolean =>
+      about === "placement" && kind === "flood" && offender === evil.id;
+    return host.untilLogged(() => host.offences().some(isFlood), "evil is named for flood");
+  }
+
+  it("a member that gossips thousands of records at once is named, although they fit into its share", async () => {
     const { alpha, beta, evil } = await scene();
-    for (let index = 0; index < 4000; index += 40) {
-      const some = Array.from({ length: 40 }, (_, next) =>
-        signedBy(evil, wordOf(evil, { domain: `d${index + next}`, seq: Date.now() + index + next })),
-      );
-      publish(evil, ...some);
-    }
-    const lies = () => [signedBy(evil, wordOf(evil, { domain: `d${Math.random()}` }))];
-    await named([alpha, beta], { evil, kind: "flood", lies });
-    expect(alpha.placements.views().filter(({ claim }) => claim.host === evil.id).length).toBeLessThanOrEqual(
-      DOMAINS_PER_HOST_MAX,
-    );
+    // Only records that arrive by gossip count. In a comparison with beta, alpha could get them earlier.
+    await Promise.all([beta.placements.stop(), evil.placements.stop()]);
+    for (const message of manyDomains(evil, 100)) evil.network.gossip.publish(PLACEMENT_TOPIC, message);
+    await untilFlooded(alpha, evil);
+    expect(alpha.placements.views().length).toBeLessThan(DOMAINS_PER_HOST_MAX);
+  });
+
+  it("a member that tells of thousands of domains fills its own share of the records, and no other's", async () => {
+    const { alpha, beta, evil, web } = await scene();
+    // Otherwise evil would get its lies back, and withdraw them.
+    await evil.placements.stop();
+    const connection = await evil.links.connect(alpha.id, PLACEMENT_PROTOCOL);
+    const channel = await connection.open(PLACEMENT_PROTOCOL);
+    for (const message of manyDomains(evil, Math.ceil(DOMAINS_PER_HOST_MAX / 40)))
+      await channel.send(message);
+    await untilFlooded(alpha, evil);
+    const ofEvil = alpha.placements.views().filter(({ claim }) => claim.host === evil.id);
+    expect(ofEvil).toHaveLength(DOMAINS_PER_HOST_MAX);
     await beta.metadata.domains.put(domainRecord({ id: "new", name: "new", owner: beta.id, generation: 1 }), {
       sync: false,
     });
     await beta.placements.update("new");
     await alpha.until(() => alpha.placements.view("new") !== undefined, "new is on beta");
+    expect(alpha.placements.view("web")).toEqual({ claim: web, others: [] });
   });
 
   it("a member that sends a host a frame above the maximum size loses its channel", async () => {
