@@ -196,7 +196,10 @@ export class NetworkRecords {
       this.#unaware.delete(host);
     } catch (error) {
       if (error instanceof NetworkError && error.code === "NETWORK_NO_PROTOCOL") this.#unaware.add(host);
-      this.#deps.log.debug("records of networks were not exchanged", { host, reason: messageOf(error) });
+      this.#deps.log.debug("records of networks were not exchanged", {
+        peer: host,
+        reason: messageOf(error),
+      });
     }
   }
 

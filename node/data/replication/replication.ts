@@ -393,7 +393,7 @@ export class Replication {
       schedule.layersThere = undefined;
       schedule.problem = await this.#reasonOf(error, schedule);
       if (!running.stop.signal.aborted)
-        log.info("a point was cut short", { domain, host, reason: schedule.problem });
+        log.info("a point was cut short", { domain, peer: host, reason: schedule.problem });
     }
     const { everyMs } = schedule.record;
     schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
