@@ -34,6 +34,9 @@ async function scene(): Promise<{ alpha: GossipHost; beta: GossipHost; evil: Gos
   const [alpha, beta, evil] = hosts as [GossipHost, GossipHost, GossipHost];
   await Promise.all(hosts.map((host) => host.start(hosts)));
   await Promise.all(hosts.map((host) => host.until(() => host.membership.active().length === 2, "all live")));
+  // The hosts share one thread. While it checks thousands of signatures, they would take each other for dead, and drop
+  // their connections with the messages in them.
+  await Promise.all(hosts.map((host) => host.membership.stop()));
   await alpha.metadata.domains.put(domainRecord({ id: "web", name: "web", owner: alpha.id, generation: 3 }), {
     sync: false,
   });
