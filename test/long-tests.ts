@@ -55,7 +55,8 @@ export const LONG_TESTS = [
 
 /** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
 export const LONGEST_TESTS = [
-  "test/e2e/{restart,qemu-conditions,domains}.test.ts",
+  "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
+  "test/node/hypervisors/wasm/wasm-hypervisor.test.ts",
   "test/interop/systemd.test.ts",
-  "test/page/cluster.test.ts",
+  "test/page/{cluster,failover}.test.ts",
 ];
