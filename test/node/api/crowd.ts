@@ -20,6 +20,12 @@ import type { GossipHosts } from "../control/peers/gossip-hosts.ts";
 
 export type Crowd = { hosts: number; domainsEach: number };
 
+export const USER_CALL: Parameters<ApiHandlers["status"]>[1] = {
+  emit: () => undefined,
+  signal: new AbortController().signal,
+  caller: { kind: "user", name: "anna" },
+};
+
 /** Returns the control API of a host that knows `hosts - 1` others. */
 export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Crowd): Promise<ApiHandlers> {
   const [alpha] = await all.make(1);

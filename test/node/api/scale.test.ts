@@ -1,6 +1,6 @@
 /** Tests clusters and hosts ten times as large as usual, with real records. */
 
-import { afterAll, describe, expect, test } from "vitest";
+import { afterEach, describe, expect, test, vi } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { showDomain } from "../../../node/api/domains/domain-detail.ts";
 import { domainRows } from "../../../node/api/domains/domain-rows.ts";
@@ -9,37 +9,40 @@ import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { plan } from "../../../node/api/migrations/plan.ts";
 import { withTypedNames } from "../../../node/api/typed-names.ts";
 import type { ApiHandlers } from "../../../node/contract/api.ts";
+import { HostMembership } from "../../../node/control/membership/host-membership.ts";
+import { Peers } from "../../../node/control/peers/peers.ts";
+import { HostPlacements } from "../../../node/control/placement/host-placements.ts";
 import type { ReportRequest } from "../../../node/ipc/data-side.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { CountingStore } from "../../storage/blocks/counting-store.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
-import { crowdHandlers } from "./crowd.ts";
-
-const HOSTS = 1000;
-const DOMAINS_EACH = 10;
-const CPU_MS_MAX = 100;
+import { type Crowd, crowdHandlers, USER_CALL } from "./crowd.ts";
 
 const all = new GossipHosts();
-afterAll(() => all.stop());
+afterEach(() => vi.restoreAllMocks());
 
-test("`status` over 1000 hosts and 10,000 domains takes less than 100 ms of processor time", async () => {
-  const handlers = await crowdHandlers(all, { hosts: HOSTS, domainsEach: DOMAINS_EACH });
-  const call = {
-    emit: () => undefined,
-    signal: new AbortController().signal,
-    caller: { kind: "user", name: "anna" },
-  } as const;
-  const cpuMs: number[] = [];
-  // The first rounds also count the threads that compile the code.
-  for (let round = 0; round < 15; round++) {
-    const before = process.cpuUsage();
-    const { counts } = await handlers.status({}, call);
-    const { user, system } = process.cpuUsage(before);
-    cpuMs.push((user + system) / 1000);
-    expect(counts).toMatchObject({ hosts: HOSTS, domains: (HOSTS - 1) * DOMAINS_EACH });
-  }
-  expect(Math.min(...cpuMs)).toBeLessThan(CPU_MS_MAX);
+test("`status` goes through all hosts and domains as often among 1000 domains as among 20", async () => {
+  const walks = [
+    vi.spyOn(HostPlacements.prototype, "views"),
+    vi.spyOn(HostMembership.prototype, "views"),
+    vi.spyOn(HostMembership.prototype, "active"),
+    vi.spyOn(Peers.prototype, "views"),
+  ];
+  const walksAmong = async (crowd: Crowd): Promise<number[]> => {
+    try {
+      const handlers = await crowdHandlers(all, crowd);
+      vi.clearAllMocks();
+      const { counts } = await handlers.status({}, USER_CALL);
+      expect(counts).toMatchObject({ hosts: crowd.hosts, domains: (crowd.hosts - 1) * crowd.domainsEach });
+      return walks.map(({ mock }) => mock.calls.length);
+    } finally {
+      await all.stop();
+    }
+  };
+  const few = await walksAmong({ hosts: 11, domainsEach: 2 });
+  expect(few[0]).toBeGreaterThan(0);
+  expect(await walksAmong({ hosts: 101, domainsEach: 10 })).toEqual(few);
 });
 
 test.each(["own", "away"])(
