@@ -76,7 +76,9 @@ test("the domain of a lost host boots on the host with its copy, and the old own
 
   await losePower(alpha);
   const lostAtMs = performance.now();
-  await untilShown(gamma, ({ restart }) => restart?.state === "electing" && restart.takesOver === "beta");
+  // Each voter notices the loss by itself.
+  for (const host of [gamma, beta])
+    await untilShown(host, ({ restart }) => restart?.state === "electing" && restart.takesOver === "beta");
   const waits = await sojourn(beta, "recover", "web", "--json");
   expect((JSON.parse(waits.stdout) as RecoverReport).advice).toMatch(
     /restarts by itself: .* beta takes over/,
