@@ -34,8 +34,8 @@ export async function readPoint(operator: Operator, host: string, point: string)
 }
 
 /**
- * Returns the states that the host's newest whole copy may have: by its recovery point's time, or else by its files and
- * by what was left there.
+ * Returns the states that the host's newest whole copy may have. Its recovery point's time decides. Without a point, its
+ * files and `leftOn` decide.
  */
 export async function statesOn(operator: Operator, host: string): Promise<State[]> {
   const { history, leftOn } = operator.model;

@@ -61,7 +61,7 @@ export class Model {
   readonly full: Set<string> = new Set();
   /** The hosts whose replica another program has written to. */
   readonly tampered: Set<string> = new Set();
-  /** What the VM or an import has left on a host that has had no recovery point since. */
+  /** The state of each former owner's disks, and of each imported copy. A host's first recovery point ends its entry. */
   readonly leftOn: Map<string, State> = new Map();
   readonly backups: Map<string, Saved> = new Map();
   readonly exports: Map<string, Saved> = new Map();

@@ -1,7 +1,7 @@
 /** The checks of every step that look at reports: `list`, `show`, `points`, `status` and the page are true on every host. */
 
 import type { DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
-import { eventually } from "./fault.ts";
+import { eventually, Fault } from "./fault.ts";
 import { ROOT_DISK } from "./model.ts";
 import type { Operator } from "./operator.ts";
 
@@ -32,6 +32,16 @@ export async function checkReports(operator: Operator): Promise<Reports> {
       if (text !== undefined) operator.read(host, text);
   }
   return reports;
+}
+
+/** Waits until each host that is up takes the host without power for dead, and all others for alive. */
+export async function untilMembersAgree({ model, site }: Operator): Promise<void> {
+  await eventually(async () => {
+    for (const host of model.up)
+      for (const { hostName, state } of await site.call(host, "members", {}))
+        if (state !== (hostName === model.down ? "dead" : "alive"))
+          throw new Fault("false-status", `${host} takes ${hostName} for ${state}`);
+  });
 }
 
 async function checkDetail(

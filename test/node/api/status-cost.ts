@@ -1,5 +1,6 @@
 /** Measures the CPU time of `status` on a host that knows 1000 hosts and 10,000 domains. Run it on an idle machine. */
 
+import { median } from "../../../testnet/statistics.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
 import { crowdHandlers, USER_CALL } from "./crowd.ts";
 
@@ -17,5 +18,6 @@ for (let round = 0; round < WARM_UP_ROUNDS + ROUNDS; round++) {
   if (round >= WARM_UP_ROUNDS) cpuMs.push(Math.round((user + system) / 1000));
 }
 await all.stop();
-cpuMs.sort((a, b) => a - b);
-console.log(`status: median ${cpuMs[ROUNDS >> 1]} ms of CPU time, from ${cpuMs[0]} to ${cpuMs.at(-1)} ms`);
+console.log(
+  `status: median ${median(cpuMs)} ms of CPU time, from ${Math.min(...cpuMs)} to ${Math.max(...cpuMs)} ms`,
+);

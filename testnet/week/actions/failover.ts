@@ -6,7 +6,7 @@ import { eventually, Fault } from "../fault.ts";
 import { includes, type State } from "../history.ts";
 import { HOSTS } from "../model.ts";
 import type { Operator } from "../operator.ts";
-import { textOf } from "../report-checks.ts";
+import { textOf, untilMembersAgree } from "../report-checks.ts";
 import { command, OWNER, step } from "../steps.ts";
 
 /** A failover takes about 30 s. */
@@ -38,8 +38,9 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
   const { model, site } = operator;
   const lost = model.vm.owner;
   const sinceMs = Date.now();
-  // A point that has arrived just before the loss may still become the newest one, so do not look at once.
-  await untilDead(operator, lost);
+  // A host may still be storing a point that arrived just before the loss. Wait until all hosts have noticed the loss;
+  // the lease ends much later.
+  await untilMembersAgree(operator);
   const held = new Map<string, State[]>();
   for (const host of model.up) held.set(host, await statesOn(operator, host));
   let advice: string | undefined;
@@ -71,17 +72,6 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
     const text = textOf(await site.call(winner, "status", {}));
     const isTold = text.includes(`restarted on ${winner}`) && !text.includes("no domain was there");
     operator.expect(isTold, "failover-untold", `${winner} has taken over from ${lost}, and says: ${text}`);
-  });
-}
-
-/** Waits until all hosts take `lost` for dead. That is long before its lease ends, and another host may take over. */
-async function untilDead({ model, site }: Operator, lost: string): Promise<void> {
-  await eventually(async () => {
-    for (const host of model.up) {
-      const member = (await site.call(host, "members", {})).find(({ hostName }) => hostName === lost);
-      if (member?.state !== "dead")
-        throw new Fault("false-status", `${host} takes ${lost} for ${member?.state}`);
-    }
   });
 }
 

@@ -7,6 +7,7 @@ import { eventually, Fault } from "../fault.ts";
 import { includes } from "../history.ts";
 import { HOSTS, type Model } from "../model.ts";
 import type { Operator } from "../operator.ts";
+import { untilMembersAgree } from "../report-checks.ts";
 import { BACKUP_DISK } from "../site.ts";
 import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
@@ -77,7 +78,7 @@ const reboot: Action = {
     await operator.site.powerOff(host);
     await operator.site.powerOn(host);
     await undrainHost(operator, command(host, "undrain --crashed"));
-    await untilAllAlive(operator);
+    await untilMembersAgree(operator);
   },
 };
 
@@ -115,7 +116,7 @@ const outage: Action = {
         await operator.type(command(host, "undrain --crashed"));
       }),
     );
-    await untilAllAlive(operator);
+    await untilMembersAgree(operator);
     if (vm.isDrained || vm.state === "crashed") vm.state = "running";
     vm.isDrained = false;
     if (vm.state !== "running") return;
@@ -127,16 +128,6 @@ const outage: Action = {
     if (owner !== vm.owner) model.movedTo(owner);
   },
 };
-
-async function untilAllAlive({ site }: Operator): Promise<void> {
-  await eventually(async () => {
-    for (const host of HOSTS) {
-      const missed = (await site.call(host, "members", {})).find(({ state }) => state !== "alive");
-      if (missed !== undefined)
-        throw new Fault("false-status", `${host} takes ${missed.hostName} for ${missed.state}`);
-    }
-  });
-}
 
 const saveFolder: Action = {
   verb: "save",
@@ -189,7 +180,7 @@ const restoreFolder: Action = {
       if (model.vm.state === "running") model.vm.state = "crashed";
     }
     await site.powerOn(host);
-    await untilAllAlive(operator);
+    await untilMembersAgree(operator);
     if (isOwner && !model.isInDoubt) await eventually(() => adoptSettings(operator));
   },
 };
