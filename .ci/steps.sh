@@ -6,7 +6,7 @@ prepare() {
     # Real NBD clients and QEMU for the tests that are skipped by name where these are absent; what builds the guest.
     need=()
     for tool in nbdinfo:libnbd-bin qemu-io:qemu-utils fio:fio nbdkit:nbdkit lvmconfig:lvm2 \
-      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap \
+      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git openssl:openssl sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap \
       nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping; do
       command -v "${tool%%:*}" >/dev/null || need+=("${tool##*:}")
     done

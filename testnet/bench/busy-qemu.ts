@@ -35,6 +35,8 @@ export type QemuCell = {
 const DOWNTIME_LIMIT_MS = 700;
 const POLL_MS = 200;
 
+export const QEMU_SETTINGS: string = `not encrypted, one connection, auto-converge, an XBZRLE cache for all memory, downtime limit ${DOWNTIME_LIMIT_MS} ms`;
+
 export async function migrateWithQemu(cell: QemuCell): Promise<BusyResult> {
   const qmp = new QmpConnections();
   const ends: (() => unknown)[] = [];

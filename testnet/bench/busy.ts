@@ -18,7 +18,8 @@ import { qemuPackages } from "../qemu/packages.ts";
 import { pauseOf } from "../qemu/stages.ts";
 import { StatusLine } from "../status-line.ts";
 import { type BusyWork, busyImage, roundsPerSecondOf, untilBooted, untilChecked } from "./busy-guest.ts";
-import { type BusyResult, migrateWithQemu, type QemuCell } from "./busy-qemu.ts";
+import { type BusyResult, migrateWithQemu, QEMU_SETTINGS, type QemuCell } from "./busy-qemu.ts";
+import { formatSettings } from "./settings.ts";
 
 type Options = {
   mbit: number[];
@@ -78,9 +79,9 @@ export async function runBusy(argv: readonly string[]): Promise<boolean> {
     status.end();
     await cluster?.stop();
     await rm(folder, { recursive: true, force: true });
-    process.stdout.write(
-      `${options.json ? JSON.stringify({ options, rows }) : formatTable(COLUMNS, rows)}\n`,
-    );
+    const settings = { sojourn: "its defaults, encrypted", QEMU: QEMU_SETTINGS };
+    if (options.json) process.stdout.write(`${JSON.stringify({ options, rows, settings })}\n`);
+    else process.stdout.write(`${formatTable(COLUMNS, rows)}\n${formatSettings(settings)}`);
   }
   // Each guest arrives with a short pause, or stays without having been frozen.
   return rows.every(({ sojourn }) => {

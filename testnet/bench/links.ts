@@ -71,6 +71,7 @@ export async function runLinks(argv: readonly string[]): Promise<boolean> {
   const summary = [
     `At ${FAR.name}, a link gives ${rateShare.toFixed(2)} of VXLAN's rate (at least ${RATE_SHARE_MIN}).`,
     `At rest it adds ${addedMs.toFixed(2)} ms to a round trip (at most ${ADDED_MS_MAX}).`,
+    "VXLAN runs in the kernel, and is not encrypted. A link is one TLS connection with AES-128-GCM.",
   ];
   const text = [formatTable(COLUMNS, rows).trimEnd(), "", ...summary].join("\n");
   process.stdout.write(`${options.json ? JSON.stringify({ rows, rateShare, addedMs }) : text}\n`);

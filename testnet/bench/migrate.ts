@@ -26,15 +26,24 @@ import { GuestConsole } from "../qemu/guest-console.ts";
 import { makeFileSystem } from "../qemu/guest-disk.ts";
 import { guestConfig } from "../qemu/guest-journey.ts";
 import { migrateWhole } from "../qemu/mirror-migration.ts";
-import { PlainGuest } from "../qemu/plain-guest.ts";
+import { DOWNTIME_LIMIT_MS, PlainGuest } from "../qemu/plain-guest.ts";
 import { guestParts, startQemuCluster } from "../qemu/qemu-cluster.ts";
 import { pauseOf } from "../qemu/stages.ts";
-import { tlsArguments } from "../qemu/tls-keys.ts";
+import { CIPHER, tlsArguments } from "../qemu/tls-keys.ts";
 import { StatusLine } from "../status-line.ts";
 import { pause } from "../waiting.ts";
 import { ProcessMeter } from "./process-meter.ts";
+import { formatSettings, type Settings } from "./settings.ts";
 
 const WAYS = ["sojourn", "qemu", "multifd", "rsync"] as const;
+
+const QEMU_SETTINGS = `${CIPHER}, cache=writeback, no rate limit, downtime limit ${DOWNTIME_LIMIT_MS} ms`;
+const SETTINGS: Record<(typeof WAYS)[number], string> = {
+  sojourn: `its defaults: ${CIPHER}, cache=writeback, one connection for the disks and one for the memory`,
+  qemu: `${QEMU_SETTINGS}, one connection for each disk and one for the memory`,
+  multifd: `${QEMU_SETTINGS}, one connection for each disk and two channels for the memory`,
+  rsync: "not encrypted, through pipes, in place; it compares blocks only on the way back",
+};
 
 type Options = {
   diskSize: number;
@@ -100,8 +109,9 @@ export async function runMigrate(argv: readonly string[]): Promise<boolean> {
     if (options.way.includes("multifd")) rows.push(...(await bench.qemusOwn(image, executable, "multifd")));
     if (options.way.includes("rsync") && !options.memoryAlone) rows.push(...(await bench.rsync(image)));
     status.end();
-    if (options.json) process.stdout.write(`${JSON.stringify({ rows, errors: bench.errors })}\n`);
-    else process.stdout.write(report(rows, bench.errors));
+    const settings = Object.fromEntries(options.way.map((way) => [way, SETTINGS[way]]));
+    if (options.json) process.stdout.write(`${JSON.stringify({ rows, settings, errors: bench.errors })}\n`);
+    else process.stdout.write(report(rows, settings, bench.errors));
     return bench.errors.length === 0;
   } finally {
     status.end();
@@ -243,7 +253,8 @@ class Bench {
       const begunMs = performance.now();
       // Without `--no-whole-file`, rsync would not compare two local files but copy everything. Between hosts it does
       // compare.
-      const args = ["--inplace", "--no-whole-file", "--ignore-times", "--stats", from, to];
+      const method = to === there ? ["--whole-file", "--sparse"] : ["--no-whole-file"];
+      const args = ["--inplace", ...method, "--ignore-times", "--stats", from, to];
       const stdout = await outputOf("rsync", args);
       const [totalMs, cpuSeconds] = [performance.now() - begunMs, meter.end({ mayBeNone: true })];
       if (stdout === undefined) {
@@ -422,10 +433,11 @@ const COLUMNS: readonly Column<Row>[] = [
   },
 ];
 
-function report(rows: readonly Row[], errors: readonly string[]): string {
+function report(rows: readonly Row[], settings: Settings, errors: readonly string[]): string {
   return [
     formatTable(COLUMNS, rows),
     ...ratios(rows),
+    formatSettings(settings),
     "the threads that run the guest's code are not counted among the processors' seconds\n",
     ...errors.map((error) => `${error}\n`),
   ].join("");
@@ -440,7 +452,9 @@ function parse(argv: readonly string[]): Options {
     .option("--memory-in-use <size>", "that the guest fills, and writes to", size, MEMORY_IN_USE_BYTES)
     .option("--memory-alone", "small disks, which QEMU does not copy")
     .addOption(
-      new Option("--way <names...>", "to measure").choices(WAYS).default(["sojourn", "qemu", "rsync"]),
+      new Option("--way <names...>", "to measure")
+        .choices(WAYS)
+        .default(["sojourn", "qemu", "multifd", "rsync"]),
     )
     .option("--warm", "move a second guest with the same daemons")
     .option("--blocks-per-second <n>", "that the guest reads and writes", integer({ min: 1 }), 200)

@@ -20,10 +20,16 @@ import { isInstalled } from "../is-installed.ts";
 import { median } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
 import { until } from "../waiting.ts";
+import { formatSettings, settingsOf } from "./settings.ts";
 
 type Options = { rounds: number; seconds: number; size: number; json?: boolean };
 
-type Peer = { name: string; tool: string; start(file: string, socket: string): ChildProcess };
+type Peer = {
+  name: string;
+  settings: string;
+  tool: string;
+  start(file: string, socket: string): ChildProcess;
+};
 
 /** One task for fio. `unit` is the unit of its result. */
 type Job = { name: string; unit: "IOPS" | "MB/s"; fio: readonly string[] };
@@ -38,17 +44,20 @@ const QUIET: SpawnOptions = { stdio: ["ignore", "ignore", "inherit"] };
 const PEERS: readonly Peer[] = [
   {
     name: "sojourn",
+    settings: "Unix socket, page cache",
     tool: process.execPath,
     start: (file, socket) => spawn(process.execPath, [BIN, "nbd-serve", file, "--unix", socket], QUIET),
   },
   {
     name: "qemu-nbd",
+    settings: "Unix socket, page cache, aio=threads, up to 16 connections",
     tool: "qemu-nbd",
     start: (file, socket) =>
       spawn("qemu-nbd", ["-t", "-f", "raw", "-e", "16", "--aio=threads", "-k", socket, file], QUIET),
   },
   {
     name: "nbdkit",
+    settings: "Unix socket, page cache, 16 threads for each connection",
     tool: "nbdkit",
     start: (file, socket) => spawn("nbdkit", ["-f", "-U", socket, "file", file], QUIET),
   },
@@ -78,8 +87,9 @@ export async function runNbd(argv: readonly string[]): Promise<boolean> {
   const folder = await mkdtemp(join(tmpdir(), "sojourn-bench-"));
   try {
     const rows = rowsOf(await measure(folder, options));
-    if (options.json) process.stdout.write(`${JSON.stringify({ options, rows })}\n`);
-    else process.stdout.write(`${formatTable(COLUMNS, rows)}\n`);
+    const settings = settingsOf(PEERS);
+    if (options.json) process.stdout.write(`${JSON.stringify({ options, rows, settings })}\n`);
+    else process.stdout.write(`${formatTable(COLUMNS, rows)}\n${formatSettings(settings)}`);
     return true;
   } finally {
     await rm(folder, { recursive: true, force: true });

@@ -7,9 +7,8 @@
  */
 
 import { type ChildProcess, execFile, spawn } from "node:child_process";
-import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { mkdir, mkdtemp, open, rm, writeFile } from "node:fs/promises";
+import { mkdtemp, open, rm } from "node:fs/promises";
 import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -20,6 +19,13 @@ import { type Column, formatTable } from "../../node/cli/output.ts";
 import { DATA_PROCESS_FLAGS } from "../../node/control/data-process.ts";
 import { freePorts } from "../free-ports.ts";
 import { isInstalled } from "../is-installed.ts";
+import {
+  CIPHER,
+  CLIENT_KEY,
+  cipherEnvironment,
+  makeCertificates,
+  qemuCredentials,
+} from "../qemu/tls-keys.ts";
 import { median, quantile } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
 import { End, type StreamFigures } from "../stream/ends.ts";
@@ -28,6 +34,7 @@ import { makeContent } from "../wan/contents.ts";
 import { FarLink } from "../wan/far-link.ts";
 import { rsyncServer } from "../wan/other-ways.ts";
 import { OthersMeter, ProcessMeter } from "./process-meter.ts";
+import { formatSettings, settingsOf } from "./settings.ts";
 
 type Options = { rounds: number; size: number; way?: string[]; far?: boolean; json?: boolean };
 
@@ -44,6 +51,7 @@ type Sample = {
 type Copy = { from: string; to: string; sizeBytes: number; folder: string; link: FarLink | undefined };
 type Way = {
   name: string;
+  settings: string;
   tools: readonly string[];
   copy(copy: Copy): Promise<Omit<Sample, "way" | "others">>;
 };
@@ -54,22 +62,55 @@ const HOSTS = ["A", "B"] as const;
 type Host = (typeof HOSTS)[number];
 const FAR = { bitsPerSecond: 20e6, roundTripMs: 50 };
 const NAIVE = "plain TLS";
-const USER = "bench";
+const NBDCOPY_OPTIONS = ["--connections=4", "--request-size=262144"];
+const QEMU_IMG_OPTIONS = ["-W", "-m", "16", "-t", "unsafe"];
+const RSYNC_OPTIONS = ["--whole-file", "--inplace"];
 const STREAM = join(import.meta.dirname, "..", "stream");
 
 const WAYS: readonly Way[] = [
   {
     name: "sojourn",
+    settings: `${CIPHER}, one connection`,
     tools: [],
     copy: (copy) =>
       between("product-end.ts", copy, { option: String(copy.sizeBytes), nodeFlags: DATA_PROCESS_FLAGS }),
   },
-  { name: NAIVE, tools: [], copy: (copy) => between("plain-end.ts", copy, { option: "tls" }) },
-  { name: "plain TCP", tools: [], copy: (copy) => between("plain-end.ts", copy, { option: "tcp" }) },
-  { name: "nbdcopy, TLS", tools: ["nbdkit", "nbdcopy"], copy: (copy) => fromNbdkit(copy, nbdcopy) },
-  { name: "qemu-img, TLS", tools: ["nbdkit", "qemu-img"], copy: (copy) => fromNbdkit(copy, qemuImg) },
-  { name: "rsync", tools: ["rsync"], copy: rsync },
-  { name: "cp", tools: ["cp"], copy: ({ from, to }) => inOneProcess("cp", [from, to]) },
+  {
+    name: NAIVE,
+    settings: `Node, ${CIPHER}, one connection`,
+    tools: [],
+    copy: (copy) => between("plain-end.ts", copy, { option: "tls" }),
+  },
+  {
+    name: "plain TCP",
+    settings: "Node, not encrypted, one connection",
+    tools: [],
+    copy: (copy) => between("plain-end.ts", copy, { option: "tcp" }),
+  },
+  {
+    name: "nbdcopy, TLS",
+    settings: `from nbdkit, ${CIPHER}, ${NBDCOPY_OPTIONS.join(" ")}`,
+    tools: ["nbdkit", "nbdcopy"],
+    copy: (copy) => fromNbdkit(copy, nbdcopy),
+  },
+  {
+    name: "qemu-img, TLS",
+    settings: `from nbdkit, ${CIPHER}, one connection, ${QEMU_IMG_OPTIONS.join(" ")}`,
+    tools: ["nbdkit", "qemu-img"],
+    copy: (copy) => fromNbdkit(copy, qemuImg),
+  },
+  {
+    name: "rsync",
+    settings: `not encrypted, one connection, ${RSYNC_OPTIONS.join(" ")}`,
+    tools: ["rsync"],
+    copy: rsync,
+  },
+  {
+    name: "cp",
+    settings: "no network",
+    tools: ["cp"],
+    copy: ({ from, to }) => inOneProcess("cp", [from, to]),
+  },
 ];
 
 export async function runStream(argv: readonly string[]): Promise<boolean> {
@@ -109,8 +150,9 @@ export async function runStream(argv: readonly string[]): Promise<boolean> {
     await rm(folder, { recursive: true, force: true });
   }
   const rows = rowsOf(samples, options.size);
-  if (options.json) process.stdout.write(`${JSON.stringify({ options, rows, samples })}\n`);
-  else process.stdout.write(`${formatTable(COLUMNS, rows)}\n`);
+  const settings = { ...settingsOf(ways), all: "write to the page cache" };
+  if (options.json) process.stdout.write(`${JSON.stringify({ options, rows, settings, samples })}\n`);
+  else process.stdout.write(`${formatTable(COLUMNS, rows)}\n${formatSettings(settings)}`);
   return true;
 }
 
@@ -189,12 +231,22 @@ type Client = (copy: Copy & { port: number; keys: string }) => { program: string
 /** Copies from an nbdkit that serves the disk over TLS. */
 async function fromNbdkit(copy: Copy, client: Client): Promise<Omit<Sample, "way" | "others">> {
   const keys = join(copy.folder, "keys");
-  await mkdir(keys, { recursive: true });
-  const key = join(keys, "keys.psk");
-  await writeFile(key, `${USER}:${randomBytes(32).toString("hex")}\n`, { mode: 0o600 });
+  await makeCertificates(keys);
+  const env = await cipherEnvironment(keys);
   const [port] = await freePorts(1);
-  const options = ["-f", "-i", "127.0.0.1", "-p", String(port), "--tls=require", `--tls-psk=${key}`];
-  const server = spawn("nbdkit", [...options, "file", copy.from], { stdio: ["ignore", "ignore", "inherit"] });
+  const options = [
+    "-f",
+    "-i",
+    "127.0.0.1",
+    "-p",
+    String(port),
+    "--tls=require",
+    `--tls-certificates=${keys}`,
+  ];
+  const server = spawn("nbdkit", [...options, "file", copy.from], {
+    env,
+    stdio: ["ignore", "ignore", "inherit"],
+  });
   try {
     await listens(port!);
     const { program, args } = client({ ...copy, port: port!, keys });
@@ -205,16 +257,16 @@ async function fromNbdkit(copy: Copy, client: Client): Promise<Omit<Sample, "way
 }
 
 const nbdcopy: Client = ({ to, port, keys }) => {
-  const uri = `nbds://${USER}@127.0.0.1:${port}/?tls-psk-file=${join(keys, "keys.psk")}`;
-  return { program: "nbdcopy", args: [uri, to] };
+  const uri = `nbds://127.0.0.1:${port}/?tls-certificates=${keys}`;
+  return { program: "nbdcopy", args: [...NBDCOPY_OPTIONS, uri, to] };
 };
 
 const qemuImg: Client = ({ to, port, keys }) => {
-  const credentials = `tls-creds-psk,id=tls,dir=${keys},endpoint=client,username=${USER}`;
-  const source = `driver=nbd,server.type=inet,server.host=127.0.0.1,server.port=${port},tls-creds=tls`;
+  const credentials = qemuCredentials(keys, "client");
+  const source = `driver=nbd,server.type=inet,server.host=127.0.0.1,server.port=${port},tls-creds=${CLIENT_KEY}`;
   return {
     program: "qemu-img",
-    args: ["convert", "--object", credentials, "--image-opts", source, "-O", "raw", to],
+    args: ["convert", ...QEMU_IMG_OPTIONS, "--object", credentials, "--image-opts", source, "-O", "raw", to],
   };
 };
 
@@ -227,7 +279,7 @@ async function rsync({ from, to, folder }: Copy): Promise<Omit<Sample, "way" | "
     await listens(port!);
     const target = `rsync://127.0.0.1:${port}/there/${to.slice(folder.length + 1)}`;
     const { sourceCpu, destinationCpu, ...rest } = await besideServer(server, "rsync", [
-      "--whole-file",
+      ...RSYNC_OPTIONS,
       from,
       target,
     ]);

@@ -20,9 +20,10 @@ import { quantile } from "../statistics.ts";
 import { StatusLine } from "../status-line.ts";
 import { pause } from "../waiting.ts";
 import { CONTENTS, type Content, makeContent } from "../wan/contents.ts";
-import { FarLink, type FarLinkOptions } from "../wan/far-link.ts";
+import { FarLink, type FarLinkOptions, TUNED_BUFFER_BYTES } from "../wan/far-link.ts";
 import { plainTcp, qemu, rsync, type Way } from "../wan/other-ways.ts";
 import { Questioner, type Questions } from "../wan/questions.ts";
+import { formatSettings, type Settings } from "./settings.ts";
 
 const MBIT = 1_000_000;
 /** The links, by their speed in Mbit/s. `sizeBytes` is the size of the disk that is sent over each. */
@@ -45,6 +46,11 @@ const IDLE = {
 };
 /** How long the hosts ask each other questions on the idle link, before each migration. */
 const REST_MS = 4_000;
+
+const SETTINGS: Settings = {
+  sojourn: "its defaults, encrypted, on hosts with Linux's default TCP buffers",
+  "all others": `not encrypted, one connection for the disk, page cache, TCP buffers of up to ${TUNED_BUFFER_BYTES >> 20} MiB`,
+};
 
 type Options = {
   link?: Rate;
@@ -109,7 +115,8 @@ export async function runWan(argv: readonly string[]): Promise<boolean> {
     process.off("exit", cleanUp);
     cleanUp();
   }
-  process.stdout.write(options.json ? `${JSON.stringify({ rows })}\n` : formatTable(columnsOf(rows), rows));
+  if (options.json) process.stdout.write(`${JSON.stringify({ rows, settings: SETTINGS })}\n`);
+  else process.stdout.write(formatTable(columnsOf(rows), rows) + formatSettings(SETTINGS));
   return true;
 }
 
@@ -150,7 +157,7 @@ class Bench {
       for (const [way, work] of ways) {
         if (chosen?.some((name) => way.includes(name)) === false) continue;
         this.#status.update(`${content}: ${way}, round ${round} of ${rounds}`);
-        const result = await work();
+        const result = await (way === "sojourn" ? work() : this.#link.withTunedBuffers(work));
         if (result === undefined) this.#status.update(`${way}: not installed`);
         else found.set(way, [...(found.get(way) ?? []), result]);
       }

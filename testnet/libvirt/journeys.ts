@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { formatSize } from "../../node/system/sizes.ts";
 import type { ClusterHost } from "../cluster.ts";
+import { DOWNTIME_LIMIT_MS } from "../qemu/plain-guest.ts";
 import { pause, until } from "../waiting.ts";
 import { type LibvirtStage, WITNESS } from "./stage.ts";
 
@@ -137,14 +138,16 @@ export async function byVirsh(stage: LibvirtStage, hops: number, say: Say): Prom
   const folder = await mkdtemp(join(tmpdir(), "virsh-migrate-"));
   await chmod(folder, 0o777);
   const pauses: number[] = [];
+  say(`virsh migrate: not encrypted, synchronous writes, downtime limit ${DOWNTIME_LIMIT_MS} ms`);
   try {
     for (let hop = 0; hop < hops + (hops % 2); hop++) {
       const [from, to] = [stage.at, stage.other];
+      await stage.virsh(from, "migrate-setmaxdowntime", String(DOWNTIME_LIMIT_MS));
       stage.watch.begin(from.name);
       await stage.virsh(
         ...[from, "migrate", "--live", "--p2p", "--persistent", "--undefinesource", "--copy-storage-all"],
         ...["--desturi", stage.libvirt.uri(to.name), "--migrateuri", `unix://${folder}/memory${hop}`],
-        ...["--disks-uri", `unix://${folder}/disks${hop}`],
+        ...["--disks-uri", `unix://${folder}/disks${hop}`, "--copy-storage-synchronous-writes"],
       );
       stage.at = to;
       await stage.verify();

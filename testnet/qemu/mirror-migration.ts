@@ -1,7 +1,7 @@
 /**
  * QEMU's own way of moving a guest with its disks, as libvirt does it: `blockdev-mirror` into the destination's NBD
  * server until both copies are equal, then `migrate`. The mirrors end while the guest is paused. Both connections use
- * TLS with a shared key.
+ * TLS.
  */
 
 import { execFile } from "node:child_process";
@@ -36,13 +36,14 @@ export async function migrateWhole(
   const hop = await migrate({
     source,
     destination,
-    nbdPort: nbdPort!,
     migratePort: migratePort!,
     count: vbds.length,
   });
   const totalMs = performance.now() - begunMs;
+  // Count only now, or the counting would add to QEMU's times. The source's ends of the connections are still open.
+  const diskBytes = await bytesSentTo(nbdPort!);
   await guest.moveTo(destination);
-  return { ...hop, totalMs };
+  return { ...hop, totalMs, diskBytes };
 }
 
 async function listen(
@@ -94,16 +95,14 @@ async function mirror(
 async function migrate({
   source: { client },
   destination,
-  nbdPort,
   migratePort,
   count,
 }: {
   source: PlainQemu;
   destination: PlainQemu;
-  nbdPort: number;
   migratePort: number;
   count: number;
-}): Promise<Omit<WholeHop, "totalMs">> {
+}): Promise<Omit<WholeHop, "totalMs" | "diskBytes">> {
   const stopped = client.nextEvent("STOP");
   const capabilities = ["events", "pause-before-switchover"];
   await client.execute("migrate-set-capabilities", {
@@ -126,7 +125,6 @@ async function migrate({
   const over = ids.map((id) => jobIs(client, id, "null"));
   for (const id of ids) await client.execute("block-job-cancel", { device: id });
   await Promise.all(over);
-  const diskBytes = await bytesSentTo(nbdPort);
   await client.execute("migrate-continue", { state: "pre-switchover" });
   await Promise.all([sent, loaded]);
   const resumed = destination.client.nextEvent("RESUME");
@@ -134,7 +132,7 @@ async function migrate({
   await destination.client.execute("cont");
   const pauseMs = (await resumed).timestampMs - (await stopped).timestampMs;
   const { ram } = await client.execute("query-migrate");
-  return { pauseMs, diskBytes, memoryBytes: ram?.transferred ?? Number.NaN };
+  return { pauseMs, memoryBytes: ram?.transferred ?? Number.NaN };
 }
 
 async function jobIs(client: QmpClient, id: string, status: string): Promise<void> {

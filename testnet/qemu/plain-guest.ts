@@ -17,7 +17,7 @@ import { freePorts } from "../free-ports.ts";
 import { isRunning } from "../processes.ts";
 import { pause } from "../waiting.ts";
 import { GuestConsole } from "./guest-console.ts";
-import { CLIENT_KEY, SERVER_KEY } from "./tls-keys.ts";
+import { CLIENT_KEY, SERVER_KEY, TLS_HOST } from "./tls-keys.ts";
 
 export type PlainVbd = { name: string; path: string };
 
@@ -153,7 +153,7 @@ export class PlainGuest {
       "tls-creds": isEncrypted ? SERVER_KEY : "",
     });
     await destination.client.execute("migrate-incoming", { uri });
-    const parameters = { "tls-creds": isEncrypted ? CLIENT_KEY : "" };
+    const parameters = { "tls-creds": isEncrypted ? CLIENT_KEY : "", "tls-hostname": TLS_HOST };
     const hop = await migrate({ source, destination, uri, parameters });
     await this.moveTo(destination);
     return { ...hop, totalMs: performance.now() - begunMs };

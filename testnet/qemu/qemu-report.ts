@@ -9,6 +9,7 @@ import { formatStages, type PauseReport } from "../pause-stages.ts";
 import { quantile } from "../statistics.ts";
 import type { Check } from "../tour-checks.ts";
 import type { MemoryHop } from "./plain-guest.ts";
+import { CIPHER } from "./tls-keys.ts";
 
 /**
  * The result of one migration. `pauseMs` is the time from QEMU's STOP event at the source to its RESUME event at the
@@ -118,7 +119,7 @@ export function formatQemuRun(hops: readonly QemuHop[], summary: QemuSummary): s
       ? []
       : [
           beside("by us", memoryOnly.shared),
-          beside("by QEMU alone over TLS", memoryOnly.encrypted),
+          beside(`by QEMU alone over TLS (${CIPHER}, one connection)`, memoryOnly.encrypted),
           beside("by QEMU alone in the clear", memoryOnly.plain),
         ]),
     `packet blackout p50 ${formatDuration(packetBlackoutMs.p50)}, max ${formatDuration(packetBlackoutMs.max)}; `,

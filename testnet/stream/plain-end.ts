@@ -8,6 +8,7 @@
 import { once } from "node:events";
 import { open } from "node:fs/promises";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
+import { pipeline } from "node:stream/promises";
 import { connect as connectTls, createServer as createTlsServer } from "node:tls";
 import { reached, told } from "./ends.ts";
 
@@ -20,7 +21,8 @@ async function receive(path: string, kind: string): Promise<void> {
   const file = await open(path, "wx");
   const stored = Promise.withResolvers<void>();
   const serve = async (socket: Socket): Promise<void> => {
-    for await (const chunk of socket as AsyncIterable<Buffer>) await file.writeFile(chunk);
+    // The stream gathers what arrives during a write. A write for each TLS record would cost more than the decryption.
+    await pipeline(socket, file.createWriteStream({ highWaterMark: 4 * CHUNK_BYTES }));
     stored.resolve();
   };
   const serving = (socket: Socket): void => void serve(socket).catch(stored.reject);
@@ -32,7 +34,6 @@ async function receive(path: string, kind: string): Promise<void> {
   await stored.promise;
   reached("stored", { pullsMs: [], pingsMs: [] });
   await told("end");
-  await file.close();
   server.close();
 }
 

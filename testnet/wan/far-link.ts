@@ -36,6 +36,7 @@ const FRAME_MS = 1;
 const FRAME_BYTES_MIN = 3000;
 /** The kernel makes no larger frames. */
 const GSO_BYTES_MAX = 65_536;
+export const TUNED_BUFFER_BYTES: number = 64 << 20;
 const SUBNET = "10.213.78";
 
 export type FarLinkOptions = {
@@ -90,6 +91,24 @@ export class FarLink {
 
   place(name: string): Place {
     return { ip: this.#address(name), within: ["ip", "netns", "exec", this.#namespaceOf(name)] };
+  }
+
+  /**
+   * Runs `work` while both hosts allow TCP buffers of `TUNED_BUFFER_BYTES`, as an operator of a long link would set them.
+   * Linux's defaults keep one connection from filling such a link.
+   */
+  async withTunedBuffers<T>(work: () => Promise<T>): Promise<T> {
+    using restore = new DisposableStack();
+    for (const name of this.#names) {
+      const sysctl = (...args: string[]): string =>
+        run("ip", ["netns", "exec", this.#namespaceOf(name), "sysctl", ...args]);
+      for (const key of ["net.ipv4.tcp_rmem", "net.ipv4.tcp_wmem"]) {
+        const [least, usual, most] = sysctl("-n", key).trim().split(/\s+/);
+        sysctl("-w", `${key}=${least} ${usual} ${TUNED_BUFFER_BYTES}`);
+        restore.defer(() => void sysctl("-w", `${key}=${least} ${usual} ${most}`));
+      }
+    }
+    return await work();
   }
 
   /** Removes the namespaces together with the taps. All processes in them must have ended before. */
@@ -218,7 +237,7 @@ function pass(tap: number, frame: Buffer): void {
   }
 }
 
-function run(command: string, args: readonly string[]): void {
+function run(command: string, args: readonly string[]): string {
   const env = { ...process.env, PATH: `${process.env.PATH ?? ""}:/usr/sbin:/sbin` };
-  execFileSync(command, args, { stdio: ["ignore", "ignore", "pipe"], env });
+  return execFileSync(command, args, { stdio: ["ignore", "pipe", "pipe"], env, encoding: "utf8" });
 }
