@@ -3,7 +3,7 @@
  * match on `code`, never on the text. To add a failure, add a commented line to the union.
  */
 
-import { messageOf } from "../protocol/errors.ts";
+import { CodedError, messageOf } from "../protocol/errors.ts";
 
 /** A used-up quota (EDQUOT), or the largest size that a file may have (EFBIG). */
 export type SpaceLimit = "EDQUOT" | "EFBIG";
@@ -50,16 +50,47 @@ export type StorageErrorDetail =
 
 export type StorageErrorCode = StorageErrorDetail["code"];
 
-export class StorageError extends Error {
-  readonly code: StorageErrorCode;
-  readonly detail: StorageErrorDetail;
-
+export class StorageError extends CodedError<StorageErrorDetail> {
   constructor(detail: StorageErrorDetail, options?: ErrorOptions) {
-    const { code, ...fields } = detail;
-    super(`${code} ${JSON.stringify(fields)}`, options);
+    super(detail, sentenceOf(detail), options);
     this.name = "StorageError";
-    this.code = code;
-    this.detail = detail;
+  }
+}
+
+function sentenceOf(detail: StorageErrorDetail): string {
+  switch (detail.code) {
+    case "STORAGE_OUT_OF_RANGE":
+      return `${detail.length} bytes at offset ${detail.offset} lie outside the disk of ${detail.sizeBytes} bytes`;
+    case "STORAGE_FULL":
+      return `${detail.operation} failed: no space is left`;
+    case "STORAGE_LEFT_WAITING":
+      return "the disk was closed while a write waited for space";
+    case "STORAGE_IO":
+      return `${detail.operation} failed: ${detail.reason}`;
+    case "STORAGE_READ_ONLY":
+      return `${detail.operation} failed: the disk is open for reading only`;
+    case "STORAGE_CLOSED":
+      return `${detail.operation} failed: the disk is closed`;
+    case "STORAGE_FENCED":
+      return `${detail.operation} failed: the disk is frozen for a migration`;
+    case "STORAGE_PULL_FAILED":
+      return `${detail.operation} failed, because its blocks have not arrived: ${detail.reason}`;
+    case "STORAGE_BAD_ARRIVAL":
+      return `the received blocks do not fit the disk: ${detail.reason}`;
+    case "STORAGE_CUT_FULL":
+      return `the guest has overwritten more than the ${detail.maxBytes} bytes that the snapshot can keep`;
+    case "STORAGE_NOT_FOUND":
+      return `there is no file or device ${detail.path}`;
+    case "STORAGE_WRONG_KIND":
+      return `${detail.path} is neither a file nor a block device`;
+    case "STORAGE_EXISTS":
+      return `${detail.path} exists already`;
+    case "STORAGE_BUSY":
+      return `${detail.path} is in use by ${detail.holder}`;
+    case "STORAGE_SIZE_MISMATCH":
+      return `${detail.path} has ${detail.sizeBytes} bytes, and should have ${detail.expectedBytes}`;
+    case "STORAGE_CORRUPT":
+      return `${detail.what} is damaged: ${detail.reason}`;
   }
 }
 

@@ -4,11 +4,12 @@
  * client. The code for each transport reads the requests, finds out who sends them, and writes the answers.
  */
 
+import { explainIssues } from "../../protocol/issue-words.ts";
 import type { Answer, Answerer, Call, Client } from "../contract/answerer.ts";
 import type { Api, ApiErrorBody, ApiHandlers, ApiMethod, AskedChange } from "../contract/api.ts";
 import { type ChangeEnding, changeOf, doneEnding, failedEnding } from "../contract/audited-calls.ts";
 import { callerKey } from "../contract/caller-name.ts";
-import { explainIssues, isApiMethod, METHODS } from "../contract/methods.ts";
+import { isApiMethod, METHODS } from "../contract/methods.ts";
 import { Allowance } from "../control/peers/allowance.ts";
 import { controlError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";

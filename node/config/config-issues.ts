@@ -1,5 +1,6 @@
 /** Says what is wrong with the settings that the schema refuses, and what to write instead. */
 
+import { issueWords } from "../../protocol/issue-words.ts";
 import type { z } from "zod";
 import { parseDuration } from "../system/durations.ts";
 import { trimmed } from "../system/handed-text.ts";
@@ -27,7 +28,7 @@ export function issueTexts(issue: Issue, { value, known }: { value: unknown; kno
   const where = path.join(".") || "configuration";
   if (issue.code !== "unrecognized_keys") {
     const meant = valueMeant(valueAt(value, path), { issue, path });
-    return [`${where}: ${issue.message}${meant === undefined ? "" : `: ${meant}`}`];
+    return [`${where}: ${issueWords(issue)}${meant === undefined ? "" : `: ${meant}`}`];
   }
   return issue.keys.map((key) => {
     const meant = settingMeant(known, { section: path, key });

@@ -40,11 +40,3 @@ export function isApiMethod(method: string): method is Method {
 export function methodOf(method: Method): MethodDefinition {
   return METHODS[method];
 }
-
-/** Turns a schema's errors into a text for the user: the first five wrong parameters, each with its path. */
-export function explainIssues(error: z.ZodError): string {
-  return error.issues
-    .slice(0, 5)
-    .map((issue) => (issue.path.length === 0 ? issue.message : `${issue.path.join(".")}: ${issue.message}`))
-    .join("; ");
-}

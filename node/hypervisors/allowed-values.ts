@@ -1,5 +1,6 @@
 /** Builds error texts from a schema: which values a VM's setting allows, and what is wrong with a given value. */
 
+import { issueWords } from "../../protocol/issue-words.ts";
 import { z } from "zod";
 import { settingMeant } from "../system/key-hints.ts";
 
@@ -18,7 +19,7 @@ export function mistakes(schema: z.ZodType, { issues }: z.ZodError): { path: Pro
     const inner = path.reduce<Json | undefined>(within, json);
     // Replace Zod's "Invalid …" and "Too …" messages, because they do not tell the user which values are allowed.
     const allowed = /^(?:Invalid|Too) /.test(message) ? inner && wordsOf(inner) : undefined;
-    return { path, text: allowed === undefined ? message + hintOf(issue, inner) : `must be ${allowed}` };
+    return { path, text: allowed === undefined ? issueWords(issue) + hintOf(issue, inner) : `must be ${allowed}` };
   });
 }
 

@@ -1,4 +1,7 @@
 /** Failures that a hypervisor's caller must expect. Match on `code`, never on the text. */
+
+import { CodedError } from "../../protocol/errors.ts";
+
 export type HypervisorErrorDetail =
   /** The VM already has a process. */
   | { code: "HYPERVISOR_DOMAIN_EXISTS"; domain: string }
@@ -17,16 +20,29 @@ export type HypervisorErrorDetail =
 
 export type HypervisorErrorCode = HypervisorErrorDetail["code"];
 
-export class HypervisorError extends Error {
-  readonly code: HypervisorErrorCode;
-  readonly detail: HypervisorErrorDetail;
-
+export class HypervisorError extends CodedError<HypervisorErrorDetail> {
   constructor(detail: HypervisorErrorDetail, options?: ErrorOptions) {
-    const { code, ...fields } = detail;
-    super(`${code} ${JSON.stringify(fields)}`, options);
+    super(detail, sentenceOf(detail), options);
     this.name = "HypervisorError";
-    this.code = code;
-    this.detail = detail;
+  }
+}
+
+function sentenceOf(detail: HypervisorErrorDetail): string {
+  switch (detail.code) {
+    case "HYPERVISOR_DOMAIN_EXISTS":
+      return `the VM ${detail.domain} runs already`;
+    case "HYPERVISOR_NO_SUCH_DOMAIN":
+      return `the VM ${detail.domain} does not run`;
+    case "HYPERVISOR_BAD_STATE":
+      return `no ${detail.operation} while the VM is ${detail.state}`;
+    case "HYPERVISOR_BAD_SPEC":
+      return `the VM's ${detail.field} cannot be used: ${detail.reason}`;
+    case "HYPERVISOR_IMMOVABLE":
+      return `${detail.reason}; ${detail.remedy}`;
+    case "HYPERVISOR_BAD_STREAM":
+      return `the VM's memory cannot be loaded: ${detail.reason}`;
+    case "HYPERVISOR_PROCESS_FAILED":
+      return detail.reason;
   }
 }
 

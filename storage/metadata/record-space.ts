@@ -5,6 +5,7 @@
  *
  *   value = crc32 of key and body (4 bytes, big-endian) · body
  */
+import { explainIssues } from "../../protocol/issue-words.ts";
 import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";
 import { z } from "zod";
@@ -140,7 +141,7 @@ function parsed<T>(key: string, schema: z.ZodType<T>, value: unknown): T {
   const result = schema.safeParse(value);
   if (result.success) return result.data;
   throw new MetadataError(
-    { code: "METADATA_RECORD_INVALID", key: readableKey(key), reason: z.prettifyError(result.error) },
+    { code: "METADATA_RECORD_INVALID", key: readableKey(key), reason: explainIssues(result.error) },
     { cause: result.error },
   );
 }

@@ -1,5 +1,7 @@
 /** Failures between an NBD client and its server that a correct program must expect. Callers match on `code`. */
 
+import { CodedError } from "../../protocol/errors.ts";
+
 export type NbdErrorDetail =
   /** The other side broke the protocol. The connection cannot be used any more. */
   | { code: "NBD_PROTOCOL"; reason: string }
@@ -22,15 +24,32 @@ export type NbdErrorDetail =
 
 export type NbdErrorCode = NbdErrorDetail["code"];
 
-export class NbdError extends Error {
-  readonly code: NbdErrorCode;
-  readonly detail: NbdErrorDetail;
-
+export class NbdError extends CodedError<NbdErrorDetail> {
   constructor(detail: NbdErrorDetail, options?: ErrorOptions) {
-    const { code, ...fields } = detail;
-    super(`${code} ${JSON.stringify(fields)}`, options);
+    super(detail, sentenceOf(detail), options);
     this.name = "NbdError";
-    this.code = code;
-    this.detail = detail;
+  }
+}
+
+function sentenceOf(detail: NbdErrorDetail): string {
+  switch (detail.code) {
+    case "NBD_PROTOCOL":
+      return `the other side broke the NBD protocol: ${detail.reason}`;
+    case "NBD_EXPORT_UNKNOWN":
+      return "the NBD server has no such export";
+    case "NBD_OPTION_REFUSED":
+      return `the NBD server refused option ${detail.option} with reply ${detail.reply}`;
+    case "NBD_REPLY_ERROR":
+      return `the NBD server answered command ${detail.command} with error ${detail.errno}`;
+    case "NBD_CONNECTION_LOST":
+      return `the NBD connection was lost: ${detail.reason}`;
+    case "NBD_CLOSED":
+      return "the NBD connection is closed";
+    case "NBD_SIZE_CHANGED":
+      return `the NBD export has ${detail.sizeBytes} bytes now, and had ${detail.expectedBytes}`;
+    case "NBD_EXPORT_EXISTS":
+      return `there is an NBD export ${detail.name} already`;
+    case "NBD_SOCKET_IN_USE":
+      return `another server listens on ${detail.path}`;
   }
 }

@@ -9,7 +9,7 @@ import { type Context, Hono } from "hono";
 import { z } from "zod";
 import { failedEnding } from "../../contract/audited-calls.ts";
 import { callerName } from "../../contract/caller-name.ts";
-import { explainIssues } from "../../contract/methods.ts";
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
 import type { Log } from "../../system/log.ts";
 import type { DispatcherDeps } from "../dispatch.ts";

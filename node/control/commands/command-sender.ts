@@ -3,6 +3,7 @@
  * command again with the same number (ticket), so that it is carried out only once.
  */
 
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -170,7 +171,7 @@ export function knownPart<T>(schema: z.ZodType<T>, answer: unknown): T {
   const added = parsed.error.issues.filter((issue) => issue.code === "unrecognized_keys");
   if (added.length < parsed.error.issues.length) {
     throw new NodeError("PEER_MISBEHAVED", {
-      reason: `its answer is not as expected: ${z.prettifyError(parsed.error)}`,
+      reason: `its answer is not as expected: ${explainIssues(parsed.error)}`,
     });
   }
   const known = structuredClone(answer);

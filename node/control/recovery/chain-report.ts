@@ -3,6 +3,7 @@
  * hosts' names. Also parses a printed chain.
  */
 
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { z } from "zod";
 import {
   CERTIFICATES_MAX,
@@ -65,9 +66,7 @@ export function readChain(text: string, file: string): CustodyChain {
   }
   const parsed = PrintedChain.safeParse(value);
   if (!parsed.success) {
-    const [issue] = parsed.error.issues;
-    const where = issue?.path.length ? `${issue.path.join(".")}: ` : "";
-    const reason = `${file} is not what \`history DOMAIN --verify --json\` prints: ${where}${issue?.message}`;
+    const reason = `${file} is not what \`history DOMAIN --verify --json\` prints: ${explainIssues(parsed.error)}`;
     throw new NodeError("USAGE", { reason });
   }
   const chain = parsed.data.certificates.map(

@@ -1,4 +1,7 @@
 /** The ways in which communication with QEMU by QMP can fail. Match on `code`, never on the text. */
+
+import { CodedError } from "../../../protocol/errors.ts";
+
 export type QmpErrorDetail =
   /** QEMU refused the command, or it failed. `class` and `description` are QEMU's own. */
   | { code: "QMP_ERROR"; command: string; class: string; description: string }
@@ -14,15 +17,10 @@ export type QmpErrorDetail =
 
 export type QmpErrorCode = QmpErrorDetail["code"];
 
-export class QmpError extends Error {
-  readonly code: QmpErrorCode;
-  readonly detail: QmpErrorDetail;
-
+export class QmpError extends CodedError<QmpErrorDetail> {
   constructor(detail: QmpErrorDetail, options?: ErrorOptions) {
-    super(`${detail.code}: ${sentenceOf(detail)}`, options);
+    super(detail, sentenceOf(detail), options);
     this.name = "QmpError";
-    this.code = detail.code;
-    this.detail = detail;
   }
 }
 

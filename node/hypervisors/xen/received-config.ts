@@ -8,6 +8,7 @@
  * schema of its own.
  */
 
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { z } from "zod";
 import { badStream } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
@@ -147,7 +148,7 @@ function parse(text: string): Received {
   }
   const parsed = Received.safeParse(value);
   if (parsed.success) return parsed.data;
-  throw badStream(`its configuration is refused: ${z.prettifyError(parsed.error)}`);
+  throw badStream(`its configuration is refused: ${explainIssues(parsed.error)}`);
 }
 
 /** The memory that the guest has now, and settings of xl.cfg with which the machine stays as it is. */

@@ -30,7 +30,7 @@ test.each<[settings: object, said: string]>([
   [{ vdevs: ["vda"] }, 'vdevs.0: must be a text such as "xvda"'],
   [{ type: "PVH" }, 'type: must be "pvh", "hvm" or "pv"'],
   [{ cpus: "2" }, "cpus: must be 1 to 64"],
-  [{ vcpus: 2 }, 'all: Unrecognized key: "vcpus": did you mean { "cpus": … }?'],
+  [{ vcpus: 2 }, 'all: there is no field "vcpus": did you mean { "cpus": … }?'],
   [{ vifs: [{ mac: "00:16:3e" }] }, "vifs.0.mac: as 52:54:00:12:34:56"],
 ])("the settings %j of a Xen domain are refused, and the error says what to write", (settings, said) => {
   expect(() => parseXenConfig(JSON.stringify(settings))).toThrow(

@@ -139,7 +139,7 @@ describe("the XML of a libvirt domain", () => {
   ])("is refused with %s, by line and with a remedy", (_, xml, words) => {
     expect(xml).not.toBe(XML);
     expect(() => readDomain(xml)).toThrow(words);
-    expect(() => readDomain(xml)).toThrow(/HYPERVISOR_IMMOVABLE.*line \d+ of its XML, `<.*"remedy":"./);
+    expect(() => readDomain(xml)).toThrow(/HYPERVISOR_IMMOVABLE.*line \d+ of its XML, `<.*; ./);
   });
 
   it("names the line as the user finds it", () => {

@@ -128,7 +128,7 @@ describe("an arriving VM", () => {
     ["an element that every object inherits", withDevice("<constructor/>"), "cannot move it yet"],
   ])("is refused with %s", (_, xml, words) => {
     expect(() => arrived(xml)).toThrow(words);
-    expect(() => arrived(xml)).toThrow(/HYPERVISOR_IMMOVABLE.*line \d+ of its XML, `<.*"remedy":"./);
+    expect(() => arrived(xml)).toThrow(/HYPERVISOR_IMMOVABLE.*line \d+ of its XML, `<.*; ./);
   });
 
   it("is refused without its screen's password in the message", () => {
