@@ -43,6 +43,13 @@ groups:
         annotations:
           summary: The copy of {{ $labels.domain }} on {{ $labels.host }} is older than it should be
           remedy: "`sojourn points NAME` says why"
+      - alert: ReplicaFailing
+        expr: max(sojourn_replicas_late{urgent="true"}) > 0
+        for: 2m
+        labels: { severity: page, code: COPY_LATE }
+        annotations:
+          summary: A replica of a VM with failover gets no recovery points, so a failover would lose more and more writes
+          remedy: "`sojourn status` on any host names it, and says why"
       - alert: NetworkLinkDown
         expr: sojourn_network_link_up == 0
         for: 2m

@@ -19,6 +19,8 @@ import { exportHandlers } from "./export/export-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
+import { toldReplicaHandlers } from "./replication/told-replicas.ts";
+import { ClusterHealth } from "./status/cluster-health.ts";
 import { statusHandlers } from "./status/status-methods.ts";
 import { backupHandlers } from "./trials/backup-methods.ts";
 import { lastBackupHandlers } from "./trials/last-backups.ts";
@@ -30,7 +32,9 @@ import { withTypedNames } from "./typed-names.ts";
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const own = { ...domainHandlers(deps), ...migrationHandlers(deps) };
   const tried = new TriedCopies(deps);
-  const status = statusHandlers(deps, tried);
+  const health = new ClusterHealth(deps);
+  const status = statusHandlers(deps, { tried, health });
+  const withReplicas = toldReplicaHandlers(deps, health, { ...own, ...replicationHandlers(deps) });
   return withTypedNames(deps, {
     ...hostHandlers(deps),
     ...memberHandlers(deps),
@@ -48,7 +52,8 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...restoreHandlers(deps, replicationHandlers(deps)),
     ...trialHandlers(deps, tried),
     ...status,
-    ...lastBackupHandlers(deps, { ...own, ...status }),
+    ...withReplicas,
+    ...lastBackupHandlers(deps, { ...withReplicas, ...status }),
     ...accessHandlers(deps),
   });
 }

@@ -1,7 +1,7 @@
 /** Says what is wrong with the settings that the schema refuses, and what to write instead. */
 
-import { issueWords } from "../../protocol/issue-words.ts";
 import type { z } from "zod";
+import { issueWords } from "../../protocol/issue-words.ts";
 import { parseDuration } from "../system/durations.ts";
 import { trimmed } from "../system/handed-text.ts";
 import { settingMeant } from "../system/key-hints.ts";

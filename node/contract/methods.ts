@@ -1,6 +1,5 @@
 /** All RPC methods of the daemon. Each subject has a file in `methods/`. */
 
-import type { z } from "zod";
 import type { MethodDefinition } from "./method.ts";
 import { backupMethods } from "./methods/backups.ts";
 import { clusterMethods } from "./methods/cluster.ts";

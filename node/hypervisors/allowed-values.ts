@@ -1,7 +1,7 @@
 /** Builds error texts from a schema: which values a VM's setting allows, and what is wrong with a given value. */
 
-import { issueWords } from "../../protocol/issue-words.ts";
 import { z } from "zod";
+import { issueWords } from "../../protocol/issue-words.ts";
 import { settingMeant } from "../system/key-hints.ts";
 
 type Json = z.core.JSONSchema.JSONSchema;
@@ -19,7 +19,10 @@ export function mistakes(schema: z.ZodType, { issues }: z.ZodError): { path: Pro
     const inner = path.reduce<Json | undefined>(within, json);
     // Replace Zod's "Invalid …" and "Too …" messages, because they do not tell the user which values are allowed.
     const allowed = /^(?:Invalid|Too) /.test(message) ? inner && wordsOf(inner) : undefined;
-    return { path, text: allowed === undefined ? issueWords(issue) + hintOf(issue, inner) : `must be ${allowed}` };
+    return {
+      path,
+      text: allowed === undefined ? issueWords(issue) + hintOf(issue, inner) : `must be ${allowed}`,
+    };
   });
 }
 

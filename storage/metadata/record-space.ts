@@ -5,10 +5,11 @@
  *
  *   value = crc32 of key and body (4 bytes, big-endian) · body
  */
-import { explainIssues } from "../../protocol/issue-words.ts";
+
 import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";
-import { z } from "zod";
+import type { z } from "zod";
+import { explainIssues } from "../../protocol/issue-words.ts";
 import type { KeyValueStore, StoredEntry, WriteOperation } from "./key-value-store.ts";
 import { type KeyPart, type Keyspace, keyOf, prefixOf, readableKey } from "./keyspaces.ts";
 import { MetadataError } from "./metadata-errors.ts";

@@ -12,6 +12,7 @@ import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { DomainReport, FullDomainReport, ReportRequest } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
+import { behindBytesOf } from "../replication/replication-rows.ts";
 import { olderRow } from "./older-rows.ts";
 
 /** A VM of which this host has a record, and what this host knows of it. */
@@ -78,9 +79,11 @@ export async function reportsOf(
  * Returns the replicas that replication keeps up to date on other hosts. Leaves out those without a recovery point yet.
  */
 function freshCopies(deps: ApiDeps, look: DomainReport | undefined): SeenDomain["copies"] {
-  return (look?.protection ?? []).flatMap(({ host, point, isLast, behindBytes }) => {
+  return (look?.protection ?? []).flatMap((status) => {
+    const { host, point } = status;
     if (point === undefined) return [];
-    const blocks = isLast ? 0 : behindBytes && behindBytes / BLOCK_SIZE_BYTES;
+    const behindBytes = behindBytesOf(status);
+    const blocks = behindBytes && behindBytes / BLOCK_SIZE_BYTES;
     const replica = { host, generation: point.generation, updatedAt: point.atMs };
     return [{ host, isPoint: true, summary: { ...summaryOf(deps, replica, blocks), kind: "replica" } }];
   });

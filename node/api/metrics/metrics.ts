@@ -15,6 +15,8 @@ import { lostDomains } from "../failover/lost-hosts.ts";
 import { byLabel, counter, gauge } from "../metric-family.ts";
 import { newestMigrations } from "../migrations/migration-rows.ts";
 import { networkFamilies } from "../networks/network-metrics.ts";
+import type { ClusterHealth } from "../status/cluster-health.ts";
+import { lateCopies } from "../status/status.ts";
 import type { TriedCopies } from "../trials/tried-copies.ts";
 import { domainFamilies, type MeasuredDomain } from "./domain-metrics.ts";
 import { takeoverFamilies } from "./failover-metrics.ts";
@@ -23,13 +25,17 @@ import { MigrationCounts } from "./migration-counts.ts";
 const DOMAINS_MAX = 2000;
 const PEERS_MAX = 64;
 
+type Sources = { tried: TriedCopies; health: ClusterHealth; failovers: FailoverNotices };
+
 export class Metrics {
   readonly #deps: ApiDeps;
   readonly #tried: TriedCopies;
+  readonly #health: ClusterHealth;
   readonly #failovers: FailoverNotices;
   readonly #migrations: MigrationCounts;
 
-  constructor(deps: ApiDeps, { tried, failovers }: { tried: TriedCopies; failovers: FailoverNotices }) {
+  constructor(deps: ApiDeps, { tried, health, failovers }: Sources) {
+    this.#health = health;
     this.#failovers = failovers;
     this.#deps = deps;
     this.#tried = tried;
@@ -71,6 +77,7 @@ export class Metrics {
       ...relayFamilies(this.#deps.reach.usage),
       ...networkFamilies(this.#deps),
       ...domainFamilies(domains),
+      await this.#lateReplicas(domains),
       ...(await takeoverFamilies(this.#deps, { domains, tried: this.#tried, failovers: this.#failovers })),
       ...this.#migrations.families(running),
       gauge(
@@ -79,6 +86,17 @@ export class Metrics {
         Math.max(0, own.length - DOMAINS_MAX) + Math.max(0, peers.length - PEERS_MAX),
       ),
     ];
+  }
+
+  async #lateReplicas(domains: readonly MeasuredDomain[]): Promise<MetricFamily> {
+    const { wants } = await this.#health.forStatus();
+    const late = [...lateCopies({ domains }), ...wants.filter(({ code }) => code === "COPY_LATE")];
+    const urgent = late.filter(({ isUrgent }) => isUrgent).length;
+    return gauge(
+      "replicas_late",
+      "late replicas in the whole cluster; urgent if their points fail and their VM has failover",
+      byLabel("urgent", { true: urgent, false: late.length - urgent }),
+    );
   }
 
   async #daemon(): Promise<MetricFamily[]> {

@@ -6,9 +6,22 @@ import type { ReplicaStatus } from "../../ipc/data-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { hostNameOf, type Names } from "../names.ts";
 
+/** A replica whose next point fails is late when that point is overdue by this long, however long its interval is. */
+const FAILING_PATIENCE_MS = 60_000;
+
 export function protections(names: Names, looks: readonly ReplicaStatus[] = []): readonly Protection[] {
   return looks.map((look) => {
-    const { host, everyMs, point, problem, isLast, sentBytesPerSecond: _rate, ...told } = look;
+    const {
+      host,
+      everyMs,
+      point,
+      problem,
+      isLast,
+      sentBytesPerSecond: _rate,
+      behindBytes: _behind,
+      ...told
+    } = look;
+    const behindBytes = behindBytesOf(look);
     const late = lateText(look);
     return {
       host,
@@ -16,11 +29,23 @@ export function protections(names: Names, looks: readonly ReplicaStatus[] = []):
       everySeconds: everyMs / 1000,
       ...told,
       ...(point && { point: pointOf({ name: nameOfPoint(point), atMs: point.atMs }) }),
-      ...(isLast && { isLast, behindBytes: 0 }),
+      ...(behindBytes !== undefined && { behindBytes }),
+      ...(isLast && { isLast }),
       ...(late !== undefined && { late }),
       ...(late !== undefined && problem !== undefined && { isFailing: true }),
     };
   });
+}
+
+/**
+ * Returns how much the replica lacks; undefined if that is not known. While points fail, the count is not trusted: the
+ * guest may write to a disk that is not tracked.
+ */
+export function behindBytesOf(look: ReplicaStatus): number | undefined {
+  const { isLast, problem, behindBytes } = look;
+  if (isLast) return 0;
+  if (problem !== undefined) return undefined;
+  return behindBytes === 0 && lateText(look) !== undefined ? undefined : behindBytes;
 }
 
 export function pointOf({ name, atMs }: { name: string; atMs: number }): NonNullable<Protection["point"]> {
@@ -35,12 +60,13 @@ export function ratesText(writtenBytesPerSecond: number, sentBytesPerSecond: num
 
 /**
  * Returns why the replica is late, if it is. Sending a recovery point takes time, so an age of up to two intervals is
- * not late.
+ * not late, unless the point fails.
  */
 function lateText(look: ReplicaStatus): string | undefined {
   const { everyMs, point, problem, isLast, leftBytes, behindBytes, sentBytesPerSecond } = look;
   const ageMs = Date.now() - (point?.atMs ?? 0);
-  if (isLast || (point !== undefined && ageMs <= 2 * everyMs)) return undefined;
+  const patienceMs = problem === undefined ? everyMs : Math.min(everyMs, FAILING_PATIENCE_MS);
+  if (isLast || (point !== undefined && ageMs <= everyMs + patienceMs)) return undefined;
   if (problem !== undefined) return problem;
   const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
   if (point === undefined) return `the first copy is being made${left}`;

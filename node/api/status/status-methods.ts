@@ -4,11 +4,13 @@ import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
 import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
 import type { statusMethods } from "../../contract/methods/status.ts";
+import { NodeError } from "../../errors/errors.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { placedState } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
-import { domainRows } from "../domains/domain-rows.ts";
+import { reportsOf } from "../domains/domain-reports.ts";
+import { domainRow, domainRows } from "../domains/domain-rows.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
@@ -18,10 +20,12 @@ import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migra
 import { rowCalled } from "../names.ts";
 import { networkRows } from "../networks/network-rows.ts";
 import { laterStates } from "../replication/later-states.ts";
-import type { TriedCopies } from "../trials/tried-copies.ts";
+import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
 import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
-import { failureText, statusOf } from "./status.ts";
+import type { ClusterHealth } from "./cluster-health.ts";
+import { ownHealth } from "./own-health.ts";
+import { failureText, type StatusFacts, statusOf } from "./status.ts";
 
 type Methods = keyof typeof statusMethods | "migrations" | "rates";
 
@@ -30,22 +34,27 @@ type Notices = { acknowledgements: Acknowledgements; failovers: FailoverNotices 
 type Sources = {
   since: StateClock;
   tried: TriedCopies;
+  health: ClusterHealth;
   notices: Notices;
   weakWays(): Promise<WeakWaysOfHost[]>;
 };
 
-export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandlers, Methods> {
+export function statusHandlers(
+  deps: ApiDeps,
+  { tried, health }: Pick<Sources, "tried" | "health">,
+): Pick<ApiHandlers, Methods> {
   const since = new StateClock(deps);
   const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
   const notices: Notices = { acknowledgements, failovers: new FailoverNotices(deps, acknowledgements) };
-  const metrics = new Metrics(deps, { tried, failovers: notices.failovers });
+  const metrics = new Metrics(deps, { tried, health, failovers: notices.failovers });
   const asked = new AskedMigrations(deps);
-  const weakWays = clusterWeakWays(deps);
+  const sources: Sources = { since, tried, health, notices, weakWays: clusterWeakWays(deps) };
   return {
-    status: () => status(deps, { since, tried, notices, weakWays }),
+    status: () => status(deps, sources),
+    health: () => healthHere(deps, notices),
     "weak-ways": () => ownWeakWays(deps),
     "put-away": (params) => putAway(deps, params),
-    acknowledge: ({ domain }) => acknowledge(deps, notices, domain),
+    acknowledge: ({ domain }) => acknowledge(deps, sources, domain),
     acknowledged: async () =>
       [...(await acknowledgements.all())].flatMap(([domain, { failover }]) =>
         failover === undefined ? [] : [{ domain, generation: failover }],
@@ -65,31 +74,57 @@ export function statusHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandl
   };
 }
 
-async function status(deps: ApiDeps, { since, tried, notices, weakWays }: Sources): Promise<Status> {
+async function status(deps: ApiDeps, { since, tried, health, notices, weakWays }: Sources): Promise<Status> {
+  const told = await health.forStatus();
   const domains = await withToldRestarts(deps, await domainRows(deps));
+  return statusOf({
+    ...(await localFacts(deps, notices, domains)),
+    failovers: await notices.failovers.ofCluster(),
+    stateSeconds: since.of(domains),
+    doubts: await deps.doubts(),
+    tried: await tried.all(),
+    networks: networkRows(deps),
+    weakWays: await weakWays(),
+    told,
+  });
+}
+
+/** Answers another host, and asks no third one. */
+async function healthHere(deps: ApiDeps, notices: Notices): Promise<Api["health"]["result"]> {
+  const own = (await deps.metadata.domains.list()).filter(({ owner }) => owner === deps.self);
+  const domains = (await reportsOf(deps, own)).map((seen) => domainRow(deps, seen));
+  // The other host sees for itself how long a VM has been suspended.
+  const stateSeconds = (): number => 0;
+  return ownHealth({
+    ...(await localFacts(deps, notices, domains)),
+    stateSeconds,
+    tried: await triedHere(deps),
+  });
+}
+
+/** Collects the facts that this host has without asking another one. */
+async function localFacts(
+  deps: ApiDeps,
+  notices: Notices,
+  domains: readonly DomainRow[],
+): Promise<Omit<StatusFacts, "stateSeconds">> {
   const members = listedMembers(deps, await memberRows(deps));
   const { bavail, blocks, bsize } = await statfs(deps.dataDir);
-  return statusOf({
+  return {
     hostName: deps.hostName,
     now: new Date(),
     members,
     domains,
     migrations: await unacknowledgedMigrations(deps, notices, domains),
-    failovers: await notices.failovers.ofCluster(),
-    stateSeconds: since.of(domains),
     isPutAway: (domain) => deps.putAway.has(domain),
     http: { url: deps.httpUrl(), takenAddress: deps.httpTaken() },
     disk: { freeBytes: bavail * bsize, sizeBytes: blocks * bsize },
-    doubts: await deps.doubts(),
     clock: clockFacts(deps),
     later: await laterStates(deps),
-    tried: await tried.all(),
     self: deps.self,
-    networks: networkRows(deps),
     narrowPaths: deps.narrowPaths(),
-    weakWays: await weakWays(),
     portsProblem: deps.portsProblem(),
-  });
+  };
 }
 
 /** Returns the last migration of each of this host's VMs, unless it has failed and is acknowledged. */
@@ -105,7 +140,7 @@ async function unacknowledgedMigrations(
 
 async function acknowledge(
   deps: ApiDeps,
-  notices: Notices,
+  { notices, health }: Sources,
   query: string,
 ): Promise<Api["acknowledge"]["result"]> {
   const row = rowCalled(await domainRows(deps), query, deps.self);
@@ -118,6 +153,12 @@ async function acknowledge(
     ...(failover === undefined ? [] : [failoverText(name, failover, new Date())]),
     ...(failed === undefined ? [] : [failureText(failed)]),
   ];
+  if (acknowledged.length === 0 && row.host !== deps.self) {
+    // Only the VM's host keeps the notice of a failed migration.
+    const { wants } = await health.forStatus();
+    if (wants.some(({ code, domain }) => code === "MIGRATION_FAILED" && domain === name))
+      throw new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: row.hostName });
+  }
   const what = {
     ...(failover && { failover: failover.generation }),
     ...(failed && { migration: failed.id }),

@@ -24,6 +24,8 @@ import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
+import type { ToldHealth } from "./cluster-health.ts";
+import { toldProblems } from "./told-problems.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
@@ -60,6 +62,8 @@ export type StatusFacts = {
   networks?: readonly NetworkRow[];
   /** This host's id. */
   self?: string;
+  /** What other hosts say of their VMs. */
+  told?: ToldHealth;
 };
 
 /**
@@ -73,7 +77,8 @@ const DAY_MS = 24 * 60 * 60_000;
 
 export function statusOf(facts: StatusFacts): Status {
   const { hostName, now, members, domains, migrations } = facts;
-  const wants = RULES.flatMap((rule) => rule(facts));
+  const found = RULES.flatMap((rule) => rule(facts));
+  const wants = urgentFirst([...found, ...toldProblems(facts, found)]);
   const listed = members.filter(({ state }) => state !== "revoked" && state !== "left");
   const lost = lostAmong(members);
   const counts = {
@@ -93,9 +98,13 @@ export function statusOf(facts: StatusFacts): Status {
   return { isFine: urgent.length === 0, sentence, wants, counts, hostName, at: now.toISOString() };
 }
 
+function urgentFirst(wants: readonly Want[]): Want[] {
+  return wants.toSorted((a, b) => Number(b.isUrgent) - Number(a.isUrgent));
+}
+
 /**
  * Each rule finds one kind of problem (`Want`). Problems are reported in the order of these rules, so the most urgent
- * come first.
+ * come first. Other hosts report a problem too if it names a VM (own-health.ts).
  */
 const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   ({ domains }) =>
@@ -157,6 +166,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         remedy: `${toType`sojourn start ${name}`} on ${hostName}`,
       };
     }),
+  waitingGuests,
   wrongClocks,
   untrustedCopies,
   untriedRestarts,
@@ -247,21 +257,43 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   },
 ];
 
-/** Reports replicas that lag behind their schedule. */
-function lateCopies({ domains }: StatusFacts): Want[] {
-  return domains.flatMap(({ name, state, hostName, protection = [] }) =>
+/** Reports guests whose writes wait for free space. */
+function waitingGuests({ domains }: StatusFacts): Want[] {
+  return domains.flatMap(({ name, hostName, fullDisks }): Want[] => {
+    if (fullDisks === undefined) return [];
+    const full = named([...new Set(fullDisks.map(({ fullPath }) => fullPath))]);
+    return [
+      {
+        code: "DOMAIN_WAITS_FOR_DISK",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
+        says: `The writes of ${name} wait, because there is no space in ${full} on ${hostName}`,
+        remedy: "make space there, and the VM continues by itself",
+      },
+    ];
+  });
+}
+
+/** Reports replicas that lag behind their schedule. That is urgent if points fail, and the VM has failover. */
+export function lateCopies({ domains }: Pick<StatusFacts, "domains">): Want[] {
+  return domains.flatMap(({ name, state, hostName, restart, migration, protection = [] }) =>
     protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
       // Do not report a slow first copy, or the slow last recovery point of a VM that is off, unless sending has
       // failed.
       if (late === undefined || (!isFailing && (point === undefined || state !== "running"))) return [];
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
+      // A migration only pauses the points.
+      const isUrgent = isFailing === true && restart !== undefined && migration === undefined;
+      const risk =
+        isUrgent && point !== undefined ? ", and a failover to it would lose all writes since" : "";
       return [
         {
           code: "COPY_LATE",
-          isUrgent: false,
+          isUrgent,
           domain: name,
           host: hostName,
-          says: `The copy of ${name} on ${copyHost} ${age}: ${late}`,
+          says: `The replica of ${name} on ${copyHost} ${age}${risk}: ${late}`,
         },
       ];
     }),

@@ -6,7 +6,7 @@ import { method } from "../method.ts";
 import { PastFailover, Restart } from "../schemas/failover.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
 import { Happening } from "../schemas/records.ts";
-import { Status } from "../schemas/status.ts";
+import { Health, Status } from "../schemas/status.ts";
 import { GenerationNumber } from "../schemas/values.ts";
 
 const events = z.strictObject({
@@ -26,6 +26,8 @@ export const statusMethods = {
     audited: false,
     http: { path: "/status", summary: "Whether all is fine, and what needs attention" },
   }),
+  /** Returns those problems of VMs that only this host can notice, and the state of its VMs' replicas. */
+  health: method({ params: noParams, result: Health, audited: false, isOpenToMembers: true }),
   /**
    * Tells `status` that the VM is meant to have a single copy, so that it stops warning about that. `back`: it warns
    * again.

@@ -66,7 +66,7 @@ export const DomainRow = z.strictObject({
   protection: z
     .array(Protection)
     .readonly()
-    .describe("copies that are kept fresh while the VM runs; only the VM's own host reports this")
+    .describe("copies that are kept fresh while the VM runs; absent if the VM's host does not answer")
     .exactOptional(),
   restart: Restart.describe(
     "the VM restarts by itself; only its voters and the hosts with a copy report this",

@@ -28,7 +28,7 @@ export const Protection = z.strictObject({
   host: z.string().describe("the host with the copy"),
   hostName: z.string(),
   everySeconds: Seconds.describe(
-    "how often it gets a point; only the VM's own host knows this",
+    "how often it gets a point; absent if the VM's host does not answer",
   ).exactOptional(),
   keep: Count.describe("how many points it keeps; absent for one").exactOptional(),
   quiesce: z.boolean().describe("true if the guest's file systems are frozen for each point").exactOptional(),

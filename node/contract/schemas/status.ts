@@ -2,7 +2,8 @@
 
 import { z } from "zod";
 import { LastBackup } from "./backups.ts";
-import { Count, Time } from "./values.ts";
+import { Protection } from "./replication.ts";
+import { Count, GenerationNumber, Time } from "./values.ts";
 
 /** The kinds of problems. Alerts of a monitoring system use the same codes. */
 export const WantCode = z.enum([
@@ -39,6 +40,8 @@ export const WantCode = z.enum([
   "NETWORK_CUT_OFF",
   "NETWORK_LINK_DOWN",
   "NETWORK_LACKING",
+  "DOMAIN_WAITS_FOR_DISK",
+  "HEALTH_UNKNOWN",
 ]);
 export type WantCode = z.infer<typeof WantCode>;
 
@@ -57,6 +60,25 @@ export const Want = z.strictObject({
     .exactOptional(),
 });
 export type Want = z.infer<typeof Want>;
+
+/** What only one host knows of the health of its VMs, and of the replicas on it. */
+export const Health = z.strictObject({
+  wants: z
+    .array(Want.extend({ code: z.string().describe("a later version may have more codes") }))
+    .readonly()
+    .describe("the urgent ones first"),
+  replicated: z
+    .array(
+      z.strictObject({
+        domain: z.string(),
+        generation: GenerationNumber,
+        protection: z.array(Protection).readonly(),
+      }),
+    )
+    .readonly()
+    .describe("the host's VMs with replication; those with a late replica first"),
+});
+export type Health = z.infer<typeof Health>;
 
 export const Status = z.strictObject({
   isFine: z.boolean().describe("false while something urgent is in wants"),

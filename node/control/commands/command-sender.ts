@@ -3,10 +3,10 @@
  * command again with the same number (ticket), so that it is carried out only once.
  */
 
-import { explainIssues } from "../../../protocol/issue-words.ts";
 import { setTimeout as pause } from "node:timers/promises";
-import { z } from "zod";
+import type { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";

@@ -5,9 +5,9 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { HostCommand } from "../../contract/api.ts";
-import { explainIssues } from "../../../protocol/issue-words.ts";
 import { controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { NetworkError } from "../../network/errors.ts";

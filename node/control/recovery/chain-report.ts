@@ -3,7 +3,6 @@
  * hosts' names. Also parses a printed chain.
  */
 
-import { explainIssues } from "../../../protocol/issue-words.ts";
 import { z } from "zod";
 import {
   CERTIFICATES_MAX,
@@ -11,6 +10,7 @@ import {
   type SignedCertificate,
   verifyChain,
 } from "../../../protocol/custody.ts";
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { CustodyRecord } from "../../../storage/metadata/records.ts";
 import type { CustodyChain } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";

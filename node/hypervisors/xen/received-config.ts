@@ -8,8 +8,8 @@
  * schema of its own.
  */
 
-import { explainIssues } from "../../../protocol/issue-words.ts";
 import { z } from "zod";
+import { explainIssues } from "../../../protocol/issue-words.ts";
 import { badStream } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { CPUS_MAX, KernelName, MacAddress, NICS_MAX, Word } from "../settings.ts";

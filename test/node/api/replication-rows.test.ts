@@ -31,6 +31,17 @@ test("a copy that falls behind says by how much, and names both rates", () => {
   expect(rowOf(360, { problem: "no route" })).toMatchObject({ late: "no route", isFailing: true });
 });
 
+test("a replica that is late, or whose points fail, is never said to lack nothing", () => {
+  expect(rowOf(30, { behindBytes: 0 })).toMatchObject({ behindBytes: 0 });
+  expect(rowOf(360, { behindBytes: 0 })).not.toHaveProperty("behindBytes");
+  expect(rowOf(70, { behindBytes: 4096, problem: "no route" })).not.toHaveProperty("behindBytes");
+});
+
+test("a failing point is reported a minute after it was due, also with a long interval", () => {
+  expect(rowOf(3670, { everyMs: 3_600_000 })).not.toHaveProperty("late");
+  expect(rowOf(3670, { everyMs: 3_600_000, problem: "no route" })).toMatchObject({ isFailing: true });
+});
+
 test("the link is not blamed for a late copy if it takes far more than the guest writes", () => {
   const row = rowOf(360, { behindBytes: 360 * MEGABIT, sentBytesPerSecond: 900 * MEGABIT });
   expect(row.late).toBe("the next point takes longer than that");

@@ -320,14 +320,35 @@ describe("when a user asks for the status", () => {
     });
     expect(statusOf({ ...fine, domains: [protectedRow()] }).wants).toEqual([]);
     expect(statusOf({ ...fine, domains: [protectedRow("beta does not answer")] }).wants).toMatchObject([
-      { code: "COPY_LATE", says: "The copy of web on beta is 5 min old: beta does not answer" },
+      { code: "COPY_LATE", says: "The replica of web on beta is 5 min old: beta does not answer" },
     ]);
     // A domain that is off writes nothing.
     const off: DomainRow = { ...protectedRow("the domain is off"), state: "shutoff" };
     expect(statusOf({ ...fine, domains: [off] }).wants).toEqual([]);
     const failing = [{ host: "B", hostName: "beta", late: "its disk is full", isFailing: true }];
     expect(statusOf({ ...fine, domains: [{ ...off, protection: failing }] }).wants).toMatchObject([
-      { code: "COPY_LATE", says: "The copy of web on beta is not made yet: its disk is full" },
+      { code: "COPY_LATE", says: "The replica of web on beta is not made yet: its disk is full" },
+    ]);
+  });
+
+  test("a late replica is urgent if its points fail and the VM has failover, unless the VM migrates", () => {
+    const point = { name: "1.7", at: "2026-01-02T03:00:00Z", ageSeconds: 300 };
+    const slow = { host: "B", hostName: "beta", point, late: "why" };
+    const protection = [{ ...slow, isFailing: true }];
+    const restart = { state: "ready", says: "", voters: [] };
+    const isFine = (row: object): boolean =>
+      statusOf({ ...fine, domains: [{ ...domainRow, migration: undefined, ...row } as unknown as DomainRow] })
+        .isFine;
+    expect(isFine({ protection, restart })).toBe(false);
+    expect(isFine({ protection })).toBe(true);
+    expect(isFine({ protection: [slow], restart })).toBe(true);
+    expect(isFine({ protection, restart, migration: progress })).toBe(true);
+  });
+
+  test("a guest whose writes wait for space is urgent", () => {
+    const fullDisks = [{ vbd: "root", path: "/srv/root.img", fullPath: "/srv" }];
+    expect(statusOf({ ...fine, domains: [{ ...domainRow, fullDisks }] }).wants).toMatchObject([
+      { code: "DOMAIN_WAITS_FOR_DISK", isUrgent: true, domain: "web" },
     ]);
   });
 

@@ -90,6 +90,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   "stop-daemon": true,
   "host-stopping": true,
   status: true,
+  health: true,
   "put-away": true,
   acknowledge: true,
   acknowledged: true,

@@ -1,0 +1,52 @@
+/** Shows the replicas of other hosts' VMs in `list`, `show` and `points` as the VMs' own hosts see them. */
+
+import type { ApiHandlers, DomainRow, Protection, ReplicaSummary } from "../../contract/api.ts";
+import type { ApiDeps } from "../deps.ts";
+import { domainElsewhere } from "../names.ts";
+import type { ClusterHealth, ToldHealth } from "../status/cluster-health.ts";
+import { pointOf } from "./replication-rows.ts";
+
+type Reporting = Pick<ApiHandlers, "list" | "show" | "points">;
+
+/** Returns the handlers of `plain`, with what other hosts say added to their results. */
+export function toldReplicaHandlers(deps: ApiDeps, health: ClusterHealth, plain: Reporting): Reporting {
+  return {
+    list: async (params, call) => {
+      const told = await health.replicated();
+      return (await plain.list(params, call)).map((row) => withToldReplicas(row, told));
+    },
+    show: async (params, call) => {
+      const detail = await plain.show(params, call);
+      return detail.host === deps.self
+        ? detail
+        : withToldReplicas(detail, await health.replicated(detail.host));
+    },
+    points: async (params, call) => {
+      const there = await domainElsewhere(deps, params.domain).catch(() => undefined);
+      const told = there && (await health.replicated(there.host)).get(there.id);
+      return (await plain.points(params, call)).map((held) => {
+        const copy = told?.protection.find(({ host }) => host === held.host);
+        // What the VM's host has said of an earlier point is out of date.
+        return copy?.point?.name === held.point?.name ? { ...copy, ...held } : held;
+      });
+    },
+  };
+}
+
+function withToldReplicas<Row extends DomainRow>(row: Row, all: ToldHealth["replicated"]): Row {
+  const told = all.get(row.id);
+  if (told?.generation !== row.generation || row.protection !== undefined) return row;
+  const protection = told.protection.map(withPresentAge);
+  // The VM's host publishes a replica's age only now and then.
+  const withNewestAge = (replica: ReplicaSummary): ReplicaSummary => {
+    const point = protection.find(({ hostName }) => hostName === replica.hostName)?.point;
+    if (point === undefined || replica.dirtyBlocks !== undefined) return replica;
+    return { ...replica, ageSeconds: Math.min(point.ageSeconds, replica.ageSeconds ?? Infinity) };
+  };
+  return { ...row, protection, replicas: row.replicas.map(withNewestAge) };
+}
+
+function withPresentAge(copy: Protection): Protection {
+  const { point } = copy;
+  return point === undefined ? copy : { ...copy, point: pointOf({ ...point, atMs: Date.parse(point.at) }) };
+}

@@ -1,0 +1,170 @@
+/**
+ * Asks other hosts for the health of their VMs (own-health.ts), so that an operator may ask any host. A host is
+ * believed only about VMs that it has, or has a replica of.
+ */
+
+import type { Placement } from "../../../protocol/placement.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import { type Health, type Want, WantCode } from "../../contract/schemas/status.ts";
+import { isShort } from "../../control/commands/far-reading.ts";
+import { wordsOf } from "../../errors/peer-words.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf } from "../names.ts";
+
+export type ToldHealth = {
+  wants: readonly Want[];
+  /** By the VM's id. */
+  replicated: ReadonlyMap<string, Health["replicated"][number]>;
+  /** The names of the live hosts with replicated VMs that have not answered. */
+  unheard: readonly string[];
+};
+
+type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "placements" | "membership" | "reader">;
+
+/** Another host, and the VMs that it may tell about. `news` is the number of the newest placement record of these. */
+type Witness = { host: string; claims: Placement[]; news: number };
+
+type Question = {
+  atMs: number;
+  news: number;
+  /** Set until the host has answered, or has failed to. Never rejects. */
+  open?: Promise<void> | undefined;
+  /** While the question is open, this is the answer to the one before. */
+  answer?: { health: Health; atMs: number } | undefined;
+};
+
+/** One call asks at most this many hosts. In a larger cluster, the next call asks the next ones. */
+const ASKED_MAX = 64;
+/** An answer is reused for this long, times the number of hosts. That bounds the rate of requests. */
+const KEPT_MS_PER_HOST = 250;
+const KEPT_MS_MIN = 1_000;
+/** After that time, an answer still counts for this long while there is no newer one. */
+const GRACE_MS = 30_000;
+/** Callers wait until a question is this old. A later answer serves the next caller. */
+const WAIT_MS = { status: 2_000, rows: 500 };
+const ANSWER_MS = 10_000;
+
+export class ClusterHealth {
+  readonly #deps: Deps;
+  readonly #now: () => number;
+  readonly #questions = new Map<string, Question>();
+
+  constructor(deps: Deps, now: () => number = () => performance.now()) {
+    this.#deps = deps;
+    this.#now = now;
+  }
+
+  forStatus(): Promise<ToldHealth> {
+    return this.#told(this.#witnesses(), WAIT_MS.status);
+  }
+
+  /** Returns the state of the replicas of other hosts' VMs. With `owner`, asks only that host. */
+  async replicated(owner?: string): Promise<ToldHealth["replicated"]> {
+    const owners = this.#witnesses().filter(
+      ({ host, claims }) => host === (owner ?? host) && claims.some((claim) => claim.host === host),
+    );
+    return (await this.#told(owners, WAIT_MS.rows)).replicated;
+  }
+
+  /** Returns the live hosts that have a VM or a replica, and forgets the answers of all others. */
+  #witnesses(): Witness[] {
+    const { self, placements, membership } = this.#deps;
+    const all = new Map<string, Witness>();
+    for (const { claim } of placements.views()) {
+      if (claim.state === "gone") continue;
+      for (const { host } of [claim, ...claim.replicas]) {
+        const witness = all.get(host) ?? { host, claims: [], news: 0 };
+        witness.claims.push(claim);
+        witness.news = Math.max(witness.news, claim.seq);
+        all.set(host, witness);
+      }
+    }
+    const isAsked = (host: string): boolean =>
+      host !== self && all.has(host) && ["alive", "suspect"].includes(membership.statusOf(host) ?? "");
+    for (const host of this.#questions.keys()) if (!isAsked(host)) this.#questions.delete(host);
+    return [...all.values()].filter(({ host }) => isAsked(host));
+  }
+
+  async #told(witnesses: readonly Witness[], waitMs: number): Promise<ToldHealth> {
+    const keptMs = Math.max(KEPT_MS_MIN, KEPT_MS_PER_HOST * witnesses.length);
+    for (const witness of this.#due(witnesses, keptMs)) this.#ask(witness);
+    await Promise.all(witnesses.map(({ host }) => this.#answered(host, waitMs)));
+    const wants: Want[] = [];
+    const replicated = new Map<string, Health["replicated"][number]>();
+    const unheard: string[] = [];
+    for (const { host, claims } of witnesses) {
+      const hostName = hostNameOf(this.#deps, host);
+      const own = claims.filter((claim) => claim.host === host);
+      const answer = this.#questions.get(host)?.answer;
+      if (answer === undefined || this.#now() - answer.atMs > keptMs + GRACE_MS) {
+        if (own.some(hasReplica)) unheard.push(hostName);
+        continue;
+      }
+      wants.push(...credibleWants(answer.health, claims).map((want) => asSeenHere(want, hostName)));
+      const ids = new Set(own.map(({ domain }) => domain));
+      for (const row of answer.health.replicated) if (ids.has(row.domain)) replicated.set(row.domain, row);
+    }
+    return { wants, replicated, unheard };
+  }
+
+  /** Returns the hosts to ask now. Those that were asked longest ago come first. */
+  #due(witnesses: readonly Witness[], keptMs: number): Witness[] {
+    const askedAtMs = ({ host }: Witness): number => this.#questions.get(host)?.atMs ?? -1;
+    const isDue = ({ host, news }: Witness): boolean => {
+      const last = this.#questions.get(host);
+      if (last === undefined) return true;
+      return last.open === undefined && (last.news !== news || this.#now() - last.atMs >= keptMs);
+    };
+    return witnesses
+      .filter(isDue)
+      .sort((a, b) => askedAtMs(a) - askedAtMs(b))
+      .slice(0, ASKED_MAX);
+  }
+
+  #ask({ host, news }: Witness): void {
+    const question: Question = { atMs: this.#now(), news, answer: this.#questions.get(host)?.answer };
+    this.#questions.set(host, question);
+    question.open = this.#deps.reader
+      .read(host, { method: "health", params: {} }, ANSWER_MS)
+      .then(({ wants, replicated }) => {
+        const health = { wants: wants.filter(isShort), replicated: replicated.filter(isShort) };
+        question.answer = { health, atMs: this.#now() };
+      })
+      // Ignore the error: the host runs an earlier version or is silent, and `unheard` names it.
+      .catch(() => undefined)
+      .finally(() => {
+        question.open = undefined;
+      });
+  }
+
+  async #answered(host: string, waitMs: number): Promise<void> {
+    const { open, atMs = 0 } = this.#questions.get(host) ?? {};
+    const leftMs = Math.ceil(atMs + waitMs - this.#now());
+    if (open !== undefined && leftMs > 0)
+      await untilAborted(open, AbortSignal.timeout(leftMs)).catch(() => undefined);
+  }
+}
+
+/** Only a recovery point can be of the VM's present generation. */
+function hasReplica({ replicas, generation }: Placement): boolean {
+  return replicas.some((replica) => replica.generation === generation);
+}
+
+function credibleWants({ wants }: Health, claims: readonly Placement[]): Health["wants"] {
+  const names = new Set(claims.map(({ name }) => name));
+  return wants.filter(({ domain, domains }) => names.has(domain ?? domains?.[0] ?? ""));
+}
+
+/** Rewords a problem that `hostName` has written for its own users. */
+function asSeenHere({ code, says, remedy, ...want }: Health["wants"][number], hostName: string): Want {
+  const placed = (text: string): string => {
+    const lacksPlace = text.includes("`") && !/` (?:on|there)\b/.test(text);
+    return wordsOf(hostName, text) + (lacksPlace ? `; run this on ${hostName}` : "");
+  };
+  return {
+    ...want,
+    code: WantCode.safeParse(code).data ?? "HEALTH_UNKNOWN",
+    says: remedy === undefined ? placed(says) : wordsOf(hostName, says),
+    ...(remedy !== undefined && { remedy: placed(remedy) }),
+  };
+}

@@ -1,0 +1,35 @@
+/** Adds the problems that other hosts report of their VMs to this host's `status`. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRow, Want } from "../../contract/api.ts";
+import { named } from "../words.ts";
+import type { ToldHealth } from "./cluster-health.ts";
+
+type Facts = { domains: readonly DomainRow[]; told?: ToldHealth };
+
+/** Leaves out the problems that this host has `found` itself. */
+export function toldProblems({ domains, told }: Facts, found: readonly Want[]): Want[] {
+  if (told === undefined) return [];
+  const subjectOf = ({ domain, domains: several }: Want): string => domain ?? several?.[0] ?? "";
+  const keyOf = (want: Want): string => `${want.code} ${subjectOf(want)} ${want.host}`;
+  const known = new Set(found.map(keyOf));
+  // A host in a VM's failover group has its own, newer view of that failover.
+  const guarded = new Set(domains.flatMap(({ name, restart }) => (restart === undefined ? [] : [name])));
+  const isKnown = (want: Want): boolean =>
+    known.has(keyOf(want)) || (want.code === "RESTART_STUCK" && guarded.has(subjectOf(want)));
+  return [...told.wants.filter((want) => !isKnown(want)), ...unheardHosts(told.unheard)];
+}
+
+function unheardHosts(names: readonly string[]): Want[] {
+  const [first] = names;
+  if (first === undefined) return [];
+  return [
+    {
+      code: "HEALTH_UNKNOWN",
+      isUrgent: false,
+      host: first,
+      says: `It is not known here whether the replicas of the VMs on ${named(names)} are up to date`,
+      remedy: `${toType`sojourn status`} on ${first} says it; a host with an earlier version of Sojourn tells no other host`,
+    },
+  ];
+}

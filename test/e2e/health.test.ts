@@ -1,0 +1,48 @@
+/** Tests with real daemons that a host reports the problems of another host's VM. */
+
+import { mkdir, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { afterEach, expect, test } from "vitest";
+import type { Want } from "../../node/contract/api.ts";
+import { Cluster } from "../../testnet/cluster.ts";
+import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";
+
+let cluster: Cluster;
+afterEach(() => cluster?.stop());
+
+test("a host without the VM or its replica reports a failed migration, and a replica whose points fail", async () => {
+  cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
+  const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+  const problems = async (wanted: string): Promise<Want[]> =>
+    (await gamma.call("status", {})).wants.filter(({ code }) => code === wanted);
+  await createDomain(alpha, "web");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--every", "10s", "--restart");
+  await expect
+    .poll(() => gamma.call("show", { domain: "web" }))
+    .toMatchObject({ protection: [{ hostName: "beta", everySeconds: 10, point: expect.anything() }] });
+  await beta.kill9();
+
+  const hooks = join(alpha.dataDir, "hooks");
+  await mkdir(hooks, { recursive: true, mode: 0o700 });
+  await writeFile(join(hooks, "pre-migrate"), "#!/bin/sh\nexit 1\n", { mode: 0o755 });
+  await refusal(alpha, ["migrate", "web", "gamma"], "MIGRATION_FAILED");
+  await expect
+    .poll(() => problems("MIGRATION_FAILED"))
+    .toMatchObject([{ isUrgent: true, remedy: expect.stringMatching(/--acknowledge web`.* on alpha$/) }]);
+  await refusal(gamma, ["status", "--acknowledge", "web"], "DOMAIN_ELSEWHERE");
+  await alpha.call("acknowledge", { domain: "web" });
+  await expect.poll(() => problems("MIGRATION_FAILED")).toEqual([]);
+
+  await expect.poll(() => problems("COPY_LATE")).toMatchObject([{ isUrgent: true, domain: "web" }]);
+  expect(await sojourn(gamma, "status", "web")).toMatchObject({
+    code: 1,
+    stdout: expect.stringMatching(/! The replica of web on beta is .* old, and a failover [^{]*$/),
+  });
+  expect((await sojourn(gamma, "list")).stdout).toMatch(/beta [\d mins]+ behind/);
+  expect((await sojourn(gamma, "show", "web")).stdout).toMatch(/protected by +beta .* ago; late, because/);
+  const late = (await gamma.call("metrics", {})).find(({ name }) => name.endsWith("replicas_late"));
+  expect(late?.samples).toContainEqual(expect.objectContaining({ labels: { urgent: "true" }, value: 1 }));
+
+  await alpha.call("unguard", { domain: "web" });
+  await expect.poll(() => problems("COPY_LATE")).toMatchObject([{ isUrgent: false }]);
+});

@@ -1,0 +1,69 @@
+/** Tests which hosts are asked for the health of their VMs, and what is believed of their answers. */
+
+import { expect, test } from "vitest";
+import type { ApiDeps } from "../../../node/api/deps.ts";
+import { ClusterHealth } from "../../../node/api/status/cluster-health.ts";
+import { toldProblems } from "../../../node/api/status/told-problems.ts";
+import type { Health } from "../../../node/contract/schemas/status.ts";
+
+const LATE = { code: "COPY_LATE", isUrgent: true, domain: "vm-0", says: "late" } as const;
+
+/** Each of the other hosts has one VM, with a replica on this host. `answer` stands for these hosts. */
+function clusterOf(count: number, answer: (host: string) => Partial<Health>) {
+  const state = { nowMs: 0, asked: [] as string[], status: "alive" };
+  const views = Array.from({ length: count }, (_, index) => {
+    const [name, replicas] = [`vm-${index}`, [{ host: "self", generation: 1 }]];
+    return { claim: { domain: name, name, host: `host-${index}`, generation: 1, seq: 1, replicas } };
+  });
+  const read = async (host: string): Promise<Health> => {
+    state.asked.push(host);
+    return { wants: [], replicated: [], ...answer(host) };
+  };
+  const deps = {
+    self: "self",
+    peers: { nameOf: (host: string) => host },
+    placements: { views: () => views },
+    membership: { statusOf: () => state.status },
+    reader: { read },
+  };
+  return { state, views, health: new ClusterHealth(deps as unknown as ApiDeps, () => state.nowMs) };
+}
+
+test("a host is believed only about its own VMs, and not at all when it is dead", async () => {
+  const { health, state } = clusterOf(2, (host) => ({
+    wants: [{ ...LATE, host }],
+    replicated: [{ domain: "vm-0", generation: host === "host-0" ? 1 : 9, protection: [] }],
+  }));
+  expect((await health.forStatus()).wants).toEqual([{ ...LATE, host: "host-0" }]);
+  expect((await health.replicated()).get("vm-0")?.generation).toBe(1);
+  state.status = "dead";
+  expect(await health.forStatus()).toMatchObject({ wants: [], unheard: [] });
+});
+
+test("a problem that only a later version knows keeps its text and its urgency", async () => {
+  const { health } = clusterOf(1, () => ({ wants: [{ ...LATE, code: "NEW", says: "this host burns" }] }));
+  expect((await health.forStatus()).wants).toMatchObject([{ isUrgent: true, says: "host-0 burns" }]);
+});
+
+test("the status names a host that no longer answers, in place of its old answer", async () => {
+  let isAnswering = true;
+  const { health, state } = clusterOf(1, () => {
+    if (!isAnswering) throw new Error("no such method");
+    return { wants: [LATE] };
+  });
+  expect(toldProblems({ domains: [], told: await health.forStatus() }, [LATE])).toEqual([]);
+  isAnswering = false;
+  state.nowMs = 60_000;
+  expect(toldProblems({ domains: [], told: await health.forStatus() }, [])).toMatchObject([
+    { code: "HEALTH_UNKNOWN", host: "host-0" },
+  ]);
+});
+
+test("the hosts of a large cluster are asked in turn, and again when a VM has changed", async () => {
+  const { health, state, views } = clusterOf(100, () => ({}));
+  expect((await health.forStatus()).unheard).toHaveLength(36);
+  expect((await health.forStatus()).unheard).toEqual([]);
+  views[7]!.claim.seq++;
+  await health.forStatus();
+  expect(state.asked.slice(100)).toEqual(["host-7"]);
+});
