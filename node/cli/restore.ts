@@ -4,11 +4,12 @@ import { randomUUID } from "node:crypto";
 import { resolve } from "node:path";
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Api, Restored, RestoreNews } from "../contract/api.ts";
+import type { Api, BandwidthRule, Restored, RestoreNews } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { type CloseLater, closing } from "../system/closing.ts";
 import { formatSize } from "../system/sizes.ts";
+import { bandwidth } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
@@ -18,6 +19,7 @@ type RestoreOptions = ApiOptions & {
   from?: string;
   point?: string;
   on?: string;
+  bandwidth?: BandwidthRule[];
   as?: string;
   force?: boolean;
   yes?: boolean;
@@ -33,6 +35,11 @@ export function addRestore(program: Command): void {
     .option("--from <folder>", "a folder that `backup --to` has written")
     .option("--point <point>", "a recovery point that a host keeps; `sojourn points` lists them")
     .option("--on <host>", "with --point: the host that keeps it (default: any host that does)")
+    .option(
+      "--bandwidth <size>",
+      "with --point: most bytes per second that another host sends, as for `migrate --bandwidth`",
+      bandwidth,
+    )
     .option("--as <name>", "create a new VM of this name on this host, and leave the VM itself alone")
     .option("--force", "power a running VM off, instead of shutting it down")
     .option("--yes", "do not ask before the VM is overwritten")
@@ -46,6 +53,7 @@ export function addRestore(program: Command): void {
       if ((from === undefined) === (point === undefined))
         throw new UsageError("say what to restore: either --from FOLDER, or --point POINT");
       if (on !== undefined && point === undefined) throw new UsageError("--on is for --point");
+      if (options.bandwidth && point === undefined) throw new UsageError("--bandwidth is for --point");
       if (from === "") throw new UsageError("--from is empty");
       const params = {
         id: randomUUID(),
@@ -53,6 +61,7 @@ export function addRestore(program: Command): void {
         ...(from !== undefined && { from: resolve(from) }),
         ...(point !== undefined && { point }),
         ...(on !== undefined && { host: on }),
+        ...(options.bandwidth && { bandwidth: options.bandwidth }),
         ...(as !== undefined && { as }),
         ...(force && { force }),
       };

@@ -1,5 +1,7 @@
 /** The data process's methods for restores. The caller chooses each restore's id. */
 
+import type { BandwidthRule } from "../contract/api.ts";
+
 /** The backup or recovery point that a restore reads. `domain` and `name`: the VM that it was made of. */
 export type RestoredState = {
   domain: string;
@@ -16,7 +18,8 @@ export type RestoredState = {
 };
 
 /** A backup folder, which the command offers at the socket of `listen`; or a recovery point that a host keeps. */
-export type RestoreOrigin = "folder" | { host: string; domain: string; point: string };
+export type RestoreOrigin =
+  "folder" | { host: string; domain: string; point: string; bandwidth?: readonly BandwidthRule[] };
 
 /** One of this host's VMs by its id, or a new VM. `isClone`: the VM that the state was made of still exists. */
 export type RestoreTarget = { domain: string } | { name: string; isClone: boolean };

@@ -193,7 +193,8 @@ test("a VM goes back to a point that another host keeps; replica and incremental
   expect(sha256(await vbdPath(beta, "mail-old"))).toBe(good);
   await alpha.call("start", { domain: "mail" });
   const after = Date.now();
-  expect(await restore(alpha, "mail", "--point", point, "--force")).toMatchObject({ from: "beta", point });
+  const limited = ["--point", point, "--force", "--bandwidth", "20MiB"];
+  expect(await restore(alpha, "mail", ...limited)).toMatchObject({ from: "beta", point });
   expect(sha256(disk)).toBe(good);
   await until("the replica has the restored state", async () => {
     const [replica] = await alpha.call("points", { domain: "mail" });

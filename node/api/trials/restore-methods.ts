@@ -62,10 +62,10 @@ export function restoreHandlers(
 
 async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   const { params, call, restores } = run;
-  const { id } = params;
+  const { id, bandwidth = [] } = params;
   const origin = params.point === undefined ? "folder" : await pointOrigin(deps, run, params.point);
   if (origin === "folder") call.emit({ socket: await restores.listen(id) });
-  const state = await restores.open(id, origin);
+  const state = await restores.open(id, origin === "folder" ? origin : { ...origin, bandwidth });
   const { target, name, doubts } = await targetOf(deps, params, state);
   const { config, losses, notes } = await restores.plan(id, target);
   await deps.checkKernels({ hypervisor: state.settings.hypervisor, config });

@@ -1,7 +1,7 @@
 /** The RPC methods around backups and restores. `backup` itself, which reads the disks, is in `trials.ts`. */
 
 import { z } from "zod";
-import { domainParams, name, noParams, path, reference } from "../fields.ts";
+import { bandwidth, domainParams, name, noParams, path, reference } from "../fields.ts";
 import { method } from "../method.ts";
 import { BackupRecord, Restored, RestoreNews } from "../schemas/backups.ts";
 import { Protection } from "../schemas/replication.ts";
@@ -44,6 +44,7 @@ export const backupMethods = {
         from: path.exactOptional(),
         point: reference.exactOptional(),
         host: reference.describe("the host that keeps `point`").exactOptional(),
+        bandwidth: bandwidth.describe("limits how fast another host sends `point`").exactOptional(),
         as: name.describe("create a new VM of this name").exactOptional(),
         force: z.boolean().describe("power a running VM off, instead of shutting it down").exactOptional(),
       })
@@ -53,7 +54,7 @@ export const backupMethods = {
       ),
     event: RestoreNews,
     result: Restored,
-    audited: ["id", "from", "point", "host", "as", "force"],
+    audited: ["id", "from", "point", "host", "bandwidth", "as", "force"],
   }),
   /** Lets a restore go on, or ends it before it has changed anything. */
   "confirm-restore": method({

@@ -16,9 +16,10 @@ import { type CopiesDeps, examineCopies, refuseUnsafeNames } from "../domains/co
 import type { HostDomains } from "../domains/host-domains.ts";
 import { type LayerWriter, partOf, WrongLayer } from "../domains/layers/layer-file.ts";
 import type { Placed } from "../domains/layers/layer-store.ts";
+import { BulkConnection } from "../transfer/connection.ts";
+import { decodePiece } from "../transfer/packing/piece.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
-import { watchForStall } from "../transfer/stall-watch.ts";
-import { type Answer, decodeJson, decodePiece, encodeJson, Offer } from "./layer-wire.ts";
+import { type Answer, decodeJson, encodeJson, Offer } from "./layer-wire.ts";
 
 export type IncomingLayersDeps = Omit<CopiesDeps, "room"> & {
   domains: Pick<HostDomains, "layers" | "hypervisorFor">;
@@ -58,8 +59,9 @@ class LayerReception {
 
   async run(connection: Connection): Promise<void> {
     const channel = this.#channel;
+    const bulk = new BulkConnection(connection, this.#deps.link);
     // A session whose link is cut must end, because the next one waits for its layer.
-    const watch = watchForStall(connection, { ...this.#deps.link, onStall: (error) => channel.abort(error) });
+    bulk.onStall = (error) => channel.abort(error);
     try {
       const answer = await this.#receiveAll().then(
         (): Answer => ({ type: "done" }),
@@ -69,7 +71,7 @@ class LayerReception {
       await channel.close();
       await this.#untilSenderLeaves();
     } finally {
-      await watch.stop();
+      await bulk.release();
     }
   }
 

@@ -1,6 +1,5 @@
 /** Makes sure that another host has the layers of a VM, and sends those that it lacks: see layer-wire.ts. */
 
-import { backOffMs } from "../../../protocol/back-off.ts";
 import { badField } from "../../../protocol/bytes.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layersOf, useOf } from "../../../protocol/layers.ts";
@@ -9,22 +8,18 @@ import type { DomainDescription } from "../../../protocol/messages.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Channel, Connection, Network } from "../../network/network.ts";
+import type { Channel } from "../../network/network.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { PIECE_BYTES, piecesOf } from "../domains/layers/layer-file.ts";
-import { lengthOf } from "../transfer/outbox.ts";
-import { compressionFor } from "../transfer/packing/level.ts";
+import { BulkConnection, type BulkDeps, LinkLost, retrying } from "../transfer/connection.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
-import { wait, watchForStall } from "../transfer/stall-watch.ts";
-import { Answer, decodeJson, encodeJson, encodePiece, type Offer } from "./layer-wire.ts";
+import { Answer, decodeJson, encodeJson, type Offer } from "./layer-wire.ts";
 
-export type OutgoingLayersDeps = {
-  network: Pick<Network, "dial">;
+export type OutgoingLayersDeps = BulkDeps & {
   addressOf(host: string): Promise<string>;
   domains: Pick<HostDomains, "layers">;
-  link: { stallTimeoutMs: number };
   clock: Clock;
   log: Log;
 };
@@ -57,9 +52,6 @@ export type LayerOutcome =
   | { kind: "there"; sentBytes: number }
   | { kind: "too-old" }
   | { kind: "refused"; code: string; reason: string };
-
-const RECONNECT_DELAY = { firstMs: 200, maxMs: 5_000 };
-const FASTEST_LEVEL = 1;
 
 /**
  * Resolves when the host has the VM's layers, checked and on disk, where the VM needs them there. Makes no connection for
@@ -97,47 +89,36 @@ class LayerSending {
     const { clock, link, log } = this.#deps;
     const { signal, domain, failsWithLink = false } = this.#request;
     const beganMs = clock.nowMs();
-    for (let failures = 0; ; failures++) {
-      try {
-        return await this.#session();
-      } catch (error) {
-        signal.throwIfAborted();
-        const { code = "" } = error as { code?: string };
-        if (code === "NETWORK_NO_PROTOCOL") return { kind: "too-old" };
-        const isOfLink = error instanceof LinkLost || code.startsWith("NETWORK_");
-        const isInVain = !this.#hasConnected && clock.nowMs() - beganMs >= link.stallTimeoutMs;
-        if (!isOfLink || isInVain || failsWithLink) throw error;
-        log.info("no link for layers", { domain: domain.id, reason: messageOf(error) });
-        this.#tell({ isConnected: false });
-        await wait(backOffMs(failures, RECONNECT_DELAY), signal);
-      }
-    }
+    const goesOnAfter = (error: unknown): boolean => {
+      const isOfLink = error instanceof LinkLost || (error as { code?: string }).code?.startsWith("NETWORK_");
+      const isInVain = !this.#hasConnected && clock.nowMs() - beganMs >= link.stallTimeoutMs;
+      if (!isOfLink || isInVain || failsWithLink) return false;
+      log.info("no link for layers", { domain: domain.id, reason: messageOf(error) });
+      this.#tell({ isConnected: false });
+      return true;
+    };
+    return retrying(() => this.#session(), { signal, goesOnAfter });
   }
 
   async #session(): Promise<LayerOutcome> {
-    const { network, addressOf, link } = this.#deps;
-    const { host } = this.#request;
-    const ended = new AbortController();
-    const signal = AbortSignal.any([this.#request.signal, ended.signal]);
-    const address = await addressOf(host).catch((cause: unknown) => {
+    const address = await this.#deps.addressOf(this.#request.host).catch((cause: unknown) => {
       throw new LinkLost(messageOf(cause), { cause });
     });
-    const connection = await network.dial(address, signal);
-    const onStall = ({ message }: Error): void => ended.abort(new LinkLost(message));
-    const watch = watchForStall(connection, { ...link, onStall });
+    const bulk = await BulkConnection.dial(this.#deps, address, this.#request.signal);
+    const signal = AbortSignal.any([this.#request.signal, bulk.signal]);
     try {
-      connection.sendSteadily();
-      const channel = await connection.open(LAYERS_PROTOCOL, signal);
+      const channel = await bulk.open(LAYERS_PROTOCOL, signal);
       this.#hasConnected = true;
-      return await untilAborted(this.#talk(channel, connection, signal), signal);
+      return await untilAborted(this.#talk(channel, bulk, signal), signal);
+    } catch (error) {
+      if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") return { kind: "too-old" };
+      throw error;
     } finally {
-      ended.abort(new LinkLost("the session has ended"));
-      await watch.stop();
-      await connection.close().catch(() => undefined);
+      await bulk.close();
     }
   }
 
-  async #talk(channel: Channel, connection: Connection, signal: AbortSignal): Promise<LayerOutcome> {
+  async #talk(channel: Channel, bulk: BulkConnection, signal: AbortSignal): Promise<LayerOutcome> {
     const {
       domain: { config, ...domain },
       migration,
@@ -159,15 +140,15 @@ class LayerSending {
       await sending;
       if (answer.type === "done") return { kind: "there", sentBytes: this.#progress.sentBytes };
       if (answer.type === "lacks") this.#tell({ totalBytes: answer.bytes, doneBytes: 0, isConnected: true });
-      else
-        sending = this.#send(answer, { channel, connection, signal }).catch((error) => failed.abort(error));
+      else sending = this.#send(answer, channel, bulk).catch((error) => failed.abort(error));
     }
     throw new LinkLost("the host has ended the session");
   }
 
   async #send(
     { sha256, offset }: { sha256: string; offset: number },
-    { channel, connection, signal }: { channel: Channel; connection: Connection; signal: AbortSignal },
+    channel: Channel,
+    bulk: BulkConnection,
   ): Promise<void> {
     const { limiter } = this.#request;
     const source = this.#sources.get(sha256);
@@ -180,18 +161,10 @@ class LayerSending {
     for await (const read of piecesOf({ path: source.path }, { offset, pieceBytes })) {
       if (leftBytes === 0) break;
       const piece = read.subarray(0, leftBytes);
-      const linkBytesPerSecond = Math.min(
-        connection.pace()?.bytesPerSecond ?? Infinity,
-        limiter.bytesPerSecond,
-      );
-      const level =
-        compressionFor({ linkBytesPerSecond, spareCores: 1, slowness: 1 })?.level ?? FASTEST_LEVEL;
-      const frame = await encodePiece(piece, level);
-      await limiter.take(lengthOf(frame));
-      await channel.send(frame, signal);
+      const bytes = await bulk.send(channel, piece, limiter);
       leftBytes -= piece.length;
       const { doneBytes, sentBytes } = this.#progress;
-      this.#tell({ doneBytes: doneBytes + piece.length, sentBytes: sentBytes + lengthOf(frame) });
+      this.#tell({ doneBytes: doneBytes + piece.length, sentBytes: sentBytes + bytes });
     }
     if (leftBytes > 0) throw new Error(`${source.path} became shorter while it was sent`);
   }
@@ -200,9 +173,4 @@ class LayerSending {
     this.#progress = { ...this.#progress, ...change };
     this.#request.onProgress?.(this.#progress);
   }
-}
-
-/** The host cannot be reached for now. */
-class LinkLost extends Error {
-  override readonly name = "LinkLost";
 }

@@ -22,7 +22,6 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
-import type { Connection, Network } from "../../network/network.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { readGenerationLog } from "../domains/stored-log.ts";
@@ -31,25 +30,24 @@ import { copySnapshot, type SnapshotDeps } from "../snapshot/take.ts";
 import { differingDigests } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
+import { BulkConnection, type BulkDeps } from "../transfer/connection.ts";
 import type { CopyTarget } from "../transfer/copy.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { Several } from "../transfer/several.ts";
-import { watchForStall } from "../transfer/stall-watch.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { PointTalk } from "./point-talk.ts";
 
-export type OutgoingPointDeps = SnapshotDeps & {
-  network: Pick<Network, "dial">;
-  domains: Pick<HostDomains, "describe" | "vbds">;
-  metadata: Metadata;
-  cores: SpareCores;
-  faults: FaultPoints;
-  freezer: Pick<Freezer, "refuseWithout">;
-  link: { stallTimeoutMs: number };
-  /** The address of the host's data listener. Throws if the host is unknown. */
-  addressOf(host: string): Promise<string>;
-};
+export type OutgoingPointDeps = SnapshotDeps &
+  BulkDeps & {
+    domains: Pick<HostDomains, "describe" | "vbds">;
+    metadata: Metadata;
+    cores: SpareCores;
+    faults: FaultPoints;
+    freezer: Pick<Freezer, "refuseWithout">;
+    /** The address of the host's data listener. Throws if the host is unknown. */
+    addressOf(host: string): Promise<string>;
+  };
 
 /** The recovery point to send, and its receiver. */
 export type PointRequest = {
@@ -163,38 +161,32 @@ export class OutgoingPoint {
   }
 
   async #connected<T>(work: (talk: PointTalk, accepted: Accepted) => Promise<T>): Promise<T> {
-    const { network, domains, addressOf, clock, cores, link } = this.#deps;
+    const { domains, addressOf, clock, cores } = this.#deps;
     const { domain, protection, limiter } = this.#request;
     const { signal } = this.#ended;
-    const connection: Connection = await network.dial(await addressOf(protection.host), signal);
+    const bulk = await BulkConnection.dial(this.#deps, await addressOf(protection.host), signal);
     try {
-      connection.sendSteadily();
-      const channel = await connection.open(POINTS_PROTOCOL, signal);
+      const channel = await bulk.open(POINTS_PROTOCOL, signal);
       const packer = new Packer({ clock, cores, limiter, codec });
       const talk = new PointTalk(channel, {
         vbdSizesBytes: domain.vbds.map(({ sizeBytes }) => sizeBytes),
-        pack: (frame) => packer.pack(frame, connection),
+        pack: (frame) => packer.pack(frame, bulk.connection),
         peerHas: (abilities) => packer.peerHas(abilities),
       });
       this.#talk = talk;
-      const { stallTimeoutMs } = link;
-      const watch = watchForStall(connection, { stallTimeoutMs, onStall: (error) => talk.end(error) });
-      try {
-        const files = await domains.vbds.vbdsOf(domain);
-        const accepted = await talk.begin({
-          type: "begin",
-          version: PROTOCOL_VERSION,
-          migration: randomUUID(),
-          generation: domain.generation,
-          domain: domains.describe(domain),
-          dataBytes: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
-        });
-        return await work(talk, accepted);
-      } finally {
-        await watch.stop();
-      }
+      bulk.onStall = (error) => talk.end(error);
+      const files = await domains.vbds.vbdsOf(domain);
+      const accepted = await talk.begin({
+        type: "begin",
+        version: PROTOCOL_VERSION,
+        migration: randomUUID(),
+        generation: domain.generation,
+        domain: domains.describe(domain),
+        dataBytes: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
+      });
+      return await work(talk, accepted);
     } finally {
-      await connection.close().catch(() => undefined);
+      await bulk.close();
     }
   }
 

@@ -2,21 +2,32 @@
  * Reads a recovery point for a restore, on this host or on the host that keeps it (POINTS.md §22.9).
  *
  * A request is one frame of JSON. Requests are answered in order, each with one frame: the byte 0 and the result, or
- * the byte 1 and the reason of a failure. Only the VM's own host is answered.
+ * the byte 1 and the reason of a failure, or the byte 2 and the length of a result that follows in compressed frames.
+ * Only the VM's own host is answered.
  */
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { RESTORE_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
-import { NetworkError } from "../../network/errors.ts";
 import type { Channel, Network } from "../../network/network.ts";
+import type { Clock } from "../../system/clock.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
-import { DescribedState, type RestoreSource, sourceOf, WINDOW_PIECES } from "./restore-source.ts";
+import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
+import { decodePiece } from "../transfer/packing/piece.ts";
+import { RateLimiter } from "../transfer/rate-limiter.ts";
+import {
+  DescribedState,
+  PIECE_BYTES,
+  type RestoreSource,
+  sourceOf,
+  WINDOW_PIECES,
+} from "./restore-source.ts";
 
 type Wanted = { domain: string; point: string };
 
@@ -27,16 +38,26 @@ const Request = z.discriminatedUnion("type", [
     domain: z.string().max(256),
     point: z.string().max(256),
     generation: Index.optional(),
+    compress: z.boolean().optional(),
   }),
   z.object({ type: z.literal("pieces"), vbd: Index, first: Index }),
-  z.object({ type: z.literal("read"), vbd: Index, piece: Index, digests: z.base64().max(4096).optional() }),
+  z.object({
+    type: z.literal("read"),
+    vbd: Index,
+    piece: Index,
+    digests: z.base64().max(4096).optional(),
+    bytesPerSecond: z.int().min(1).optional(),
+  }),
   z.object({ type: z.literal("confirm") }),
 ]);
 type Request = z.infer<typeof Request>;
 
 const Pieces = z.array(Index).max(WINDOW_PIECES);
+const ResultLength = Index.max(2 * PIECE_BYTES);
+/** An earlier version lacks `compresses`. It ignores `compress` and `bytesPerSecond`. */
+const Opened = z.object({ compresses: z.boolean().default(false) });
 
-const [DONE, FAILED] = [0, 1];
+const [DONE, FAILED, FOLLOWS] = [0, 1, 2];
 const DIAL_MS = 45_000;
 /** A channel ends after this long without a frame. That is also how long the user has to confirm the restore. */
 const SILENCE_MS = 10 * 60_000;
@@ -75,6 +96,7 @@ export type ServingDeps = ReplicaSnapshotDeps & {
   metadata: Pick<Metadata, "domains">;
   network: Pick<Network, "handle">;
   control: Pick<ControlSide, "doubtOfArrival">;
+  clock: Clock;
 };
 
 /** Whether `peer` owns the VM. It has to prove that if it has sent no point since it got the VM. */
@@ -95,6 +117,11 @@ export function servePoints(deps: ServingDeps): Promise<void> {
   return deps.network.handle(RESTORE_PROTOCOL, (channel, connection) =>
     closing(async (later) => {
       connection.outlastSilence?.();
+      // Only the reader watches for a stall. This host keeps the point pinned while the link is down.
+      const bulk = new BulkConnection(connection);
+      connection.onClose(() => void bulk.release());
+      const limiter = new RateLimiter(deps.clock, []);
+      let compresses = false;
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
@@ -102,22 +129,27 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         if (!(await isOwner(deps, channel.peer, request)))
           throw new Error("it has no replica of the VM that comes from this host");
         source = await openPoint(deps, request, later);
+        compresses = request.compress === true;
         const state = await source.describe();
         // The VM's host keeps its own settings, and they may be too long for a frame.
-        return jsonOf({ ...state, settings: { ...state.settings, config: "" } });
+        return jsonOf({ ...state, settings: { ...state.settings, config: "" }, compresses });
       };
       try {
         for await (const frame of framesOf(channel)) {
-          const answered = await answer(Request.parse(parsed(frame))).then(
-            (result) => [Uint8Array.of(DONE), result],
-            (error: unknown) => [Uint8Array.of(FAILED), Buffer.from(messageOf(error))],
-          );
-          await channel.send(answered);
+          const request = Request.parse(parsed(frame));
+          const result = await answer(request).catch(messageOf);
+          if (typeof result === "string") await channel.send([Uint8Array.of(FAILED), Buffer.from(result)]);
+          else if (request.type === "read" && compresses) {
+            const { bytesPerSecond = Infinity } = request;
+            limiter.change([{ bytesPerSecond }]);
+            await channel.send([Uint8Array.of(FOLLOWS), jsonOf(result.length)]);
+            await bulk.send(channel, result, limiter);
+          } else await channel.send([Uint8Array.of(DONE), result]);
         }
         await channel.close();
       } catch (error) {
         // The other host closes the connection when it has what it needs.
-        if ((error as { code?: string }).code !== "NETWORK_LOST") throw error;
+        if (!bulk.signal.aborted && (error as { code?: string }).code !== "NETWORK_LOST") throw error;
       }
     }),
   );
@@ -139,44 +171,83 @@ async function answerFrom(source: RestoreSource, request: Request): Promise<Uint
   }
 }
 
+type RemotePoint = Wanted & {
+  address: string;
+  hostName: string;
+  limiter: RateLimiter;
+  generation?: number | undefined;
+};
+
 /**
  * Opens a point on another host. Its description has no settings. Rejects with NETWORK_NO_PROTOCOL for an older
  * version.
  */
 export async function openRemotePoint(
-  network: Pick<Network, "dial">,
-  {
-    address,
-    hostName,
-    ...wanted
-  }: Wanted & { address: string; hostName: string; generation?: number | undefined },
+  deps: BulkDeps,
+  { address, hostName, limiter, ...wanted }: RemotePoint,
   later: CloseLater,
 ): Promise<RestoreSource> {
   const signal = AbortSignal.timeout(DIAL_MS);
-  const connection = await network.dial(address, signal);
-  later({ close: () => connection.close().catch(() => undefined) });
-  connection.outlastSilence?.();
-  const channel = await connection.open(RESTORE_PROTOCOL, signal);
+  const bulk = later(await BulkConnection.dial(deps, address, signal));
+  bulk.connection.outlastSilence?.();
+  const channel = await bulk.open(RESTORE_PROTOCOL, signal);
   const answers = framesOf(channel);
+  const reading = new Turns();
   const ask = async (request: Request): Promise<Uint8Array> => {
     // Both calls keep their order among concurrent callers.
-    const [, answer] = await Promise.all([channel.send(jsonOf(request)), answers.next()]);
-    if (answer.done) {
-      const reason = `${hostName} has closed it`;
-      throw new NetworkError({ code: "NETWORK_LOST", peer: channel.peer, reason });
-    }
-    const body = answer.value.subarray(1);
-    if (answer.value[0] === DONE) return body;
-    throw new Error(`${hostName} says: ${Buffer.from(body.subarray(0, 1000)).toString()}`);
+    const sent = channel.send(jsonOf(request));
+    const [, result] = await Promise.all([
+      sent,
+      reading.run(() => nextResult(answers, hostName), bulk.signal),
+    ]);
+    return result;
   };
-  const state = DescribedState.parse(parsed(await ask({ type: "open", ...wanted })));
+  const opened = parsed(await ask({ type: "open", ...wanted, compress: true }));
+  const [state, { compresses }] = [DescribedState.parse(opened), Opened.parse(opened)];
+  const limited = new Turns();
   return {
     describe: async () => state,
     pieces: async (vbd, first) => Pieces.parse(parsed(await ask({ type: "pieces", vbd, first }))),
-    read: (vbd, piece, digests) =>
-      ask({ type: "read", vbd, piece, ...(digests && { digests: Buffer.from(digests).toString("base64") }) }),
+    read: (vbd, piece, known) => {
+      const { bytesPerSecond } = limiter;
+      const request = {
+        type: "read",
+        vbd,
+        piece,
+        digests: known && Buffer.from(known).toString("base64"),
+      } as const;
+      if (bytesPerSecond === Infinity) return ask(request);
+      if (compresses) return ask({ ...request, bytesPerSecond });
+      // An earlier version sends at full speed. So ask for one piece at a time, and wait after each.
+      return limited.run(async () => {
+        const result = await ask(request);
+        await limiter.take(result.length);
+        return result;
+      });
+    },
     confirm: async () => void (await ask({ type: "confirm" })),
   };
+}
+
+/** Reads the answer to one request. */
+async function nextResult(frames: AsyncGenerator<Uint8Array>, hostName: string): Promise<Uint8Array> {
+  const next = async (): Promise<Uint8Array> => {
+    const frame = await frames.next();
+    if (frame.done) throw new LinkLost(`${hostName} has closed the connection`);
+    return frame.value;
+  };
+  const answer = await next();
+  const body = answer.subarray(1);
+  if (answer[0] === DONE) return body;
+  if (answer[0] !== FOLLOWS)
+    throw new Error(`${hostName} says: ${Buffer.from(body.subarray(0, 1000)).toString()}`);
+  const pieces: Uint8Array[] = [];
+  for (let leftBytes = ResultLength.parse(parsed(body)); leftBytes > 0; ) {
+    const { bytes } = await decodePiece(await next());
+    pieces.push(bytes);
+    leftBytes -= bytes.length;
+  }
+  return Buffer.concat(pieces);
 }
 
 /** Returns the channel's frames. Aborts the channel if the next one is awaited for too long. */

@@ -3,14 +3,12 @@
  * seconds of silence, and a restore may take hours.
  */
 
-import { setTimeout as pause } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
-import { backOffMs } from "../../../protocol/back-off.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { CloseLater } from "../../system/closing.ts";
+import { LinkLost, retrying } from "../transfer/connection.ts";
 import type { RestoreSource } from "./restore-source.ts";
 
-const RETRY = { firstMs: 250, maxMs: 5_000 };
 /** A request fails if it has got no answer this long after its connection was first lost. */
 const PATIENCE_MS = 10 * 60_000;
 const PASSING_CODES = ["NETWORK_LOST", "NETWORK_CLOSED", "NETWORK_UNREACHABLE", "NETWORK_FRAME_TRUNCATED"];
@@ -30,46 +28,47 @@ export async function reconnecting(
   const closed = new AbortController();
   const { signal } = closed;
   const resources: { close(): unknown }[] = [];
-  const closeAll = async (): Promise<void> => {
-    for (const resource of resources.splice(0).reverse()) await resource.close();
+  const closeOldest = async (count = resources.length): Promise<void> => {
+    for (const resource of resources.splice(0, count).reverse()) await resource.close();
   };
   const keep: CloseLater = (resource) => {
     resources.push(resource);
     // A dial may end after the restore has.
-    if (signal.aborted) void closeAll();
+    if (signal.aborted) void closeOldest();
     return resource;
   };
   later({
     close: () => {
       closed.abort(new Error("it was interrupted"));
-      return closeAll();
+      return closeOldest();
     },
   });
   let current = open(point, keep);
   const state = await (await current).describe();
 
-  const reopen = async (failures: number): Promise<RestoreSource> => {
-    await closeAll();
-    await pause(backOffMs(failures, RETRY), undefined, { signal });
+  const reopen = async (): Promise<RestoreSource> => {
+    const stale = resources.length;
     const source = await open(state.point, keep);
+    // Close the old connection only now: if it was merely silent, it has kept the point pinned.
+    await closeOldest(stale);
     // Without a connection the point was not pinned, and a name may be used again.
     if (isDeepStrictEqual(await source.describe(), state)) return source;
     throw new Error(`point ${state.point} has changed on ${hostName} while the connection was lost`);
   };
-  const ask = async <T>(request: (source: RestoreSource) => Promise<T>): Promise<T> => {
+  const ask = <T>(request: (source: RestoreSource) => Promise<T>): Promise<T> => {
     let lostAtMs: number | undefined;
-    for (let failures = 0; ; failures++) {
-      const used = current;
-      try {
-        return await untilAborted(used.then(request), signal);
-      } catch (error) {
-        signal.throwIfAborted();
-        lostAtMs ??= performance.now();
-        if (!mayPass(error) || performance.now() - lostAtMs > PATIENCE_MS) throw error;
-        // Requests that have failed together share the next connection.
-        if (current === used) current = reopen(failures);
-      }
-    }
+    let used: Promise<RestoreSource> | undefined;
+    const attempt = (): Promise<T> => {
+      // Requests that have failed together share the next connection.
+      if (current === used) current = reopen();
+      used = current;
+      return untilAborted(used.then(request), signal);
+    };
+    const goesOnAfter = (error: unknown): boolean => {
+      lostAtMs ??= performance.now();
+      return mayPass(error) && performance.now() - lostAtMs <= PATIENCE_MS;
+    };
+    return retrying(attempt, { signal, goesOnAfter });
   };
   return {
     describe: async () => state,
@@ -82,5 +81,5 @@ export async function reconnecting(
 /** Whether the way to the other host has failed. A refusal by that host is final. */
 function mayPass(error: unknown): boolean {
   const { code = "", name } = error as { code?: string; name?: string };
-  return PASSING_CODES.includes(code) || name === "TimeoutError";
+  return error instanceof LinkLost || PASSING_CODES.includes(code) || name === "TimeoutError";
 }

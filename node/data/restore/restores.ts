@@ -24,9 +24,10 @@ import type {
   RestoreSide,
   RestoreTarget,
 } from "../../ipc/restore-side.ts";
-import type { Network } from "../../network/network.ts";
 import type { CloseLater } from "../../system/closing.ts";
 import { FileSocket } from "../export/file-socket.ts";
+import type { BulkDeps } from "../transfer/connection.ts";
+import { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { fetchDisks, fetchLayers } from "./fetch-disks.ts";
 import { type PendingDeps, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
@@ -39,8 +40,8 @@ import { commitNew, commitOver, type SwitchDeps } from "./switch-disks.ts";
 
 export type RestoresDeps = SwitchDeps &
   PendingDeps &
+  BulkDeps &
   ServingDeps & {
-    network: Pick<Network, "dial" | "handle">;
     room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
     addressOf(host: string): Promise<string>;
     /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
@@ -111,17 +112,18 @@ export class Restores implements RestoreSide {
   }
 
   async #point(
-    { host, ...wanted }: Exclude<RestoreOrigin, "folder">,
+    { host, bandwidth = [], ...wanted }: Exclude<RestoreOrigin, "folder">,
     later: CloseLater,
   ): Promise<RestoreSource> {
-    const { self, network, addressOf, nameOf, metadata } = this.#deps;
+    const { self, clock, addressOf, nameOf, metadata } = this.#deps;
     if (host === self) return openPoint(this.#deps, wanted, later);
     const hostName = await nameOf(host);
     const { generation } = (await metadata.domains.get(wanted.domain)) ?? {};
+    const limiter = new RateLimiter(clock, bandwidth);
     const open = async (point: string, closeLater: CloseLater): Promise<RestoreSource> =>
       openRemotePoint(
-        network,
-        { ...wanted, point, generation, hostName, address: await addressOf(host) },
+        this.#deps,
+        { ...wanted, point, generation, hostName, limiter, address: await addressOf(host) },
         closeLater,
       );
     return reconnecting({ open, point: wanted.point, hostName }, later).catch((error: unknown) => {

@@ -19,7 +19,8 @@ import {
 } from "../../../errors/peer-words.ts";
 import type { Connection, Pace } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
-import { wait, watchForStall } from "../../transfer/stall-watch.ts";
+import { BulkConnection } from "../../transfer/connection.ts";
+import { wait } from "../../transfer/stall-watch.ts";
 import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
@@ -134,12 +135,11 @@ export class DestinationLink {
   async #oneSession(): Promise<boolean> {
     const { context, machine, options, packer, deps, stopping } = this.#run;
     const { log, network } = deps;
-    let connection: Connection | undefined;
+    let bulk: BulkConnection | undefined;
     let hasAnswered = false;
     try {
-      const dialled = await network.dial(await options.address(), stopping);
-      connection = dialled;
-      connection.sendSteadily();
+      bulk = await BulkConnection.dial({ network, link: options }, await options.address(), stopping);
+      const { connection } = bulk;
       const channel = await connection.openEarly(MIGRATION_PROTOCOL, stopping);
       this.opened("disk", connection);
       const lost = Promise.withResolvers<void>();
@@ -165,18 +165,17 @@ export class DestinationLink {
           decoder: codec.decodeDestination(),
           vbdSizesBytes: context.domain.vbds.map(({ sizeBytes }) => sizeBytes),
           limiter: this.#run.limiter,
-          pack: (frame, options) => packer.pack(frame, dialled, options),
+          pack: (frame, options) => packer.pack(frame, connection, options),
           hasSparseSums: () => this.has("sparse-sums"),
         },
       );
       this.#session = session;
-      this.#connection = dialled;
+      this.#connection = connection;
       this.#firstContact.linked();
       machine.post({ type: "connected" });
-      const { stallTimeoutMs } = options;
-      const watch = watchForStall(connection, { stallTimeoutMs, onStall: (error) => session.end(error) });
+      bulk.onStall = (error) => session.end(error);
       await Promise.race([session.read(), lost.promise]);
-      await watch.stop();
+      await bulk.release();
       return hasAnswered;
     } catch (error) {
       log.debug("no link", { migration: context.migration, reason: messageOf(error) });
@@ -190,7 +189,7 @@ export class DestinationLink {
         machine.post({ type: "peer-lost" });
       }
       await this.#hooks.lost();
-      await connection?.close().catch(() => undefined);
+      await bulk?.close();
     }
   }
 

@@ -8,7 +8,11 @@ import {
   type RestoreSource,
   unpackPiece,
 } from "../../../../node/data/restore/restore-source.ts";
+import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
+import type { Connection, Network } from "../../../../node/network/network.ts";
+import { systemClock } from "../../../../node/system/clock.ts";
 import { type CloseLater, closing } from "../../../../node/system/closing.ts";
+import { RESTORE_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { MemoryConnection } from "../../network/memory-network.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
@@ -22,10 +26,77 @@ beforeEach(async () => {
 });
 afterEach(() => hosts.stop());
 
-async function open(later: CloseLater, point = "3.1"): Promise<RestoreSource> {
+async function open(
+  later: CloseLater,
+  point = "3.1",
+  {
+    bytesPerSecond = Infinity,
+    network = hosts.alpha.network as Pick<Network, "dial">,
+    stallTimeoutMs = 60_000,
+  } = {},
+): Promise<RestoreSource> {
   const address = await hosts.alpha.parts.addressOf("beta");
-  return openRemotePoint(hosts.alpha.network, { address, hostName: "beta", domain: ID, point }, later);
+  const limiter = new RateLimiter(systemClock, [{ bytesPerSecond }]);
+  return openRemotePoint(
+    { network, link: { stallTimeoutMs } },
+    { address, hostName: "beta", domain: ID, point, limiter },
+    later,
+  );
 }
+
+/** Drops the fields of requests that earlier versions neither send nor read. */
+const earlierVersion: Pick<Network, "dial"> = {
+  dial: async (address) => {
+    const connection = await hosts.alpha.network.dial(address);
+    const channel = await connection.open(RESTORE_PROTOCOL);
+    const send = channel.send.bind(channel);
+    channel.send = (frame) => {
+      const request = { ...JSON.parse(frame.toString()), compress: undefined, bytesPerSecond: undefined };
+      return send(Buffer.from(JSON.stringify(request)));
+    };
+    connection.open = async () => channel;
+    return connection;
+  },
+};
+
+function connection(): Connection {
+  return hosts.alpha.network.connections().at(-1)!;
+}
+
+test.each([
+  ["compressed", {}, true],
+  ["as it is with an earlier version", { network: earlierVersion }, false],
+])("a point travels %s, and within the rate limit", (_how, options, isCompressed) =>
+  closing(async (later) => {
+    const [wanted] = hosts.alpha.disks();
+    const bytesPerSecond = isCompressed ? 8 << 10 : 1 << 20;
+    const source = await open(later, "3.1", { ...options, bytesPerSecond });
+    const [beganMs, before] = [performance.now(), connection().bytesReceived()];
+    for (const packed of await Promise.all([source.read(0, 0), source.read(0, 0), source.read(0, 0)]))
+      expect(wanted!.equals(unpackPiece(packed, wanted!.length, undefined))).toBe(true);
+    const bytes = connection().bytesReceived() - before;
+    expect(bytes < 64 << 10).toBe(isCompressed);
+    // A busy machine only lowers the rate. The factor allows for the limiter's burst.
+    expect((bytes * 1000) / (performance.now() - beganMs)).toBeLessThan(2 * bytesPerSecond);
+  }),
+);
+
+test("a stalled connection is replaced, and keeps the point pinned until then", () =>
+  closing(async (later) => {
+    const [wanted] = hosts.alpha.disks();
+    let opened = 0;
+    const displacing = async (point: string, closeLater: CloseLater): Promise<RestoreSource> => {
+      if (opened++ === 0) return open(closeLater, point, { stallTimeoutMs: 40, bytesPerSecond: 1 });
+      await hosts.write(0, 9, 200);
+      await hosts.send();
+      return open(closeLater, point);
+    };
+    const source = await reconnecting({ open: displacing, point: "3.1", hostName: "beta" }, later);
+    const stalled = connection();
+    stalled.ping = () => Promise.reject(new Error("no answer"));
+    expect(wanted!.equals(unpackPiece(await source.read(0, 0), wanted!.length, undefined))).toBe(true);
+    expect(hosts.alpha.network.connections()).not.toContain(stalled);
+  }));
 
 test("only what differs from the present disk travels, and newer points do not displace the one that is read", () =>
   closing(async (later) => {
