@@ -138,12 +138,12 @@ async function openHost(config: NodeConfig): Promise<Host> {
   const audit = new AuditLog({ folder: paths.audit, log });
   const clock = new ClusterClock(systemClock);
   const cluster = await HostCluster.load({ ...names, identity, clock, log, audit });
-  const file = await TokenFile.load(tokenFile(dataDir), log);
+  const file = new TokenFile(tokenFile(dataDir), log);
   const visitors = new Visitors({ file, clock: systemClock });
   const events = new EventFile(paths.events, log);
-  const [past, putAway] = [await events.load(), await SingleCopyDomains.load(paths.putAway, log)];
+  const [past, putAway] = [await events.load(), new SingleCopyDomains(paths.putAway, log)];
   const stopped = Promise.withResolvers<void>();
-  const allowed = await AllowedHosts.load(allowedHostsFile(dataDir), log);
+  const allowed = new AllowedHosts(allowedHostsFile(dataDir), log);
   const kept = { clock, events, past, putAway, allowed, shutdown: new HostShutdown() };
   return { config, names, paths, log, identity, metadata, cluster, audit, visitors, ...kept, stopped };
 }

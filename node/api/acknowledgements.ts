@@ -2,12 +2,10 @@
  * Remembers which failovers and failed migrations an operator has acknowledged, so that `status` stops reporting them.
  */
 
-import { readFile } from "node:fs/promises";
 import { z } from "zod";
 import { messageOf } from "../../protocol/errors.ts";
-import { Turns } from "../../storage/turns.ts";
+import { JsonFile } from "../system/json-file.ts";
 import type { Log } from "../system/log.ts";
-import { replaceFile } from "../system/replace-file.ts";
 
 const FORMAT = "sojourn-acknowledged-v1";
 
@@ -20,43 +18,27 @@ type Acknowledged = z.infer<typeof Acknowledged>;
 const Stored = z.object({ format: z.literal(FORMAT), domains: z.record(z.string(), Acknowledged) });
 
 export class Acknowledgements {
-  readonly #path: string;
-  readonly #log: Pick<Log, "warn">;
-  readonly #turns = new Turns();
-  #all: Promise<ReadonlyMap<string, Acknowledged>> | undefined;
+  readonly #file: JsonFile<z.infer<typeof Stored>>;
 
   constructor(path: string, log: Pick<Log, "warn">) {
-    this.#path = path;
-    this.#log = log;
+    this.#file = new JsonFile(path, {
+      schema: Stored,
+      empty: { format: FORMAT, domains: {} },
+      onDamage: (error) =>
+        log.warn("acknowledged notices are shown again", { path, reason: messageOf(error) }),
+    });
   }
 
   /** Returns the acknowledgements by VM id. If the file is missing or damaged, there are none. */
-  all(): Promise<ReadonlyMap<string, Acknowledged>> {
-    this.#all ??= this.#read();
-    return this.#all;
+  async all(): Promise<ReadonlyMap<string, Acknowledged>> {
+    return new Map(Object.entries(this.#file.read().domains));
   }
 
   /** The acknowledgement is on the disk when this resolves. */
   add(domain: string, what: Acknowledged): Promise<void> {
-    return this.#turns.run(async () => {
-      const all = new Map(await this.all());
-      all.set(domain, { ...all.get(domain), ...what });
-      const stored = { format: FORMAT, domains: Object.fromEntries(all) };
-      await replaceFile(this.#path, `${JSON.stringify(stored, null, 2)}\n`);
-      this.#all = Promise.resolve(all);
-    });
-  }
-
-  async #read(): Promise<ReadonlyMap<string, Acknowledged>> {
-    try {
-      return new Map(Object.entries(Stored.parse(JSON.parse(await readFile(this.#path, "utf8"))).domains));
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code !== "ENOENT")
-        this.#log.warn("acknowledged notices are shown again", {
-          path: this.#path,
-          reason: messageOf(error),
-        });
-      return new Map();
-    }
+    return this.#file.change(({ format, domains }) => ({
+      format,
+      domains: { ...domains, [domain]: { ...domains[domain], ...what } },
+    }));
   }
 }

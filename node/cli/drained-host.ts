@@ -1,8 +1,7 @@
 /** Finds the host for `drain` and `undrain`, its VMs, and the notes about those that `drain` has shut down. */
 
 import { join } from "node:path";
-import { Turns } from "../../storage/turns.ts";
-import { changeDrainNotes, type DrainNote, readDrainNotes } from "../config/drained-file.ts";
+import { DrainedFile, type DrainNote } from "../config/drained-file.ts";
 import type { DomainRow, HostRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import type { DrainedVm } from "../contract/drain.ts";
@@ -100,10 +99,10 @@ export type Notes = {
 /** Returns the notes in a file of this host. They are read anew each time, because the daemon writes them, too. */
 function notesIn(path: string): Notes {
   // Make one change at a time: several VMs are shut down at once, and each change rewrites the whole file.
-  const turns = new Turns();
+  const file = new DrainedFile(path);
   return {
-    all: () => readDrainNotes(path),
-    add: (note) => turns.run(() => changeDrainNotes(path, note.domain, [note])),
-    remove: ({ domain }) => turns.run(() => changeDrainNotes(path, domain, [])),
+    all: async () => file.read(),
+    add: (note) => file.replace(note.domain, [note]),
+    remove: ({ domain }) => file.replace(domain, []),
   };
 }

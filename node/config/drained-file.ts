@@ -1,33 +1,22 @@
 /** The file with the VMs that `drain` stopped: the daemon writes it, and `undrain` reads it. */
 
-import { readFile } from "node:fs/promises";
-import { replaceFile } from "../system/replace-file.ts";
+import { z } from "zod";
+import { JsonFile } from "../system/json-file.ts";
 
 /**
  * A VM that `drain` stopped. `generation` grows with each move of the VM. It is absent if a daemon of an earlier
  * version wrote the note.
  */
-export type DrainNote = { domain: string; name: string; generation?: number };
+const DrainNote = z.object({ domain: z.string(), name: z.string(), generation: z.int().exactOptional() });
+export type DrainNote = z.infer<typeof DrainNote>;
 
-export async function readDrainNotes(path: string): Promise<readonly DrainNote[]> {
-  const text = await readFile(path, "utf8").catch((error: NodeJS.ErrnoException) => {
-    if (error.code === "ENOENT") return "[]";
-    throw error;
-  });
-  return JSON.parse(text) as DrainNote[];
-}
+export class DrainedFile extends JsonFile<DrainNote[]> {
+  constructor(path: string) {
+    super(path, { schema: z.array(DrainNote), empty: [], isShared: true });
+  }
 
-export function writeDrainNotes(path: string, notes: readonly DrainNote[]): Promise<void> {
-  return replaceFile(path, `${JSON.stringify(notes)}\n`);
-}
-
-/** Replaces the notes about one VM by others, or by none. */
-export async function changeDrainNotes(
-  path: string,
-  domain: string,
-  added: readonly DrainNote[],
-): Promise<void> {
-  const notes = await readDrainNotes(path);
-  const others = notes.filter((note) => note.domain !== domain);
-  if (others.length < notes.length || added.length > 0) await writeDrainNotes(path, [...others, ...added]);
+  /** Replaces the notes about one VM by others, or by none. */
+  replace(domain: string, added: readonly DrainNote[]): Promise<void> {
+    return this.change((notes) => [...notes.filter((note) => note.domain !== domain), ...added]);
+  }
 }

@@ -5,7 +5,7 @@
  */
 
 import { commandLine } from "../../../protocol/command-text.ts";
-import { readDrainNotes } from "../../config/drained-file.ts";
+import { DrainedFile } from "../../config/drained-file.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import type {
   Api,
@@ -126,7 +126,7 @@ async function drained(
 ): Promise<Api["drained"]["result"]> {
   const { self, dataDir, commands } = deps;
   const { host } = query === undefined || caller.kind === "host" ? { host: self } : hostCalled(deps, query);
-  if (host === self) return readDrainNotes(hostPaths(dataDir).drained);
+  if (host === self) return new DrainedFile(hostPaths(dataDir).drained).read();
   const answer = await commands.send(host, { method: "drained", params: {}, by: callerName(caller) });
   return knownPart(METHODS.drained.result, answer);
 }

@@ -3,12 +3,10 @@
  * nobody can learn a token from it.
  */
 
-import { readFile } from "node:fs/promises";
 import { z } from "zod";
-import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
 
 const TokenRecord = z.strictObject({
   name: z.string(),
@@ -18,28 +16,22 @@ const TokenRecord = z.strictObject({
   lastUsedAt: z.iso.datetime().exactOptional(),
 });
 export type TokenRecord = z.infer<typeof TokenRecord>;
-const Tokens = z.strictObject({ format: z.literal("sojourn-tokens-v1"), tokens: z.array(TokenRecord) });
+const FORMAT = "sojourn-tokens-v1";
+const Tokens = z.strictObject({ format: z.literal(FORMAT), tokens: z.array(TokenRecord) });
 
 const TOKENS_MAX = 1000;
 
 export class TokenFile {
-  readonly #path: string;
+  readonly #file: JsonFile<z.infer<typeof Tokens>>;
   readonly #log: Pick<Log, "warn">;
-  readonly #turns = new Turns();
-  #tokens: readonly TokenRecord[];
-
-  private constructor(path: string, tokens: readonly TokenRecord[], log: Pick<Log, "warn">) {
-    this.#path = path;
-    this.#tokens = tokens;
-    this.#log = log;
-  }
 
   /** Reads the file, if there is one. Throws FILE_UNUSABLE. */
-  static async load(path: string, log: Pick<Log, "warn">): Promise<TokenFile> {
+  constructor(path: string, log: Pick<Log, "warn">) {
+    this.#file = new JsonFile(path, { schema: Tokens, empty: { format: FORMAT, tokens: [] } });
+    this.#log = log;
     try {
-      return new TokenFile(path, Tokens.parse(JSON.parse(await readFile(path, "utf8"))).tokens, log);
+      this.#file.read();
     } catch (cause) {
-      if ((cause as NodeJS.ErrnoException).code === "ENOENT") return new TokenFile(path, [], log);
       const remedy = "move it away, and make new tokens with `sojourn token create`";
       const reason = cause instanceof z.ZodError ? "it holds no tokens of sojourn" : (cause as Error).message;
       throw new NodeError("FILE_UNUSABLE", { path, reason, remedy }, { cause });
@@ -47,7 +39,7 @@ export class TokenFile {
   }
 
   tokens(): readonly TokenRecord[] {
-    return this.#tokens;
+    return this.#file.read().tokens;
   }
 
   /** Adds a token. Throws USAGE if another token has the same name. */
@@ -76,7 +68,7 @@ export class TokenFile {
   used(name: string, lastUsedAt: string): void {
     const mark = (tokens: readonly TokenRecord[]): TokenRecord[] =>
       tokens.map((token) => (token.name === name ? { ...token, lastUsedAt } : token));
-    this.#tokens = mark(this.#tokens);
+    this.#file.assume({ format: FORMAT, tokens: mark(this.tokens()) });
     this.#change(mark).catch((error: unknown) =>
       this.#log.warn("a token's last use was not written", { error }),
     );
@@ -84,15 +76,11 @@ export class TokenFile {
 
   /** Resolves when all changes have been written. */
   idle(): Promise<void> {
-    return this.#turns.idle();
+    return this.#file.idle();
   }
 
   /** Changes the list of tokens and replaces the file. The new file is safely on the disk when this resolves. */
-  #change(edit: (tokens: readonly TokenRecord[]) => readonly TokenRecord[]): Promise<void> {
-    return this.#turns.run(async () => {
-      const tokens = edit(this.#tokens);
-      await replaceFile(this.#path, `${JSON.stringify({ format: "sojourn-tokens-v1", tokens }, null, 2)}\n`);
-      this.#tokens = tokens;
-    });
+  #change(edit: (tokens: readonly TokenRecord[]) => TokenRecord[]): Promise<void> {
+    return this.#file.change(({ format, tokens }) => ({ format, tokens: edit(tokens) }));
   }
 }

@@ -1,9 +1,7 @@
 /** The file with the restarts of busy guests that are not finished, so that a later daemon finishes them. */
 
-import { readFile } from "node:fs/promises";
 import { z } from "zod";
-import { Turns } from "../../../storage/turns.ts";
-import { replaceFile } from "../../system/replace-file.ts";
+import { JsonFile } from "../../system/json-file.ts";
 
 /** `peer` is the other host. `generation` is the VM's at the source. */
 const RestartNote = z.object({
@@ -16,34 +14,23 @@ const RestartNote = z.object({
 export type RestartNote = z.infer<typeof RestartNote>;
 
 export class RestartNotes {
-  readonly #path: string;
-  readonly #turns = new Turns();
+  readonly #file: JsonFile<RestartNote[]>;
 
   constructor(path: string) {
-    this.#path = path;
+    this.#file = new JsonFile(path, { schema: z.array(RestartNote), empty: [] });
   }
 
   async list(): Promise<readonly RestartNote[]> {
-    const text = await readFile(this.#path, "utf8").catch((error: NodeJS.ErrnoException) => {
-      if (error.code === "ENOENT") return "[]";
-      throw error;
-    });
-    return z.array(RestartNote).parse(JSON.parse(text));
+    return this.#file.read();
   }
 
   /** Replaces the VM's note, if it has one. Resolves when the new one is durable. */
   put(note: RestartNote): Promise<void> {
-    return this.#change((notes) => [...notes.filter(({ domain }) => domain !== note.domain), note]);
+    return this.#file.change((notes) => [...notes.filter(({ domain }) => domain !== note.domain), note]);
   }
 
   /** Leaves a later note of the same VM alone. */
   remove({ domain, atMs }: RestartNote): Promise<void> {
-    return this.#change((notes) => notes.filter((note) => note.domain !== domain || note.atMs !== atMs));
-  }
-
-  #change(change: (notes: readonly RestartNote[]) => readonly RestartNote[]): Promise<void> {
-    return this.#turns.run(async () =>
-      replaceFile(this.#path, `${JSON.stringify(change(await this.list()))}\n`),
-    );
+    return this.#file.change((notes) => notes.filter((note) => note.domain !== domain || note.atMs !== atMs));
   }
 }

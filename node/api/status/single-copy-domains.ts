@@ -3,37 +3,27 @@
  * this for itself.
  */
 
-import { readFile } from "node:fs/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
 
-const Kept = z.strictObject({ format: z.literal("sojourn-put-away-v1"), domains: z.array(z.string()) });
+const FORMAT = "sojourn-put-away-v1";
+const Kept = z.strictObject({ format: z.literal(FORMAT), domains: z.array(z.string()) });
 
 export class SingleCopyDomains {
-  readonly #path: string;
-  readonly #turns = new Turns();
+  readonly #file: JsonFile<z.infer<typeof Kept>>;
   #domains: ReadonlySet<string>;
 
-  private constructor(path: string, domains: readonly string[]) {
-    this.#path = path;
-    this.#domains = new Set(domains);
-  }
-
-  /**
-   * Reads the file. If it is missing or damaged, starts with an empty list: `status` then only shows more warnings.
-   */
-  static async load(path: string, log: Pick<Log, "warn">): Promise<SingleCopyDomains> {
-    try {
-      return new SingleCopyDomains(path, Kept.parse(JSON.parse(await readFile(path, "utf8"))).domains);
-    } catch (error) {
-      const isMissing = (error as NodeJS.ErrnoException).code === "ENOENT";
-      if (!isMissing)
-        log.warn("hints that were put away are shown again", { path, reason: messageOf(error) });
-      return new SingleCopyDomains(path, []);
-    }
+  /** A damaged file counts as empty: `status` then only shows more warnings. */
+  constructor(path: string, log: Pick<Log, "warn">) {
+    this.#file = new JsonFile(path, {
+      schema: Kept,
+      empty: { format: FORMAT, domains: [] },
+      onDamage: (error) =>
+        log.warn("hints that were put away are shown again", { path, reason: messageOf(error) }),
+    });
+    this.#domains = new Set(this.#file.read().domains);
   }
 
   has(domain: string): boolean {
@@ -41,16 +31,11 @@ export class SingleCopyDomains {
   }
 
   /** Adds the VM to the list, or removes it. The change is safely on the disk when this resolves. */
-  set(domain: string, isAway: boolean): Promise<void> {
-    return this.#turns.run(async () => {
-      if (this.#domains.has(domain) === isAway) return;
-      const domains = [...this.#domains].filter((each) => each !== domain);
-      if (isAway) domains.push(domain);
-      await replaceFile(
-        this.#path,
-        `${JSON.stringify({ format: "sojourn-put-away-v1", domains }, null, 2)}\n`,
-      );
-      this.#domains = new Set(domains);
-    });
+  async set(domain: string, isAway: boolean): Promise<void> {
+    await this.#file.change(({ format, domains }) => ({
+      format,
+      domains: isAway ? [...new Set(domains).add(domain)] : domains.filter((each) => each !== domain),
+    }));
+    this.#domains = new Set(this.#file.read().domains);
   }
 }

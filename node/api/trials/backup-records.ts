@@ -1,15 +1,12 @@
 /** Remembers each VM's last backups in a file: those made on this host, and those that other hosts have reported. */
 
-import { readFile } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import { errnoOf } from "../../../storage/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
 import type { LastBackup } from "../../contract/api.ts";
 import { BackupRecord } from "../../contract/schemas/backups.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
 
 const HOUR_MS = 3_600_000;
 /** The usual time between backups is taken from this many of them. Those within one hour count as one. */
@@ -20,20 +17,22 @@ const OVERDUE_MS_MIN = 36 * HOUR_MS;
 /** The overdue limit while no gap between backups is known yet. It allows for weekly backups. */
 const OVERDUE_MS_FIRST = 8 * 24 * HOUR_MS;
 
-const Stored = z.object({ format: z.literal("sojourn-backups-v1"), records: z.array(BackupRecord) });
+const FORMAT = "sojourn-backups-v1";
+const Stored = z.object({ format: z.literal(FORMAT), records: z.array(BackupRecord) });
 
 export class BackupRecords {
-  readonly #path: string;
-  readonly #log: Pick<Log, "warn">;
-  readonly #turns = new Turns();
-  #records: Promise<Map<string, BackupRecord>> | undefined;
+  readonly #file: JsonFile<z.infer<typeof Stored>>;
+  #records: Map<string, BackupRecord> | undefined;
 
   constructor(path: string, log: Pick<Log, "warn">) {
-    this.#path = path;
-    this.#log = log;
+    this.#file = new JsonFile(path, {
+      schema: Stored,
+      empty: { format: FORMAT, records: [] },
+      onDamage: (error) => log.warn("the record of backups is lost", { path, reason: messageOf(error) }),
+    });
   }
 
-  all(): Promise<ReadonlyMap<string, BackupRecord>> {
+  async all(): Promise<ReadonlyMap<string, BackupRecord>> {
     return this.#loaded();
   }
 
@@ -42,29 +41,22 @@ export class BackupRecords {
    * this resolves.
    */
   add(news: readonly BackupRecord[], exists: (domain: string) => Promise<boolean>): Promise<void> {
-    return this.#turns.run(async () => {
-      const records = await this.#loaded();
+    return this.#file.change(async (stored) => {
+      const records = this.#loaded();
       let isChanged = false;
       for (const each of news) {
         const next = merged(records.get(each.domain), each);
         isChanged ||= !isDeepStrictEqual(next, records.get(each.domain));
         records.set(each.domain, next);
       }
-      if (!isChanged) return;
+      if (!isChanged) return stored;
       for (const domain of [...records.keys()]) if (!(await exists(domain))) records.delete(domain);
-      const stored: z.infer<typeof Stored> = { format: "sojourn-backups-v1", records: [...records.values()] };
-      await replaceFile(this.#path, `${JSON.stringify(stored, null, 2)}\n`);
+      return { format: FORMAT, records: [...records.values()] };
     });
   }
 
-  #loaded(): Promise<Map<string, BackupRecord>> {
-    this.#records ??= readFile(this.#path, "utf8")
-      .then((text) => new Map(Stored.parse(JSON.parse(text)).records.map((each) => [each.domain, each])))
-      .catch((error: unknown) => {
-        if (errnoOf(error) !== "ENOENT")
-          this.#log.warn("the record of backups is lost", { path: this.#path, reason: messageOf(error) });
-        return new Map<string, BackupRecord>();
-      });
+  #loaded(): Map<string, BackupRecord> {
+    this.#records ??= new Map(this.#file.read().records.map((each) => [each.domain, each]));
     return this.#records;
   }
 }

@@ -6,13 +6,11 @@
  *     {"format": "sojourn-allowed-hosts-v1", "hosts": [{"host": "ID", "commands": ["migrate"], "since": "…", "by": "root"}]}
  */
 
-import { readFile } from "node:fs/promises";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
 import type { HostCommand } from "../../contract/api.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 import type { Cluster } from "./cluster.ts";
 
@@ -29,47 +27,36 @@ const FORMAT = "sojourn-allowed-hosts-v1";
 const AllowedFile = z.object({ format: z.literal(FORMAT), hosts: z.array(Allowed) });
 
 export class AllowedHosts {
-  readonly #path: string;
-  readonly #turns = new Turns();
-  #hosts: readonly Allowed[];
-
-  private constructor(path: string, hosts: readonly Allowed[]) {
-    this.#path = path;
-    this.#hosts = hosts;
-  }
+  readonly #file: JsonFile<z.infer<typeof AllowedFile>>;
 
   /** Reads the file, if there is one. If it cannot be read, no other host may run commands on this one. */
-  static async load(path: string, log: Pick<Log, "error">): Promise<AllowedHosts> {
-    try {
-      return new AllowedHosts(path, AllowedFile.parse(JSON.parse(await readFile(path, "utf8"))).hosts);
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code !== "ENOENT") {
-        const reason = error instanceof z.ZodError ? "it is no list of allowed hosts" : messageOf(error);
-        log.error("no other host may command this one: the list of those that may cannot be read", {
-          file: path,
-          reason,
-          remedy: "`sojourn allow HOST` begins a new list",
-        });
-      }
-      return new AllowedHosts(path, []);
-    }
+  constructor(path: string, log: Pick<Log, "error">) {
+    const onDamage = (error: unknown): void => {
+      const reason = error instanceof z.ZodError ? "it is no list of allowed hosts" : messageOf(error);
+      log.error("no other host may command this one: the list of those that may cannot be read", {
+        file: path,
+        reason,
+        remedy: "`sojourn allow HOST` begins a new list",
+      });
+    };
+    this.#file = new JsonFile(path, { schema: AllowedFile, empty: { format: FORMAT, hosts: [] }, onDamage });
+    this.#file.read();
   }
 
   all(): readonly Allowed[] {
-    return this.#hosts;
+    return this.#file.read().hosts;
   }
 
   allows(host: string, command: HostCommand): boolean {
-    return this.#hosts.some((allowed) => allowed.host === host && allowed.commands.includes(command));
+    return this.all().some((allowed) => allowed.host === host && allowed.commands.includes(command));
   }
 
   /** Sets what the host may do. This replaces what it was allowed before. */
   allow(allowed: Allowed): Promise<void> {
-    return this.#turns.run(async () => {
-      const hosts = [...this.#hosts.filter(({ host }) => host !== allowed.host), allowed];
-      await this.#write(hosts);
-      this.#hosts = hosts;
-    });
+    return this.#file.change(({ format, hosts }) => ({
+      format,
+      hosts: [...hosts.filter(({ host }) => host !== allowed.host), allowed],
+    }));
   }
 
   /**
@@ -77,21 +64,14 @@ export class AllowedHosts {
    * cannot be written.
    */
   withdraw(isGone: (host: string) => boolean): Promise<void> {
-    return this.#turns.run(async () => {
-      const hosts = this.#hosts.filter(({ host }) => !isGone(host));
-      if (hosts.length === this.#hosts.length) return;
-      this.#hosts = hosts;
-      await this.#write(hosts);
-    });
+    return this.#file.change(({ format, hosts }) =>
+      this.#file.assume({ format, hosts: hosts.filter(({ host }) => !isGone(host)) }),
+    );
   }
 
   /** Resolves when all changes so far are on the disk. */
   idle(): Promise<void> {
-    return this.#turns.idle();
-  }
-
-  async #write(hosts: readonly Allowed[]): Promise<void> {
-    await replaceFile(this.#path, `${JSON.stringify({ format: FORMAT, hosts }, null, 2)}\n`);
+    return this.#file.idle();
   }
 }
 

@@ -74,7 +74,7 @@ export async function allowLocally(
     members.map((member) => ({ host: member.host, hostName: member.name })),
     query,
   );
-  const allowed = await AllowedHosts.load(allowedHostsFile(dataDir), NO_LOG);
+  const allowed = new AllowedHosts(allowedHostsFile(dataDir), NO_LOG);
   const since = new Date(systemClock.wallMs()).toISOString();
   await allowed.allow({ host, commands: [...HOST_COMMANDS], since, by });
 }

@@ -3,19 +3,19 @@
  * A host that knows no network sends nothing.
  */
 
-import { mkdir, readFile } from "node:fs/promises";
+import { mkdir } from "node:fs/promises";
 import { dirname } from "node:path";
 import { isDeepStrictEqual } from "node:util";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { type HostRecord, NETWORKS_PROTOCOL, networksIn } from "../../../protocol/networks/records.ts";
-import { Turns, untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import { NetworkError } from "../../network/errors.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
 import type { Connection } from "../../network/network.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
 import { Exchange } from "../cluster/exchange.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 import type { Links } from "../peers/links.ts";
@@ -48,7 +48,7 @@ export class NetworkRecords {
   readonly #records = new Map<string, SignedRecord>();
   readonly #exchange: Exchange;
   readonly #offences: OffenceLog;
-  readonly #writes = new Turns();
+  readonly #file: JsonFile<z.infer<typeof RecordsFile>>;
   /** The hosts whose version has no networks. */
   readonly #unaware = new Set<string>();
   /** Resolves when this host has followed the newest records. One that was not stored is fetched again after a restart. */
@@ -58,6 +58,11 @@ export class NetworkRecords {
 
   constructor(deps: NetworkRecordsDeps) {
     this.#deps = deps;
+    this.#file = new JsonFile(deps.file, {
+      schema: RecordsFile,
+      empty: { format: FORMAT, records: [] },
+      onDamage: (error) => this.#lose(error),
+    });
     this.#offences = new OffenceLog(deps.log, "networks");
     const set = {
       ids: () => this.#ofMembers().map(({ id }) => id),
@@ -72,7 +77,7 @@ export class NetworkRecords {
   /** Reads the stored records, and registers the handler of other hosts' messages. Call it before the network starts. */
   async serve(): Promise<void> {
     const { network, membership } = this.#deps;
-    await this.#load();
+    this.#load();
     await this.#exchange.serve(network);
     // Compare whichever host has dialled: the other one may know no network yet.
     network.onConnection((connection) => {
@@ -86,7 +91,7 @@ export class NetworkRecords {
 
   async stop(): Promise<void> {
     clearInterval(this.#timer);
-    await this.#writes.idle();
+    await this.#file.idle();
   }
 
   /** Returns the cluster's networks. With `own`: as they would be if this host published that record. */
@@ -203,32 +208,34 @@ export class NetworkRecords {
     }
   }
 
-  async #load(): Promise<void> {
-    const { file, log } = this.#deps;
-    try {
-      for (const text of RecordsFile.parse(JSON.parse(await readFile(file, "utf8"))).records) {
-        const signed = readRecord(Buffer.from(text, "base64"));
-        if (typeof signed === "string") throw new Error(`a record is ${signed}`);
-        this.#records.set(signed.record.host, signed);
+  #load(): void {
+    for (const text of this.#file.read().records) {
+      const signed = readRecord(Buffer.from(text, "base64"));
+      if (typeof signed === "string") {
+        this.#lose(`a record is ${signed}`);
+        return;
       }
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code === "ENOENT") return;
-      this.#isLost = true;
-      this.#records.clear();
-      log.error("the records of networks cannot be read; the other hosts will send theirs", {
-        file,
-        reason: error instanceof z.ZodError ? "it is no list of records" : messageOf(error),
-        remedy: "if this host is alone, `sojourn network create` makes its networks anew",
-      });
+      this.#records.set(signed.record.host, signed);
     }
+  }
+
+  #lose(error: unknown): void {
+    const { file, log } = this.#deps;
+    this.#isLost = true;
+    this.#records.clear();
+    log.error("the records of networks cannot be read; the other hosts will send theirs", {
+      file,
+      reason: error instanceof z.ZodError ? "it is no list of records" : messageOf(error),
+      remedy: "if this host is alone, `sojourn network create` makes its networks anew",
+    });
   }
 
   #store(): Promise<void> {
     const { file } = this.#deps;
-    return this.#writes.run(async () => {
+    return this.#file.change(async ({ format }) => {
       const records = this.#ofMembers().map(({ bytes }) => Buffer.from(bytes).toString("base64"));
       await mkdir(dirname(file), { recursive: true, mode: 0o700 });
-      await replaceFile(file, `${JSON.stringify({ format: FORMAT, records }, null, 2)}\n`);
+      return { format, records };
     });
   }
 }

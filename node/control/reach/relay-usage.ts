@@ -1,10 +1,8 @@
 /** Counts the bytes that this host relays. The count of each calendar month (UTC) is kept across restarts. */
 
-import { readFile } from "node:fs/promises";
 import { z } from "zod";
-import { Turns } from "../../../storage/turns.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { replaceFile } from "../../system/replace-file.ts";
 
 /** A crash forgets at most the bytes of `SAVE_SOON_MS`, or `UNSAVED_BYTES_MAX`. Gossip alone causes few writes. */
 const UNSAVED_BYTES_MAX = 1 << 20;
@@ -23,7 +21,7 @@ export class RelayUsage {
   readonly totals: Record<Traffic, number> = { control: 0, data: 0 };
   readonly #deps: RelayUsageDeps;
   readonly #bytesMax: number;
-  readonly #turns = new Turns();
+  readonly #file: JsonFile<z.infer<typeof Stored>>;
   /** The month that was counted last is the last entry. */
   #months = new Map<string, number>();
   #unsavedBytes = 0;
@@ -31,18 +29,18 @@ export class RelayUsage {
 
   constructor(deps: RelayUsageDeps, bytesPerMonthMax: number | undefined) {
     this.#deps = deps;
+    const { file, log } = deps;
+    this.#file = new JsonFile(file, {
+      schema: Stored,
+      empty: { bytesByMonth: {} },
+      onDamage: (error) =>
+        log.warn("the count of relayed bytes cannot be read, and begins at 0", { file, error }),
+    });
     this.#bytesMax = bytesPerMonthMax ?? Number.POSITIVE_INFINITY;
   }
 
   async load(): Promise<void> {
-    const { file, log } = this.#deps;
-    try {
-      const { bytesByMonth } = Stored.parse(JSON.parse(await readFile(file, "utf8")));
-      this.#months = new Map(Object.entries(bytesByMonth));
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code === "ENOENT") return;
-      log.warn("the count of relayed bytes cannot be read, and begins at 0", { file, error });
-    }
+    this.#months = new Map(Object.entries(this.#file.read().bytesByMonth));
   }
 
   get monthBytes(): number {
@@ -72,21 +70,20 @@ export class RelayUsage {
   }
 
   /** Writes the counts, if they have changed. Never rejects. */
-  save(): Promise<void> {
+  async save(): Promise<void> {
     const { file, log } = this.#deps;
     clearTimeout(this.#timer);
     this.#timer = undefined;
-    return this.#turns.run(async () => {
-      const bytes = this.#unsavedBytes;
-      if (bytes === 0) return;
-      const bytesByMonth = Object.fromEntries([...this.#months].slice(-MONTHS_MAX));
-      try {
-        await replaceFile(file, `${JSON.stringify({ bytesByMonth })}\n`);
-        this.#unsavedBytes -= bytes;
-      } catch (error) {
-        log.warn("the count of relayed bytes was not written", { file, error });
-      }
-    });
+    const bytes = this.#unsavedBytes;
+    if (bytes === 0) return this.#file.idle();
+    this.#unsavedBytes = 0;
+    const bytesByMonth = Object.fromEntries([...this.#months].slice(-MONTHS_MAX));
+    try {
+      await this.#file.change(() => ({ bytesByMonth }));
+    } catch (error) {
+      this.#unsavedBytes += bytes;
+      log.warn("the count of relayed bytes was not written", { file, error });
+    }
   }
 
   #month(): string {

@@ -5,18 +5,18 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
-import { changeDrainNotes, type DrainNote } from "../../config/drained-file.ts";
+import { DrainedFile, type DrainNote } from "../../config/drained-file.ts";
 import type { Log } from "../../system/log.ts";
 
 export class DrainNotes {
   readonly #path: string;
   readonly #log: Log;
-  readonly #turns = new Turns();
+  readonly #file: DrainedFile;
 
   constructor(path: string, log: Log) {
     this.#path = path;
     this.#log = log;
+    this.#file = new DrainedFile(path);
   }
 
   /**
@@ -33,17 +33,13 @@ export class DrainNotes {
 
   /** Never rejects: a full disk must not prevent a VM from being started or ended. */
   async #change(domain: string, added: readonly DrainNote[]): Promise<void> {
-    await this.#turns.run(async () => {
-      try {
-        await changeDrainNotes(this.#path, domain, added);
-      } catch (error) {
-        const reason = messageOf(error);
-        this.#log.warn("the list of domains for `undrain` could not be written", {
-          domain,
-          file: this.#path,
-          reason,
-        });
-      }
+    await this.#file.replace(domain, added).catch((error: unknown) => {
+      const reason = messageOf(error);
+      this.#log.warn("the list of domains for `undrain` could not be written", {
+        domain,
+        file: this.#path,
+        reason,
+      });
     });
   }
 }

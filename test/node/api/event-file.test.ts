@@ -102,12 +102,12 @@ test("events that could not be written to the disk are written together with the
 
 test("`status --put-away` still hides a domain's reminder after a restart, unless its file is damaged", async () => {
   const file = join(folder, "put-away.json");
-  const putAway = await SingleCopyDomains.load(file, log);
+  const putAway = new SingleCopyDomains(file, log);
   await Promise.all([putAway.set("id-1", true), putAway.set("id-2", true), putAway.set("id-1", false)]);
-  const again = await SingleCopyDomains.load(file, log);
+  const again = new SingleCopyDomains(file, log);
   expect([again.has("id-1"), again.has("id-2")]).toEqual([false, true]);
   expect(warnings).toEqual([]);
   await writeFile(file, "{}");
-  expect((await SingleCopyDomains.load(file, log)).has("id-2")).toBe(false);
+  expect(new SingleCopyDomains(file, log).has("id-2")).toBe(false);
   expect(warnings).toHaveLength(1);
 });

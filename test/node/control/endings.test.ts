@@ -37,7 +37,7 @@ test("the cluster's file is written before the control process stops", async () 
 });
 
 test("the list of hosts that may command this one is written before the control process stops", async () => {
-  const allowed = await AllowedHosts.load(allowedHostsFile(dataDir), NO_LOG);
+  const allowed = new AllowedHosts(allowedHostsFile(dataDir), NO_LOG);
   void allowed.allow({ host: "B", commands: ["start"], since: "2026-01-02T03:04:05Z", by: "root" });
   await allowed.idle();
   expect(existsSync(allowedHostsFile(dataDir))).toBe(true);

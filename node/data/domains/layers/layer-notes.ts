@@ -1,12 +1,10 @@
 /** What this host remembers of its layers, in `layers.json` of the data folder. */
 
-import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
 import { storageErrorOf } from "../../../../storage/errors.ts";
-import { Turns } from "../../../../storage/turns.ts";
+import { JsonFile } from "../../../system/json-file.ts";
 import type { Log } from "../../../system/log.ts";
-import { replaceFile } from "../../../system/replace-file.ts";
 
 const Notes = z.object({
   /**
@@ -30,47 +28,31 @@ const Notes = z.object({
 export type Notes = z.infer<typeof Notes>;
 
 export class LayerNotes {
-  readonly #dataDir: string;
-  readonly #log: Pick<Log, "warn">;
-  readonly #turns = new Turns();
-  #notes: Notes | undefined;
+  readonly #file: JsonFile<Notes>;
 
   constructor(dataDir: string, log: Pick<Log, "warn">) {
-    this.#dataDir = dataDir;
-    this.#log = log;
+    const path = join(dataDir, "layers.json");
+    this.#file = new JsonFile(path, {
+      schema: Notes,
+      empty: { hashes: {}, headers: {}, claims: {}, released: [] },
+      // No VM needs the notes to run: files are hashed again, and `release` leaves the layers' names in the headers.
+      onDamage: (error) => log.warn("the notes about layers cannot be read, and begin anew", { path, error }),
+    });
   }
 
   get now(): Readonly<Notes> {
-    this.#notes ??= this.#read();
-    return this.#notes;
+    return this.#file.read();
   }
 
   /** Lets `edit` change the notes. They are durable when this resolves. */
   change(edit: (notes: Notes) => void): Promise<void> {
-    return this.#turns.run(async () => {
-      const next = structuredClone(this.now);
+    const edited = (notes: Notes): Notes => {
+      const next = structuredClone(notes);
       edit(next);
-      const text = JSON.stringify(next);
-      if (text === JSON.stringify(this.now)) return;
-      await replaceFile(this.#path, text).catch((cause: unknown) => {
-        throw storageErrorOf(cause, "write");
-      });
-      this.#notes = next;
+      return next;
+    };
+    return this.#file.change(edited).catch((cause: unknown) => {
+      throw storageErrorOf(cause, "write");
     });
-  }
-
-  get #path(): string {
-    return join(this.#dataDir, "layers.json");
-  }
-
-  #read(): Notes {
-    try {
-      return Notes.parse(JSON.parse(readFileSync(this.#path, "utf8")));
-    } catch (error) {
-      // No VM needs the notes to run: files are hashed again, and `release` leaves the layers' names in the headers.
-      if ((error as NodeJS.ErrnoException).code !== "ENOENT")
-        this.#log.warn("the notes about layers cannot be read, and begin anew", { path: this.#path, error });
-      return { hashes: {}, headers: {}, claims: {}, released: [] };
-    }
   }
 }

@@ -25,7 +25,7 @@ test("wrong sign-in codes, whoever sends them, do not keep anybody with a good l
 
 test("a host's clock that is set back prolongs neither a sign-in code, nor a session, nor the wait after wrong tokens", async () => {
   const clock = { passedMs: 0, wallMs: Date.parse("2026-01-02T03:04:05Z") };
-  const file = await TokenFile.load("/nowhere/tokens.json", NO_LOG);
+  const file = new TokenFile("/nowhere/tokens.json", NO_LOG);
   const visitors = new Visitors({ file, clock: { nowMs: () => clock.passedMs, wallMs: () => clock.wallMs } });
   const { code } = visitors.code(anna);
   const { token } = visitors.enter(visitors.code(anna).code)!;

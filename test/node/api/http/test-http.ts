@@ -60,7 +60,7 @@ export async function startTestHttp(
   };
   const tokenPath = join(folder, "tokens.json");
   const visitors = new Visitors({
-    file: await TokenFile.load(tokenPath, log),
+    file: new TokenFile(tokenPath, log),
     clock: { nowMs: now, wallMs: now },
   });
   const tokens = {

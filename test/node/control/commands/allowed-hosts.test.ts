@@ -21,21 +21,21 @@ const row = (host: string, commands = ["migrate"]) => ({
 });
 
 async function loaded(): Promise<string[]> {
-  return (await AllowedHosts.load(file, NO_LOG)).all().map(({ host }) => host);
+  return new AllowedHosts(file, NO_LOG).all().map(({ host }) => host);
 }
 
 test("no other host may command this one at first, and an allowed host still may after a restart", async () => {
-  const allowed = await AllowedHosts.load(file, NO_LOG);
+  const allowed = new AllowedHosts(file, NO_LOG);
   expect(allowed.allows("alpha", "migrate")).toBe(false);
   await allowed.allow(row("alpha", ["migrate", "a command of a later version"]));
-  const again = await AllowedHosts.load(file, NO_LOG);
+  const again = new AllowedHosts(file, NO_LOG);
   expect(again.allows("alpha", "migrate")).toBe(true);
   expect(again.allows("alpha", "start")).toBe(false);
   expect(again.allows("beta", "migrate")).toBe(false);
 });
 
 test("a host that is revoked or leaves may command nothing any more, even if this daemon was down then", async () => {
-  const allowed = await AllowedHosts.load(file, NO_LOG);
+  const allowed = new AllowedHosts(file, NO_LOG);
   for (const host of ["alpha", "beta", "gamma", "delta"]) await allowed.allow(row(host));
   let members = ["alpha", "beta", "gamma"];
   const changed: (() => void)[] = [];
@@ -63,7 +63,7 @@ test("if the list of allowed hosts is damaged, no host is allowed, and the log n
   await writeFile(file, '{"format":"sojourn-allowed-hosts-v1","hosts":[{"host":"al');
   const lines: unknown[] = [];
   const log = { error: (_: string, fields?: object) => void lines.push(fields) };
-  const allowed = await AllowedHosts.load(file, log);
+  const allowed = new AllowedHosts(file, log);
   expect(allowed.all()).toEqual([]);
   expect(lines).toMatchObject([{ file }]);
   await allowed.allow(row("alpha"));

@@ -11,7 +11,7 @@ import { Dispatcher } from "../../../../node/api/dispatch.ts";
 import { travellingHandlers } from "../../../../node/api/domains/travelling-methods.ts";
 import { MigrationBook } from "../../../../node/api/migrations/migration-book.ts";
 import { domainElsewhere } from "../../../../node/api/names.ts";
-import { type DrainNote, writeDrainNotes } from "../../../../node/config/drained-file.ts";
+import { DrainedFile, type DrainNote } from "../../../../node/config/drained-file.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import type {
   ApiHandlers,
@@ -93,7 +93,7 @@ export class CommandHost {
   }
 
   async start(): Promise<void> {
-    this.allowed = await AllowedHosts.load(join(this.#options.dataDir, "allowed-hosts.json"), NO_LOG);
+    this.allowed = new AllowedHosts(join(this.#options.dataDir, "allowed-hosts.json"), NO_LOG);
     const audit = {
       begin: (asked: object) => (ending: object) =>
         void this.audited.push({ ...asked, ...ending } as AuditEntry),
@@ -139,7 +139,7 @@ export class CommandHost {
 
   /** Records that `drain` has shut this domain down here. */
   async note(note: DrainNote): Promise<void> {
-    await writeDrainNotes(hostPaths(this.#options.dataDir).drained, [note]);
+    await new DrainedFile(hostPaths(this.#options.dataDir).drained).change(() => [note]);
   }
 
   /** Runs a command as if a user had typed it on this host. */

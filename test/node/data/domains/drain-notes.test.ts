@@ -2,7 +2,7 @@ import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
-import { readDrainNotes } from "../../../../node/config/drained-file.ts";
+import { DrainedFile } from "../../../../node/config/drained-file.ts";
 import { type HostPaths, hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
@@ -46,7 +46,7 @@ afterAll(async () => {
 });
 
 async function noted(): Promise<string[]> {
-  return (await readDrainNotes(paths.drained)).map(({ name }) => name);
+  return new DrainedFile(paths.drained).read().map(({ name }) => name);
 }
 
 test("`undrain` will start only domains that `drain` has stopped and that no user has touched since", async () => {
