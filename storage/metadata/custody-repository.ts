@@ -8,21 +8,7 @@ import { keyOf, prefixOf } from "./keyspaces.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { CustodyRecord } from "./records.ts";
 
-export interface Custody {
-  /**
-   * Stores certificates, each of which proves one handover of a VM. Each replaces an older certificate for the same
-   * generation (the VM's time on one host). If a VM has more than CERTIFICATES_MAX, the oldest are dropped.
-   */
-  put(records: readonly CustodyRecord[], durability: Durability): Promise<void>;
-  get(domain: string, generation: number): Promise<CustodyRecord | undefined>;
-  /**
-   * Returns the ownership history of a VM: the certificates of its handovers, the oldest first. Without a VM, returns
-   * all chains, one after the other.
-   */
-  list(domain?: string): Promise<CustodyRecord[]>;
-}
-
-export class CustodyRepository implements Custody {
+export class CustodyRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<CustodyRecord>;
 
@@ -31,6 +17,10 @@ export class CustodyRepository implements Custody {
     this.#records = new RecordSpace(store, "custody", CustodyRecord);
   }
 
+  /**
+   * Stores certificates, each of which proves one handover of a VM. Each replaces an older certificate for the same
+   * generation (the VM's time on one host). If a VM has more than CERTIFICATES_MAX, the oldest are dropped.
+   */
   async put(records: readonly CustodyRecord[], durability: Durability): Promise<void> {
     await this.#store.exclusive(async () => this.#store.write(await this.putOperations(records), durability));
   }
@@ -60,6 +50,10 @@ export class CustodyRepository implements Custody {
     return this.#records.get(domain, generation);
   }
 
+  /**
+   * Returns the ownership history of a VM: the certificates of its handovers, the oldest first. Without a VM, returns
+   * all chains, one after the other.
+   */
   async list(domain?: string): Promise<CustodyRecord[]> {
     return domain === undefined ? this.#records.list() : this.#records.list(domain);
   }

@@ -6,24 +6,7 @@ import { MetadataError } from "./metadata-errors.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { DomainRecord } from "./records.ts";
 
-export interface Domains {
-  /**
-   * Stores a VM's record. A VM's generation (the VM's time on one host) may only rise; otherwise this throws
-   * METADATA_GENERATION_LOWERED. Each generation has only one owner; otherwise this throws METADATA_OWNER_CHANGED.
-   */
-  put(record: DomainRecord, durability: Durability): Promise<void>;
-  get(id: string): Promise<DomainRecord | undefined>;
-  /**
-   * Finds a VM by id, by name, or by the beginning of an id, in this order. Undefined if none fits; throws
-   * METADATA_DOMAIN_AMBIGUOUS if several do. The name of a VM that has gone may be reused.
-   */
-  find(query: string): Promise<DomainRecord | undefined>;
-  list(): Promise<DomainRecord[]>;
-  /** Deletes all records of a VM except its placement and history, in one batch. Its disks' files stay. */
-  remove(id: string, durability: Durability): Promise<void>;
-}
-
-export class DomainRepository implements Domains {
+export class DomainRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<DomainRecord>;
   /**
@@ -42,6 +25,10 @@ export class DomainRepository implements Domains {
     this.#records = new RecordSpace(store, "domain", DomainRecord);
   }
 
+  /**
+   * Stores a VM's record. A VM's generation (the VM's time on one host) may only rise; otherwise this throws
+   * METADATA_GENERATION_LOWERED. Each generation has only one owner; otherwise this throws METADATA_OWNER_CHANGED.
+   */
   async put(record: DomainRecord, durability: Durability): Promise<void> {
     await this.#store.exclusive(async () => this.#store.write(await this.putOperations(record), durability));
   }
@@ -98,6 +85,10 @@ export class DomainRepository implements Domains {
     return this.#records.get(id);
   }
 
+  /**
+   * Finds a VM by id, by name, or by the beginning of an id, in this order. Undefined if none fits; throws
+   * METADATA_DOMAIN_AMBIGUOUS if several do. The name of a VM that has gone may be reused.
+   */
   async find(query: string): Promise<DomainRecord | undefined> {
     if (query === "") return undefined;
     const exact = await this.get(query);
@@ -121,6 +112,7 @@ export class DomainRepository implements Domains {
     return this.#records.listAll();
   }
 
+  /** Deletes all records of a VM except its placement and history, in one batch. Its disks' files stay. */
   async remove(id: string, durability: Durability): Promise<void> {
     await this.#store.exclusive(async () => {
       const prefixes = (

@@ -14,13 +14,7 @@ export const ExportRecord = z.strictObject({
 });
 export type ExportRecord = z.infer<typeof ExportRecord>;
 
-export interface Exports {
-  put(record: ExportRecord, durability: Durability): Promise<void>;
-  /** Returns the records of one VM, or of all. */
-  list(domain?: string): Promise<ExportRecord[]>;
-}
-
-export class ExportRepository implements Exports {
+export class ExportRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<ExportRecord>;
 
@@ -33,6 +27,7 @@ export class ExportRepository implements Exports {
     await this.#store.write([this.#records.put([record.domain, record.generation], record)], durability);
   }
 
+  /** Returns the records of one VM, or of all. */
   async list(domain?: string): Promise<ExportRecord[]> {
     return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
   }

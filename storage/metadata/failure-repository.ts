@@ -9,17 +9,7 @@ import { FailureRecord } from "./records.ts";
  */
 export const FAILURES_PER_DOMAIN_MAX = 32;
 
-export interface FailedMigrations {
-  /**
-   * Stores why a migration has failed. If the migration has a record already, that one stays, because the first reason
-   * is the true one. Drops the oldest record if the VM has more than FAILURES_PER_DOMAIN_MAX.
-   */
-  add(record: FailureRecord, durability: Durability): Promise<void>;
-  /** Returns the failed migrations of a VM, or of all, newest first. */
-  list(domain?: string): Promise<FailureRecord[]>;
-}
-
-export class FailureRepository implements FailedMigrations {
+export class FailureRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<FailureRecord>;
 
@@ -28,6 +18,10 @@ export class FailureRepository implements FailedMigrations {
     this.#records = new RecordSpace(store, "failure", FailureRecord);
   }
 
+  /**
+   * Stores why a migration has failed. If the migration has a record already, that one stays, because the first reason
+   * is the true one. Drops the oldest record if the VM has more than FAILURES_PER_DOMAIN_MAX.
+   */
   async add(record: FailureRecord, durability: Durability): Promise<void> {
     const { domain, migration } = record;
     await this.#store.exclusive(async () => {
@@ -39,6 +33,7 @@ export class FailureRepository implements FailedMigrations {
     });
   }
 
+  /** Returns the failed migrations of a VM, or of all, newest first. */
   async list(domain?: string): Promise<FailureRecord[]> {
     const records = domain === undefined ? this.#records.list() : this.#records.list(domain);
     return (await records).sort((one, other) => other.endedAt - one.endedAt);

@@ -101,17 +101,7 @@ export type LinkRecord = z.infer<typeof LinkRecord>;
 const ForecastRecord = z.discriminatedUnion("kind", [MoveRecord, LinkRecord]);
 export type ForecastRecord = z.infer<typeof ForecastRecord>;
 
-export interface Forecasts {
-  /**
-   * Stores a record, in place of an earlier one with the same id and time. If there are more than FORECASTS_MAX
-   * records, drops the oldest.
-   */
-  put(record: ForecastRecord): Promise<void>;
-  /** Returns all records, the oldest first. */
-  list(): Promise<ForecastRecord[]>;
-}
-
-export class ForecastRepository implements Forecasts {
+export class ForecastRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<ForecastRecord>;
 
@@ -120,6 +110,10 @@ export class ForecastRepository implements Forecasts {
     this.#records = new RecordSpace(store, "forecast", ForecastRecord);
   }
 
+  /**
+   * Stores a record, in place of an earlier one with the same id and time. If there are more than FORECASTS_MAX
+   * records, drops the oldest.
+   */
   async put(record: ForecastRecord): Promise<void> {
     await this.#store.exclusive(async () => {
       const operation = this.#records.put([Math.floor(record.atMs), record.id], record);
@@ -132,6 +126,7 @@ export class ForecastRepository implements Forecasts {
     });
   }
 
+  /** Returns all records, the oldest first. */
   async list(): Promise<ForecastRecord[]> {
     return this.#records.list();
   }

@@ -19,26 +19,7 @@ import { GenerationHeader, type StoredLogEntry } from "./records.ts";
  */
 export const BITMAP_CHUNK_SIZE = 256 << 10;
 
-export interface Generations {
-  /**
-   * Replaces the VM's log of which blocks were written in which generations, all or nothing. `entries` must be ordered
-   * by their first generations (`first`), and must not overlap.
-   */
-  replaceLog(domain: string, entries: readonly StoredLogEntry[], durability: Durability): Promise<void>;
-  /**
-   * Adds one entry to the VM's log, or replaces the one with the same first generation (`first`). Does not read the
-   * bitmaps of other entries, so it is quick enough for a handover, while the guest is frozen. Throws
-   * METADATA_RECORD_INVALID if it overlaps another entry.
-   */
-  putEntry(domain: string, entry: StoredLogEntry, durability: Durability): Promise<void>;
-  /**
-   * Returns the VM's log of which blocks were written in which generations, ordered by their first generations; empty
-   * if the VM has none. Throws METADATA_RECORD_INVALID if an entry is damaged.
-   */
-  readLog(domain: string): Promise<StoredLogEntry[]>;
-}
-
-export class GenerationRepository implements Generations {
+export class GenerationRepository {
   readonly #store: KeyValueStore;
   readonly #headers: RecordSpace<GenerationHeader>;
 
@@ -47,6 +28,10 @@ export class GenerationRepository implements Generations {
     this.#headers = new RecordSpace(store, "generation", GenerationHeader);
   }
 
+  /**
+   * Replaces the VM's log of which blocks were written in which generations, all or nothing. `entries` must be ordered
+   * by their first generations (`first`), and must not overlap.
+   */
   async replaceLog(
     domain: string,
     entries: readonly StoredLogEntry[],
@@ -57,6 +42,11 @@ export class GenerationRepository implements Generations {
     });
   }
 
+  /**
+   * Adds one entry to the VM's log, or replaces the one with the same first generation (`first`). Does not read the
+   * bitmaps of other entries, so it is quick enough for a handover, while the guest is frozen. Throws
+   * METADATA_RECORD_INVALID if it overlaps another entry.
+   */
   async putEntry(domain: string, entry: StoredLogEntry, durability: Durability): Promise<void> {
     await this.#store.exclusive(async () => {
       await this.#store.write(await this.putEntryOperations(domain, entry), durability);
@@ -123,6 +113,10 @@ export class GenerationRepository implements Generations {
     return [...operations, ...[...stale].map((key): WriteOperation => ({ type: "del", key }))];
   }
 
+  /**
+   * Returns the VM's log of which blocks were written in which generations, ordered by their first generations; empty
+   * if the VM has none. Throws METADATA_RECORD_INVALID if an entry is damaged.
+   */
   async readLog(domain: string): Promise<StoredLogEntry[]> {
     // Exclusive, because a log replaced between reading its headers and its chunks would be inconsistent.
     return this.#store.exclusive(async () => {

@@ -69,24 +69,7 @@ const Invitation = z.strictObject({ domain: Id, guard: GuardName, by: Id });
 export type Invitation = z.infer<typeof Invitation>;
 
 /** The stored failover records and invitations. Every write is on disk when it completes. */
-export interface Failover {
-  list(): Promise<StoredGuard[]>;
-  put(record: StoredGuard): Promise<void>;
-  invitations(): Promise<Invitation[]>;
-  invite(invitation: Invitation): Promise<void>;
-  /**
-   * Call this after a repair of the journal. Replaces each failover record by the result of `doubted`. Deletes all
-   * invitations, and the records that cannot be read.
-   */
-  doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void>;
-  /**
-   * Whether the records have come from a backup or a copy, and `doubt` was not called since. Ask before the first
-   * write.
-   */
-  areRestored(): Promise<boolean>;
-}
-
-export class GuardRepository implements Failover {
+export class GuardRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<StoredGuard>;
   readonly #invitations: RecordSpace<Invitation>;
@@ -116,6 +99,10 @@ export class GuardRepository implements Failover {
     await this.#write([this.#invitations.put([invitation.domain], invitation)]);
   }
 
+  /**
+   * Call this after a repair of the journal. Replaces each failover record by the result of `doubted`. Deletes all
+   * invitations, and the records that cannot be read.
+   */
   async doubt(doubted: (record: GuardRecord) => GuardRecord): Promise<void> {
     const guards = await this.#store.entries({ prefix: prefixOf("guard") });
     const puts = guards.flatMap(({ key, value }) => {
@@ -131,6 +118,10 @@ export class GuardRepository implements Failover {
     if (removals.length > 0) await this.#write([...removals, ...puts]);
   }
 
+  /**
+   * Whether the records have come from a backup or a copy, and `doubt` was not called since. Ask before the first
+   * write.
+   */
   async areRestored(): Promise<boolean> {
     return (await this.#seal?.isBroken()) ?? false;
   }

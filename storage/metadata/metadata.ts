@@ -6,59 +6,41 @@
  */
 
 import type { Reserve } from "../files/space-reserve.ts";
-import { type Custody, CustodyRepository } from "./custody-repository.ts";
-import { DomainRepository, type Domains } from "./domain-repository.ts";
-import { ExportRepository, type Exports } from "./export-repository.ts";
-import { type FailedMigrations, FailureRepository } from "./failure-repository.ts";
-import { ForecastRepository, type Forecasts } from "./forecast-repository.ts";
-import { GenerationRepository, type Generations } from "./generation-repository.ts";
-import { type Failover, GuardRepository } from "./guard-repository.ts";
+import { CustodyRepository } from "./custody-repository.ts";
+import { DomainRepository } from "./domain-repository.ts";
+import { ExportRepository } from "./export-repository.ts";
+import { FailureRepository } from "./failure-repository.ts";
+import { ForecastRepository } from "./forecast-repository.ts";
+import { GenerationRepository } from "./generation-repository.ts";
+import { GuardRepository } from "./guard-repository.ts";
 import { GuardSeal } from "./guard-seal.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
 import { LevelStore } from "./level-store.ts";
-import { HistoryRepository, type MigrationHistory } from "./migration-history.ts";
-import { JournalRepository, type MigrationJournal } from "./migration-journal.ts";
+import { HistoryRepository } from "./migration-history.ts";
+import { JournalRepository } from "./migration-journal.ts";
 import { type FolderPlace, followFolder } from "./moved-folder.ts";
-import { type PerDomain, PerDomainRepository } from "./per-domain-repository.ts";
-import { PlacementRepository, type Placements } from "./placement-repository.ts";
+import { PerDomainRepository } from "./per-domain-repository.ts";
+import { PlacementRepository } from "./placement-repository.ts";
 import { KeptPointsRecord, TermsRecord } from "./point-records.ts";
-import { PointRepository, type Points } from "./point-repository.ts";
+import { PointRepository } from "./point-repository.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { RepairRecord, UserRecord } from "./records.ts";
-import { ReplicaRepository, type Replicas } from "./replica-repository.ts";
-import { type Replication, ReplicationRepository } from "./replication-repository.ts";
+import { ReplicaRepository } from "./replica-repository.ts";
+import { ReplicationRepository } from "./replication-repository.ts";
 import { bringToSchema, type SchemaOptions } from "./schema.ts";
 import { TrialRecord } from "./trial-record.ts";
-import { VbdRepository, type Vbds } from "./vbd-repository.ts";
-import { type WaitingMigrations, WaitingRepository } from "./waiting-repository.ts";
+import { VbdRepository } from "./vbd-repository.ts";
+import { WaitingRepository } from "./waiting-repository.ts";
 
-export interface Metadata {
-  readonly domains: Domains;
-  readonly vbds: Vbds;
-  readonly generations: Generations;
-  readonly replicas: Replicas;
-  readonly placements: Placements;
-  readonly history: MigrationHistory;
-  readonly custody: Custody;
-  readonly guards: Failover;
-  readonly journal: MigrationJournal;
-  readonly exports: Exports;
-  readonly waiting: WaitingMigrations;
-  readonly forecasts: Forecasts;
-  readonly failures: FailedMigrations;
-  readonly protections: Replication;
-  readonly points: Points;
-  readonly trials: PerDomain<TrialRecord>;
-  readonly keptPoints: PerDomain<KeptPointsRecord>;
-  readonly terms: PerDomain<TermsRecord>;
-  /** Reads all records and returns those that cannot be read. */
-  verify(): Promise<InvalidRecord[]>;
-  /** Waits for calls in progress, then closes. Idempotent. Afterwards every other call throws METADATA_CLOSED. */
-  close(): Promise<void>;
-}
+/** The methods of a repository that both processes may call. The others build batches, or serve `verify`. */
+type Calls<Repository> = Omit<Repository, "invalid" | `${string}Operation${"" | "s"}`>;
+
+export type Metadata = Pick<StoredMetadata, "verify" | "close"> & {
+  readonly [Name in Exclude<keyof StoredMetadata, "verify" | "close">]: Calls<StoredMetadata[Name]>;
+};
 
 /** A host's complete metadata, stored in any key-value store. */
-export class StoredMetadata implements Metadata {
+export class StoredMetadata {
   readonly domains: DomainRepository;
   readonly vbds: VbdRepository;
   readonly generations: GenerationRepository;
@@ -101,6 +83,7 @@ export class StoredMetadata implements Metadata {
     this.protections = new ReplicationRepository(store);
   }
 
+  /** Reads all records and returns those that cannot be read. */
   async verify(): Promise<InvalidRecord[]> {
     const { domains, vbds, generations, replicas, placements, history, custody, journal } = this;
     const all = [
@@ -123,6 +106,7 @@ export class StoredMetadata implements Metadata {
     ).flat();
   }
 
+  /** Waits for calls in progress, then closes. Idempotent. Afterwards every other call throws METADATA_CLOSED. */
   async close(): Promise<void> {
     await this.#store.close();
   }

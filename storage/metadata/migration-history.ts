@@ -7,14 +7,7 @@ import { HistoryRecord } from "./records.ts";
 /** At most this many records are kept per VM. This is about a year of migrations, and takes some 100 KiB. */
 export const HISTORY_PER_DOMAIN_MAX = 256;
 
-export interface MigrationHistory {
-  /** Adds the record of a finished migration. Drops the oldest if the VM has more than HISTORY_PER_DOMAIN_MAX. */
-  add(record: HistoryRecord, durability: Durability): Promise<void>;
-  /** Returns the finished migrations of a VM, or those of all VMs, one VM after the other; newest first. */
-  list(domain?: string): Promise<HistoryRecord[]>;
-}
-
-export class HistoryRepository implements MigrationHistory {
+export class HistoryRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<HistoryRecord>;
 
@@ -23,6 +16,7 @@ export class HistoryRepository implements MigrationHistory {
     this.#records = new RecordSpace(store, "history", HistoryRecord);
   }
 
+  /** Adds the record of a finished migration. Drops the oldest if the VM has more than HISTORY_PER_DOMAIN_MAX. */
   async add(record: HistoryRecord, durability: Durability): Promise<void> {
     await this.#store.exclusive(async () => this.#store.write(await this.addOperations(record), durability));
   }
@@ -42,6 +36,7 @@ export class HistoryRepository implements MigrationHistory {
     ];
   }
 
+  /** Returns the finished migrations of a VM, or those of all VMs, one VM after the other; newest first. */
   async list(domain?: string): Promise<HistoryRecord[]> {
     return (await (domain === undefined ? this.#records.list() : this.#records.list(domain))).reverse();
   }

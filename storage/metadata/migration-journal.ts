@@ -60,35 +60,6 @@ export type Commit = {
 /** Changes written together with a migration's journal record. */
 export type RecordCommit = Commit & { readonly journal: JournalEntry };
 
-export interface MigrationJournal {
-  /** Stores a migration's entry, in place of its earlier one. Durable when it completes. */
-  put(entry: JournalEntry): Promise<void>;
-  get(migration: string): Promise<JournalEntry | undefined>;
-  list(): Promise<JournalEntry[]>;
-  /** Deletes a migration's entry. Durable when it completes. */
-  remove(migration: string): Promise<void>;
-  /**
-   * Writes one durable batch. A change of ownership consists of several records, which no crash may separate. Throws
-   * METADATA_GENERATION_LOWERED or METADATA_RECORD_INVALID; then nothing was written.
-   */
-  commit(changes: Commit): Promise<void>;
-  /**
-   * Does everything that `commit` does except the write, so that the code is warm: code that has not run for long is
-   * several times slower. Call this a few times before a handover, because a frozen guest waits for that commit.
-   * Throws as `commit` does.
-   */
-  rehearse(changes: Commit): Promise<void>;
-  /**
-   * Prepares a commit that will soon be written with `commitBuilt`, so that little is left to do while a guest is
-   * frozen. If another record of the same migration is written first, the prepared commit is dropped.
-   */
-  buildAhead(changes: RecordCommit): Promise<void>;
-  /**
-   * Writes the commit that was last built for a migration. Builds it again first if anything was written since.
-   */
-  commitBuilt(migration: string): Promise<void>;
-}
-
 type Repositories = {
   domains: DomainRepository;
   vbds: VbdRepository;
@@ -109,7 +80,7 @@ type Repositories = {
  */
 type Built = { changes: Commit; operations: readonly WriteOperation[]; writes: number };
 
-export class JournalRepository implements MigrationJournal {
+export class JournalRepository {
   readonly #store: KeyValueStore;
   readonly #repositories: Repositories;
   readonly #records: RecordSpace<JournalEntry>;
@@ -121,6 +92,7 @@ export class JournalRepository implements MigrationJournal {
     this.#records = new RecordSpace(store, "journal", JournalEntry);
   }
 
+  /** Stores a migration's entry, in place of its earlier one. Durable when it completes. */
   async put(entry: JournalEntry): Promise<void> {
     await this.commit({ journal: entry });
   }
@@ -133,10 +105,15 @@ export class JournalRepository implements MigrationJournal {
     return this.#records.list();
   }
 
+  /** Deletes a migration's entry. Durable when it completes. */
   async remove(migration: string): Promise<void> {
     await this.commit({ journalRemoved: migration });
   }
 
+  /**
+   * Writes one durable batch. A change of ownership consists of several records, which no crash may separate. Throws
+   * METADATA_GENERATION_LOWERED or METADATA_RECORD_INVALID; then nothing was written.
+   */
   async commit(changes: Commit): Promise<void> {
     const migration = changes.journal?.record.migration;
     if (migration !== undefined) this.#built.delete(migration);
@@ -145,10 +122,17 @@ export class JournalRepository implements MigrationJournal {
     });
   }
 
+  /**
+   * Prepares a commit that will soon be written with `commitBuilt`, so that little is left to do while a guest is
+   * frozen. If another record of the same migration is written first, the prepared commit is dropped.
+   */
   async buildAhead(changes: RecordCommit): Promise<void> {
     this.#built.set(changes.journal.record.migration, await this.#build(changes));
   }
 
+  /**
+   * Writes the commit that was last built for a migration. Builds it again first if anything was written since.
+   */
   async commitBuilt(migration: string): Promise<void> {
     await this.#store.exclusive(async () => {
       let built = this.#built.get(migration);
@@ -164,6 +148,11 @@ export class JournalRepository implements MigrationJournal {
     return { changes, operations: await this.#operationsOf(changes), writes };
   }
 
+  /**
+   * Does everything that `commit` does except the write, so that the code is warm: code that has not run for long is
+   * several times slower. Call this a few times before a handover, because a frozen guest waits for that commit.
+   * Throws as `commit` does.
+   */
   async rehearse(changes: Commit): Promise<void> {
     await this.#operationsOf(changes);
   }

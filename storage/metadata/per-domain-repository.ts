@@ -4,12 +4,7 @@ import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import type { Keyspace } from "./keyspaces.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 
-export interface PerDomain<T> {
-  get(domain: string): Promise<T | undefined>;
-  list(): Promise<T[]>;
-}
-
-export class PerDomainRepository<T extends { domain: string }> implements PerDomain<T> {
+export class PerDomainRepository<T extends { domain: string }> {
   readonly #records: RecordSpace<T>;
 
   constructor(store: KeyValueStore, keyspace: Keyspace, schema: z.ZodType<T>) {

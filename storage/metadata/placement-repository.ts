@@ -6,16 +6,7 @@ import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { PlacementRecord } from "./records.ts";
 
-export interface Placements {
-  put(record: PlacementRecord, durability: Durability): Promise<void>;
-  /** Returns the newest record of the VM: the one with the highest generation (the VM's time on one host). */
-  get(domain: string): Promise<PlacementRecord | undefined>;
-  list(): Promise<PlacementRecord[]>;
-  /** Removes `host`'s record of the VM; without `host`, the records of all hosts. */
-  remove(domain: string, durability: Durability & { host?: string }): Promise<void>;
-}
-
-export class PlacementRepository implements Placements {
+export class PlacementRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<PlacementRecord>;
 
@@ -35,6 +26,7 @@ export class PlacementRepository implements Placements {
     return this.#records.put([record.domain, record.host], record);
   }
 
+  /** Returns the newest record of the VM: the one with the highest generation (the VM's time on one host). */
   async get(domain: string): Promise<PlacementRecord | undefined> {
     const claims = await this.#records.list(domain);
     return claims.sort((a, b) => b.generation - a.generation)[0];
@@ -44,6 +36,7 @@ export class PlacementRepository implements Placements {
     return this.#records.list();
   }
 
+  /** Removes `host`'s record of the VM; without `host`, the records of all hosts. */
   async remove(domain: string, { host, sync }: Durability & { host?: string }): Promise<void> {
     const hosts = host === undefined ? (await this.#records.list(domain)).map((each) => each.host) : [host];
     await this.#store.write(

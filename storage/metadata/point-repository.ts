@@ -2,15 +2,9 @@
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { PointRecord } from "./records.ts";
-import type { Replicas } from "./replica-repository.ts";
+import type { ReplicaRepository } from "./replica-repository.ts";
 
-export interface Points {
-  get(domain: string): Promise<PointRecord | undefined>;
-  list(): Promise<PointRecord[]>;
-  remove(domain: string, durability: Durability): Promise<void>;
-}
-
-export class PointRepository implements Points {
+export class PointRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<PointRecord>;
 
@@ -49,7 +43,7 @@ export class PointRepository implements Points {
  * id.
  */
 export async function presentPoint(
-  { points, replicas }: { points: Pick<Points, "get">; replicas: Pick<Replicas, "get"> },
+  { points, replicas }: { points: Pick<PointRepository, "get">; replicas: Pick<ReplicaRepository, "get"> },
   { domain, self }: { domain: string; self: string },
 ): Promise<PointRecord | undefined> {
   const record = await points.get(domain);

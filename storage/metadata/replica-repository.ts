@@ -3,15 +3,7 @@ import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { ReplicaRecord } from "./records.ts";
 
-export interface Replicas {
-  put(record: ReplicaRecord, durability: Durability): Promise<void>;
-  get(domain: string, host: string): Promise<ReplicaRecord | undefined>;
-  /** Returns the records of one VM, or of all. */
-  list(domain?: string): Promise<ReplicaRecord[]>;
-  remove(domain: string, host: string, durability: Durability): Promise<void>;
-}
-
-export class ReplicaRepository implements Replicas {
+export class ReplicaRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<ReplicaRecord>;
 
@@ -35,6 +27,7 @@ export class ReplicaRepository implements Replicas {
     return this.#records.get(domain, host);
   }
 
+  /** Returns the records of one VM, or of all. */
   async list(domain?: string): Promise<ReplicaRecord[]> {
     return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
   }

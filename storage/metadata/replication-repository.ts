@@ -3,13 +3,7 @@ import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { ReplicationRecord } from "./records.ts";
 
-export interface Replication {
-  put(record: ReplicationRecord, durability: Durability): Promise<void>;
-  /** Returns the records of one VM, or of all. */
-  list(domain?: string): Promise<ReplicationRecord[]>;
-}
-
-export class ReplicationRepository implements Replication {
+export class ReplicationRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<ReplicationRecord>;
 
@@ -22,6 +16,7 @@ export class ReplicationRepository implements Replication {
     await this.#store.write([this.#records.put([record.domain, record.host], record)], durability);
   }
 
+  /** Returns the records of one VM, or of all. */
   async list(domain?: string): Promise<ReplicationRecord[]> {
     return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
   }

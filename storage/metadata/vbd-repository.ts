@@ -3,18 +3,7 @@ import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { VbdRecord } from "./records.ts";
 
-export interface Vbds {
-  put(record: VbdRecord, durability: Durability): Promise<void>;
-  get(domain: string, name: string): Promise<VbdRecord | undefined>;
-  /**
-   * Returns the disks of a VM, or of all VMs if none is given. Ordered by name, not by disk index (that order is in the
-   * VM's record).
-   */
-  list(domain?: string): Promise<VbdRecord[]>;
-  remove(domain: string, name: string, durability: Durability): Promise<void>;
-}
-
-export class VbdRepository implements Vbds {
+export class VbdRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<VbdRecord>;
 
@@ -38,6 +27,10 @@ export class VbdRepository implements Vbds {
     return this.#records.get(domain, name);
   }
 
+  /**
+   * Returns the disks of a VM, or of all VMs if none is given. Ordered by name, not by disk index (that order is in the
+   * VM's record).
+   */
   async list(domain?: string): Promise<VbdRecord[]> {
     return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
   }

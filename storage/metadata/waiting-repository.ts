@@ -5,14 +5,7 @@ import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { WaitingRecord } from "./records.ts";
 
-export interface WaitingMigrations {
-  put(record: WaitingRecord, durability: Durability): Promise<void>;
-  /** Returns the waiting migrations, in the order in which they will start. */
-  list(): Promise<WaitingRecord[]>;
-  remove(domain: string, durability: Durability): Promise<void>;
-}
-
-export class WaitingRepository implements WaitingMigrations {
+export class WaitingRepository {
   readonly #store: KeyValueStore;
   readonly #records: RecordSpace<WaitingRecord>;
 
@@ -25,6 +18,7 @@ export class WaitingRepository implements WaitingMigrations {
     await this.#store.write([this.#records.put([record.domain], record)], durability);
   }
 
+  /** Returns the waiting migrations, in the order in which they will start. */
   async list(): Promise<WaitingRecord[]> {
     return (await this.#records.list()).sort((one, other) => one.order - other.order);
   }

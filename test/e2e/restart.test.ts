@@ -9,8 +9,7 @@ import type { CustodyReport, DomainDetail, RecoverReport, Restarting } from "../
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
 import { uptimeMs } from "../../node/system/uptime.ts";
-import type { Failover } from "../../storage/metadata/guard-repository.ts";
-import { LevelMetadata } from "../../storage/metadata/metadata.ts";
+import { LevelMetadata, type Metadata } from "../../storage/metadata/metadata.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { removeFuse } from "../../testnet/restarts/fuses.ts";
@@ -39,7 +38,10 @@ async function losePower(host: ClusterHost): Promise<void> {
 }
 
 /** Opens the guard's records of a host whose daemon is down. */
-async function withRecords<T>(host: ClusterHost, work: (guards: Failover) => Promise<T>): Promise<T> {
+async function withRecords<T>(
+  host: ClusterHost,
+  work: (guards: Metadata["guards"]) => Promise<T>,
+): Promise<T> {
   const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
   return work(metadata.guards).finally(() => metadata.close());
 }

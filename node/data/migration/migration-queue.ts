@@ -9,8 +9,8 @@
 import { randomUUID } from "node:crypto";
 import { messageOf, toError } from "../../../protocol/errors.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, WaitingRecord } from "../../../storage/metadata/records.ts";
-import type { WaitingMigrations } from "../../../storage/metadata/waiting-repository.ts";
 import type { BandwidthRule, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
@@ -24,7 +24,7 @@ export type BegunMigration = { destination: string; isResting: boolean };
 
 export type QueueDeps = {
   hostName: string;
-  waiting: WaitingMigrations;
+  waiting: Metadata["waiting"];
   log: Log;
   atOnceMax: number;
   begun(): readonly BegunMigration[];

@@ -6,7 +6,8 @@
 import { isDeepStrictEqual } from "node:util";
 import { isDiskFull } from "../../../storage/errors.ts";
 import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
-import type { MigrationJournal, RecordCommit } from "../../../storage/metadata/migration-journal.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { RecordCommit } from "../../../storage/metadata/migration-journal.ts";
 
 /** The journal refused the record because its disk is full or fails. The message is for users on both hosts. */
 export class RecordRefused extends Error {
@@ -31,13 +32,13 @@ const REPEATED: readonly string[] = ["handed-over", "completed", "owner", "synch
 
 export class Records<Record extends JournalEntry["record"]> {
   readonly #hostName: string;
-  readonly #journal: MigrationJournal;
+  readonly #journal: Metadata["journal"];
   readonly #commitOf: (record: Record) => Promise<RecordCommit>;
   #expected: { record: Record; isReady: Promise<boolean> } | undefined;
 
   /** `commitOf` returns all metadata changes that belong to a record. */
   constructor(
-    { hostName, metadata }: { hostName: string; metadata: { journal: MigrationJournal } },
+    { hostName, metadata }: { hostName: string; metadata: { journal: Metadata["journal"] } },
     commitOf: (record: Record) => Promise<RecordCommit>,
   ) {
     this.#hostName = hostName;

@@ -16,8 +16,7 @@ import { certify, custodyCrypto } from "../../../../node/network/certificates.ts
 import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
 import type { Claim } from "../../../../protocol/guard/claim.ts";
-import type { Failover } from "../../../../storage/metadata/guard-repository.ts";
-import { LevelMetadata } from "../../../../storage/metadata/metadata.ts";
+import { LevelMetadata, type Metadata } from "../../../../storage/metadata/metadata.ts";
 
 let folder: string;
 beforeEach(() => {
@@ -60,11 +59,11 @@ describe("a voter's records", () => {
     cpSync(from, to, { recursive: true, preserveTimestamps: true });
   const seals = (): string[] => readdirSync(at("host")).filter((name) => name.includes("seal"));
 
-  async function opened<T>(work: (guards: Failover) => Promise<T>): Promise<T> {
+  async function opened<T>(work: (guards: Metadata["guards"]) => Promise<T>): Promise<T> {
     const metadata = await LevelMetadata.open({ folder: at("host", "metadata") });
     return work(metadata.guards).finally(() => metadata.close());
   }
-  const vote = (domain: string, promised: number) => (guards: Failover) =>
+  const vote = (domain: string, promised: number) => (guards: Metadata["guards"]) =>
     guards.put({ domain, claim, promised, isBlank: false });
   const areRestored = (): Promise<boolean> => opened((guards) => guards.areRestored());
   const replace = (...names: string[]): void => {
