@@ -15,6 +15,7 @@ export const FAULT_KINDS = [
   "disk-filled",
   "layer-changed",
   "layer-lost",
+  "guest-error",
   // A report is false.
   "false-place",
   "false-settings",

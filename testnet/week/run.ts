@@ -7,8 +7,12 @@ import { Command, Option } from "commander";
 import { duration, integer } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { buildPackage } from "../executable.ts";
+import { RELEASES, type Release, unpackLibvirt } from "../libvirt/host-root.ts";
+import { libvirtLacks } from "../libvirt/libvirt-hosts.ts";
 import { qemuPackages } from "../qemu/packages.ts";
 import { FAULT_KINDS, type FaultKind } from "./fault.ts";
+import { LibvirtSites } from "./libvirt/sites.ts";
+import { checkLibvirtStep } from "./libvirt/week.ts";
 import { shrink } from "./shrink.ts";
 import { Sites } from "./sites.ts";
 import { lineOf, parseSteps, type Step, verbOf } from "./steps.ts";
@@ -21,6 +25,8 @@ type Options = {
   replay?: string[];
   steps: number;
   layers?: boolean;
+  libvirt?: boolean;
+  debian: Release;
   jobs: number;
   for?: number;
   shrink: boolean;
@@ -46,6 +52,17 @@ const program = new Command("week")
   .option("--replay <file...>", "these lists of steps instead, as a failure prints them")
   .option("--steps <n>", "steps in a week", integer({ min: 1 }), 20)
   .option("--layers", "the VM runs on QEMU, on an overlay with two base images")
+  .addOption(
+    new Option(
+      "--libvirt",
+      "the VM runs on libvirt, and the operator also types virsh; needs root",
+    ).conflicts("layers"),
+  )
+  .addOption(
+    new Option("--debian <release>", "of the hosts with --libvirt")
+      .choices(Object.keys(RELEASES))
+      .default("12"),
+  )
   .option("--jobs <n>", "weeks at a time; a week mostly waits", integer({ min: 1 }), 4)
   .option("--for <duration>", "begin no week after this time", duration)
   .option("--no-shrink", "print a failed week whole")
@@ -66,14 +83,14 @@ function plans(): { name: string; plan: Plan }[] {
   if (options.replay !== undefined)
     return options.replay.map((file) => {
       const steps = parseSteps(readFileSync(file, "utf8"));
-      steps.forEach(checkStep);
+      steps.forEach(options.libvirt ? checkLibvirtStep : checkStep);
       return { name: file, plan: { steps } };
     });
   const seeds =
     options.seed?.map(integer({ min: 0 })) ??
     Array.from({ length: options.seeds }, (_, index) => options.from + index);
   return seeds.map((seed) => ({
-    name: `seed ${seed}${options.layers ? " with --layers" : ""}`,
+    name: `seed ${seed}${options.layers ? " with --layers" : ""}${options.libvirt ? " with --libvirt" : ""}`,
     plan: { seed, length: options.steps, without: options.without },
   }));
 }
@@ -82,9 +99,22 @@ function plans(): { name: string; plan: Plan }[] {
 async function bundled(): Promise<string> {
   const given = options.checkout === undefined ? process.env.SOJOURN_BUNDLE : undefined;
   const root = resolve(options.checkout ?? ROOT);
-  const bundle = given ?? join(root, ".cache", "week");
+  // A libvirt host sees only this checkout.
+  const bundle = given ?? join(options.libvirt ? ROOT : root, ".cache", "week");
   if (given === undefined) await buildPackage(root, bundle);
   return resolve(bundle, "node", "bin.js");
+}
+
+async function openSites(): Promise<Sites | LibvirtSites> {
+  const [executable, known] = [await bundled(), new Set(options.known)];
+  if (!options.libvirt) {
+    const qemu = options.layers ? await qemuPackages(join(ROOT, ".cache", "qemu"), say) : undefined;
+    return new Sites({ executable, known, ...(qemu && { qemu: qemu.executable }) });
+  }
+  await unpackLibvirt(options.debian);
+  const lack = libvirtLacks(options.debian);
+  if (lack !== undefined) program.error(`--libvirt needs ${lack}`);
+  return new LibvirtSites({ executable, known, release: options.debian, say });
 }
 
 /** Returns the lines of a list that `--replay` reads. */
@@ -119,12 +149,7 @@ async function shorten(failure: Failure, steps: readonly Step[], isTimeOver: () 
 setMaxListeners(0, process);
 const queue = plans();
 const wanted = queue.length;
-const qemu = options.layers ? await qemuPackages(join(ROOT, ".cache", "qemu"), say) : undefined;
-const sites = new Sites({
-  executable: await bundled(),
-  ...(qemu && { qemu: qemu.executable }),
-  known: new Set(options.known),
-});
+const sites = await openSites();
 const startedAtMs = performance.now();
 const failures = new Map<Failure, Step[]>();
 const counts: Record<string, { worked: number; failed: number; asRemedy: number }> = {};
@@ -184,5 +209,6 @@ else {
     `${passed} passed, ${failures.size} failed, ${summary.notBegun} not begun; ${seconds} s, ${sites.started} clusters`,
   );
 }
-if (!sites.canFill) say("No disk was filled: that needs the right to mount a tmpfs.");
+if (sites instanceof Sites && !sites.canFill)
+  say("No disk was filled: that needs the right to mount a tmpfs.");
 process.exitCode = failures.size === 0 ? 0 : 1;

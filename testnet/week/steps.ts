@@ -22,7 +22,7 @@ export function command(host: string, args: string): Step {
 
 /** Returns the words that select the step's action, such as "sojourn stop" or "lose". */
 export function verbOf({ words }: Step): string {
-  return words.slice(0, words[0] === "sojourn" ? 2 : 1).join(" ");
+  return words.slice(0, words[0] === "sojourn" || words[0] === "virsh" ? 2 : 1).join(" ");
 }
 
 /** Returns the word after an option; undefined if the step lacks the option. */

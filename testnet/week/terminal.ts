@@ -1,6 +1,6 @@
 /** Types `sojourn` commands, and returns what the operator sees. */
 
-import { type ChildProcess, fork, spawn } from "node:child_process";
+import { type ChildProcess, type StdioOptions, spawn } from "node:child_process";
 import { join } from "node:path";
 import { Fault } from "./fault.ts";
 import type { Order, Report } from "./terminal-process.ts";
@@ -8,7 +8,13 @@ import type { Order, Report } from "./terminal-process.ts";
 /** `text` is all output, in its order. */
 export type Output = { code: number; stdout: string; stderr: string; text: string };
 
-export type TerminalOptions = { executable: string; cwd: string; env: Record<string, string> };
+/** `within` is put before each command line, for example to enter a host's namespaces. */
+export type TerminalOptions = {
+  executable: string;
+  cwd: string;
+  env: Record<string, string>;
+  within?: readonly string[];
+};
 
 const COMMAND_TIMEOUT_MS = 90_000;
 /** These commands hold locks until their process ends, start other programs, or run beside other commands. */
@@ -58,25 +64,21 @@ export class Terminal {
   }
 
   #spawn({ args, address }: Order, more: Record<string, string>): ChildProcess {
-    const { executable, cwd, env } = this.#options;
-    return this.#tracked(
-      spawn(process.execPath, [executable, ...args], {
-        cwd,
-        env: { ...env, ...more, SOJOURN_ADDR: address },
-        stdio: ["ignore", "pipe", "pipe"],
-      }),
-    );
+    const env = { ...more, SOJOURN_ADDR: address };
+    return this.#node([this.#options.executable, ...args], ["ignore", "pipe", "pipe"], env);
   }
 
   #sharedProcess(): ChildProcess {
     if (this.#shared?.connected) return this.#shared;
-    const { executable, cwd, env } = this.#options;
     const script = join(import.meta.dirname, "terminal-process.ts");
-    this.#shared = fork(script, [executable], { cwd, env, stdio: ["ignore", "ignore", "inherit", "ipc"] });
-    return this.#tracked(this.#shared);
+    this.#shared = this.#node([script, this.#options.executable], ["ignore", "ignore", "inherit", "ipc"]);
+    return this.#shared;
   }
 
-  #tracked(child: ChildProcess): ChildProcess {
+  #node(args: readonly string[], stdio: StdioOptions, more: Record<string, string> = {}): ChildProcess {
+    const { cwd, env, within = [] } = this.#options;
+    const [program = "", ...rest] = [...within, process.execPath, ...args];
+    const child = spawn(program, rest, { cwd, env: { ...env, ...more }, stdio });
     this.#children.add(child);
     return child.once("close", () => this.#children.delete(child));
   }

@@ -1,0 +1,96 @@
+/** What the operator of a libvirt VM may believe after each step. */
+
+import { randomUUID } from "node:crypto";
+import type { Contents } from "../contents.ts";
+import { History, type State } from "../history.ts";
+import { HOSTS } from "../model.ts";
+
+/** The VM's name, in libvirt and in Sojourn. */
+export const NAME = "web";
+export const ROOT_DISK = "vda";
+
+export type Format = "raw" | "qcow2";
+
+/** A disk as libvirt's XML has it. `device` is QEMU's name of the guest's device. */
+export type Disk = { name: string; path: string; format: Format; device: string; hasBacking: boolean };
+
+/** A job of libvirt that lasts for several steps. `state` is what the backup has to contain. */
+export type Job = { type: "copy"; disk: string } | { type: "backup"; state: State };
+
+export class Model {
+  readonly history: History = new History();
+  /** The VM's UUID in libvirt. */
+  uuid: string = randomUUID();
+  /** The VM's id in Sojourn; undefined until it is installed. */
+  id: string | undefined;
+  owner: string = HOSTS[0]!;
+  isRunning = false;
+  /** The host that has no power. */
+  down: string | undefined;
+  /** As libvirt has listed them after the last step. Only `history` says what they must contain. */
+  disks: readonly Disk[] = [];
+  /** The hosts that get recovery points. */
+  replicas: Set<string> = new Set();
+  /** The time of each host's recovery point that was last compared with the history. */
+  readonly checkedPoints: Map<string, string> = new Map();
+  readonly backups: Map<string, State> = new Map();
+  /** The folder that the last restore has named for its undo. */
+  replaced: { host: string; folder: string; state: State } | undefined;
+  /** The files that external snapshots have made. */
+  readonly overlays: Set<string> = new Set();
+  job: Job | undefined;
+  /** The first disk at libvirt's checkpoint; undefined if no incremental backup can start from there. */
+  checkpoint: { name: string; stamps: Uint32Array } | undefined;
+  #lastNumber = 0;
+
+  get contents(): Contents {
+    return this.history.present.contents;
+  }
+
+  get up(): string[] {
+    return HOSTS.filter((host) => host !== this.down);
+  }
+
+  get others(): string[] {
+    return this.up.filter((host) => host !== this.owner);
+  }
+
+  get hasOwner(): boolean {
+    return this.id !== undefined && this.down !== this.owner;
+  }
+
+  /** The hosts that have to get recovery points now. */
+  get receivers(): string[] {
+    return this.hasOwner ? this.others.filter((host) => this.replicas.has(host)) : [];
+  }
+
+  disk(name: string | undefined): Disk | undefined {
+    return this.disks.find((disk) => disk.name === name);
+  }
+
+  /** Returns a number that no stamp and no file of this week has. */
+  nextNumber(): number {
+    return ++this.#lastNumber;
+  }
+
+  /** Notes that a disk has got these blocks, or is gone, at some time between `sinceMs` and now. */
+  changed(disk: string, stamps: Uint32Array | undefined, sinceMs: number): void {
+    const contents = new Map(this.contents);
+    if (stamps === undefined) contents.delete(disk);
+    else contents.set(disk, stamps);
+    this.history.wrote(contents, sinceMs);
+  }
+
+  /** Notes that the VM's QEMU has ended. */
+  ended(): void {
+    this.isRunning = false;
+    this.job = undefined;
+  }
+
+  /** If the VM's new host had a replica, the former host takes its place. */
+  movedTo(host: string): void {
+    if (this.replicas.delete(host)) this.replicas.add(this.owner);
+    this.owner = host;
+    this.checkpoint = undefined;
+  }
+}

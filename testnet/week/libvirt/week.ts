@@ -1,0 +1,118 @@
+/** One week of a libvirt VM: carries out steps that a seed draws or a list names, and checks everything after each. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { Dice } from "../dice.ts";
+import { Fault } from "../fault.ts";
+import { HOSTS } from "../model.ts";
+import { lineOf, OWNER, type Step, step, verbOf } from "../steps.ts";
+import type { Output } from "../terminal.ts";
+import type { Done, Outcome, Plan } from "../week.ts";
+import { BACKUP_ACTIONS } from "./actions/backups.ts";
+import { DISK_ACTIONS } from "./actions/disks.ts";
+import { HOST_ACTIONS } from "./actions/hosts.ts";
+import { OTHER_BACKUP_ACTIONS } from "./actions/other-backups.ts";
+import { VM_ACTIONS } from "./actions/vm.ts";
+import { checkPlace, checkPoints, checkVm } from "./checks.ts";
+import { type Model, NAME } from "./model.ts";
+import { DURING, MOMENTS, splitMoment } from "./moments.ts";
+import type { Action, Operator } from "./operator.ts";
+
+const ACTIONS: readonly Action[] = [
+  ...VM_ACTIONS,
+  ...BACKUP_ACTIONS,
+  ...HOST_ACTIONS,
+  ...DISK_ACTIONS,
+  ...OTHER_BACKUP_ACTIONS,
+];
+
+/** The last steps of a drawn week. The reboot shows whether libvirt's definition has the guest's writes. */
+const ENDING: readonly string[] = [
+  `virsh blockjob ${NAME} --pivot`,
+  `virsh domjobabort ${NAME}`,
+  "wait for points",
+  "reboot guest",
+];
+const DRAWS_MAX = 200;
+
+export async function runWeek(operator: Operator, plan: Plan): Promise<Outcome> {
+  const { model } = operator;
+  const done: Done[] = [];
+  let fault: Fault | undefined;
+  try {
+    for (const given of "steps" in plan ? plan.steps : drawn(model, plan)) {
+      const typed = resolved(model, given);
+      // Shrinking may have removed a step that this one needs.
+      if (!isPossible(model, typed)) continue;
+      const entry: Done = { step: given, typed, code: 0, isRemedy: false };
+      done.push(entry);
+      entry.code = (await take(operator, typed))?.code ?? 0;
+    }
+  } catch (error) {
+    fault = error instanceof Fault ? error : new Fault("broken", messageOf(error));
+    operator.note(`FAULT ${fault.kind}: ${error instanceof Error ? error.stack : fault.message}`);
+  }
+  return { done, ...(fault && { fault }), transcript: `${operator.transcript.join("\n")}\n` };
+}
+
+/** Draws each step when the last one is done. */
+function* drawn(model: Model, { seed, length, without }: Extract<Plan, { seed: number }>): Generator<Step> {
+  const dice = new Dice(`libvirt ${seed}`);
+  // Each seed has its own favourites, so that some weeks repeat a few actions often.
+  const tastes = new Map(ACTIONS.map((action) => [action, dice.pick([0.2, 1, 1, 3])]));
+  const wanted = ACTIONS.filter(({ verb }) => !without.includes(verb.split(" ").at(-1)!));
+  for (let index = 0; index < length; index++) {
+    const own = new Dice(`libvirt ${seed} ${index}`);
+    for (let left = DRAWS_MAX; left > 0; left--) {
+      const action = own.weighted(wanted, (each) => tastes.get(each)! * each.weight(model));
+      const { host, words } = action.draw(model, own);
+      const moment =
+        action.moments !== undefined && own.chance(0.5) ? [DURING, own.pick(action.moments)] : [];
+      const next = { host, words: [...words, ...moment] };
+      if (!isPossible(model, resolved(model, next))) continue;
+      yield next;
+      break;
+    }
+  }
+  for (const text of ENDING) yield step(OWNER, text);
+}
+
+async function take(operator: Operator, typed: Step): Promise<Output | undefined> {
+  const { model, guest } = operator;
+  const { step: plain, moment } = splitMoment(typed);
+  const end = moment === undefined ? undefined : await MOMENTS[moment]!.hold(operator);
+  await guest.write();
+  operator.note(`--- ${lineOf(typed)} (after write ${model.history.present.number})`);
+  const output = await actionOf(plain)!.run(operator, plain);
+  if (end !== undefined) {
+    await checkVm(operator);
+    await guest.write();
+    await end();
+  }
+  await checkPlace(operator);
+  await checkVm(operator);
+  await checkPoints(operator);
+  return output;
+}
+
+function resolved({ owner }: Model, given: Step): Step {
+  return given.host === OWNER ? { ...given, host: owner } : given;
+}
+
+function isPossible(model: Model, typed: Step): boolean {
+  const { step: plain, moment } = splitMoment(typed);
+  if (moment !== undefined && !(model.isRunning && MOMENTS[moment]!.isPossible(model))) return false;
+  return actionOf(plain)?.isPossible(model, plain) ?? false;
+}
+
+function actionOf(typed: Step): Action | undefined {
+  return ACTIONS.find(({ verb }) => verb === verbOf(typed));
+}
+
+/** Throws for a step of a list that no week could carry out. */
+export function checkLibvirtStep(given: Step): void {
+  const { moment } = splitMoment(given);
+  const action = actionOf(given);
+  const isKnown = action !== undefined && (moment === undefined || action.moments?.includes(moment));
+  if (!isKnown || ![OWNER, ...HOSTS].includes(given.host))
+    throw new Error(`"${lineOf(given)}" names no known host, action and moment`);
+}
