@@ -55,6 +55,8 @@ export type HostPaths = {
   undoLog(domain: string, vbd: string, name: string): string;
   /** The file with the memory of a VM that has left this host. */
   keptMemory(domain: string): string;
+  /** The note that says which files the VM's guest uses. */
+  guestFiles(domain: string): string;
 };
 
 export function hostPaths(dataDir: string): HostPaths {
@@ -85,6 +87,7 @@ export function hostPaths(dataDir: string): HostPaths {
     asideFile: (domain, vbd) => join(domainFolder(domain), `${vbd}.cut`),
     undoLog: (domain, vbd, name) => join(domainFolder(domain), `${vbd}.undo-${name}`),
     keptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
+    guestFiles: (domain) => join(dataDir, "run", "files", `${domain}.json`),
   };
 }
 

@@ -31,8 +31,10 @@ import type { XenHypervisorOptions } from "../hypervisors/xen/xen-hypervisor.ts"
 import { XenHypervisor } from "../hypervisors/xen/xen-hypervisor.ts";
 import { qdisksOf } from "../hypervisors/xen/xen-qdisks.ts";
 import type { Log } from "../system/log.ts";
+import type { GuestBond } from "./attachment/attachment.ts";
 import { DmAttachment } from "./attachment/dm/dm-attachment.ts";
 import { NbdAttachment } from "./attachment/nbd-attachment.ts";
+import { guardedHolding } from "./attachment/qmp/guarded-holding.ts";
 import { libvirtHolding } from "./attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "./attachment/qmp/qmp-attachment.ts";
 import type { HostVbdsDeps } from "./domains/host-vbds.ts";
@@ -155,26 +157,37 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
         ...windowOptions(domain.id, deps),
         socketFolder: paths.runDir,
         qmpPath: uuid,
-        connections: { acquire: (path) => acquireHere(qmp, path, arriving) },
-        holding: libvirtHolding({
-          vbds,
-          generation,
-          sockets: () => sockets.of(uuid),
-          formats: async () => formatOptionsIn(await libvirt.xml(uuid)),
-        }),
+        connections: { acquire: (path) => acquireHere(qmp, path, { arriving, guest: options.guest }) },
+        holding: guardedHolding(
+          options.guest,
+          libvirtHolding({
+            vbds,
+            generation,
+            sockets: () => sockets.of(uuid),
+            formats: async () => formatOptionsIn(await libvirt.xml(uuid)),
+          }),
+        ),
       });
     },
   };
 }
 
-/** Connects to a libvirt domain's QEMU. Reports it as absent while the VM arrives: libvirt takes no commands then. */
+/**
+ * Connects to a libvirt domain's QEMU. Reports it as absent while the VM arrives, because libvirt takes no commands then,
+ * and if the open disks are those of an earlier guest.
+ */
 async function acquireHere(
   qmp: LibvirtConnections,
   path: string,
-  arriving: ReadonlyMap<string, unknown>,
+  { arriving, guest }: { arriving: ReadonlyMap<string, unknown>; guest: GuestBond | undefined },
 ): Promise<QmpLease> {
-  if (!arriving.has(path)) return qmp.acquire(path);
-  throw new QmpError({ code: "QMP_UNREACHABLE", path, reason: "the domain is arriving", isAbsent: true });
+  const absent = (reason: string): QmpError =>
+    new QmpError({ code: "QMP_UNREACHABLE", path, reason, isAbsent: true });
+  if (arriving.has(path)) throw absent("the domain is arriving");
+  const lease = await qmp.acquire(path);
+  if (guest?.admit() !== false) return lease;
+  lease.release();
+  throw absent("its guest has ended");
 }
 
 /**

@@ -36,7 +36,7 @@ import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
 import { claiming } from "./domains/claiming-hypervisor.ts";
 import { noteEnd, watchGuestEnds } from "./domains/guest-end.ts";
-import { watchGuestStarts } from "./domains/guest-start.ts";
+import { GuestStarts } from "./domains/guest-start.ts";
 import { refuseGuestsLeftBehind } from "./domains/guests-left-behind.ts";
 import { HostDomains, type HostDomainsDeps } from "./domains/host-domains.ts";
 import { KeptMemory } from "./domains/kept-memory.ts";
@@ -118,6 +118,7 @@ type DomainDeps = {
   courier: Seeding;
   readers: Readers;
   restores: Restores;
+  starts: GuestStarts;
 };
 
 async function main(): Promise<void> {
@@ -264,7 +265,10 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     points,
   });
   watchers.push((domain) => void Promise.all([protections.changed(domain), points.changed(domain)]));
+  const starts = new GuestStarts({ ...host, hypervisors, domains, migrations });
+  watchers.push((domain) => starts.changed(domain));
   return {
+    starts,
     exports,
     exported,
     hypervisors,
@@ -294,7 +298,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
 function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide {
   const { domains, migrations, protections, points, network, exported, keptMemory } = deps;
   const stopMakingRoom = keptMemory.watch(HARVEST_EVERY_MS);
-  const stopLooking = [watchGuestEnds(deps), watchGuestStarts(deps)];
+  const stopLooking = [watchGuestEnds(deps), () => deps.starts.stop()];
   const stopMeasuring = watchSizes(deps, HARVEST_EVERY_MS);
   return {
     domains: new DomainService({ ...deps, qemuExecutable: config.qemu.executable }),
@@ -348,6 +352,7 @@ async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migra
   await domains.openOwned();
   await migrations.start();
   deps.leases.vbdsAreOpen();
+  deps.starts.start();
   await protections.start();
   await deps.readers.start();
 }

@@ -319,6 +319,12 @@ const REFUSALS = {
         ? `enlarge ${vbd} to ${sizeBytes} bytes again, and restore the lost part from a backup or a replica`
         : "run this again: Sojourn then uses the new size",
   ),
+  VBD_REPLACED: entry<{ domain: string; path: string; uses: string; remedy: string }>(
+    1,
+    "The file of a running VM's disk was deleted, renamed or replaced.",
+    ({ domain, path, uses }) => `${path} is no longer the disk of ${domain}: its guest uses ${uses}`,
+    ({ remedy }) => remedy,
+  ),
   VBD_DEVICE_SMALL: entry<{
     domain: string;
     vbd: string;

@@ -262,6 +262,13 @@ export interface Manager {
   readonly overlays: ManagedOverlays;
   /** Returns the UUID by which the manager knows the VM. */
   uuidOf(config: string): string;
+  /** Returns the process of the VM's guest; undefined if it has none that can be seen. */
+  processOf(config: string): { pid: number; startTime: string } | undefined;
+  /**
+   * Calls `changed` when a guest has started or ended, until the signal is aborted. Without a `uuid`, that may have
+   * happened to any guest.
+   */
+  watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void;
   /** Returns the memory that these settings give a VM. The manager can change it. */
   memoryBytesOf(config: string): number | undefined;
   /** Returns how much of that memory is in huge pages, which the kernel does not count as free memory. */

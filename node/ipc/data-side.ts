@@ -139,6 +139,8 @@ export type DomainReport = {
   incoming?: DestinationState["phase"];
   /** Disks whose writes wait because a file system is full. */
   fullDisks?: readonly FullDisk[];
+  /** Set while a disk's path does not lead to the file that the guest uses. */
+  replacedDisk?: { says: string; remedy: string };
   /** The reason why some of the guest's writes may not have been noticed; absent if all were. */
   untrusted?: string;
   /** The guest's process will end when the guest reboots, because an earlier version of Sojourn has moved it here. */

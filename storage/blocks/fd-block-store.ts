@@ -12,6 +12,7 @@ import { closeSync } from "node:fs";
 import { setImmediate } from "node:timers/promises";
 import { isDiskFull, StorageError, storageErrorOf } from "../errors.ts";
 import { fdatasyncLater, readFully, writeFully } from "../files/byte-file.ts";
+import { fileIdOf } from "../files/held-file.ts";
 import { FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, linuxCalls, SystemCallError } from "../files/linux.ts";
 import { sizeOfDescriptor } from "../files/path-size.ts";
 import { SharedSync } from "../files/shared-sync.ts";
@@ -36,10 +37,12 @@ export type FdBlockStoreOptions = {
 export type ByteRange = { offset: number; length: number };
 
 export abstract class FdBlockStore implements BlockStore {
+  abstract readonly path: string;
   #sizeBytes: number;
   readonly #readOnly: boolean;
   readonly #allocationUnitBytes: number;
   #fd: number;
+  readonly #fileId: string | undefined;
   #closing: Promise<void> | undefined;
   readonly #inFlight = new Set<Promise<unknown>>();
   /** `fallocate` modes that this file system or device refused. */
@@ -53,6 +56,7 @@ export abstract class FdBlockStore implements BlockStore {
 
   constructor(options: FdBlockStoreOptions) {
     this.#fd = options.fd;
+    this.#fileId = fileIdOf(this.link);
     this.#sizeBytes = options.sizeBytes;
     this.#readOnly = options.readOnly;
     this.#allocationUnitBytes = options.allocationUnitBytes;
@@ -60,6 +64,16 @@ export abstract class FdBlockStore implements BlockStore {
 
   get sizeBytes(): number {
     return this.#sizeBytes;
+  }
+
+  /** Leads to the store's file even if that is deleted, until the store is closed. */
+  get link(): string {
+    return `/proc/self/fd/${this.openFd("link")}`;
+  }
+
+  /** True if `path` leads to the file or device that this store has open, or had when it was closed. */
+  isAt(path: string): boolean {
+    return fileIdOf(path) === this.#fileId;
   }
 
   /**

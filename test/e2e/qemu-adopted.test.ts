@@ -2,7 +2,7 @@
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, mkdir } from "node:fs/promises";
+import { copyFile, mkdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
@@ -109,6 +109,14 @@ describe.skipIf(!CAN_RUN_QEMU)("when a running QEMU of another program becomes a
   function consoleOn(host: ClusterHost, domain: string): string {
     return join(host.runDir, domain, "console.log");
   }
+
+  test("it is refused if its disk's file was replaced after its start", async () => {
+    const started = await startTheirs("libvirt-1-format");
+    await rm(started.disk);
+    await copyFile(join(stage.folder, "image"), started.disk);
+    await expect(adopt(started)).rejects.toThrow("was replaced after its QEMU had opened it");
+    await works(started.folder.consoleLogPath);
+  });
 
   test("the adopted QEMU can migrate, and can be stopped and started at the destination", async () => {
     const { alpha, beta } = stage;

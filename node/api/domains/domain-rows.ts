@@ -121,6 +121,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(migration !== undefined && { migration }),
     ...(seen?.restarting && { restarting: true }),
     ...(seen?.waitsForDisk && { waitsForDisk: true }),
+    ...(isMine && seen?.replacedDisk && { replacedDisk: seen.replacedDisk }),
     ...(seen?.fullDisks && { fullDisks: seen.fullDisks }),
     ...(isMine && seen?.untrusted !== undefined && { untrusted: seen.untrusted }),
     ...older,

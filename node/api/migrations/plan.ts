@@ -3,6 +3,7 @@
  * would refuse.
  */
 
+import { existsSync } from "node:fs";
 import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
@@ -65,7 +66,11 @@ export async function plan(
   const candidate = {
     domain: { id, name, hypervisor, memoryBytes, config: withoutSecrets({ hypervisor, config }), vbds },
     generation,
-    bytesNeeded: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
+    // A running guest may use a deleted file.
+    bytesNeeded: files.reduce(
+      (sum, { path, sizeBytes }) => sum + (existsSync(path) ? occupiedBytes(path) : sizeBytes),
+      0,
+    ),
   };
   const differencesAt = await differencesOf(deps, id);
   const protections = await metadata.protections.list(id);

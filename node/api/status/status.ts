@@ -133,6 +133,19 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
           "stop one of the two, and the guests on its machine. If the copy is to be a host of its own, move host.key out of its data folder, and `sojourn join` there",
       };
     }),
+  ({ domains }) =>
+    domains.flatMap(({ name, hostName, replacedDisk }) => {
+      if (replacedDisk === undefined) return [];
+      const { says, remedy } = replacedDisk;
+      return {
+        code: "DISK_REPLACED",
+        isUrgent: true,
+        domain: name,
+        host: hostName,
+        says: `On ${hostName}, ${says}`,
+        remedy,
+      };
+    }),
   olderStates,
   newerCopies,
   stuckRestarts,

@@ -72,6 +72,12 @@ export const DomainRow = z.strictObject({
     "the VM restarts by itself; only its voters and the hosts with a copy report this",
   ).exactOptional(),
   migration: MigrationSummary.exactOptional(),
+  replacedDisk: z
+    .object({ says: z.string(), remedy: z.string() })
+    .describe(
+      "a disk's path no longer leads to the file that the guest uses; only the VM's own host reports this",
+    )
+    .exactOptional(),
   fullDisks: z
     .array(FullDisk)
     .readonly()

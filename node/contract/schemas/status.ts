@@ -13,6 +13,7 @@ export const WantCode = z.enum([
   "HTTP_PORT_TAKEN",
   "DOMAIN_IN_DOUBT",
   "DOMAIN_CRASHED",
+  "DISK_REPLACED",
   "HOST_SILENT",
   "MIGRATION_FAILED",
   "MIGRATION_STUCK",

@@ -67,6 +67,16 @@ export interface Copies {
 
 export type ArrivedBlocks = { runs: readonly BlockRun[]; zeroes: readonly BlockRun[]; data: Uint8Array };
 
+/** Ties open disks to one guest, where another program can end that guest and start the next. */
+export interface GuestBond {
+  /** True if the guest has ended. Its successor may have other files, and its writes are not tracked. */
+  readonly isOutdated: boolean;
+  /** Call this after connecting to the VM's QEMU. Returns false if the disks do not belong to that process. */
+  admit(): boolean;
+  /** Throws VBD_REPLACED if a disk's path no longer leads to the guest's file. */
+  refuseDisplaced(): void;
+}
+
 export interface Attachment extends Copies {
   /**
    * The number of the VM's present generation. A new generation begins each time that the VM changes hosts. All writes
@@ -81,6 +91,8 @@ export interface Attachment extends Copies {
   readonly isNative?: boolean;
   /** Absent if this attachment cannot take points (snapshots of all disks at one moment). */
   readonly points?: PointAccess;
+  /** Throws if the disks may have got another guest. Absent if that cannot happen: see `GuestBond`. */
+  refuseOutdated?(): void;
   /**
    * Switches to NBD mode: when this resolves, all I/O of the VM goes through our exports. Needed before `startRounds`,
    * and before the VM is ended, so that all its writes are known. Throws VBD_RESIZED if a disk has another size than

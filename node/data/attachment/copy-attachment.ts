@@ -13,6 +13,7 @@ import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
+import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
 import { writeBlocks } from "../transfer/copy.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
@@ -21,25 +22,30 @@ import { BulkData } from "./bulk-data.ts";
  * `isQcow2`: the file is a qcow2 image, and may be shorter than `sizeBytes`. `layer`: the name of its backing file.
  * `withFormats` sets both.
  */
-export type CopyFile = { path: string; sizeBytes: number; isQcow2?: true; layer?: string };
+export type CopyFile = NamedFile & { sizeBytes: number; isQcow2?: true; layer?: string };
 /**
  * Called before received blocks are written, with their size in bytes. If the promise rejects, the blocks are not
  * written.
  */
 type Arriving = (bytes: number) => Promise<void>;
 
-/** Opens the file or device at `path`. Fails if its size differs from `sizeBytes`. */
-export function openCopy(
-  { path, sizeBytes, isQcow2, layer }: CopyFile,
-  { readOnly = false } = {},
-): FdBlockStore {
+/** Opens the held file or device, or else the one at `path`. Fails if its size differs from `sizeBytes`. */
+export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStore {
+  const store = openAt(usedPath(file), file, readOnly);
+  if (file.held === undefined || store.isAt(file.held.link)) return store;
+  // The file was replaced just now.
+  void store.close();
+  return openAt(file.held.link, file, readOnly);
+}
+
+function openAt(path: string, { sizeBytes, isQcow2, layer }: CopyFile, readOnly: boolean): FdBlockStore {
   if (isQcow2) return Qcow2FileStore.open(path, { sizeBytes, readOnly, layer });
   const Store = statSync(path).isBlockDevice() ? DeviceBlockStore : FileBlockStore;
   return Store.open(path, { sizeBytes, readOnly });
 }
 
 export class CopyAttachment implements Copies {
-  readonly #stores: readonly BlockStore[];
+  readonly #stores: readonly FdBlockStore[];
   readonly #unflushed: readonly UnflushedBlocks[];
   readonly #bulk: readonly BulkData[];
   readonly #arriving: Arriving | undefined;
@@ -60,6 +66,16 @@ export class CopyAttachment implements Copies {
 
   store(vbd: VbdIndex): BlockStore {
     return this.#stores[vbd]!;
+  }
+
+  /** Per disk: a path that leads to the open copy, whatever has happened to its name. */
+  get links(): readonly string[] {
+    return this.#stores.map(({ link }) => link);
+  }
+
+  /** The path of a copy that another program has deleted or replaced; undefined if there is none. */
+  get displaced(): string | undefined {
+    return this.#stores.find((store) => !store.isAt(store.path))?.path;
   }
 
   async arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {

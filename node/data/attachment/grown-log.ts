@@ -7,11 +7,12 @@ import { existsSync, renameSync, rmSync } from "node:fs";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import { FdByteFile, syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import type { WritesSince } from "./writes-since.ts";
 
-type Vbd = { path: string; sizeBytes: number; isQcow2?: true; dirtyLogPath: string };
+type Vbd = NamedFile & { sizeBytes: number; isQcow2?: true; dirtyLogPath: string };
 
 /**
  * Enlarges the set of blocks written since the last recovery point to `sizeBytes`; `vbd` has the old size. New blocks
@@ -24,7 +25,7 @@ export function growWritesSince(
 ): void {
   if (since === undefined || sizeBytes === vbd.sizeBytes) return;
   const start = Math.floor(vbd.sizeBytes / BLOCK_SIZE_BYTES);
-  const end = blockCountOf(Math.min(sizeOfPath(vbd.path), sizeBytes));
+  const end = blockCountOf(Math.min(sizeOfPath(usedPath(vbd)), sizeBytes));
   if (vbd.isQcow2) since.grow(index, blockCountOf(sizeBytes), { start, count: Math.max(0, end - start) });
   else since.lose();
 }

@@ -7,6 +7,7 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import { usedPath } from "../../../storage/files/held-file.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -70,7 +71,7 @@ export async function growNative(
 ): Promise<void> {
   for (const [index, vbd] of vbds.entries()) {
     const sizeBytes = sizesBytes[index]!;
-    if (vbd.isQcow2) await growQcow2Log(vbd, { sizeBytes, generation, bootId });
+    if (vbd.isQcow2) await growQcow2Log({ ...vbd, path: usedPath(vbd) }, { sizeBytes, generation, bootId });
     growWritesSince(since, vbd, { index, sizeBytes });
     vbd.sizeBytes = sizeBytes;
   }
@@ -78,8 +79,9 @@ export async function growNative(
 
 /** Throws VBD_RESIZED if a disk's size differs from the recorded one: our bitmaps would not match its blocks. */
 export function refuseResized(vbds: readonly NbdVbd[]): void {
-  for (const { name, path, sizeBytes, isQcow2 } of vbds) {
-    const foundBytes = sizeOfPath(path);
+  for (const vbd of vbds) {
+    const { name, path, sizeBytes, isQcow2 } = vbd;
+    const foundBytes = sizeOfPath(usedPath(vbd));
     if (isQcow2 ? foundBytes > sizeBytes : foundBytes !== sizeBytes)
       throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
   }

@@ -21,6 +21,7 @@ import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 import { SpaceWaitingStore } from "../../../storage/blocks/space-waiting-store.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
+import { type HeldFile, usedPath } from "../../../storage/files/held-file.ts";
 import type { DirtyLogOptions } from "../../../storage/logs/dirty-log.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import { MissingBlockStore } from "../../../storage/logs/missing-block-store.ts";
@@ -29,7 +30,14 @@ import { TrackedBlockStore } from "../../../storage/logs/tracked-block-store.ts"
 import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import type { MetadataContext } from "../../../storage/nbd/metadata-contexts.ts";
 import { type Clock, systemClock } from "../../system/clock.ts";
-import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
+import type {
+  ArrivalCounts,
+  ArrivedBlocks,
+  Attachment,
+  FencedWrites,
+  GuestBond,
+  WrittenBlocks,
+} from "./attachment.ts";
 import { openCopy } from "./copy-attachment.ts";
 import { DomainCut, type PointAccess } from "./domain-cut.ts";
 import { growWritesSince } from "./grown-log.ts";
@@ -39,7 +47,9 @@ import type { WritesSince } from "./writes-since.ts";
 
 export type NbdVbd = {
   name: string;
+  /** Only a name: it may lead to another file by now. Use `openCopy` or `usedPath` to reach the disk. */
   path: string;
+  held?: HeldFile;
   /**
    * The disk's size. Only an attachment's `grow` changes it. All users of the disk share this object, so they see the
    * new size.
@@ -59,6 +69,7 @@ export type NbdAttachmentOptions = {
   generation: Generation;
   bootId: string;
   exports: ExportRegistry;
+  guest?: GuestBond;
   /** The clock by which the VM's writes are slowed. */
   clock?: Clock;
   /**
@@ -287,8 +298,10 @@ export class NbdAttachment implements Attachment {
     const reason = "its domain ended by itself, and another process may have written to it since";
     const changed = new Set<Stack>();
     for (const stack of this.#stacks) {
-      if ((await lastChangeOf(stack.vbd.path)) !== stack.asOpened) changed.add(stack);
+      if ((await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);
     }
+    // Also for a disk that is untrusted already: a recovery point or a backup may have compared it since.
+    if (changed.size > 0) this.#since?.lose();
     await this.distrust(reason, (stack) => stack.untrusted === undefined && changed.has(stack));
   }
 
@@ -429,7 +442,7 @@ async function openStack(
   const landed = (start: number, count: number): void => since?.add(index, start, count);
   const blockCount = blockCountOf(vbd.sizeBytes);
   const file = openCopy(vbd);
-  const asOpened = await lastChangeOf(vbd.path);
+  const asOpened = await lastChangeOf(usedPath(vbd));
   // A guest that has just arrived writes to many places of its disks at first. Mark the whole disk as being written in
   // the log now, so that these writes do not have to wait for the log.
   const coversAll = incoming !== undefined;

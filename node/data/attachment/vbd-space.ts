@@ -6,6 +6,7 @@
 
 import type { Generation } from "../../../protocol/units.ts";
 import { type AllocationProblem, allocateInFull } from "../../../storage/files/full-allocation.ts";
+import { usedPath } from "../../../storage/files/held-file.ts";
 import type { Log } from "../../system/log.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { NbdAttachment, NbdVbd } from "./nbd-attachment.ts";
@@ -37,7 +38,8 @@ export class VbdSpace {
     await window.keepSpace(true);
     let problem: AllocationProblem | undefined;
     try {
-      problem = await allocateInFull(vbds, mayGoOn);
+      const files = vbds.map((vbd) => ({ ...vbd, path: usedPath(vbd) }));
+      problem = await allocateInFull(files, mayGoOn);
     } catch (error) {
       await window.keepSpace(false);
       throw error;

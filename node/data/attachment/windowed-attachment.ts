@@ -135,6 +135,10 @@ export abstract class WindowedAttachment implements Attachment {
     });
   }
 
+  refuseOutdated(): void {
+    if (this.#options.guest?.isOutdated) throw new Error("its guest ended");
+  }
+
   harvest(): Promise<void> {
     return this.exclusive(() => this.#harvest());
   }
@@ -379,6 +383,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   async fence(): Promise<FencedWrites> {
+    this.refuseOutdated();
     this.#isFenced = true;
     return this.window().fence();
   }

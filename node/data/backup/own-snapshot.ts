@@ -40,7 +40,12 @@ export function cutInstant(
       try {
         signal.throwIfAborted();
         signal.addEventListener("abort", () => void request.onEnd(messageOf(signal.reason)), { once: true });
-        taken.resolve({ ...contentsOf(snapshot, domain), ...marked, close });
+        taken.resolve({
+          ...contentsOf(snapshot, domain),
+          ...marked,
+          refuseChanged: disks.refuseChanged,
+          close,
+        });
         await closing.promise;
       } finally {
         await snapshot.end();

@@ -88,7 +88,9 @@ async function endMigration(id: string, { metadata, domains, migrations }: Guest
   const record = outgoing && (await metadata.domains.get(id));
   if (outgoing === undefined || outgoing.isOff || record === undefined) return;
   const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(id);
-  if (isSilent || !isOff(state)) return;
+  // The next guest may run already.
+  const hasEnded = domains.vbds.guestFiles(id)?.isOutdated || (!isSilent && isOff(state));
+  if (!hasEnded) return;
   outgoing.guestEnded();
   await outgoing.settled;
 }
@@ -107,8 +109,9 @@ async function note(
   if (isSilent) return false;
   if (!isOff(state)) return true;
   if (migrations.outgoing(id) !== undefined) return false;
-  // The VM has no open disks, so its guest failed to start and its record is being removed. Do not note an end.
-  if (domains.vbds.attachment(id) === undefined) return true;
+  // Leave a VM whose disks are not open yet to the checks at the daemon's start, or to its migration.
+  const isEarly = !domains.startUp.haveBegun || migrations.incoming(id) !== undefined;
+  if (isEarly && domains.vbds.attachment(id) === undefined) return true;
   if (isRebooting) {
     if (migrations.incoming(id) !== undefined) return false;
     log.warn("a guest's reboot has ended its process: the domain is booted again", { domain: id });

@@ -29,12 +29,12 @@ import { HostLocks } from "./host-locks.ts";
 import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./host-vbds.ts";
 import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
 import { imagesAmong, newVbds, qcow2Among } from "./new-vbd.ts";
+import { fitToGuest } from "./present-guest.ts";
 import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
 import { StartUpChecks } from "./start-up-checks.ts";
 import { sharedFiles, twinsOf } from "./twins.ts";
-import { fitRecord } from "./vbd-growth.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
 export type HostDomainsDeps = HostVbdsDeps &
@@ -144,18 +144,19 @@ export class HostDomains {
       if (record.owner === self && !incoming.has(record.id)) await this.startUp.begin(record);
       else if (record.owner === NOBODY) await this.startUp.keepAway(record);
     }
+    this.startUp.haveBegun = true;
     this.#areOwnedOpen.resolve();
   }
 
   // The next methods handle disks that have grown.
 
   /**
-   * Detects disks that have grown, and returns the VM's updated record. Call it before you rely on a disk's size, and
-   * hold the VM's lock. Throws VBD_RESIZED if a disk has become smaller, and HYPERVISOR_FAILED if a running guest
-   * cannot be told the new size.
+   * Makes sure that the open disks are those of the VM's present guest, detects disks that have grown, and returns the
+   * VM's updated record. Call it before you use the disks, and hold the VM's lock. Throws VBD_REPLACED, VBD_RESIZED if a
+   * disk has become smaller, and HYPERVISOR_FAILED if a running guest cannot be told the new size.
    */
   fit(record: DomainRecord): Promise<DomainRecord> {
-    return fitRecord(this, this.#deps, record);
+    return fitToGuest(this, this.#deps, record);
   }
 
   /**
@@ -343,6 +344,7 @@ export class HostDomains {
       await attachment.beginWindow();
       if (isLeft) await attachment.distrustChanged();
       await boot(hypervisor, { record, spec: this.vbds.spec(record, vbds), attachment });
+      this.vbds.guestFiles(record.id)?.started();
     } catch (error) {
       await this.closeLeft(record).catch(() => undefined);
       throw error;

@@ -6,6 +6,7 @@
 
 import { existsSync } from "node:fs";
 import { dirname, join } from "node:path";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { assert, messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, layerName } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
@@ -13,6 +14,7 @@ import { blockCountOf } from "../../../protocol/units.ts";
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
 import { currentBootId } from "../../../storage/files/boot-id.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import { type HeldFile, usedPath } from "../../../storage/files/held-file.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -20,7 +22,7 @@ import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { LowerFile } from "../../hypervisors/backing-chain.ts";
-import { type DomainSpec, type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
+import { type DomainSpec, type Hypervisor, hasEnded, isOff } from "../../hypervisors/hypervisor.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import type { Attachment } from "../attachment/attachment.ts";
@@ -33,8 +35,9 @@ import {
 } from "../attachment/nbd-attachment.ts";
 import { WritesSince } from "../attachment/writes-since.ts";
 import { generationContexts } from "./generation-contexts.ts";
+import { type FilesOfDomain, GuestFiles, locate, locateNoted, removeNote } from "./guest-files.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
-import { changeOf, identifiedDurably } from "./vbd-identity.ts";
+import { changeOf, identifiedAsHeld } from "./vbd-identity.ts";
 
 export type HostVbdsDeps = {
   self: string;
@@ -56,6 +59,11 @@ export class HostVbds {
   readonly #attachments = new Map<string, Attachment>();
   readonly #late = new WeakMap<Attachment, LateContexts>();
   readonly #closedAs = new WeakMap<Attachment, readonly VbdRecord[]>();
+  readonly #files = new WeakMap<Attachment, GuestFiles>();
+  /** By VM: why its running guest's disks could not be opened, if a file is displaced. */
+  readonly #refusals = new Map<string, NodeError>();
+  /** By VM: why its disks were abandoned, until they are opened again. */
+  readonly #abandoned = new Map<string, string>();
   readonly bootId = currentBootId();
 
   constructor(deps: HostVbdsDeps) {
@@ -71,26 +79,76 @@ export class HostVbds {
     return this.#attachments.get(domain);
   }
 
-  /** Opens and exports the VM's disks. Throws NOT_OWNER if this host does not own the VM. */
+  /** Undefined while the VM's disks are closed. */
+  guestFiles(domain: string): GuestFiles | undefined {
+    const attachment = this.#attachments.get(domain);
+    return attachment && this.#files.get(attachment);
+  }
+
+  /** Returns VBD_REPLACED if a disk's path no longer leads to the file that the VM's guest uses. */
+  displacement(domain: string): NodeError | undefined {
+    const files = this.guestFiles(domain);
+    return files === undefined ? this.#refusals.get(domain) : files.displacement;
+  }
+
+  /** Opens and exports the VM's disks. Throws NOT_OWNER if this host does not own the VM, and VBD_REPLACED. */
   async open(record: DomainRecord, incoming?: NbdAttachmentOptions["incoming"]): Promise<Attachment> {
     this.#refuseForeign(record);
     const open = this.#attachments.get(record.id);
     if (open !== undefined) return open;
-    const options = incoming === undefined ? { doubts: await this.#doubtsOf(record) } : { incoming };
-    const attachment = await this.#export(record, options);
+    const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
+    const doubts = incoming === undefined ? await this.#doubtsOf(record) : undefined;
+    const options = { ...(doubts && { doubts }), ...(incoming && { incoming }) };
+    const attachment = await this.#notingRefusal(record, this.#export(record, options));
     this.#attachments.set(record.id, attachment);
+    this.#abandoned.delete(record.id);
     this.#logExported(record);
-    return attachment;
+    // The attachment was to learn from the guest's QEMU which writes it has missed. That may have ended too early.
+    const isLeftToGuest = hypervisor.manager !== undefined && doubts?.length === 0 && record.vbds.length > 0;
+    if (!isLeftToGuest || !hasEnded(await hypervisor.status(record.id))) return attachment;
+    await this.abandon(record, "its guest ended before its writes were tracked");
+    return this.open(record);
+  }
+
+  async #notingRefusal<T>({ id }: DomainRecord, work: Promise<T>): Promise<T> {
+    try {
+      const result = await work;
+      this.#refusals.delete(id);
+      return result;
+    } catch (error) {
+      if (error instanceof NodeError && error.code === "VBD_REPLACED") this.#refusals.set(id, error);
+      throw error;
+    }
+  }
+
+  /**
+   * Closes the disks, and durably counts all their blocks as written. So the next migration, recovery point and backup
+   * compare them. The caller holds the VM's lock.
+   */
+  async abandon(record: DomainRecord, reason: string): Promise<void> {
+    const { id, generation } = record;
+    this.#abandoned.set(id, reason);
+    await this.close(id);
+    for (const { name, sizeBytes } of record.vbds) {
+      const options = { generation, bootId: this.bootId, blockCount: blockCountOf(sizeBytes) };
+      const file = FdByteFile.open(this.#deps.paths.dirtyLog(id, name));
+      await (await DirtyLog.create(file, options, BlockBitmap.full(options.blockCount))).close({
+        clean: true,
+      });
+    }
   }
 
   /**
    * Per disk: why another process may have changed it since it was closed. Empty if the guest still has the disks open.
    */
   async #doubtsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
+    const abandoned = this.#abandoned.get(record.id);
+    if (abandoned !== undefined) return record.vbds.map(() => abandoned);
     const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
     const isManaged = hypervisor.manager !== undefined;
     const doubts = await Promise.all(
       withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
+        if (!existsSync(vbd.path)) return "it was deleted";
         // libvirt's QEMU opens an image before we can move it to our exports, so we miss what it writes then.
         const isMissed = isManaged && vbd.isQcow2 && readLayout(vbd.path)?.isWrittenAtOpen;
         return (await changeOf(vbd)) ?? (isMissed ? "QEMU writes to this image when it opens it" : undefined);
@@ -121,10 +179,20 @@ export class HostVbds {
 
   /**
    * Exports the disks of a VM that is about to arrive, and that this host does not own yet. The VM's writes wait until
-   * `takeOver` is called. If the VM does not come, the caller closes the returned attachment, which ends the exports.
+   * `takeOver` is called. If the VM does not come, the caller calls `unstage`, which ends the exports. `ways`: per disk,
+   * a path that leads to the file which has got the blocks.
    */
-  stage(record: DomainRecord, incoming: NbdAttachmentOptions["incoming"]): Promise<Attachment> {
-    return this.#export(record, { ...(incoming && { incoming }), held: true });
+  stage(
+    record: DomainRecord,
+    incoming: NbdAttachmentOptions["incoming"],
+    ways?: readonly string[],
+  ): Promise<Attachment> {
+    return this.#export(record, { ...(incoming && { incoming }), held: true }, ways);
+  }
+
+  async unstage(domain: string, staged: Attachment): Promise<void> {
+    removeNote(this.#deps.paths.guestFiles(domain));
+    await staged.close().finally(() => this.#files.get(staged)?.close());
   }
 
   /**
@@ -171,13 +239,20 @@ export class HostVbds {
   async #export(
     record: DomainRecord,
     options: Pick<NbdAttachmentOptions, "incoming" | "held" | "doubts">,
+    ways?: readonly string[],
   ): Promise<Attachment> {
     const { exports, metadata } = this.#deps;
     const vbds = await this.vbdsOf(record);
     const late: LateContexts = {};
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
-    const attachment = await this.#deps.attach(record, {
-      vbds: withFormats(record, vbds).map((vbd) => this.#nbdVbd(record, vbd)),
+    const domain = this.#filesOfDomain(record, vbds);
+    const files = new GuestFiles(domain, ways === undefined ? await locate(domain) : { ways });
+    const attaching = this.#deps.attach(record, {
+      vbds: withFormats(record, vbds).map((vbd, index) => ({
+        ...this.#nbdVbd(record, vbd),
+        held: files.held[index]!,
+      })),
+      guest: files,
       generation: record.generation,
       bootId: this.bootId,
       exports,
@@ -191,6 +266,12 @@ export class HostVbds {
         else this.#deps.log.info("writes that waited for space go on", about);
       },
     });
+    const attachment = await attaching.catch((error: unknown) => {
+      files.close();
+      throw error;
+    });
+    files.note();
+    this.#files.set(attachment, files);
     this.#late.set(attachment, late);
     // An identity (size, times and some hashes) shows whether a closed file has changed. These files are open for
     // writing now, so remove their stored identity. A new one is stored when they are closed cleanly.
@@ -200,9 +281,26 @@ export class HostVbds {
     return attachment;
   }
 
+  #filesOfDomain(record: DomainRecord, vbds: readonly VbdRecord[]): FilesOfDomain {
+    return {
+      record,
+      hypervisor: hypervisorOf(this.#deps, record.hypervisor),
+      paths: vbds.map(({ path }) => path),
+      notePath: this.#deps.paths.guestFiles(record.id),
+    };
+  }
+
   async close(domain: string): Promise<void> {
+    const files = this.guestFiles(domain);
+    // Keep the note of a displaced file, because the guest may run on.
+    if (files?.isDisplaced === false) removeNote(this.#deps.paths.guestFiles(domain));
+    await this.#closeAttachment(domain).finally(() => files?.close());
+  }
+
+  async #closeAttachment(domain: string): Promise<void> {
     const attachment = this.#attachments.get(domain);
     this.#attachments.delete(domain);
+    this.#refusals.delete(domain);
     await attachment?.close();
   }
 
@@ -237,21 +335,60 @@ export class HostVbds {
     });
   }
 
-  /** Returns the VM's disks with their formats, for `openCopy`. Do not store the result as disk records. */
+  /**
+   * Returns the VM's disks with their formats, for `openCopy`. The path of an open disk leads to its file, even if that
+   * is displaced. Do not store the result as disk records.
+   */
   async filesOf(record: Pick<DomainRecord, "id" | "vbds" | "config">): Promise<(VbdRecord & CopyFile)[]> {
-    return withFormats(record, await this.vbdsOf(record));
+    return withFormats(record, await this.vbdsOf(record)).map((vbd) => ({
+      ...vbd,
+      path: this.usedPathOf(vbd),
+    }));
   }
 
-  /** Closes the disks and stores the files' identity, by which a later migration recognises the replica. */
-  async identify(record: Pick<DomainRecord, "id" | "vbds"> & { config?: string }): Promise<VbdRecord[]> {
+  /** Returns a path that leads to the disk's file, even if that is open and displaced. */
+  usedPathOf({ domain, path }: Pick<VbdRecord, "domain" | "path">): string {
+    const held = this.guestFiles(domain)?.held.find((file) => file.path === path);
+    return held === undefined ? path : usedPath({ path, held });
+  }
+
+  /** Like `filesOf`, also for a running guest whose disks are not open here yet. Throws VBD_REPLACED. */
+  async guestsFilesOf(record: DomainRecord): Promise<(VbdRecord & CopyFile)[]> {
+    const files = await this.filesOf(record);
+    if (this.#attachments.has(record.id)) return files;
+    const { ways } = await this.#notingRefusal(record, locate(this.#filesOfDomain(record, files)));
+    return files.map((file, vbd) => ({ ...file, path: ways[vbd]! }));
+  }
+
+  /** Like `filesOf`, for a VM that an earlier daemon has handed over. Throws VBD_REPLACED. */
+  async leftFilesOf(record: DomainRecord): Promise<CopyFile[]> {
+    const files = await this.filesOf(record);
+    const ways = locateNoted(this.#filesOfDomain(record, files));
+    return files.map((file, vbd) => ({ ...file, path: ways[vbd]! }));
+  }
+
+  /**
+   * Closes the disks and stores the files' identity, by which a later migration recognises the replica. `held`: the
+   * files that the caller has used, if it has opened them itself.
+   */
+  async identify(
+    record: Pick<DomainRecord, "id" | "vbds"> & { config?: string },
+    held: readonly HeldFile[] = this.guestFiles(record.id)?.held ?? [],
+  ): Promise<VbdRecord[]> {
     const attachment = this.#attachments.get(record.id);
-    await this.close(record.id);
-    // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
-    // points.
-    await shortenClosed(await this.filesOf({ config: "", ...record }));
-    const vbds = await Promise.all((await this.vbdsOf(record)).map(identifiedDurably));
-    if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
-    return vbds;
+    const files = this.guestFiles(record.id);
+    try {
+      await this.#closeAttachment(record.id);
+      removeNote(this.#deps.paths.guestFiles(record.id));
+      // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
+      // points.
+      await shortenClosed(await this.filesOf({ config: "", ...record }));
+      const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identifiedAsHeld(vbd, held)));
+      if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
+      return vbds;
+    } finally {
+      files?.close();
+    }
   }
 
   /**
@@ -311,8 +448,12 @@ export class HostVbds {
     };
   }
 
+  /** Closes all disks, and keeps the notes for the next daemon. */
   async stopAll(): Promise<void> {
-    for (const domain of [...this.#attachments.keys()]) await this.close(domain);
+    for (const domain of this.attached) {
+      const files = this.guestFiles(domain);
+      await this.#closeAttachment(domain).finally(() => files?.close());
+    }
   }
 }
 

@@ -61,7 +61,7 @@ export async function removeDomain(
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
-  await rm(paths.keptMemory(id), { force: true });
+  for (const file of [paths.keptMemory(id), paths.guestFiles(id)]) await rm(file, { force: true });
   await removeUndoLogs(paths, id);
   for (const points of await setAsideFolders(paths, id)) await rm(points, { recursive: true, force: true });
   const aside = await readdir(folder).catch(() => []);

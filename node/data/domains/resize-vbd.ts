@@ -23,6 +23,7 @@ export async function resizeVbd(
 ): Promise<VbdRecord> {
   const before = find(await domains.vbds.vbdsOf(known), { domain: known.name, name });
   const record = await domains.fit(known);
+  domains.vbds.guestFiles(record.id)?.refuseDisplaced();
   const vbd = find(await domains.vbds.vbdsOf(record), { domain: known.name, name });
   if (qcow2Names(record).includes(name)) {
     const guestBytes = guestBytesOf(vbd);

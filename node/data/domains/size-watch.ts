@@ -55,11 +55,13 @@ async function lookAtSizes(
 
 /** Rejects if the file is missing; its next use reports that. */
 async function isResized(
-  { domain, name, path, sizeBytes }: VbdRecord,
+  vbd: VbdRecord,
   { metadata, domains }: Pick<SizeWatchDeps, "metadata" | "domains">,
 ): Promise<boolean> {
+  const { domain, name, sizeBytes } = vbd;
   const record = await metadata.domains.get(domain);
   if (record === undefined) return false;
+  const path = domains.vbds.usedPathOf(vbd);
   if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
   // A running `sojourn export` fails if the disk grows. So during one, grow the disk only once the file has outgrown
   // it.

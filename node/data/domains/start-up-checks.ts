@@ -26,6 +26,8 @@ type Domains = {
 const AGAIN_MS = 2_000;
 
 export class StartUpChecks {
+  /** True once `begin` has been called for all VMs. */
+  haveBegun = false;
   readonly #domains: Domains;
   readonly #deps: Deps;
   readonly #pending = new Set<string>();

@@ -21,7 +21,7 @@ import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { growQcow2Log } from "../attachment/grown-log.ts";
 import type { HostVbds, HostVbdsDeps } from "./host-vbds.ts";
-import { qcow2SizeOf, withFormats } from "./qcow2-vbds.ts";
+import { qcow2SizeOf } from "./qcow2-vbds.ts";
 import { readGenerationLog, storedEntries } from "./stored-log.ts";
 
 type Host = { vbds: HostVbds; hypervisor(kind: string): Hypervisor };
@@ -37,7 +37,7 @@ export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainReco
   const { id } = record;
   if (isMoving(id)) return record;
   const vbds = await host.vbds.vbdsOf(record);
-  const files = withFormats(record, vbds);
+  const files = await host.vbds.guestsFilesOf(record);
   const sizesBytes = measured(files);
   const fits = (vbd: { sizeBytes: number }, index: number): boolean => vbd.sizeBytes === sizesBytes[index];
   if (vbds.every(fits) && record.vbds.every(fits)) return record;

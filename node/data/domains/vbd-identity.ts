@@ -12,6 +12,7 @@ import {
   fingerprint,
   isUncountedAndAlike,
 } from "../../../storage/files/file-identity.ts";
+import type { HeldFile } from "../../../storage/files/held-file.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
 
 /**
@@ -37,6 +38,16 @@ export async function identifiedDurably(vbd: VbdRecord): Promise<VbdRecord> {
   await file?.sync().catch(() => undefined);
   await file?.close();
   return identified(vbd);
+}
+
+/**
+ * Like `identifiedDurably`, for the file that this host has used. If another one has taken its place, the next
+ * comparison notices that.
+ */
+export async function identifiedAsHeld(vbd: VbdRecord, held: readonly HeldFile[]): Promise<VbdRecord> {
+  const { path } = vbd;
+  const link = held.find((file) => file.path === path)?.link ?? path;
+  return { ...(await identifiedDurably({ ...vbd, path: link })), path };
 }
 
 /** Why the file's data may have changed since it was closed; undefined if it has not. */

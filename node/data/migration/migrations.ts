@@ -366,7 +366,7 @@ export class Migrations {
     const context = outgoingContext(layers?.isTooOld ? withoutFileLayers(domain) : domain, {
       migration,
       destination,
-      dataBytes: sum((await domains.vbds.vbdsOf(domain)).map(({ path }) => occupiedBytes(path))),
+      dataBytes: sum((await domains.vbds.filesOf(domain)).map(({ path }) => occupiedBytes(path))),
       log: await readGenerationLog(metadata, domain),
       replicas: replicas
         .filter(({ host, generation }) => host !== self && generation > 0)

@@ -8,6 +8,7 @@ import { existsSync } from "node:fs";
 import type { DomainDescription, Point } from "../../../protocol/messages.ts";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { nameOfPoint, stateAt } from "../../../protocol/points/messages.ts";
+import type { HeldFile } from "../../../storage/files/held-file.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
@@ -38,11 +39,15 @@ type Vbds = Pick<DomainDescription, "id" | "vbds">;
 type Left = NonNullable<NonNullable<PointRecord["arriving"]>["left"]>;
 export type WholeState = NonNullable<PointRecord["whole"]>;
 
-/** Returns the records which say that the replica is complete. The replica's files must be closed, and on disk. */
+/**
+ * Returns the records which say that the replica is complete. The replica's files must be closed, and on disk. `held`:
+ * see `HostVbds.identify`.
+ */
 export async function wholeCommit(
   { self, domains, clock }: Pick<CopyStateDeps, "self" | "domains" | "clock">,
   { id, vbds }: Vbds,
   { whole, ...record }: Pick<PointRecord, "source" | "state"> & { whole: WholeState },
+  held?: readonly HeldFile[],
 ): Promise<Commit> {
   const labelledAt = clock.wallMs();
   const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
@@ -53,7 +58,7 @@ export async function wholeCommit(
     ? { ...label, state: "whole" }
     : { ...label, state: "unknown", reason };
   return {
-    vbds: await domains.vbds.identify({ id, vbds: [...vbds] }),
+    vbds: await domains.vbds.identify({ id, vbds: [...vbds] }, held),
     replicas: [replica],
     point: { domain: id, labelledAt, ...record, whole },
   };

@@ -175,7 +175,7 @@ export class OutgoingPoint {
       });
       this.#talk = talk;
       bulk.onStall = (error) => talk.end(error);
-      const files = await domains.vbds.vbdsOf(domain);
+      const files = await domains.vbds.filesOf(domain);
       const accepted = await talk.begin({
         type: "begin",
         version: PROTOCOL_VERSION,

@@ -18,6 +18,7 @@ import {
   stateAt,
 } from "../../../protocol/points/messages.ts";
 import { digestsOf } from "../../../storage/blocks/digests.ts";
+import { type HeldFile, holdAll } from "../../../storage/files/held-file.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -80,6 +81,8 @@ export class PointReception {
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
   readonly #writer: ReplicaWriter;
+  /** The files that the blocks go to. */
+  #files: readonly HeldFile[] = [];
   /** The replica's record while the point arrives. */
   #arriving: PointRecord | undefined;
   #state = "";
@@ -133,7 +136,8 @@ export class PointReception {
     const { vbds, created } = await prepareFiles(this.#deps, domain, () =>
       this.#markGrowing(whole, undo, held),
     );
-    this.#writer.open(withFormats(domain, vbds));
+    this.#files = holdAll(vbds);
+    this.#writer.open(withFormats(domain, vbds).map((vbd, index) => ({ ...vbd, held: this.#files[index]! })));
     const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
     // With a damaged log the replica cannot go back any more, so it is treated like a new one.
     if (whole !== undefined && !(await this.#writer.openLogs(kept.logs, logs))) whole = undefined;
@@ -188,8 +192,12 @@ export class PointReception {
   }
 
   async close(): Promise<void> {
-    await this.#writer.close();
-    await this.#noteLeft();
+    try {
+      await this.#writer.close();
+      await this.#noteLeft();
+    } finally {
+      for (const file of this.#files) file.close();
+    }
     this.#deps.room.leave(this.#begin.migration);
   }
 
@@ -200,7 +208,7 @@ export class PointReception {
     const arriving = this.#arriving;
     if (arriving?.arriving === undefined) return;
     const { domains, metadata } = this.#deps;
-    const vbds = await domains.vbds.identify(this.#begin.domain);
+    const vbds = await domains.vbds.identify(this.#begin.domain, this.#files);
     const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
     if (left.length < vbds.length) return;
     await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
@@ -351,6 +359,16 @@ export class PointReception {
     this.#channel.abort(new Error(messageOf(error)));
   }
 
+  /** Fails the point if its blocks have gone to a file that is no longer the replica. The next point compares. */
+  async #refuseDisplaced(): Promise<void> {
+    const file = this.#files.find(({ isDisplaced }) => isDisplaced);
+    if (file === undefined) return;
+    const reason = `another program has deleted or replaced ${file.path}`;
+    const error = new NodeError("PEER_REFUSED", { host: this.#deps.hostName, reason });
+    await this.#failed(error);
+    throw error;
+  }
+
   async #complete({ generation, number, atMs }: Point): Promise<void> {
     const { faults, kept, log, beforeWhole } = this.#deps;
     const { domain } = this.#begin;
@@ -365,6 +383,7 @@ export class PointReception {
     }
     await this.#writer.flush();
     await faults.point("destination-point-before-whole");
+    await this.#refuseDisplaced();
     const changed = this.#writer.changed;
     await this.#writer.close();
     const point = { generation, number, atMs };
@@ -372,7 +391,7 @@ export class PointReception {
     const whole = { generation: generation - 1, point };
     const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };
     const logs = changed.map(({ population }, vbd) => ({ vbd: domain.vbds[vbd]!.name, blocks: population }));
-    await kept.advance(domain.id, await wholeCommit(this.#deps, domain, record), {
+    await kept.advance(domain.id, await wholeCommit(this.#deps, domain, record, this.#files), {
       newest: { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) },
       undo: arriving.undo,
       logs,

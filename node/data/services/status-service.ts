@@ -74,12 +74,15 @@ export class StatusService implements StatusSide {
     const incoming = migrations.incoming(id)?.phase;
     const attachment = domains.vbds.attachment(id);
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
+    const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
+    const replaced = hasGuest ? domains.vbds.displacement(id) : undefined;
     const isAsked = options.guest && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
     return {
       hypervisorState: state,
       ...(detail === undefined ? {} : { detail }),
       ...(isFull && { fullDisks }),
+      ...(replaced && { replacedDisk: { says: replaced.message, remedy: replaced.remedy ?? "" } }),
       ...(guest === undefined ? {} : { guest }),
       ...(outgoing === undefined ? {} : { outgoing }),
       ...(incoming === undefined ? {} : { incoming }),

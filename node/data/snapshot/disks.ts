@@ -34,7 +34,7 @@ export type Disks = {
   hold<T>(work: () => Promise<T>): Promise<T>;
   /** See `PointAccess.cut`. Only `takeSnapshot` calls this. */
   view(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DisksView>;
-  /** Rejects if a stopped VM was started, or its files were written to, since they were opened. */
+  /** Rejects if the VM may have got a new guest, or a stopped VM's files were written to, since they were opened. */
   refuseChanged(): Promise<void>;
   close(): Promise<void>;
 };
@@ -65,13 +65,14 @@ export function runningDisks(attachment: Attachment): Disks {
     hold: async (work) => {
       await points.begin();
       try {
+        attachment.refuseOutdated?.();
         return await work();
       } finally {
         await points.end();
       }
     },
     view: (blocks, asideOf) => points.cut(blocks, asideOf),
-    refuseChanged: async () => undefined,
+    refuseChanged: async () => attachment.refuseOutdated?.(),
     close: async () => undefined,
   };
   running.set(attachment, disks);

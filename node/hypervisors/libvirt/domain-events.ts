@@ -1,12 +1,14 @@
-/** Receives the events of one VM from libvirt. The VM need not exist yet. */
+/** Receives the events of VMs from libvirt. A VM need not exist yet. */
 
 import type { RpcConnection } from "./rpc-connection.ts";
 import { domainArgument, readDomainRef } from "./rpc-protocol.ts";
 import * as xdr from "./xdr.ts";
 
-/** libvirt's number for the class of life cycle events, and for the event "stopped" in it. */
+/** libvirt's number for the class of life cycle events, and for some events in it. */
 const LIFECYCLE = 0;
+const STARTED = 2;
 const STOPPED = 5;
+const CRASHED = 8;
 
 /** An event of QEMU, in the form of QMP. */
 export type MonitorEvent = {
@@ -38,6 +40,20 @@ export async function listenToDomain(
   const allEvents = xdr.optionalString(undefined);
   await connection.call("CONNECT_DOMAIN_MONITOR_EVENT_REGISTER", domain, allEvents, xdr.int(0));
   await connection.call("CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY", xdr.int(LIFECYCLE), domain);
+}
+
+/** Calls `changed` whenever the guest of any VM has started or ended, until the connection closes. */
+export async function listenToLifecycles(
+  connection: RpcConnection,
+  changed: (uuid: string) => void,
+): Promise<void> {
+  connection.on("event", (procedure, body) => {
+    if (procedure !== "DOMAIN_EVENT_CALLBACK_LIFECYCLE") return;
+    const [_registration, { uuid }, event] = [body.int(), readDomainRef(body), body.int()];
+    if ([STARTED, STOPPED, CRASHED].includes(event)) changed(uuid);
+  });
+  const allDomains = xdr.optional(undefined);
+  await connection.call("CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY", xdr.int(LIFECYCLE), allDomains);
 }
 
 function readMonitorEvent(body: xdr.XdrReader): MonitorEvent {

@@ -13,6 +13,7 @@ import { parseLibvirtConfig } from "./config.ts";
 import { isAbsent, type LibvirtConnections } from "./connections.ts";
 import { disksOf } from "./disks.ts";
 import { fingerprintOf, isDrive } from "./drives.ts";
+import { quietly } from "./guest-process.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
 import { attributeAt, changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlTree } from "./xml.ts";
@@ -185,13 +186,4 @@ function descriptorsOf(uuid: string): string[] {
   return folders.flatMap((folder) =>
     (quietly(() => readdirSync(folder)) ?? []).map((fd) => join(folder, fd)),
   );
-}
-
-/** Ignores errors: a process may end, or close a file, at any time. */
-function quietly<T>(read: () => T): T | undefined {
-  try {
-    return read();
-  } catch {
-    return undefined;
-  }
 }

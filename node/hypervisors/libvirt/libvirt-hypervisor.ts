@@ -8,7 +8,7 @@ import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
-import { DomainFolder } from "../domain-folder.ts";
+import { DomainFolder, type ProcessFile } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import { FramedIncomingMemory } from "../framed-memory.ts";
 import type { GuardedCap } from "../guarded-cap.ts";
@@ -47,6 +47,8 @@ import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { FrozenGuests } from "./frozen-guests.ts";
+import { qemuProcessOf } from "./guest-process.ts";
+import { watchGuests } from "./guest-watch.ts";
 import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
 import { resourcesOf } from "./host-resources.ts";
 import { LibvirtTaker } from "./incoming-memory.ts";
@@ -172,6 +174,14 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   uuidOf(config: string): string {
     return parseLibvirtConfig(config).uuid;
+  }
+
+  processOf(config: string): ProcessFile | undefined {
+    return qemuProcessOf(this.#deps.host.socketFolder, this.uuidOf(config));
+  }
+
+  watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void {
+    void watchGuests(this.#deps.host.socketFolder, changed, signal);
   }
 
   memoryBytesOf(config: string): number | undefined {

@@ -1,6 +1,8 @@
 /** Checks whether a QEMU that another program started can be adopted, and ends an adopted one. */
 
-import { realpath } from "node:fs/promises";
+import { readlink, realpath } from "node:fs/promises";
+import { fileIdOf } from "../../../storage/files/held-file.ts";
+import { linksOf, linkTo } from "../../../storage/files/process-files.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import type { BlockNodeInfo } from "../qmp/commands.ts";
@@ -24,6 +26,7 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
   }
   const nodes = await client.execute("query-named-block-nodes", { flat: true });
   const names = namedNodes({ vbds, config });
+  const links = await openFilesOf(client);
   for (const [index, { name, sizeBytes, path }] of vbds.entries()) {
     const nodeName = names[index] ?? "";
     const node = nodes.find((one) => one["node-name"] === nodeName);
@@ -48,7 +51,19 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
     if (path !== undefined && (await realpath(filename).catch(() => filename)) !== (await realpath(path))) {
       throw badVbds(`${name} is ${path}, and ${filename} in its QEMU`);
     }
+    if (path !== undefined && links.length > 0 && linkTo(fileIdOf(path), links) === undefined)
+      throw badVbds(
+        `${path} was replaced after its QEMU had opened it; put the former file back, or restart that QEMU`,
+      );
   }
+}
+
+/** Returns the links to the files that QEMU has open; none if its process cannot be seen, as in another container. */
+async function openFilesOf(client: QmpClient): Promise<string[]> {
+  const [cpu] = await client.execute("query-cpus-fast");
+  if (cpu === undefined) return [];
+  const program = await readlink(`/proc/${cpu["thread-id"]}/exe`).catch(() => "");
+  return /qemu|kvm/.test(program) ? linksOf(cpu["thread-id"]) : [];
 }
 
 /** Returns the names of the disks' block nodes in a QEMU that another program started. */

@@ -138,6 +138,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   },
   VBD_FORMAT: { path: "/srv/web.qcow2", found: "a qcow2 image of 10GiB, on top of base.qcow2" },
   VBD_RESIZED: { vbd: "disk0", sizeBytes: 4096, foundBytes: 8192 },
+  VBD_REPLACED: { domain: "web", path: "/srv/web.raw", uses: "another file", remedy: "move it back" },
   VBD_BUSY: { vbd: "root", holder: "qemu-nbd 77" },
   REPLICA_MODIFIED: { domain: "web", host: "bravo", reason: "a newer mtime" },
   HYPERVISOR_UNSUPPORTED: { host: "bravo", hypervisor: "xen" },

@@ -10,6 +10,7 @@ import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { sectorsTaken, sysfsOf } from "../../../../storage/files/device-number.ts";
 import { isAllocated } from "../../../../storage/files/full-allocation.ts";
+import { refuseJustDisplaced, usedPath } from "../../../../storage/files/held-file.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { command } from "../../../hypervisors/kernel/commands.ts";
 import type { ExportPlace } from "../../../hypervisors/kernel/nbd-socket.ts";
@@ -53,8 +54,9 @@ export class DmHolder implements VbdHolder {
    */
   get isAllocated(): boolean {
     return this.#options.vbds.every((vbd, index) => {
-      if (statSync(vbd.path).isBlockDevice()) return true;
-      return this.#devices[index]!.keepsSpace && isAllocated(vbd);
+      const path = usedPath(vbd);
+      if (statSync(path).isBlockDevice()) return true;
+      return this.#devices[index]!.keepsSpace && isAllocated({ ...vbd, path });
     });
   }
 
@@ -86,17 +88,20 @@ export class DmHolder implements VbdHolder {
     this.#foreign = undefined;
     await this.#allOrNone(
       (device, vbd, index) => device.toExport(this.#place(vbd), () => this.#leaveNative(vbd, index)),
-      (device, vbd) => device.toNative(vbd.path, async () => {}),
+      (device, vbd) => device.toNative(usedPath(vbd), async () => {}),
     );
   }
 
   async toNative(flush: () => Promise<void>): Promise<void> {
     await this.#allOrNone(
-      (device, vbd, index) =>
-        device.toNative(vbd.path, async () => {
+      (device, vbd, index) => {
+        const path = usedPath(vbd);
+        return device.toNative(path, async () => {
+          refuseJustDisplaced(vbd, path);
           await flush();
-          this.#surplus[index] = surplusOf(vbd.path, device.path);
-        }),
+          this.#surplus[index] = surplusOf(path, device.path);
+        });
+      },
       (device, vbd, index) => device.toExport(this.#place(vbd), () => this.#leaveNative(vbd, index)),
     );
   }
@@ -154,7 +159,9 @@ export class DmHolder implements VbdHolder {
    * Called when the guest no longer uses the disk's own device. Detects whether another program has written to the
    * device, and drops its page cache: the guest's writes bypassed the cache, and our reads go through it.
    */
-  async #leaveNative({ name, path }: NbdVbd, index: number): Promise<void> {
+  async #leaveNative(vbd: NbdVbd, index: number): Promise<void> {
+    const { name } = vbd;
+    const path = usedPath(vbd);
     if (!statSync(path).isBlockDevice()) return;
     const before = this.#surplus[index];
     const after = surplusOf(path, this.#devices[index]!.path);

@@ -17,13 +17,14 @@ export type Pivot = { vbd: number; reopened: BlockdevOptions; child?: BlockdevOp
 
 /**
  * Switches all disks, or none. Throws QMP_ERROR if QEMU refuses: nothing has changed then. Throws QMP_CLOSED if the
- * connection broke: the result is unknown.
+ * connection broke: the result is unknown. `confirm` is called when the new nodes are open, and may refuse them.
  */
-export async function pivot(qmp: QmpClient, pivots: readonly Pivot[]): Promise<void> {
+export async function pivot(qmp: QmpClient, pivots: readonly Pivot[], confirm?: () => void): Promise<void> {
   const options = pivots.map(({ reopened }) => reopened);
   const children = pivots.flatMap(({ child }) => child ?? []);
   try {
     await Promise.all(children.map((child) => qmp.execute("blockdev-add", child)));
+    confirm?.();
     await qmp.execute("blockdev-reopen", { options });
   } catch (error) {
     // QEMU runs commands in order, so these removals come after any `blockdev-add` still in progress. Removing a

@@ -4,6 +4,7 @@ import { statSync } from "node:fs";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
 import { shorten } from "../../../../storage/blocks/qcow2-layout.ts";
+import { usedPath } from "../../../../storage/files/held-file.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
@@ -16,11 +17,11 @@ import type { NbdVbd } from "../nbd-attachment.ts";
  */
 export async function renewLength(qmp: QmpClient, storage: string, vbd: NbdVbd): Promise<void> {
   const { name, path, sizeBytes } = vbd;
-  const foundBytes = statSync(path).size;
+  const foundBytes = statSync(usedPath(vbd)).size;
   if (foundBytes > sizeBytes)
     throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
   await qmp.execute("block_resize", { "node-name": storage, size: sizeBytes });
-  shorten(path, sizeBytes);
+  shorten(vbd.held?.link ?? path, sizeBytes);
 }
 
 /**

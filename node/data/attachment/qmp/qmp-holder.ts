@@ -6,6 +6,7 @@
 import { statSync } from "node:fs";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Generation } from "../../../../protocol/units.ts";
+import { usedPath } from "../../../../storage/files/held-file.ts";
 import type { BlockdevOptions, BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
 import { guestSocketPath } from "../../../hypervisors/qmp/guest-sockets.ts";
 import { formatOptions, ownQcow2Nodes, type Qcow2Nodes } from "../../../hypervisors/qmp/qcow2-nodes.ts";
@@ -21,7 +22,7 @@ import {
 import type { NbdVbd } from "../nbd-attachment.ts";
 import type { Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker, nodesOf, type TrackerOptions } from "./dirty-tracker.ts";
-import { filesByPath, PassedFiles } from "./passed-files.ts";
+import { filesByPath, type NamedFiles, PassedFiles } from "./passed-files.ts";
 import { busyError, type Pivot, pivot } from "./pivot.ts";
 import { renewLength, withinVbds } from "./qcow2-storage.ts";
 
@@ -119,7 +120,7 @@ export class QmpHolder implements VbdHolder {
    */
   async toNative(): Promise<void> {
     const { vbds } = this.#options;
-    await this.#withFiles(async (names) => {
+    await this.#withFiles(async ({ names, confirm }) => {
       const pivots: Pivot[] = [];
       for (const [vbd, file] of vbds.entries()) {
         const storage = this.#qcow2[vbd]?.storage;
@@ -129,7 +130,7 @@ export class QmpHolder implements VbdHolder {
         const isThere = storage !== undefined;
         pivots.push(isThere ? { vbd, reopened } : { vbd, reopened, child: this.#native(vbd, name, names) });
       }
-      await pivot(this.#qmp, pivots);
+      await pivot(this.#qmp, pivots, confirm);
     });
   }
 
@@ -142,18 +143,19 @@ export class QmpHolder implements VbdHolder {
   /** The options of a node for the disk's own file or device. `names`: the paths by which QEMU opens the disks. */
   #native(vbd: number, node: string, names: readonly string[]): BlockdevOptions {
     const { vbds, allocatesFiles = false } = this.#options;
-    const isDevice = statSync(vbds[vbd]!.path).isBlockDevice();
+    const isDevice = statSync(usedPath(vbds[vbd]!)).isBlockDevice();
     return nativeOptions(node, { path: names[vbd]!, isDevice, keepsSpace: allocatesFiles && !isDevice });
   }
 
   /**
    * Calls `work` with the names by which QEMU can open the disks. Throws VBD_BUSY if another process has locked one.
    */
-  async #withFiles(work: (names: readonly string[]) => Promise<void>): Promise<void> {
+  async #withFiles(work: (files: NamedFiles) => Promise<void>): Promise<void> {
     const { vbds } = this.#options;
-    const files = this.#isGuarded ? await PassedFiles.pass(this.#qmp, vbds) : filesByPath(vbds);
+    const isPassed = this.#isGuarded || vbds.some(({ held }) => held?.isDisplaced);
+    const files = isPassed ? await PassedFiles.pass(this.#qmp, vbds) : filesByPath(vbds);
     try {
-      await work(files.names);
+      await work(files);
     } catch (error) {
       const paths = vbds.map(({ path }, index) => ({ path, name: files.names[index]! }));
       throw busyError(error, paths);
@@ -167,8 +169,14 @@ export class QmpHolder implements VbdHolder {
     // the bitmaps can still be read.
     await this.#qmp.execute("set-action", { shutdown: "pause" });
     for (const { vbd, storage } of await this.#lackingStorage()) {
-      await this.#withFiles(async (names) => {
+      await this.#withFiles(async ({ names, confirm }) => {
         await this.#qmp.execute("blockdev-add", this.#native(vbd, storage, names));
+        try {
+          confirm();
+        } catch (error) {
+          await this.#qmp.execute("blockdev-del", { "node-name": storage });
+          throw error;
+        }
       });
     }
     const { id } = await DirtyTracker.begin(this.#qmp, this.#options.generation, this.#trackerOptions);

@@ -166,6 +166,7 @@ export class HostLayers {
       "file" in layer || overlays.some(({ name }) => name === layer.disk);
     for (const disk of overlays) {
       const layers = diskLayersOf(domain, disk.name);
+      await this.#refuseChangedInUse(domain, disk, layers);
       await this.#put(domain, chainAt(disk.path, layers).toReversed());
       await this.#refuseOtherChain(domain, disk, layers);
     }
@@ -387,6 +388,21 @@ export class HostLayers {
       const reason = `its backing file ${source.path} is ${isDisk ? "the disk of a VM" : "no disk image"}`;
       const remedy = `${toType`qemu-img info --backing-chain ${image.path}`} shows what it would read`;
       throw new NodeError("FILE_UNUSABLE", { path: image.path, reason, remedy });
+    }
+  }
+
+  /** Throws LAYER_CHANGED if libvirt has started the guest on a wrong layer. Mending the file would hide that. */
+  async #refuseChangedInUse(
+    domain: LayeredDomain,
+    disk: DiskFile,
+    layers: readonly DiskLayer[],
+  ): Promise<void> {
+    const overlays = this.#hypervisor(domain.hypervisor).manager?.overlays;
+    for (const placed of chainAt(disk.path, layers)) {
+      const { path, layer } = placed;
+      if (overlays === undefined || !existsSync(path) || (await this.store.has(placed))) continue;
+      if ((await overlays.chainOf(domain.config, disk.name)).hasOpen?.(path))
+        throw new NodeError("LAYER_CHANGED", { domain: domain.name, path, use: useOf(layer) });
     }
   }
 

@@ -208,6 +208,7 @@ export class DomainReception {
     const updatedAt = clock.wallMs();
     const isReplica =
       copies !== undefined &&
+      this.#copies?.displaced === undefined &&
       // A partly updated qcow2 image mixes old and new tables, so such a copy must never be adopted.
       qcow2Names(domain).length === 0 &&
       replica.generation > 0 &&
@@ -275,6 +276,7 @@ export class DomainReception {
 
   async #keepMissing(missing: readonly BlockBitmap[]): Promise<void> {
     await this.#closeBegun();
+    this.#refuseDisplaced();
     if (this.#isOff) return this.#keepWhole(missing);
     const { paths, domains } = this.#deps;
     const unflushed = this.#copies!.unflushed();
@@ -305,6 +307,12 @@ export class DomainReception {
       throw new Error("the source hands over a domain that is off before it has sent all blocks");
     await this.#copies!.flush();
     await this.#startGeneration();
+  }
+
+  /** Throws if the blocks have gone to a file that the VM would not get. */
+  #refuseDisplaced(): void {
+    const path = this.#copies?.displaced;
+    if (path !== undefined) throw new Error(`another program has deleted or replaced ${path}`);
   }
 
   async #closeBegun(): Promise<void> {
@@ -343,7 +351,7 @@ export class DomainReception {
     if (this.#isOff) return;
     const { domains } = this.#deps;
     const { domain } = this.#incoming;
-    this.#staged = await domains.vbds.stage(this.#record(), this.#arrivals(hooks));
+    this.#staged = await domains.vbds.stage(this.#record(), this.#arrivals(hooks), this.#copies?.links);
     await domains.hypervisor(domain.hypervisor).makeReady(domain.id, loaded);
   }
 
@@ -351,7 +359,7 @@ export class DomainReception {
   async unstage(): Promise<void> {
     const staged = this.#staged;
     this.#staged = undefined;
-    await staged?.close();
+    if (staged !== undefined) await this.#deps.domains.vbds.unstage(this.#incoming.domain.id, staged);
     await this.#closeBegun();
     // Let the hypervisor connect to the disk exports again: the memory stream may go on, or a new process may start.
     if (this.#reserved !== undefined)
@@ -368,9 +376,8 @@ export class DomainReception {
     await copies?.close();
     if (this.#isOff) {
       // Store the files' identity, so that the next start or migration notices changes by other programs.
-      await metadata.journal.commit({
-        vbds: await domains.vbds.identify(domain),
-      });
+      const vbds = await domains.vbds.identify(domain);
+      if (this.#copies?.displaced === undefined) await metadata.journal.commit({ vbds });
       const spec = domains.vbds.spec(this.#record(), await this.#vbds());
       await domains.hypervisor(domain.hypervisor).manager?.resting.arrives(spec);
       return new ArrivedCopies(domain.vbds);

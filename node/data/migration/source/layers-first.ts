@@ -50,7 +50,7 @@ export class LayersFirst {
     const { domains, hostName: host, clock } = this.#deps;
     const place = this.place;
     const { domain, to } = place.names;
-    const files = await domains.vbds.vbdsOf(record);
+    const files = await domains.vbds.filesOf(record);
     const outcome = await sendLayers(this.#deps, {
       domain: domains.describe(record),
       host: place.record.destination,

@@ -348,7 +348,7 @@ export class OutgoingMigration {
     // how the migration ended.
     const isRead = phase === "handing-over";
     return new FencedAttachment(
-      CopyAttachment.open(isRead ? await domains.vbds.filesOf(this.#domain) : []),
+      CopyAttachment.open(isRead ? await domains.vbds.leftFilesOf(this.#domain) : []),
       generation,
     );
   }

@@ -1,11 +1,11 @@
 import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
-import { type GuestStartDeps, noteStart } from "../../../../node/data/domains/guest-start.ts";
+import { type GuestStartDeps, GuestStarts, noteStart } from "../../../../node/data/domains/guest-start.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
 import type { Manager } from "../../../../node/hypervisors/hypervisor.ts";
@@ -15,11 +15,18 @@ import { NO_LOG } from "../../../../node/system/log.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
+import { until } from "../../../../testnet/waiting.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 /** Its domains are also started by others, as libvirt's are. Here the test does that. */
 class SharedHypervisor extends WasmHypervisor {
-  override readonly manager = {} as Manager;
+  /** Resolves with the function that reports a start or an end. */
+  readonly watched = Promise.withResolvers<(uuid?: string) => void>();
+  override readonly manager = {
+    uuidOf: (_config) => "uuid",
+    processOf: (_config) => undefined,
+    watchGuests: (changed, _signal) => this.watched.resolve(changed),
+  } as Manager;
 }
 
 let folder: string;
@@ -81,6 +88,22 @@ test("a domain that another program has started is recorded as running, and one 
   await noteStart(web.id, deps);
   expect(await stateOf(web)).toBe("running");
   expect(domains.vbds.attached).toEqual([web.id]);
+});
+
+test("a start and an end are recorded on the manager's event, without the regular check", async () => {
+  const starts = new GuestStarts(deps);
+  vi.useFakeTimers({ toFake: ["setInterval"] });
+  starts.start();
+  vi.useRealTimers();
+  onTestFinished(() => starts.stop());
+  const report = await hypervisor.watched.promise;
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
+  report("uuid");
+  await until("the start is recorded", async () => (await stateOf(web)) === "running" || undefined);
+  await hypervisor.destroy(web.id);
+  report();
+  await until("the disks are closed", () => domains.vbds.attached.length === 0 || undefined);
+  expect(await stateOf(web)).toBe("stopped");
 });
 
 test("the start of a domain that migrates is recorded only when the migration has ended", async () => {

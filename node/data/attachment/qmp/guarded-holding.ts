@@ -1,0 +1,28 @@
+/**
+ * Keeps libvirt's QEMU from giving a running guest another file. libvirt sets `auto-read-only`, so QEMU opens a disk
+ * anew by its name whenever the guest moves to our exports or back. While the name leads to another file, the guest
+ * therefore stays where it is.
+ */
+
+import { overridden } from "../../../system/overridden.ts";
+import type { GuestBond } from "../attachment.ts";
+import type { Holding } from "./qmp-attachment.ts";
+
+export function guardedHolding(guest: GuestBond | undefined, holding: Holding): Holding {
+  return {
+    ...holding,
+    hold: (qmp) => {
+      const holder = holding.hold(qmp);
+      return overridden(holder, {
+        toExports: async () => {
+          guest?.refuseDisplaced();
+          await holder.toExports();
+        },
+        toNative: async (flush) => {
+          guest?.refuseDisplaced();
+          await holder.toNative(flush);
+        },
+      });
+    },
+  };
+}

@@ -1,0 +1,77 @@
+/**
+ * Keeps hold of a file or device, whatever happens to its name. While a guest uses a file, another program may delete
+ * it, rename it, put another file in its place, or retarget a symbolic link. The file is then *displaced*.
+ */
+
+import { closeSync, statSync } from "node:fs";
+import { openFile } from "./byte-file.ts";
+import { nodeOfPath } from "./file-identity.ts";
+
+/** A disk's path, and its file while that is held. */
+export type NamedFile = { path: string; held?: HeldFile };
+
+export class HeldFile {
+  readonly path: string;
+  #fd: number | undefined;
+
+  /** `via`: another way to the file, if it is displaced already. Throws STORAGE_NOT_FOUND. */
+  constructor(path: string, via = path) {
+    this.path = path;
+    this.#fd = openFile(via, "r");
+  }
+
+  /** Leads to the file even if it is deleted. After `close`, this is the plain path. */
+  get link(): string {
+    return this.#fd === undefined ? this.path : `/proc/${process.pid}/fd/${this.#fd}`;
+  }
+
+  /** True if the path leads to another file, or to none. */
+  get isDisplaced(): boolean {
+    return fileIdOf(this.path) !== fileIdOf(this.link);
+  }
+
+  /** Idempotent. */
+  close(): void {
+    if (this.#fd !== undefined) closeSync(this.#fd);
+    this.#fd = undefined;
+  }
+}
+
+/** Holds all files, or none if one cannot be opened. */
+export function holdAll(files: readonly { path: string; via?: string }[]): HeldFile[] {
+  const held: HeldFile[] = [];
+  try {
+    for (const { path, via } of files) held.push(new HeldFile(path, via));
+    return held;
+  } catch (error) {
+    for (const file of held) file.close();
+    throw error;
+  }
+}
+
+/** Returns a path that leads to the disk's file now: its own path, unless the file is displaced. */
+export function usedPath({ path, held }: NamedFile): string {
+  return held?.isDisplaced ? held.link : path;
+}
+
+/** Throws if `used`, a result of `usedPath`, is out of date. Call this after another program has opened it. */
+export function refuseJustDisplaced(file: NamedFile, used: string): void {
+  if (usedPath(file) !== used) throw new Error(`another program has just replaced ${file.path}`);
+}
+
+/**
+ * Returns a text that tells a file or device from all others within one boot of the host; undefined if the path leads
+ * to none. It includes a file's time of birth, because a new file may get the inode number of a deleted one.
+ */
+export function fileIdOf(path: string): string | undefined {
+  try {
+    const info = statSync(path, { bigint: true });
+    if (info.isBlockDevice()) return nodeOfPath(path);
+    return `file ${info.dev}:${info.ino}:${HAS_BIRTH_TIMES ? info.birthtimeNs : 0}`;
+  } catch {
+    return undefined;
+  }
+}
+
+/** Without the system call `statx`, Node reports the time of the last change instead, even for /proc, which has no birth. */
+const HAS_BIRTH_TIMES = statSync("/proc", { throwIfNoEntry: false })?.birthtimeMs === 0;

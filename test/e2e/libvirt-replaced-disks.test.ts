@@ -1,0 +1,283 @@
+/**
+ * Two hosts with a real libvirt each, whose operator replaces the files of disks. The guests have no operating system:
+ * the test writes through their devices.
+ */
+
+import { readFileSync } from "node:fs";
+import { writeFile } from "node:fs/promises";
+import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from "vitest";
+import { watchGuests } from "../../node/hypervisors/libvirt/guest-watch.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { commandLine } from "../../testnet/executable.ts";
+import { IMAGES } from "../../testnet/libvirt/install.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { until } from "../../testnet/waiting.ts";
+
+const LACK = libvirtLacks();
+const PATIENCE_MS = 300_000;
+/** The first byte of the disk with which a VM begins, of the file that replaces it, and the byte that the guest writes. */
+const [FIRST, NEXT, WRITTEN] = ["11", "22", "77"];
+
+describe.skipIf(LACK !== undefined)(
+  `replaced disks of libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  { timeout: PATIENCE_MS },
+  () => {
+    let libvirt: LibvirtHosts;
+    let cluster: Cluster;
+    let alpha: ClusterHost;
+    let beta: ClusterHost;
+    let count = 0;
+    let domain: string;
+    let format: string;
+    let disk: string;
+    let next: string;
+
+    beforeAll(async () => {
+      libvirt = await LibvirtHosts.start(["alpha", "beta"]);
+      const place = (name: string): ReturnType<LibvirtHosts["place"]> => libvirt.place(name);
+      cluster = await Cluster.start({ names: ["alpha", "beta"], place, config: { faults: true } });
+      [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+      for (const { name, dataDir } of cluster.hosts) {
+        await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
+        libvirt.reload(name);
+      }
+    }, PATIENCE_MS);
+
+    afterEach(async () => {
+      for (const host of cluster.hosts) {
+        await host.call("unprotect", { domain }).catch(() => undefined);
+        await host.call("destroy", { domain }).catch(() => undefined);
+      }
+    });
+
+    afterAll(async () => {
+      await cluster?.stop();
+      await libvirt?.stop();
+    });
+
+    const sh = (script: string, { name } = alpha): Promise<string> => libvirt.run(name, "sh", "-ec", script);
+    const sojourn = (...args: string[]): Promise<string> =>
+      libvirt.run("alpha", ...commandLine([...args, "--address", alpha.socketPath]));
+    const restart = (between: string, host = alpha): Promise<string> =>
+      sh(`virsh destroy ${domain}; ${between}; virsh start ${domain}`, host);
+    const image = (path: string, byte: string, size = "8M"): string =>
+      `qemu-img create -f ${format} ${path} ${size}; qemu-io -f ${format} -c 'write -P 0x${byte} 0 64k' ${path}`;
+    const migrate = (from = alpha, to = beta): Promise<unknown> =>
+      from.call("migrate", { domain, to: to.name });
+    const pathOn = async (host: ClusterHost): Promise<string> =>
+      (await host.call("show", { domain })).vbdFiles![0]!.path;
+
+    /** Starts and registers a new VM on alpha. `prepare` returns a script that runs before the start. */
+    async function create(as: string, prepare = (): string => ":"): Promise<void> {
+      [domain, format] = [`vm${++count}`, as];
+      [disk, next] = [`${IMAGES}/${domain}`, `${IMAGES}/${domain}-next`];
+      await writeFile(
+        libvirt.path("alpha", "/var/tmp/vm.xml"),
+        `<domain type='qemu'><name>${domain}</name><memory unit='MiB'>32</memory>
+        <os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features>
+        <devices><disk type='file' device='disk'><driver name='qemu' type='${format}'/>
+          <source file='${disk}'/><target dev='vda' bus='virtio'/></disk></devices></domain>`,
+      );
+      await sh(`${image(disk, FIRST)}; ${image(next, NEXT)}; ${prepare()}`);
+      await libvirt.virsh("alpha", `define /var/tmp/vm.xml; start ${domain}`);
+      await cluster.formed();
+      await sojourn("create", "--from-libvirt", domain);
+    }
+
+    async function guestWrites({ name } = alpha): Promise<void> {
+      for (const command of [`write -P 0x${WRITTEN} 2M 64k`, "flush"]) {
+        const line = `qemu-io -d /machine/peripheral/virtio-disk0/virtio-backend "${command}"`;
+        await libvirt.virsh(name, "qemu-monitor-command", domain, "--hmp", line);
+      }
+    }
+
+    /** Returns the image's first byte, and the one where the guest writes. */
+    async function bytesOn(host: ClusterHost, path?: string): Promise<string[]> {
+      const said = await sh(
+        `qemu-io -r -U -f ${format} -c 'read -v 0 1' -c 'read -v 2M 1' ${path ?? (await pathOn(host))}`,
+        host,
+      );
+      return [...said.matchAll(/^[0-9a-f]{8}: +(\w\w)/gm)].map(([, byte]) => byte!);
+    }
+
+    async function backedUp(): Promise<string[]> {
+      await sojourn("backup", domain, "--to", `/var/tmp/${domain}`);
+      return bytesOn(alpha, `/var/tmp/${domain}/vda.${format}`);
+    }
+
+    const protect = (): Promise<unknown> => alpha.call("protect", { domain, host: "beta", everyMs: 10_000 });
+
+    /** Waits for a recovery point that is taken after `sinceMs`, and returns the replica's bytes. */
+    async function replicated(sinceMs = Date.now()): Promise<string[]> {
+      await until("beta has a new point", async () => {
+        const at = (await alpha.call("show", { domain })).protection?.[0]?.point?.at;
+        return at !== undefined && Date.parse(at) >= sinceMs ? true : undefined;
+      });
+      return bytesOn(beta);
+    }
+
+    /** Begins `work`, and runs `meanwhile` while alpha waits at the fault point. Returns the result of `work`. */
+    async function stalled<T>(
+      point: string,
+      work: () => Promise<T>,
+      meanwhile: () => Promise<unknown>,
+    ): Promise<T> {
+      const logStart = readFileSync(alpha.logPath).length;
+      await alpha.call("arm-fault", { point, action: `stall:${PATIENCE_MS}` });
+      const result = work();
+      result.catch(() => undefined);
+      await until(
+        point,
+        () => readFileSync(alpha.logPath).includes("fault point fires", logStart) || undefined,
+      );
+      await meanwhile();
+      await alpha.call("arm-fault", { point, action: "release" });
+      return result;
+    }
+
+    /** Types the commands with which `status` says that the guest's disk is kept. */
+    async function keepGuestsDisk(): Promise<void> {
+      const problem = async () =>
+        (await alpha.call("status", {})).wants.find(
+          (want) => want.code === "DISK_REPLACED" && want.domain === domain,
+        );
+      const { remedy = "", isUrgent } = (await problem())!;
+      expect(isUrgent).toBe(true);
+      for (const [, command = ""] of remedy.split("; ")[0]!.matchAll(/`(.*?)`/g))
+        await (command.startsWith("sojourn") ? sojourn(...command.split(" ").slice(1)) : sh(command));
+    }
+
+    it.each([
+      ["raw", "mv"],
+      ["qcow2", "mv"],
+      ["raw", "cp"],
+      ["qcow2", "ln -sf"],
+    ])(
+      "a %s disk that `%s` replaces between two boots is backed up, replicated and migrated",
+      async (as, command) => {
+        await create(as);
+        await protect();
+        expect([await replicated(0), await backedUp()]).toEqual([
+          [FIRST, "00"],
+          [FIRST, "00"],
+        ]);
+        await restart(`${command} ${next} ${disk}`);
+        await guestWrites();
+        const writtenAtMs = Date.now();
+        expect(await backedUp()).toEqual([NEXT, WRITTEN]);
+        expect(await replicated(writtenAtMs)).toEqual([NEXT, WRITTEN]);
+        await migrate();
+        expect(await bytesOn(beta)).toEqual([NEXT, WRITTEN]);
+      },
+    );
+
+    it("starts and ends are reported by events, also after libvirt has restarted", async () => {
+      await create("raw");
+      const uuid = await libvirt.virsh("alpha", "domuuid", domain);
+      const reports: (string | undefined)[] = [];
+      const reported = (length: number): Promise<boolean> =>
+        until("a report", () => reports.length >= length || undefined);
+      const watch = new AbortController();
+      onTestFinished(() => watch.abort());
+      void watchGuests(libvirt.socketFolder("alpha"), (which) => reports.push(which), watch.signal);
+      await reported(1);
+      await libvirt.killLibvirt("alpha");
+      await libvirt.startLibvirt("alpha");
+      await reported(2);
+      await restart(`mv ${next} ${disk}`);
+      await reported(4);
+      expect(reports).toEqual([undefined, undefined, uuid, uuid]);
+      expect(await backedUp()).toEqual([NEXT, "00"]);
+    });
+
+    it("the way back brings a larger file that has replaced the disk", async () => {
+      await create("raw");
+      await migrate();
+      await restart(`${image(next, NEXT, "12M")}; mv ${next} ${await pathOn(beta)}`, beta);
+      await guestWrites(beta);
+      await migrate(beta, alpha);
+      expect(await bytesOn(alpha)).toEqual([NEXT, WRITTEN]);
+      expect(await sh(`stat --format=%s ${disk}`)).toBe(`${12 << 20}`);
+    });
+
+    it("a smaller file is refused until it is enlarged", async () => {
+      await create("raw");
+      await restart(`truncate -s 4M ${next}; mv ${next} ${disk}`);
+      await guestWrites();
+      await expect(migrate()).rejects.toMatchObject({ code: "VBD_RESIZED" });
+      await sh(`truncate -s 8M ${disk}`);
+      await migrate();
+      expect(await bytesOn(beta)).toEqual([NEXT, WRITTEN]);
+    });
+
+    it("a guest that is restarted during a migration stays, and moves with its new disk next time", async () => {
+      await create("raw");
+      const replace = (): Promise<void> => restart(`mv ${next} ${disk}`).then(() => guestWrites());
+      await expect(stalled("source-precopy", migrate, replace)).rejects.toThrow(/ended/);
+      await migrate();
+      expect(await bytesOn(beta)).toEqual([NEXT, WRITTEN]);
+    });
+
+    it("a recovery point during which the guest is restarted does not count", async () => {
+      await create("qcow2");
+      await stalled("source-point-sending", protect, () =>
+        restart(`mv ${next} ${disk}`).then(() => guestWrites()),
+      );
+      expect(await replicated(0)).toEqual([NEXT, WRITTEN]);
+    });
+
+    it.each([
+      ["raw", "renamed over", (): string => `mv ${next} ${disk}`],
+      ["qcow2", "deleted", (): string => `rm ${disk}`],
+      ["qcow2", "renamed", (): string => `mv ${disk} ${disk}-old; mv ${next} ${disk}`],
+    ])("a running guest keeps a %s disk that is %s, and the remedy saves it", async (as, _how, script) => {
+      await create(as);
+      await sh(script());
+      await expect(migrate()).rejects.toMatchObject({ code: "VBD_REPLACED" });
+      await expect(backedUp()).rejects.toThrow("is no longer the disk");
+      await guestWrites();
+      await keepGuestsDisk();
+      await migrate();
+      expect(await bytesOn(beta)).toEqual([FIRST, WRITTEN]);
+    });
+
+    it.each(["raw", "qcow2"])(
+      "a guest keeps a %s disk that is renamed over during a point, also if the daemon dies",
+      async (as) => {
+        await create(as);
+        await stalled("source-point-sending", protect, () => sh(`mv ${next} ${disk}`));
+        expect(await replicated(0)).toEqual([FIRST, "00"]);
+        await alpha.kill9();
+        await alpha.start();
+        await guestWrites();
+        expect(await bytesOn(alpha)).toEqual([NEXT, "00"]);
+        await keepGuestsDisk();
+        expect(await backedUp()).toEqual([FIRST, WRITTEN]);
+      },
+    );
+
+    it("a link that is retargeted while the daemon is down is noticed, and so is a restart on its new target", async () => {
+      await create("raw", () => `mv ${disk} ${disk}-target; ln -s ${disk}-target ${disk}`);
+      await alpha.stop();
+      await sh(`ln -sf ${next} ${disk}`);
+      await guestWrites();
+      await alpha.start();
+      await expect(backedUp()).rejects.toThrow(`its guest uses ${disk}-target`);
+      await keepGuestsDisk();
+      expect(await backedUp()).toEqual([FIRST, WRITTEN]);
+      await alpha.stop();
+      await restart(`ln -sf ${next} ${disk}`);
+      await alpha.start();
+      expect(await backedUp()).toEqual([NEXT, "00"]);
+    });
+
+    it("a guest that was started on a replaced base image does not move to the former one", async () => {
+      await create(
+        "qcow2",
+        () => `mv ${disk} ${disk}-base; qemu-img create -f qcow2 -F qcow2 -b ${disk}-base ${disk}`,
+      );
+      await restart(`mv ${next} ${IMAGES}/sojourn-layer-*`);
+      await expect(migrate()).rejects.toMatchObject({ code: "LAYER_CHANGED" });
+    });
+  },
+);
