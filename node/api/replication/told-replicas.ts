@@ -2,8 +2,8 @@
 
 import type { ApiHandlers, DomainRow, Protection, ReplicaSummary } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
+import type { ClusterHealth, ToldHealth } from "../health/cluster-health.ts";
 import { domainElsewhere } from "../names.ts";
-import type { ClusterHealth, ToldHealth } from "../status/cluster-health.ts";
 import { pointOf } from "./replication-rows.ts";
 
 type Reporting = Pick<ApiHandlers, "list" | "show" | "points">;

@@ -14,6 +14,7 @@ import { domainRow, domainRows } from "../domains/domain-rows.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
+import type { ClusterHealth } from "../health/cluster-health.ts";
 import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
@@ -23,7 +24,6 @@ import { laterStates } from "../replication/later-states.ts";
 import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
 import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
-import type { ClusterHealth } from "./cluster-health.ts";
 import { ownHealth } from "./own-health.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
 

@@ -18,14 +18,15 @@ import { failoverWants } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
 import type { Failover } from "../failover/failovers.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "../failover/lost-hosts.ts";
+import type { ToldHealth } from "../health/cluster-health.ts";
+import { lateCopies } from "../health/late-replicas.ts";
+import { toldProblems } from "../health/told-problems.ts";
 import { networkProblems } from "../networks/network-problems.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
-import type { ToldHealth } from "./cluster-health.ts";
-import { toldProblems } from "./told-problems.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
@@ -286,31 +287,6 @@ function waitingGuests({ domains }: StatusFacts): Want[] {
       },
     ];
   });
-}
-
-/** Reports replicas that lag behind their schedule. That is urgent if points fail, and the VM has failover. */
-export function lateCopies({ domains }: Pick<StatusFacts, "domains">): Want[] {
-  return domains.flatMap(({ name, state, hostName, restart, migration, protection = [] }) =>
-    protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
-      // Do not report a slow first copy, or the slow last recovery point of a VM that is off, unless sending has
-      // failed.
-      if (late === undefined || (!isFailing && (point === undefined || state !== "running"))) return [];
-      const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
-      // A migration only pauses the points.
-      const isUrgent = isFailing === true && restart !== undefined && migration === undefined;
-      const risk =
-        isUrgent && point !== undefined ? ", and a failover to it would lose all writes since" : "";
-      return [
-        {
-          code: "COPY_LATE",
-          isUrgent,
-          domain: name,
-          host: hostName,
-          says: `The replica of ${name} on ${copyHost} ${age}${risk}: ${late}`,
-        },
-      ];
-    }),
-  );
 }
 
 function takenPort({ hostName, http }: StatusFacts): Want[] {

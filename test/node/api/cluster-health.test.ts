@@ -2,8 +2,8 @@
 
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
-import { ClusterHealth } from "../../../node/api/status/cluster-health.ts";
-import { toldProblems } from "../../../node/api/status/told-problems.ts";
+import { ClusterHealth } from "../../../node/api/health/cluster-health.ts";
+import { toldProblems } from "../../../node/api/health/told-problems.ts";
 import type { Health } from "../../../node/contract/schemas/status.ts";
 
 const LATE = { code: "COPY_LATE", isUrgent: true, domain: "vm-0", says: "late" } as const;
