@@ -5,7 +5,7 @@
  */
 
 import { closeSync, constants, existsSync, fstatSync, ftruncateSync, lstatSync } from "node:fs";
-import { copyFile, open, rename, rm } from "node:fs/promises";
+import { rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
@@ -17,11 +17,11 @@ import { NbdClient } from "../../../storage/nbd/client.ts";
 import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
 import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
+import { copyToFile, isCloned } from "../attachment/copy-file.ts";
 import { formatOf, type NextBackup, stampOf } from "./backup-list.ts";
 import { Changes, ChangesWriter } from "./changes-file.ts";
 import {
   contentsOf,
-  copyToFile,
   createImage,
   dataPieces,
   differingParts,
@@ -183,8 +183,7 @@ export class FolderImage {
   /** Gives the image a file of its own. The other names keep the old file. */
   async #replaceByCopy(): Promise<void> {
     await rm(this.#newPath, { force: true });
-    const image = FileBlockStore.open(this.#path, { readOnly: true });
-    await copyToFile(image, this.#newPath, this.#take).finally(() => image.close());
+    await copyToFile(this.#path, this.#newPath, { mayClone: false, take: this.#take });
     await rename(this.#newPath, this.#path);
   }
 
@@ -235,18 +234,6 @@ export function lostFileOf(folder: string, { vbds }: NextBackup): string | undef
     if ((lstatSync(base, { throwIfNoEntry: false })?.size ?? -1) < baseBytes) return base;
   }
   return undefined;
-}
-
-/** Returns false if the file system cannot share blocks between files. */
-async function isCloned(from: string, to: string): Promise<boolean> {
-  try {
-    await copyFile(from, to, constants.COPYFILE_FICLONE_FORCE | constants.COPYFILE_EXCL);
-  } catch {
-    return false;
-  }
-  const clone = await open(to, constants.O_RDONLY | constants.O_NOFOLLOW);
-  await clone.sync().finally(() => clone.close());
-  return true;
 }
 
 async function statusOf(

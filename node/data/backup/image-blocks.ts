@@ -1,4 +1,4 @@
-/** Reads, compares and copies disk images piece by piece, skipping their holes. */
+/** Reads, compares and writes disk images piece by piece, skipping their holes. */
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
@@ -79,17 +79,5 @@ export async function writeSparse(
     if (isZero) continue;
     take(to - from);
     await image.write(offset + from, contents.subarray(from, to));
-  }
-}
-
-/** Copies a store to a new sparse file of the same size, durably. */
-export async function copyToFile(source: BlockStore, path: string, take: TakeSpace): Promise<void> {
-  const target = FileBlockStore.create(path, { sizeBytes: source.sizeBytes });
-  try {
-    for await (const piece of dataPieces(source))
-      await writeSparse(target, { offset: piece.offset, contents: await contentsOf(source, piece) }, take);
-    await target.flush();
-  } finally {
-    await target.close();
   }
 }

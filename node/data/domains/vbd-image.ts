@@ -5,25 +5,15 @@
  */
 
 import { execFile } from "node:child_process";
-import { constants, copyFile, type FileHandle, open, stat, truncate } from "node:fs/promises";
+import { stat, truncate } from "node:fs/promises";
 import { promisify } from "node:util";
 import { toType } from "../../../protocol/command-text.ts";
-import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { isZero } from "../../../storage/blocks/digests.ts";
 import { type ImageFormat, imageFormatOf } from "../../../storage/blocks/image-format.ts";
 import { type Qcow2Image, readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
-import { errnoOf } from "../../../storage/errors.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
-
-/**
- * To skip the holes of an image, the file system is asked where they are, for `WINDOW_BYTES` of the image at a time.
- * The data between them is copied in pieces of `PIECE_BYTES`.
- */
-const WINDOW_BYTES = 64 << 20;
-const PIECE_BYTES = 1 << 20;
+import { copyToFile } from "../attachment/copy-file.ts";
 
 /** An image that is not raw: its description for messages, and the size that its guest sees. */
 type ForeignImage = { found: string; driver: string; sizeBytes?: number };
@@ -53,7 +43,7 @@ export async function copyImage(
     const reason = `${image} has ${formatSize(imageBytes)} (${imageBytes} bytes), and a vbd of ${formatSize(sizeBytes)} would lose its end`;
     throw new NodeError("USAGE", { reason });
   }
-  if (foreign === undefined) await copyRaw(image, target, imageBytes);
+  if (foreign === undefined) await copyToFile(image, target);
   else await flattenImage(image, target, { ...foreign, sizeBytes: imageBytes });
   if (sizeBytes !== undefined) await truncate(target, sizeBytes);
   return foreign && `${image}, ${foreign.found}`;
@@ -79,58 +69,6 @@ function remedyFor(path: string, { format, vbd }: { format: ForeignFormat; vbd: 
       return `${toType`--vbd ${vbd}=copy:${path} --flatten`} gives the guest a raw copy of its current contents, without its snapshots`;
     default:
       return `${toType`--vbd ${vbd}=copy:${path}`} gives the guest a copy, which it may write to`;
-  }
-}
-
-/**
- * If the file system can, lets both files share the same blocks (a reflink). Otherwise copies the data, and leaves
- * holes where the image has holes or zeroes.
- */
-async function copyRaw(image: string, target: string, sizeBytes: number): Promise<void> {
-  if ((await stat(image)).isFile() && (await isCloned(image, target))) return;
-  const store = openCopy({ path: image, sizeBytes }, { readOnly: true });
-  const [from, to] = [await open(image), await open(target, "wx", 0o600)];
-  try {
-    await to.truncate(sizeBytes);
-    const buffer = Buffer.allocUnsafeSlow(PIECE_BYTES);
-    for await (const { offset, length } of dataOf(store)) {
-      for (let at = offset; at < offset + length; ) {
-        const { bytesRead } = await from.read(buffer, 0, Math.min(PIECE_BYTES, offset + length - at), at);
-        if (bytesRead === 0) throw new Error(`${image} became shorter while it was copied`);
-        const piece = buffer.subarray(0, bytesRead);
-        if (!isZero(piece)) await writeAll(to, piece, at);
-        at += bytesRead;
-      }
-    }
-  } finally {
-    await Promise.all([from.close(), to.close(), store.close()]);
-  }
-}
-
-/** The parts of the image that are not holes, in order. */
-async function* dataOf(store: BlockStore): AsyncGenerator<{ offset: number; length: number }> {
-  for (let offset = 0; offset < store.sizeBytes; offset += WINDOW_BYTES) {
-    const length = Math.min(WINDOW_BYTES, store.sizeBytes - offset);
-    const extents = await store.extents(offset, length);
-    if (extents === undefined) yield { offset, length };
-    else yield* extents.filter(({ zero }) => !zero);
-  }
-}
-
-async function writeAll(file: FileHandle, data: Uint8Array, offset: number): Promise<void> {
-  for (let done = 0; done < data.length; ) {
-    done += (await file.write(data, done, data.length - done, offset + done)).bytesWritten;
-  }
-}
-
-/** False if the file system cannot share blocks between the two files; `target` then does not exist. */
-async function isCloned(image: string, target: string): Promise<boolean> {
-  try {
-    await copyFile(image, target, constants.COPYFILE_FICLONE_FORCE | constants.COPYFILE_EXCL);
-    return true;
-  } catch (error) {
-    if (errnoOf(error) === "EEXIST") throw error;
-    return false;
   }
 }
 

@@ -8,20 +8,14 @@
  */
 
 import { randomUUID } from "node:crypto";
-import { constants, existsSync, statSync } from "node:fs";
-import { copyFile, mkdir, readdir, readFile, rm } from "node:fs/promises";
+import { existsSync } from "node:fs";
+import { mkdir, readdir, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { setImmediate } from "node:timers/promises";
 import { z } from "zod";
-import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
-import { blockCountOf } from "../../../protocol/units.ts";
-import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
-import type { SpaceMeter } from "../../../storage/files/free-space.ts";
-import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
-import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import {
   type HeldState,
   KeptPointsRecord,
@@ -34,15 +28,15 @@ import { NodeError } from "../../errors/errors.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { CopyAttachment, type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
+import type { CopyFile } from "../attachment/copy-attachment.ts";
+import { type CopyOptions, copyToFile } from "../attachment/copy-file.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { SET_ASIDE_PREFIX, setAsideFolders } from "../domains/undo-files.ts";
-import { copyBlocks } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import { warningOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import { Pin, type PinnedPoint, type PinnedVbd, type PinRequest } from "./point-pins.ts";
+import { Pin, type PinnedPoint, type PinRequest } from "./point-pins.ts";
 
 export type SetAsideDeps = CopyStateDeps & {
   hostName: string;
@@ -74,11 +68,7 @@ type Plan = {
   bytes: number;
 };
 
-type Copying = { meter: SpaceMeter; copyBytesLeft: number; signal: AbortSignal | undefined };
-
 const MANIFEST = "points.json";
-/** A copy is flushed after this much, so that it leaves the page cache to this host's guests. */
-const FLUSH_BYTES = 64 << 20;
 
 export class SetAsidePoints {
   readonly #deps: SetAsideDeps;
@@ -286,7 +276,18 @@ export class SetAsidePoints {
     { copyBytesMax = Infinity, signal }: SetAsideOptions,
   ): Promise<void> {
     const { paths, kept, room } = this.#deps;
-    const copying = { meter: room.meter(), copyBytesLeft: copyBytesMax, signal };
+    const meter = room.meter();
+    let copiedBytes = 0;
+    const copying: CopyOptions = {
+      signal,
+      beforeCopy: (from) => {
+        copiedBytes += occupiedBytes(from);
+        if (copiedBytes > copyBytesMax) throw new Error("a copy of its disks would take too long");
+      },
+      take: (bytes) => {
+        if (!meter.take(bytes)) throw new Error("its disk has no spare space left");
+      },
+    };
     for (const { undo, logs } of skipped)
       for (const { vbd, blocks } of logs)
         await kept.logs.with(paths.undoLog(domain.id, vbd, undo), 0, (log) => log.verify(blocks));
@@ -295,14 +296,14 @@ export class SetAsidePoints {
     try {
       await base.follow(live, undefined);
       for (const [vbd, file] of files.entries())
-        await copyImage(file, imageIn(folder, file), copying, base.vbds[vbd]!.segments);
+        await copyToFile(file, imageIn(folder, file), { ...copying, segments: base.vbds[vbd]!.segments });
     } finally {
       await base.release();
     }
     for (const { undo, logs } of held.older) {
       for (const { vbd } of logs) {
         const path = paths.undoLog(domain.id, vbd, undo);
-        await copyImage({ path, sizeBytes: sizeOfPath(path) }, logIn(folder, vbd, undo), copying);
+        await copyToFile(path, logIn(folder, vbd, undo), copying);
       }
     }
   }
@@ -339,57 +340,4 @@ async function removeFolder(folder: string): Promise<void> {
   // Delete the list first, so that a crash cannot leave points that are listed and lack files.
   await rm(join(folder, MANIFEST), { force: true });
   await rm(folder, { recursive: true, force: true });
-}
-
-/**
- * Copies a file or device to a new sparse file, durably, and applies the undo logs `segments` to the copy. Clones the
- * file where the file system can do that, as XFS and btrfs can.
- */
-async function copyImage(
-  file: CopyFile,
-  path: string,
-  copying: Copying,
-  segments: PinnedVbd["segments"] = () => [],
-): Promise<void> {
-  const { meter, signal } = copying;
-  const isFile = statSync(file.path).isFile();
-  const isCloned =
-    isFile &&
-    (await copyFile(file.path, path, constants.COPYFILE_FICLONE_FORCE).then(
-      () => true,
-      () => false,
-    ));
-  if (!isCloned) {
-    copying.copyBytesLeft -= occupiedBytes(file.path);
-    if (copying.copyBytesLeft < 0) throw new Error("a copy of its disks would take too long");
-    await rm(path, { force: true });
-    await FileBlockStore.create(path, { sizeBytes: isFile ? sizeOfPath(file.path) : file.sizeBytes }).close();
-  }
-  const source = new PointView(openCopy(file, { readOnly: true }), { segments, rollBacks: () => 0 });
-  let target: CopyAttachment | undefined;
-  try {
-    const copy = CopyAttachment.open([{ ...file, path }]);
-    target = copy;
-    const blocks = isCloned
-      ? changedBlocks(segments(), file.sizeBytes)
-      : BlockBitmap.full(blockCountOf(file.sizeBytes));
-    let unflushedBytes = 0;
-    await copyBlocks([source], [blocks], {
-      piecesAtOnce: 1,
-      holeBlocksMax: blocks.blockCount,
-      beforeRead: () => signal?.throwIfAborted(),
-      write: async (vbd, piece) => {
-        if (!meter.take(piece.data.length)) throw new Error("its disk has no spare space left");
-        await copy.arrive(vbd, isCloned ? piece : { ...piece, zeroes: [] });
-        unflushedBytes += piece.data.length;
-        // Yield to other guests' requests, because reads and writes in the page cache never do.
-        await (unflushedBytes < FLUSH_BYTES ? setImmediate() : copy.flush());
-        unflushedBytes %= FLUSH_BYTES;
-      },
-    });
-    await copy.flush();
-  } finally {
-    await source.close();
-    await target?.close();
-  }
 }

@@ -15,14 +15,13 @@ import { toType } from "../../../protocol/command-text.ts";
 import { diskLayersOf, formatOfLayerName, layerName } from "../../../protocol/layers.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
-import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
+import { copyToFile } from "../attachment/copy-file.ts";
 import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
-import { copyToFile } from "../backup/image-blocks.ts";
 import { isOwnFile, type PurgeDeps } from "../domains/purge.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
 import { meterAt } from "./fetch-disks.ts";
@@ -67,8 +66,7 @@ export async function prepareReplaced(
     const disk = plan.disks.find(({ present }) => present?.name === vbd.name);
     const from = disk?.place ?? vbd.path;
     if (disk?.isFixed) {
-      const store = openCopy({ path: from, sizeBytes: sizeOfPath(from) }, { readOnly: true });
-      await copyToFile(store, image, meterAt(image, reserves)).finally(() => store.close());
+      await copyToFile(from, image, { mayClone: false, take: meterAt(image, reserves) });
     } else if (disk === undefined && !(isOwnFile(deps, vbd) && statSync(from).isFile())) {
       // The VM loses this disk. A device, or the user's own file, stays as it is.
       await symlink(from, image);

@@ -230,3 +230,13 @@ describe.skipIf(!hasQemuTools)("if a vbd is made from a qcow2 image", () => {
     });
   });
 });
+
+test.each([0, 1, 4097, (1 << 20) + 511])(
+  "an image of %i bytes is copied to its last byte",
+  async (sizeBytes) => {
+    const contents = Buffer.alloc(sizeBytes, 7);
+    writeFileSync(at("odd"), contents);
+    await copyImage(at("odd"), at("copy"), { flatten: false });
+    expect(readFileSync(at("copy")).equals(contents)).toBe(true);
+  },
+);

@@ -1,0 +1,77 @@
+/** Copies a file or a device to a new sparse file on this host. */
+
+import { constants, copyFile, open, stat } from "node:fs/promises";
+import { setImmediate } from "node:timers/promises";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { blockCountOf } from "../../../protocol/units.ts";
+import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { errnoOf } from "../../../storage/errors.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
+import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
+import { closing } from "../../system/closing.ts";
+import { copyBlocks } from "../transfer/copy.ts";
+import { CopyAttachment, type CopyFile, openCopy } from "./copy-attachment.ts";
+
+/** A copy is flushed after this much, so that it leaves the page cache to this host's guests. */
+const FLUSH_BYTES = 64 << 20;
+
+export type CopyOptions = {
+  /** Set this to false if a later write to either file must not need new space. */
+  mayClone?: boolean;
+  /** Called if the data has to be copied, because the file is not cloned. May throw. */
+  beforeCopy?(from: string): void;
+  /** Called before `bytes` are written. Throws if they do not fit. */
+  take?(bytes: number): void;
+  /** The undo logs to apply to the copy. */
+  segments?(): readonly UndoSegment[];
+  signal?: AbortSignal | undefined;
+};
+
+/** The copy is durable when this resolves. After a failure, a part of it may exist. */
+export function copyToFile(from: string | CopyFile, path: string, options: CopyOptions = {}): Promise<void> {
+  const { mayClone = true, beforeCopy, take, segments = () => [], signal } = options;
+  return closing(async (later) => {
+    const file = typeof from === "string" ? { path: from, sizeBytes: sizeOfPath(from) } : from;
+    const source = later(new PointView(openCopy(file, { readOnly: true }), { segments, rollBacks: () => 0 }));
+    const stats = await stat(file.path);
+    const isClone = mayClone && stats.isFile() && (await isCloned(file.path, path));
+    if (!isClone) {
+      beforeCopy?.(file.path);
+      await FileBlockStore.create(path, { sizeBytes: stats.isFile() ? stats.size : file.sizeBytes }).close();
+    }
+    const { sizeBytes, isQcow2, layer } = file;
+    const copy = later(
+      CopyAttachment.open([{ path, sizeBytes, ...(isQcow2 && { isQcow2 }), ...(layer && { layer }) }]),
+    );
+    const blocks = isClone ? changedBlocks(segments(), sizeBytes) : BlockBitmap.full(blockCountOf(sizeBytes));
+    let unflushedBytes = 0;
+    await copyBlocks([source], [blocks], {
+      piecesAtOnce: 1,
+      holeBlocksMax: blocks.blockCount,
+      beforeRead: () => signal?.throwIfAborted(),
+      write: async (vbd, piece) => {
+        take?.(piece.data.length);
+        await copy.arrive(vbd, isClone ? piece : { ...piece, zeroes: [] });
+        unflushedBytes += piece.data.length;
+        // Yield to other guests' requests, because reads and writes in the page cache never do.
+        await (unflushedBytes < FLUSH_BYTES ? setImmediate() : copy.flush());
+        unflushedBytes %= FLUSH_BYTES;
+      },
+    });
+    await copy.flush();
+  });
+}
+
+/** Makes a new file that shares the blocks of `from`, durably. Returns false if the file system cannot; XFS and btrfs can. */
+export async function isCloned(from: string, to: string): Promise<boolean> {
+  try {
+    await copyFile(from, to, constants.COPYFILE_FICLONE_FORCE | constants.COPYFILE_EXCL);
+  } catch (error) {
+    if (errnoOf(error) === "EEXIST") throw error;
+    return false;
+  }
+  const clone = await open(to, constants.O_RDONLY | constants.O_NOFOLLOW);
+  await clone.sync().finally(() => clone.close());
+  return true;
+}
