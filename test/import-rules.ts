@@ -63,6 +63,7 @@ export const CLI_MAY_IMPORT = [
   "node/system/nearest-name.ts",
   "node/system/own-user.ts",
   "node/system/printable.ts",
+  "node/system/run.ts",
   "node/system/sizes.ts",
   "storage/turns.ts",
   "node/version.ts",

@@ -341,6 +341,57 @@ describe("texts for users", () => {
   });
 });
 
+describe("other programs", () => {
+  /** These start a process that stays, or one that needs streams, descriptors or the user's terminal. */
+  const MAY_SPAWN = [
+    "node/cli/backup.ts",
+    "node/cli/console.ts",
+    "node/cli/logs.ts",
+    "node/cli/open-link.ts",
+    "node/control/data-process.ts",
+    "node/data/hooks/hooks.ts",
+    "node/data/leases/fencing-launch.ts",
+    "node/data/trials/trial-remains.ts",
+    "node/hypervisors/guarded-cap.ts",
+    "node/hypervisors/qemu/netdevs.ts",
+    "node/hypervisors/qemu/qemu-process.ts",
+    "node/hypervisors/wasm/guest-launch.ts",
+    "node/hypervisors/xen/incoming-memory.ts",
+    "node/hypervisors/xen/pty-console.ts",
+    "node/hypervisors/xen/shutdown-watch.ts",
+    "node/hypervisors/xen/xl-migrate.ts",
+    "node/old-node.ts",
+    "node/switch/switch-folder.ts",
+  ];
+  const EXEMPT = [
+    "node/system/run.ts",
+    // The fencing process has limits of its own.
+    "node/fencing/",
+    // It mounts a file system synchronously, with a time limit.
+    "node/hypervisors/kernel/write-tracker.ts",
+    // These run only in a build.
+    "node/hypervisors/kernel/tracker/",
+    "node/package/",
+  ];
+
+  it("the product runs programs with `runProgram`, which needs a time limit", () => {
+    const byHand: Rule = ({ path, text }) => {
+      if (path.startsWith("test") || EXEMPT.some((start) => path.startsWith(start))) return [];
+      const allowed = MAY_SPAWN.includes(path) ? /^(?:type |spawn$|fork$)/ : /^type /;
+      return [...text.matchAll(/\bimport(?! type)([^;"]*)"(?:node:)?child_process"/g)]
+        .flatMap(([, names]) => names!.replaceAll(/[{}]| from /g, "").split(","))
+        .filter((name) => name.trim() !== "" && !allowed.test(name.trim()))
+        .map((name) => `${path} imports ${name.trim()}: use node/system/run.ts`);
+    };
+    const text = 'import { type ChildProcess, execFile, spawn } from "node:child_process";';
+    expect(byHand({ path: "node/a.ts", text })).toHaveLength(2);
+    expect(byHand({ path: MAY_SPAWN[0]!, text })).toHaveLength(1);
+    expect(byHand({ path: "node/a.ts", text: 'await import("node:child_process");' })).toHaveLength(1);
+    expect(breaches(byHand)).toEqual([]);
+    expect([...MAY_SPAWN, ...EXEMPT].filter((path) => !existsSync(join(ROOT, path)))).toEqual([]);
+  });
+});
+
 describe("the repository", () => {
   it("no file has a name without meaning, such as utils.ts", () => {
     const leftovers: Rule = ({ path }) =>

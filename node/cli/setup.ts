@@ -3,10 +3,8 @@
  * takes them only after a confirmation. A second run changes nothing, and `--undo` removes the files.
  */
 
-import { execFile } from "node:child_process";
 import { existsSync, realpathSync } from "node:fs";
 import { join, resolve } from "node:path";
-import { promisify } from "node:util";
 import type { Command } from "commander";
 import { commandLine, toType } from "../../protocol/command-text.ts";
 import { clusterFile } from "../config/data-folder.ts";
@@ -14,6 +12,7 @@ import { isPackaged, PACKAGED_PROGRAM } from "../config/package-places.ts";
 import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
+import { runProgram } from "../system/run.ts";
 import { addCommand } from "./command.ts";
 import type { Finding } from "./doctor/finding.ts";
 import { formatFindings } from "./doctor.ts";
@@ -176,18 +175,19 @@ async function isConfirmed({ json }: SetupOptions): Promise<boolean> {
   return !json && isTerminal() && (await isYes("Do this?"));
 }
 
+/** Stopping a unit may wait for guests that shut down. */
+const COMMAND_MS = 3_600_000;
+
 /**
  * Runs a command. If the command fails, only prints that: the files are installed already, and the user can repeat
  * the command.
  */
 async function run([command = "", ...args]: readonly string[]): Promise<void> {
   try {
-    await promisify(execFile)(command, args);
+    await runProgram(command, args, { timeoutMs: COMMAND_MS });
   } catch (error) {
-    const { stderr = "", message } = error as { stderr?: string; message: string };
-    process.stderr.write(
-      `sojourn: ${toType`${[command, ...args]}`}: ${printable((stderr || message).trim())}\n`,
-    );
+    const { message } = error as Error;
+    process.stderr.write(`sojourn: ${toType`${[command, ...args]}`}: ${printable(message)}\n`);
     process.exitCode = 1;
   }
 }

@@ -14,6 +14,7 @@ import type { z } from "zod";
 import { KeyedLock } from "../../storage/turns.ts";
 import { begun } from "../system/child-process.ts";
 import { replaceFile } from "../system/replace-file.ts";
+import { adminPath } from "../system/run.ts";
 import { DomainFolder } from "./domain-folder.ts";
 import type { CapWish, CpuCap } from "./hypervisor.ts";
 
@@ -37,7 +38,6 @@ const NOTE_FILE = "cpu-cap.json";
 const RETRY_MS = 2_000;
 /** Waits for the end of its input, which only this process holds open, or for a signal. */
 const GUARD = "trap : HUP INT TERM; read _";
-const PATH = `${process.env.PATH ?? ""}:/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin`;
 
 export class GuardedCap<Note> implements CpuCap {
   readonly #means: CapMeans<Note>;
@@ -134,7 +134,7 @@ async function startGuard({
     // In a session of its own, it survives a signal to the daemon's process group.
     detached: true,
     stdio: ["pipe", "ignore", "ignore"],
-    env: { PATH },
+    env: { PATH: adminPath() },
   });
   await begun(guard);
   guard.unref();

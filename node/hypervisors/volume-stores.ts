@@ -1,13 +1,11 @@
 /** Creates and deletes block devices for arriving disks: logical volumes of LVM, or zvols of ZFS. */
 
-import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import { promisify } from "node:util";
 import { toType } from "../../protocol/command-text.ts";
 import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
-import { errnoOf } from "../../storage/errors.ts";
+import { type ProgramFailed, runProgram } from "../system/run.ts";
 import { HypervisorError } from "./errors.ts";
 
 /** The settings that name a store. `volumeGroup`: `GROUP`, or `GROUP/POOL` for a thin pool. */
@@ -192,13 +190,13 @@ function rowsOf(text: string): string[][] {
 }
 
 async function run(command: string, ...words: readonly string[]): Promise<string> {
-  const env = { ...process.env, LC_ALL: "C", LVM_SUPPRESS_FD_WARNINGS: "1" };
+  const env = { ...process.env, LVM_SUPPRESS_FD_WARNINGS: "1" };
   try {
-    return (await promisify(execFile)(command, words, { env, timeout: COMMAND_MS })).stdout;
+    return await runProgram(command, words, { env, timeoutMs: COMMAND_MS });
   } catch (cause) {
-    if (errnoOf(cause) === "ENOENT") throw failed(`${command} is not installed`, cause);
-    const said = (cause as { stderr?: string }).stderr?.trim().replaceAll(/\s*\n\s*/g, "; ");
-    throw failed(`${command} ${said ? `says: ${said}` : "has failed, or has not ended in time"}`, cause);
+    const { isMissing, isLate, message } = cause as ProgramFailed;
+    const said = message.replaceAll(/\s*\n\s*/g, "; ");
+    throw failed(isMissing || isLate ? message : `${command} says: ${said}`, cause);
   }
 }
 

@@ -1,8 +1,7 @@
 /** Looks up users and groups with the system's program `getent`, which also knows those of a directory service. */
 
-import { execFile } from "node:child_process";
 import { readFile } from "node:fs/promises";
-import { withStandardStreamsOnly } from "./inherited-descriptors.ts";
+import { runProgram } from "./run.ts";
 
 const LOOKUP_TIMEOUT_MS = 2_000;
 
@@ -32,11 +31,8 @@ export async function otherMembers(gid: number, except: readonly number[]): Prom
 }
 
 /** Returns the fields of an entry in the system's list of users or groups; none if there is no such entry. */
-function entryOf(database: "passwd" | "group", id: number): Promise<string[]> {
-  return new Promise((resolve) => {
-    const command = withStandardStreamsOnly("getent", [database, `${id}`]);
-    execFile(...command, { timeout: LOOKUP_TIMEOUT_MS }, (_, stdout = "") =>
-      resolve(stdout.split("\n")[0]!.split(":")),
-    );
-  });
+async function entryOf(database: "passwd" | "group", id: number): Promise<string[]> {
+  const options = { timeoutMs: LOOKUP_TIMEOUT_MS, closesDescriptors: true };
+  const output = await runProgram("getent", [database, `${id}`], options).catch(() => "");
+  return output.split("\n")[0]!.split(":");
 }

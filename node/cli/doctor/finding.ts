@@ -1,8 +1,6 @@
 /** One result of `sojourn doctor`, and the function with which checks run other programs. */
 
-import { execFile } from "node:child_process";
-import { promisify } from "node:util";
-import { withStandardStreamsOnly } from "../../system/inherited-descriptors.ts";
+import { runProgram } from "../../system/run.ts";
 
 export const RUN_TIMEOUT_MS = 5_000;
 
@@ -28,12 +26,6 @@ export type Finding = {
  */
 export type Run = (command: string, args: readonly string[]) => Promise<string | undefined>;
 
-export const run: Run = async (command, args) => {
-  try {
-    // Another check may have LevelDB open.
-    const [program, words] = withStandardStreamsOnly(command, args);
-    return (await promisify(execFile)(program, words, { timeout: RUN_TIMEOUT_MS })).stdout;
-  } catch {
-    return undefined;
-  }
-};
+export const run: Run = (command, args) =>
+  // Another check may have LevelDB open.
+  runProgram(command, args, { timeoutMs: RUN_TIMEOUT_MS, closesDescriptors: true }).catch(() => undefined);

@@ -162,8 +162,8 @@ function examineGatewayFilter({ name, subnet }: OwnNetwork, filters: readonly Fi
 
 async function examineGatewayPrograms({ run }: Probes): Promise<Finding[]> {
   const packages: string[] = [];
-  if ((await runOfAdmin(run, "dnsmasq", ["--version"])) === undefined) packages.push("dnsmasq-base");
-  if ((await runOfAdmin(run, "nft", ["--version"])) === undefined) packages.push("nftables");
+  if ((await run("dnsmasq", ["--version"])) === undefined) packages.push("dnsmasq-base");
+  if ((await run("nft", ["--version"])) === undefined) packages.push("nftables");
   if (packages.length === 0) return [];
   const [found, remedy] = [`no ${packages.join(", no ")}`, toType`apt install ${packages}`];
   return [
@@ -179,24 +179,19 @@ function closedTo(bridge: string, hook: string, filters: readonly Filter[]): Fil
 
 /** Reads the firewall with iptables and with nft, because a host may have only one of them, or rules in both. */
 async function filtersOf({ run }: Probes): Promise<Filter[]> {
-  const rules = (await runOfAdmin(run, "iptables", ["-S"])) ?? "";
+  const rules = (await run("iptables", ["-S"])) ?? "";
   const filters = [...rules.matchAll(/^-P (INPUT|FORWARD) DROP$/gm)].map(([, chain = ""]) => ({
     hook: chain.toLowerCase(),
     name: `chain ${chain}`,
     rules,
   }));
-  const chains = (await runOfAdmin(run, "nft", ["--json", "list", "chains"])) ?? '{"nftables":[]}';
+  const chains = (await run("nft", ["--json", "list", "chains"])) ?? '{"nftables":[]}';
   for (const { chain } of (JSON.parse(chains) as { nftables: { chain?: NftChain }[] }).nftables) {
     if (chain?.policy !== "drop" || chain.hook === undefined || !["ip", "inet"].includes(chain.family))
       continue;
     if (filters.some(({ name }) => name === `chain ${chain.name}`)) continue;
-    const table = (await runOfAdmin(run, "nft", ["list", "table", chain.family, chain.table])) ?? "";
+    const table = (await run("nft", ["list", "table", chain.family, chain.table])) ?? "";
     filters.push({ hook: chain.hook, name: `chain ${chain.name} of table ${chain.table}`, rules: table });
   }
   return filters;
-}
-
-/** Runs a program that may be in /usr/sbin, which not every PATH has. */
-async function runOfAdmin(run: Run, program: string, args: readonly string[]): Promise<string | undefined> {
-  return (await run(program, args)) ?? run(`/usr/sbin/${program}`, args);
 }

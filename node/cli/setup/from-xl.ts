@@ -3,11 +3,9 @@
  * runs it now nor starts it when the host boots.
  */
 
-import { execFile } from "node:child_process";
 import { readdir, readFile, realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import { promisify } from "node:util";
 import { NodeError } from "../../errors/errors.ts";
 import {
   importXl,
@@ -20,6 +18,7 @@ import { afterShutdown, parseXlList, type XenDomain } from "../../hypervisors/xe
 import { parseXlSyntax } from "../../hypervisors/xen/xl-syntax.ts";
 import type { XlDefaults } from "../../hypervisors/xen/xl-vif.ts";
 import { decodeText } from "../../system/handed-text.ts";
+import { type ProgramFailed, runProgram, SLOW_MS } from "../../system/run.ts";
 
 const ENDING_TIMEOUT_MS = 60_000;
 const POLL_MS = 250;
@@ -108,8 +107,14 @@ async function autostartOf(file: string, folder: string): Promise<string | undef
 async function isRunning(xl: string, name: string): Promise<boolean> {
   const deadline = performance.now() + ENDING_TIMEOUT_MS;
   for (;;) {
-    const list = await promisify(execFile)(xl, ["list", "-v"]).catch(() => undefined);
-    const domain = parseXlList(list?.stdout ?? "").find((each) => each.name === name);
+    const list = await runProgram(xl, ["list", "-v"], { timeoutMs: SLOW_MS }).catch(
+      (error: ProgramFailed) => {
+        // An xl that hangs does not show that the VM is off.
+        if (error.isLate) throw error;
+        return "";
+      },
+    );
+    const domain = parseXlList(list).find((each) => each.name === name);
     if (domain === undefined) return false;
     if (!isEnding(domain) || performance.now() > deadline) return true;
     await pause(POLL_MS);

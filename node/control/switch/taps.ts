@@ -1,10 +1,9 @@
 /** Makes the tap of a new link, as a port of its network's bridge. This needs root, which the switch process is not. */
 
-import { execFile } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { close, constants, openSync, writeFileSync } from "node:fs";
 import { descriptorCalls } from "../../system/descriptors.ts";
-import { withStandardStreamsOnly } from "../../system/inherited-descriptors.ts";
+import { QUICK_MS, runProgram } from "../../system/run.ts";
 
 const TUNSETIFF = 0x400454ca;
 const TUNSETOFFLOAD = 0x400454d0;
@@ -19,7 +18,6 @@ const OFFLOADS = 1 | 2 | 4;
 const IFREQ_BYTES = 40;
 const IFREQ_FLAGS_OFFSET = 16;
 /** A daemon that was not started by systemd may lack the folders of `ip` and `bridge` in its PATH. */
-const TOOLS_PATH = "/usr/sbin:/sbin:/usr/bin:/bin";
 
 /** The part of `ip -json -details link show` that is used here. */
 type Shown = { mtu: number; linkinfo?: { info_kind?: string; info_data?: { vlan_filtering?: number } } };
@@ -77,11 +75,8 @@ function withoutIpv6(name: string): void {
 
 /** No word of `line` has a blank, because the name of an interface cannot have one. */
 function run(program: string, line: string): Promise<string> {
-  const env = { PATH: `${process.env.PATH}:${TOOLS_PATH}` };
-  return new Promise((resolve, reject) => {
-    execFile(...withStandardStreamsOnly(program, line.split(" ")), { env }, (error, output, words) => {
-      if (error === null) resolve(output);
-      else reject(new Error(`${program} ${line}: ${words.trim() || error.message}`));
-    });
+  const options = { timeoutMs: QUICK_MS, closesDescriptors: true };
+  return runProgram(program, line.split(" "), options).catch(({ message }: Error) => {
+    throw new Error(`${program} ${line}: ${message}`);
   });
 }

@@ -3,15 +3,14 @@
  * off.
  */
 
-import { execFile } from "node:child_process";
 import { statSync } from "node:fs";
-import { promisify } from "node:util";
 import { messageOf } from "../../../protocol/errors.ts";
 import { VBD_SIZE_BYTES_MAX } from "../../../protocol/limits.ts";
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { hasEnded } from "../../hypervisors/hypervisor.ts";
+import { qemuImg } from "../../system/run.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { HostDomains } from "./host-domains.ts";
 import { refuseOpenElsewhere } from "./vbd-users.ts";
@@ -35,11 +34,9 @@ export async function resizeQcow2(
       reason: `the file of ${vbd.name} could then grow beyond ${formatSize(VBD_SIZE_BYTES_MAX)}`,
     });
   const failed = (cause: unknown): never => {
-    const { code, stderr } = cause as { code?: unknown; stderr?: string };
-    const why = code === "ENOENT" ? "qemu-img is not installed" : stderr?.trim() || messageOf(cause);
     throw new NodeError(
       "HYPERVISOR_FAILED",
-      { reason: `${vbd.name} of ${record.name} keeps its size: ${why}` },
+      { reason: `${vbd.name} of ${record.name} keeps its size: ${messageOf(cause)}` },
       { cause },
     );
   };
@@ -59,9 +56,7 @@ export async function resizeQcow2(
     await hypervisor.destroy(record.id);
   }
   await refuseOpenElsewhere(vbd.path);
-  await promisify(execFile)("qemu-img", ["resize", "-q", "-f", "qcow2", vbd.path, `${sizeBytes}`]).catch(
-    failed,
-  );
+  await qemuImg(["resize", "-q", "-f", "qcow2", vbd.path, `${sizeBytes}`]).catch(failed);
   // Opening the disks records that the file has changed, so that it is not taken for one that another program replaced.
   await domains.writesNow(await domains.fit(record));
 }

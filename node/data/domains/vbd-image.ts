@@ -4,16 +4,19 @@
  * image can be flattened into a raw disk that needs no other file and has no snapshots.
  */
 
-import { execFile } from "node:child_process";
 import { stat, truncate } from "node:fs/promises";
-import { promisify } from "node:util";
 import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
 import { type ImageFormat, imageFormatOf } from "../../../storage/blocks/image-format.ts";
 import { type Qcow2Image, readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { qemuImg } from "../../system/run.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
+
+/** Enough to convert terabytes on a slow disk. */
+const CONVERT_MS = 3 * 24 * 3_600_000;
 
 /** An image that is not raw: its description for messages, and the size that its guest sees. */
 type ForeignImage = { found: string; driver: string; sizeBytes?: number };
@@ -74,7 +77,10 @@ function remedyFor(path: string, { format, vbd }: { format: ForeignFormat; vbd: 
 
 async function guestBytesOf(image: string, { sizeBytes, ...foreign }: ForeignImage): Promise<number> {
   if (sizeBytes !== undefined) return sizeBytes;
-  const output = await qemuImg(["info", "--output=json", ...sourceOf(image, foreign)], { image, ...foreign });
+  const output = await readWithQemuImg(["info", "--output=json", ...sourceOf(image, foreign)], {
+    image,
+    ...foreign,
+  });
   return (JSON.parse(output) as { "virtual-size": number })["virtual-size"];
 }
 
@@ -82,7 +88,7 @@ async function flattenImage(image: string, target: string, foreign: ForeignImage
   // `-S 4k` turns zeroes into holes. If the image is based on other images (backing images), qemu-img finds and reads
   // them itself.
   const args = ["convert", "-O", "raw", "-S", "4k", ...sourceOf(image, foreign), target];
-  await qemuImg(args, { image, ...foreign });
+  await readWithQemuImg(args, { image, ...foreign });
   const { size } = await stat(target);
   const { found, sizeBytes } = foreign;
   if (size === sizeBytes) return;
@@ -100,15 +106,14 @@ function sourceOf(image: string, { driver }: Pick<ForeignImage, "driver">): stri
   return ["--image-opts", `driver=vpc,force_size_calc=current_size,file.filename=${filename}`];
 }
 
-async function qemuImg(
+async function readWithQemuImg(
   args: readonly string[],
   { image, found }: { image: string; found: string },
 ): Promise<string> {
   try {
-    return (await promisify(execFile)("qemu-img", [...args])).stdout;
+    return await qemuImg(args, CONVERT_MS);
   } catch (cause) {
-    const { code, stderr = "" } = cause as { code?: unknown; stderr?: string };
-    const why = code === "ENOENT" ? "qemu-img is not installed" : stderr.trim().slice(0, 500);
+    const why = messageOf(cause).slice(0, 500);
     throw new NodeError("VBD_FORMAT", { path: image, found, why }, { cause });
   }
 }

@@ -1,10 +1,11 @@
 /** Starts the host's fencing process (`sojourn-fuse`), and says where it keeps its socket and its deadlines. */
 
-import { execFile, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";
 import { fileURLToPath } from "node:url";
-import { xenPath } from "../../hypervisors/xen/xl.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { adminPath, runProgram, SLOW_MS } from "../../system/run.ts";
 import { runFolder } from "../../system/run-folder.ts";
 
 export const FUSE_UNIT = "sojourn-fuse.service";
@@ -54,14 +55,11 @@ function isService(): boolean {
 
 function asUnit(args: readonly string[]): Promise<string | undefined> {
   const options = [
-    ...["--quiet", "--collect", `--unit=${FUSE_UNIT}`, `--setenv=PATH=${xenPath()}`],
+    ...["--quiet", "--collect", `--unit=${FUSE_UNIT}`, `--setenv=PATH=${adminPath()}`],
     ...UNIT_PROPERTIES.map((property) => `--property=${property}`),
   ];
-  return new Promise((resolve) => {
-    execFile("systemd-run", [...options, process.execPath, ...args], (error, _output, words) =>
-      resolve(error === null ? undefined : words.trim() || error.message),
-    );
-  });
+  const words = [...options, process.execPath, ...args];
+  return runProgram("systemd-run", words, { timeoutMs: SLOW_MS }).then(() => undefined, messageOf);
 }
 
 function asChild(args: readonly string[]): Promise<string | undefined> {
@@ -71,7 +69,7 @@ function asChild(args: readonly string[]): Promise<string | undefined> {
     detached: true,
     cwd: "/",
     stdio: ["ignore", "ignore", "pipe"],
-    env: { PATH: xenPath(), ...(LD_LIBRARY_PATH && { LD_LIBRARY_PATH }) },
+    env: { PATH: adminPath(), ...(LD_LIBRARY_PATH && { LD_LIBRARY_PATH }) },
   });
   child.unref();
   let words = "";

@@ -12,8 +12,8 @@ import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { DomainFolder, isAlive } from "../../hypervisors/domain-folder.ts";
 import { removeLogs } from "../../hypervisors/xen/trial-guest.ts";
-import { xenPath } from "../../hypervisors/xen/xl.ts";
 import { begun } from "../../system/child-process.ts";
+import { adminPath } from "../../system/run.ts";
 
 const MARKER = /^try-([0-9a-f-]{36})$/;
 
@@ -64,7 +64,7 @@ export async function watchOver(
     // In a session of its own, so that a signal for the daemon does not end it.
     detached: true,
     cwd: "/",
-    env: { PATH: xenPath() },
+    env: { PATH: adminPath() },
     stdio: ["pipe", "ignore", "ignore"],
   });
   await begun(shell);

@@ -19,6 +19,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { deviceNumberOf } from "../../../storage/files/device-number.ts";
+import { QUICK_MS } from "../../system/run.ts";
 import { libbpf, withPinned } from "./libbpf.ts";
 import { TRACKER_PROGRAM_BASE64 } from "./tracker-program.ts";
 
@@ -152,7 +153,7 @@ function attachOnce(folder: string): void {
 function mountBpf(): void {
   const mounts = readFileSync("/proc/mounts", "latin1");
   if (mounts.split("\n").some((line) => line.split(" ")[1] === BPF_FOLDER)) return;
-  execFileSync("mount", ["-t", "bpf", "bpf", BPF_FOLDER], { stdio: "pipe" });
+  execFileSync("mount", ["-t", "bpf", "bpf", BPF_FOLDER], { stdio: "pipe", timeout: QUICK_MS });
 }
 
 function mapsIn(folder: string): [devices: string, writes: string] {

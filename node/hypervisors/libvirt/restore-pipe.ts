@@ -7,12 +7,11 @@
  * name, and the pipe that libvirt has opened last gets the stream.
  */
 
-import { execFile } from "node:child_process";
 import { closeSync, constants, openSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 import { Socket } from "node:net";
 import { setTimeout as pause } from "node:timers/promises";
-import { promisify } from "node:util";
+import { QUICK_MS, runProgram } from "../../system/run.ts";
 import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
 
 const MAGIC = "LibvirtQemudSave";
@@ -25,7 +24,7 @@ const READER_POLL_MS = 10;
 /** Creates the pipe. Call this before libvirt is told the path. */
 export async function createPipe(path: string): Promise<void> {
   await rm(path, { force: true });
-  await promisify(execFile)("mkfifo", ["-m", "600", path]);
+  await runProgram("mkfifo", ["-m", "600", path], { timeoutMs: QUICK_MS });
 }
 
 export async function removePipe(path: string): Promise<void> {

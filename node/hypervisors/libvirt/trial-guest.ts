@@ -7,14 +7,13 @@
  * them, so that libvirt opens and labels them.
  */
 
-import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { createWriteStream } from "node:fs";
 import { rm, truncate, writeFile } from "node:fs/promises";
 import { connect, createServer } from "node:net";
 import { join } from "node:path";
-import { promisify } from "node:util";
 import { makeFolder } from "../../../storage/files/own-files.ts";
+import { qemuImg } from "../../system/run.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest, VbdAttachment } from "../hypervisor.ts";
@@ -165,5 +164,5 @@ async function makeEmptyDisk(
   await writeFile(path, "", { mode: 0o600 });
   if (base === undefined) return truncate(path, sizeBytes);
   const overlay = ["-u", "-f", "qcow2", "-F", base.format, "-b", base.path];
-  await promisify(execFile)("qemu-img", ["create", "-q", ...overlay, path, String(sizeBytes)]);
+  await qemuImg(["create", "-q", ...overlay, path, String(sizeBytes)]);
 }

@@ -3,9 +3,8 @@
  * one, by running it with the device's group.
  */
 
-import { execFile } from "node:child_process";
 import { statSync } from "node:fs";
-import { promisify } from "node:util";
+import { QUICK_MS, runProgram } from "../../system/run.ts";
 import type { QemuHostOptions } from "./config.ts";
 import { isOlder, versionIn } from "./version.ts";
 
@@ -15,8 +14,6 @@ const QEMU_PASSED_MIN = { major: 9, minor: 0 };
 const OPEN_TO_ALL = 0o006;
 /** QEMU never runs with root's group, even if /dev/kvm belongs to it: that group can open too many other files. */
 const ROOTS_GROUP = 0;
-
-const run = promisify(execFile);
 
 /**
  * `isPassed`: QEMU gets /dev/kvm as a file descriptor. `gid`: QEMU runs with this group, so that it can open the device.
@@ -31,7 +28,9 @@ export async function kvmAccess(
   // If this host has no KVM, pass nothing: QEMU itself then reports that KVM is missing.
   if (acceleration !== "kvm" || device === undefined) return { isPassed: false };
   // Ignore the error: if QEMU cannot be run, the start of the VM reports that.
-  const { stdout } = await run(executable, ["--version"], { cwd: "/" }).catch(() => ({ stdout: "" }));
+  const stdout = await runProgram(executable, ["--version"], { cwd: "/", timeoutMs: QUICK_MS }).catch(
+    () => "",
+  );
   const version = versionIn(stdout);
   if (version === undefined || !isOlder(version, QEMU_PASSED_MIN)) return { isPassed: true };
   const isOpen = (device.mode & OPEN_TO_ALL) === OPEN_TO_ALL;

@@ -1,12 +1,12 @@
 /** Opens the host's side of a network card for a QEMU in a sandbox, which cannot do that itself. */
 
-import { execFile, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync } from "node:fs";
-import { promisify } from "node:util";
 import { begun } from "../../system/child-process.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import { isNetworkInterface } from "../../system/interfaces.ts";
+import { QUICK_MS, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
 import { bridgeHelper, bridgeTrouble, HELPER } from "./bridge-helper.ts";
 import { netdevOf } from "./command-line.ts";
@@ -70,13 +70,9 @@ function openTap(name: string): { fd: number; name: string } {
 /** Creates a tap interface on the bridge of one of the cluster's networks. Such a bridge needs no line in bridge.conf. */
 async function tapOnNetwork(bridge: string): Promise<number> {
   const { fd, name } = openTap("tap%d");
-  const env = { PATH: `${process.env.PATH ?? "/usr/bin"}:/usr/sbin:/sbin` };
   try {
-    await promisify(execFile)(
-      "ip",
-      ["link", "set", "dev", name, "addrgenmode", "none", "master", bridge, "up"],
-      { env },
-    );
+    const words = ["link", "set", "dev", name, "addrgenmode", "none", "master", bridge, "up"];
+    await runProgram("ip", words, { timeoutMs: QUICK_MS });
     return fd;
   } catch (cause) {
     closeSync(fd);

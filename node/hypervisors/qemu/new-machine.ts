@@ -3,34 +3,26 @@
  * machines of later versions.
  */
 
-import { type ExecFileException, execFile } from "node:child_process";
-import { promisify } from "node:util";
 import { toType } from "../../../protocol/command-text.ts";
-import { shortageOf } from "../../system/shortage.ts";
+import { errnoOf } from "../../../storage/errors.ts";
+import { ProgramFailed, QUICK_MS, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
 import { DEFAULT_MACHINE, parseQemuConfig } from "./config.ts";
 import { isOlder } from "./version.ts";
 
-const run = promisify(execFile);
-/** A QEMU that is not in the page cache may need many seconds on a host whose disks are busy. */
-const TIMEOUT_MS = 60_000;
 const VERSIONED = /^pc-q35-(\d+)\.(\d+)$/;
 
 /**
  * Returns the q35 machine types that this host's QEMU offers; none if it has no QEMU. Throws HYPERVISOR_PROCESS_FAILED
  * if QEMU fails or does not answer: a type that was guessed would stay with the VM for good.
  */
-export async function machinesOf(executable: string, timeoutMs = TIMEOUT_MS): Promise<string[]> {
-  const options = { cwd: "/", timeout: timeoutMs, killSignal: "SIGKILL" } as const;
-  const listed = await run(executable, ["-machine", "help"], options).then(
-    ({ stdout }) => stdout,
-    (error: ExecFileException) => {
+export async function machinesOf(executable: string, timeoutMs = QUICK_MS): Promise<string[]> {
+  const listed = await runProgram(executable, ["-machine", "help"], { cwd: "/", timeoutMs }).catch(
+    (error: unknown) => {
+      if (!(error instanceof ProgramFailed)) throw error;
       // The start of the VM says that this host has no QEMU that can be run, and what to set.
-      if (error.code === "ENOENT" || error.code === "EACCES") return "";
-      if (shortageOf(error) !== undefined) throw error;
-      const how = error.killed
-        ? `did not answer within ${timeoutMs / 1000} s`
-        : `failed (${error.stderr?.trim() || (error.signal ?? error.code)})`;
+      if (error.isMissing || errnoOf(error.cause) === "EACCES") return "";
+      const how = error.isLate ? `did not answer within ${timeoutMs / 1000} s` : `failed (${error.message})`;
       const reason = `${toType`${executable} -machine help`} ${how}, so the machine types of this host are not known`;
       throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: error });
     },

@@ -3,12 +3,11 @@
  * then has no more than its own disks and network. Such a sandboxed QEMU opens nothing itself: see opened-parts.ts.
  */
 
-import { execFile } from "node:child_process";
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
-import { promisify } from "node:util";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import { isNetworkInterface } from "../../system/interfaces.ts";
+import { type ProgramFailed, QUICK_MS, runProgram } from "../../system/run.ts";
 import { shortageOf } from "../../system/shortage.ts";
 import { HypervisorError } from "../errors.ts";
 import { bridgeHelper } from "./bridge-helper.ts";
@@ -44,10 +43,7 @@ const SANDBOX = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecont
 const OWN_IDS = { first: 0x7000_0000, count: 0x0800_0000 };
 /** Used if the daemon runs in a container that does not have the ids above. */
 const NOBODY: Ids = { uid: 65_534, gid: 65_534 };
-/** Wait at most this long for QEMU's answer to a test. Usually it takes a tenth of a second. */
-const PROBE_TIMEOUT_MS = 60_000;
 
-const run = promisify(execFile);
 const found = new Map<string, Guarding>();
 
 /**
@@ -84,12 +80,12 @@ async function tried({ executable, user }: Options): Promise<Guarding> {
   // after it has put itself into the sandbox.
   const starts = async (args: readonly string[]): Promise<boolean> => {
     try {
-      await run(executable, [...args, "-cpu", "help"], { ...ids, cwd: "/", timeout: PROBE_TIMEOUT_MS });
+      await runProgram(executable, [...args, "-cpu", "help"], { ...ids, cwd: "/", timeoutMs: QUICK_MS });
       return true;
     } catch (error) {
       // QEMU did not answer in time, or the host lacks memory or processes. That does not prove that the sandbox is
       // missing.
-      if ((error as { killed?: boolean }).killed === true || shortageOf(error) !== undefined) throw error;
+      if ((error as ProgramFailed).isLate || shortageOf(error) !== undefined) throw error;
       return false;
     }
   };
@@ -129,8 +125,10 @@ async function idsOfUser(user: string): Promise<Guard["idsOf"]> {
   const [, uid, gid = uid] = /^(\d+)(?::(\d+))?$/.exec(user) ?? [];
   if (uid !== undefined) return () => ({ uid: Number(uid), gid: Number(gid) });
   try {
-    const [one, other] = await Promise.all(["-u", "-g"].map((which) => run("id", [which, "--", user])));
-    const ids = { uid: Number(one!.stdout), gid: Number(other!.stdout) };
+    const [one, other] = await Promise.all(
+      ["-u", "-g"].map((which) => runProgram("id", [which, "--", user], { timeoutMs: QUICK_MS })),
+    );
+    const ids = { uid: Number(one), gid: Number(other) };
     return () => ids;
   } catch (cause) {
     throw failed(`this host does not know the user "${user}" that qemu.user names`, cause);

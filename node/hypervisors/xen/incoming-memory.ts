@@ -8,10 +8,10 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { open } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { begun } from "../../system/child-process.ts";
+import { adminPath } from "../../system/run.ts";
 import { badStream } from "../errors.ts";
 import { FramedIncomingMemory, type StreamTaker } from "../framed-memory.ts";
 import type { IncomingMemory } from "../hypervisor.ts";
-import { xenPath } from "./xl.ts";
 import { ReceiverWords } from "./xl-handshake.ts";
 import { XlStreamReader, xlStreamHead } from "./xl-stream.ts";
 
@@ -137,7 +137,7 @@ class Receiver {
         // Run xl in a session of its own, so that signals to the daemon do not reach it.
         detached: true,
         stdio: ["pipe", "pipe", log.fd],
-        env: { PATH: xenPath() },
+        env: { PATH: adminPath() },
       });
       await begun(child);
       return new Receiver(child);

@@ -5,7 +5,7 @@
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { begun } from "../../system/child-process.ts";
-import { xenPath } from "./xl.ts";
+import { adminPath } from "../../system/run.ts";
 
 const COMMAND = "xenstore-watch";
 const EVENT = "@releaseDomain";
@@ -42,7 +42,10 @@ export class ShutdownWatch {
   /** Starts the watch, which does not keep this process alive. Idempotent. */
   begin(): void {
     if (this.#child !== undefined || this.#isStopped) return;
-    const child = spawn(COMMAND, [EVENT], { stdio: ["ignore", "pipe", "ignore"], env: { PATH: xenPath() } });
+    const child = spawn(COMMAND, [EVENT], {
+      stdio: ["ignore", "pipe", "ignore"],
+      env: { PATH: adminPath() },
+    });
     this.#child = child;
     child.once("exit", () => this.#again(child));
     begun(child).then(

@@ -3,16 +3,14 @@
  * adds what a test boot needs and an ordinary VM does not: its console as text, and a bridge that leads nowhere.
  */
 
-import { execFile } from "node:child_process";
 import { existsSync } from "node:fs";
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { promisify } from "node:util";
+import { runProgram, SLOW_MS } from "../../system/run.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
 import { parseXenConfig } from "./config.ts";
 import { PtyConsole } from "./pty-console.ts";
-import { xenPath } from "./xl.ts";
 
 /** This bridge is never set up, so it passes no frame: not to dom0, and not from one test boot to another. */
 export const NO_NETWORK = "sojourn-none";
@@ -96,5 +94,5 @@ export async function removeLogs(name: string): Promise<void> {
 }
 
 async function output(command: string, args: readonly string[]): Promise<string> {
-  return (await promisify(execFile)(command, args, { env: { PATH: xenPath() } })).stdout.trim();
+  return (await runProgram(command, args, { timeoutMs: SLOW_MS, env: {} })).trim();
 }

@@ -8,7 +8,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { open } from "node:fs/promises";
 import type { Readable } from "node:stream";
 import { begun } from "../../system/child-process.ts";
-import { xenPath } from "./xl.ts";
+import { adminPath } from "../../system/run.ts";
 import { BANNER } from "./xl-handshake.ts";
 
 const STREAM_FD = 3;
@@ -49,7 +49,7 @@ export class XlMigrate {
         // Run xl in a process group of its own, so that all its processes can be killed at once.
         detached: true,
         stdio: ["ignore", log.fd, log.fd, "pipe"],
-        env: { PATH: xenPath() },
+        env: { PATH: adminPath() },
       });
       await begun(child);
       return new XlMigrate(child, size);

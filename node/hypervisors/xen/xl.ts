@@ -1,21 +1,19 @@
 /** Runs the command `xl`, one process per call. */
 
-import { execFile } from "node:child_process";
 import { existsSync, readdirSync, readlinkSync, renameSync } from "node:fs";
 import { basename, dirname, join } from "node:path";
 import { setImmediate } from "node:timers/promises";
-import { promisify } from "node:util";
 import { toType } from "../../../protocol/command-text.ts";
-import { shortageOf } from "../../system/shortage.ts";
+import { ProgramFailed, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
 import { freeMemoryOf } from "./free-memory.ts";
 import { PV_WAY_OUT } from "./options.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { parseXlList, type XenDomain } from "./xl-list.ts";
 
-const OUTPUT_BYTES_MAX = 4 << 20;
 /** An xl command is killed after this time, because it must have hung: libxl itself gives up well before. */
 const TIMEOUT_MS = 300_000;
+const CREATE_TIMEOUT_MS = 7 * 24 * 3_600_000;
 const WORDS_CHARS = 600;
 const LOWEST_PRIORITY = ["nice", "-n", "19"];
 const CPUID_COMMAND = "xen-cpuid";
@@ -47,11 +45,11 @@ export class Xl {
   }
 
   /**
-   * Creates a VM from a configuration file; it runs at once unless `isPaused`. Has no time limit: an xl that may take
+   * Creates a VM from a configuration file; it runs at once unless `isPaused`. May take days: an xl that may take
    * memory from dom0 (`autoballoon`) creates no VM while it receives another one, however long that takes.
    */
   async create(path: string, { isPaused = false } = {}): Promise<void> {
-    await this.#run(["create", "-q", ...(isPaused ? ["-p"] : []), path], { timeout: 0 });
+    await this.#run(["create", "-q", ...(isPaused ? ["-p"] : []), path], { timeout: CREATE_TIMEOUT_MS });
   }
 
   /**
@@ -93,11 +91,7 @@ export class Xl {
     const own = `/usr/lib/xen-${major}.${minor}/bin/${CPUID_COMMAND}`;
     const command = existsSync(own) ? own : CPUID_COMMAND;
     const args = ["--policy", ...(domid === undefined ? [] : [String(domid)])];
-    const options = { maxBuffer: OUTPUT_BYTES_MAX, timeout: TIMEOUT_MS, env: { PATH: xenPath() } };
-    return promisify(execFile)(command, args, options).then(
-      ({ stdout }) => stdout,
-      () => "",
-    );
+    return runProgram(command, args, { timeoutMs: TIMEOUT_MS, env: {} }).catch(() => "");
   }
 
   /** How long the VM's vCPUs have run together. */
@@ -142,19 +136,14 @@ export class Xl {
     args: readonly string[],
     { timeout = TIMEOUT_MS, isUrgent = true }: { timeout?: number; isUrgent?: boolean } = {},
   ): Promise<string> {
-    const options = { maxBuffer: OUTPUT_BYTES_MAX, timeout, env: { PATH: xenPath() } };
     const [program, ...words] = [...(isUrgent ? [] : LOWEST_PRIORITY), this.#command, ...args];
-    return new Promise((resolve, reject) => {
-      execFile(program!, words, options, (error, stdout, stderr) => {
-        if (error === null) return resolve(stdout);
-        if (shortageOf(error) !== undefined) return reject(error);
-        const isAbsent = error.code === "ENOENT";
-        const said = `${stdout}${stderr}`.trim().slice(-WORDS_CHARS);
-        const reason = isAbsent
-          ? `${this.#command} is not there; install Xen's tools, or set xen.xl on this host`
-          : `${toType`xl ${args.slice(0, 1)}`}: ${said === "" ? error.message : said}`;
-        reject(new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: error }));
-      });
+    return runProgram(program!, words, { timeoutMs: timeout, env: {} }).catch((error: unknown) => {
+      if (!(error instanceof ProgramFailed)) throw error;
+      const said = `${error.stdout}${error.message}`.trim().slice(-WORDS_CHARS);
+      const reason = error.isMissing
+        ? `${this.#command} is not there; install Xen's tools, or set xen.xl on this host`
+        : `${toType`xl ${args.slice(0, 1)}`}: ${said}`;
+      throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: error });
     });
   }
 }
@@ -204,9 +193,4 @@ function logsOfXl(name: string): string[] {
       return [];
     }
   });
-}
-
-/** The PATH of root, which contains xl and its hotplug scripts. */
-export function xenPath(): string {
-  return `${process.env.PATH ?? ""}:/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin`;
 }

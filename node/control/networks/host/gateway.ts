@@ -9,7 +9,7 @@ import { commandLine } from "../../../../protocol/command-text.ts";
 import { addressText, overlap, parseSubnet, prefixLength } from "../../../../protocol/networks/subnets.ts";
 import { interfaceCalled, routes } from "../../../system/interfaces.ts";
 import { aliasOf, bridgeMac, ipv4Setting, macOf, type Site } from "./bridges.ts";
-import { Hindered, ip, runProgram } from "./programs.ts";
+import { Hindered, ip, runTool } from "./programs.ts";
 import { endProcess, hasAlias, scriptName, type UndoScripts } from "./undo-scripts.ts";
 
 /** `folder`: where dnsmasq keeps its leases. */
@@ -55,14 +55,14 @@ export async function keepGateway(
     await scripts.write(script, undoLines(gateway));
   }
   if (isNew || isThorough) {
-    await runProgram("nft", ["-f", "-"], rulesOf(gateway));
+    await runTool("nft", ["-f", "-"], rulesOf(gateway));
     writeFileSync(ipv4Setting(name, "forwarding"), "1");
     // With this setting the kernel sends a gratuitous ARP whenever the MAC address is set, even to the same value.
     writeFileSync(ipv4Setting(name, "arp_notify"), "1");
     const own = `${addressAt(subnet, 1)}/${prefixLength(parseSubnet(subnet)!)}`;
     await ip(`address replace ${own} broadcast + dev ${name}`, `link set dev ${name} address ${mac}`);
   }
-  if (!isDnsmasqRunning(gateway)) await runProgram("dnsmasq", dnsmasqArguments(gateway));
+  if (!isDnsmasqRunning(gateway)) await runTool("dnsmasq", dnsmasqArguments(gateway));
 }
 
 function rulesOf({ id, name, subnet }: Gateway): string {

@@ -11,7 +11,7 @@ import { isPlainName } from "../../../../protocol/names.ts";
 import { elementsAt, parseXml, textAt } from "../../../hypervisors/libvirt/xml.ts";
 import { interfaceCalled } from "../../../system/interfaces.ts";
 import type { Site } from "./bridges.ts";
-import { Hindered, runProgram } from "./programs.ts";
+import { Hindered, runTool } from "./programs.ts";
 import { scriptName, type UndoScripts } from "./undo-scripts.ts";
 
 /** `isBridged`: the network only names a bridge that libvirt has not made. */
@@ -96,7 +96,7 @@ export class LibvirtNetworks {
     ]);
     const xml = `<network><name>${libvirt}</name>${uuid}<forward mode='bridge'/><bridge name='${site.name}'/></network>`;
     // virsh wants a file, and cannot open the socket that Node gives a child as its input. A pipe will do.
-    await runProgram("sh", ["-c", `cat | ${this.#line("net-create", "/dev/stdin")}`], xml);
+    await runTool("sh", ["-c", `cat | ${this.#line("net-create", "/dev/stdin")}`], xml);
   }
 
   async #names(...options: readonly string[]): Promise<string[]> {
@@ -114,7 +114,7 @@ export class LibvirtNetworks {
 
   async #virsh(...words: readonly string[]): Promise<string> {
     this.#hasAnswered = false;
-    const output = await runProgram("virsh", ["--quiet", "--connect", this.#uri()!, ...words]);
+    const output = await runTool("virsh", ["--quiet", "--connect", this.#uri()!, ...words]);
     this.#hasAnswered = true;
     return output;
   }

@@ -1,12 +1,9 @@
 /** Runs the programs with which Sojourn changes this host's network: `ip`, `nft`, `dnsmasq` and `virsh`. */
 
-import { execFile } from "node:child_process";
-import { promisify } from "node:util";
 import type { Obstacle } from "../../../../protocol/networks/records.ts";
-import { withStandardStreamsOnly } from "../../../system/inherited-descriptors.ts";
+import { type ProgramFailed, runProgram } from "../../../system/run.ts";
 
 const TIMEOUT_MS = 20_000;
-const NOT_FOUND = 127;
 const PACKAGES: Readonly<Record<string, string>> = {
   ip: "iproute2",
   nft: "nftables",
@@ -26,23 +23,16 @@ export class Hindered extends Error {
 }
 
 /** Returns the program's output. Throws Hindered. */
-export async function runProgram(program: string, args: readonly string[], input = ""): Promise<string> {
-  const env = { ...process.env, PATH: `${process.env.PATH ?? "/usr/bin"}:/usr/sbin:/sbin`, LC_ALL: "C" };
+export async function runTool(program: string, args: readonly string[], input = ""): Promise<string> {
   try {
-    const running = promisify(execFile)(...withStandardStreamsOnly(program, args), {
-      env,
-      timeout: TIMEOUT_MS,
-    });
-    // A program may end without reading its input.
-    running.child.stdin?.on("error", () => {}).end(input);
-    return (await running).stdout;
+    return await runProgram(program, args, { timeoutMs: TIMEOUT_MS, input, closesDescriptors: true });
   } catch (cause) {
-    const { code, stderr = "", message } = cause as { code?: unknown; stderr?: string; message: string };
-    if (code === NOT_FOUND) {
+    const { isMissing, message } = cause as ProgramFailed;
+    if (isMissing) {
       const remedy = `install the package ${PACKAGES[program] ?? program}`;
-      throw new Hindered({ reason: `${program} is not installed`, remedy }, { cause });
+      throw new Hindered({ reason: message, remedy }, { cause });
     }
-    const [said = ""] = (stderr.trim() || message).split("\n");
+    const [said = ""] = message.split("\n");
     const remedy = /not permitted|Permission denied/.test(said)
       ? "run the daemon as root"
       : "`sojourn doctor` checks what networks need";
@@ -52,5 +42,5 @@ export async function runProgram(program: string, args: readonly string[], input
 
 /** Runs commands of `ip` one after the other, up to the first that fails. Throws Hindered. */
 export async function ip(...commands: readonly string[]): Promise<void> {
-  await runProgram("ip", ["-batch", "-"], `${commands.join("\n")}\n`);
+  await runTool("ip", ["-batch", "-"], `${commands.join("\n")}\n`);
 }

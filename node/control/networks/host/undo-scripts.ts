@@ -9,7 +9,7 @@ import { mkdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { commandLine } from "../../../../protocol/command-text.ts";
 import { replaceFile } from "../../../system/replace-file.ts";
-import { runProgram } from "./programs.ts";
+import { runTool } from "./programs.ts";
 
 const BOOT_ID = "/proc/sys/kernel/random/boot_id";
 
@@ -72,7 +72,7 @@ export class UndoScripts {
 
   /** Runs the script and deletes it. Throws Hindered, and keeps the script then. */
   async undo(name: string): Promise<void> {
-    if (this.has(name)) await runProgram("sh", ["-e", join(this.#folder, name)]);
+    if (this.has(name)) await runTool("sh", ["-e", join(this.#folder, name)]);
     await this.forget(name);
   }
 }

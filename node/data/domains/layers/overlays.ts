@@ -8,10 +8,8 @@
  * with another header. A layer's name therefore stands for all the contents below it.
  */
 
-import { execFile } from "node:child_process";
 import { statSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { promisify } from "node:util";
 import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { type DiskLayer, layerName } from "../../../../protocol/layers.ts";
@@ -20,6 +18,7 @@ import { readHead } from "../../../../storage/blocks/qcow2-layout.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import { type ProgramFailed, qemuImg } from "../../../system/run.ts";
 import { refuseOpenElsewhere } from "../vbd-users.ts";
 import { type LayerSource, syncPath } from "./layer-file.ts";
 import type { LayerNotes } from "./layer-notes.ts";
@@ -145,14 +144,13 @@ function headFor(path: string, below: string): Buffer | undefined {
 /** `qemu-img` takes QEMU's lock on the image, so it fails if a guest has been started meanwhile. */
 async function rebase(path: string, { name, format }: { name: string; format: string }): Promise<void> {
   try {
-    await promisify(execFile)("qemu-img", ["rebase", "-u", "-f", "qcow2", "-F", format, "-b", name, path]);
+    await qemuImg(["rebase", "-u", "-f", "qcow2", "-F", format, "-b", name, path]);
   } catch (cause) {
-    const { code, stderr = "" } = cause as { code?: unknown; stderr?: string };
-    const [why, remedy] =
-      code === "ENOENT"
-        ? ["qemu-img is not installed", "install the package qemu-utils"]
-        : [stderr.trim().slice(0, 500), `${toType`qemu-img check ${path}`} says whether the image is sound`];
-    const reason = `the name of its backing file cannot be changed: ${why}`;
+    const { isMissing, message } = cause as ProgramFailed;
+    const remedy = isMissing
+      ? "install the package qemu-utils"
+      : `${toType`qemu-img check ${path}`} says whether the image is sound`;
+    const reason = `the name of its backing file cannot be changed: ${message.slice(0, 500)}`;
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy }, { cause });
   }
 }

@@ -1,0 +1,67 @@
+/** Runs another program to its end, within a time limit. Programs that stay are started with `spawn`. */
+
+import { type ExecFileOptions, execFile } from "node:child_process";
+import { withStandardStreamsOnly } from "./inherited-descriptors.ts";
+import { shortageOf } from "./shortage.ts";
+
+/** The limit for a program that usually ends at once. It allows for a host whose disks are busy. */
+export const QUICK_MS = 60_000;
+/** The limit for a program that waits for a disk or a service. */
+export const SLOW_MS = 10 * 60_000;
+const OUTPUT_BYTES_MAX = 4 << 20;
+const SHELL_NOT_FOUND = 127;
+
+export type RunOptions = Pick<ExecFileOptions, "cwd" | "uid" | "gid" | "env"> & {
+  /** The program gets SIGTERM after this time, and SIGKILL after twice this time. */
+  timeoutMs: number;
+  input?: string;
+  /** Set this in a process that may have LevelDB open: see `inherited-descriptors.ts`. */
+  closesDescriptors?: boolean;
+};
+
+/** The message is the program's own error text, if it has printed one and has ended in time. */
+export class ProgramFailed extends Error {
+  override readonly name = "ProgramFailed";
+  isMissing = false;
+  isLate = false;
+  stdout = "";
+}
+
+/** This process's PATH, followed by root's usual folders, which have `ip`, `dmsetup` and `xl`. */
+export function adminPath(): string {
+  return `${process.env.PATH || "/usr/bin"}:/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin`;
+}
+
+/** Returns the program's output. Throws ProgramFailed, or the system's error if the host lacks memory or processes. */
+export function runProgram(program: string, args: readonly string[], options: RunOptions): Promise<string> {
+  const { timeoutMs, input, closesDescriptors = false, env = process.env, ...rest } = options;
+  const [file, words] = closesDescriptors ? withStandardStreamsOnly(program, args) : [program, args];
+  const settings = {
+    ...rest,
+    env: { ...env, PATH: adminPath(), LC_ALL: "C" },
+    timeout: timeoutMs,
+    maxBuffer: OUTPUT_BYTES_MAX,
+  };
+  return new Promise((resolve, reject) => {
+    const child = execFile(file, words, settings, (cause, stdout, stderr) => {
+      clearTimeout(timer);
+      // A program may answer SIGTERM with the exit code 0.
+      if (cause === null && !child.killed) return resolve(stdout);
+      if (shortageOf(cause) !== undefined) return reject(cause);
+      const code = cause?.signal ?? cause?.code;
+      const isMissing = code === (closesDescriptors ? SHELL_NOT_FOUND : "ENOENT");
+      const isLate = child.killed && !(cause instanceof RangeError);
+      let message = stderr.trim() || `${program} has ended with ${code}`;
+      if (isMissing) message = `${program} is not installed`;
+      if (isLate) message = `${program} did not answer within ${timeoutMs / 1000} s`;
+      reject(Object.assign(new ProgramFailed(message, { cause }), { isMissing, isLate, stdout }));
+    });
+    const timer = setTimeout(() => child.kill("SIGKILL"), 2 * timeoutMs);
+    // A program may end without reading its input.
+    child.stdin?.on("error", () => {}).end(input);
+  });
+}
+
+export function qemuImg(args: readonly string[], timeoutMs = SLOW_MS): Promise<string> {
+  return runProgram("qemu-img", args, { timeoutMs });
+}
