@@ -4,7 +4,7 @@
  */
 
 import { createReadStream, mkdtempSync, rmSync } from "node:fs";
-import { rm } from "node:fs/promises";
+import { rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Command, InvalidArgumentError } from "commander";
@@ -104,7 +104,7 @@ export async function runWan(argv: readonly string[]): Promise<boolean> {
       try {
         for (const content of options.content === undefined ? CONTENTS : [options.content]) {
           for (const found of await bench.measure(content, sizeBytes))
-            rows.push({ rate, roundTripMs, content, sizeBytes, ...found });
+            rows.push({ rate, roundTripMs, content, ...found });
         }
       } finally {
         await bench.stop();
@@ -140,7 +140,10 @@ class Bench {
   }
 
   /** Sends the disk in each way, in turns, and returns for each way the round with the median time. */
-  async measure(content: Content, sizeBytes: number): Promise<({ way: string } & OurWay)[]> {
+  async measure(
+    content: Content,
+    sizeBytes: number,
+  ): Promise<({ way: string; sizeBytes: number } & OurWay)[]> {
     const image = join(this.#folder, `${content}.img`);
     this.#status.update(`making a disk with ${content}`);
     await makeContent(content, image, sizeBytes);
@@ -162,10 +165,12 @@ class Bench {
         else found.set(way, [...(found.get(way) ?? []), result]);
       }
     }
+    // This machine may have less text than was asked for.
+    const { size: madeBytes } = await stat(image);
     await rm(image);
     return [...found].map(([way, results]) => {
       const byTime = results.toSorted((a, b) => a.totalMs - b.totalMs);
-      return { way, ...byTime[(byTime.length - 1) >> 1]! };
+      return { way, sizeBytes: madeBytes, ...byTime[(byTime.length - 1) >> 1]! };
     });
   }
 
