@@ -7,6 +7,7 @@ import type { Command } from "commander";
 import type { ControlClient } from "../contract/client.ts";
 import { type DrainPlan, HostDrain } from "../contract/drain.ts";
 import { namedHost } from "../contract/named-host.ts";
+import { NodeError } from "../errors/errors.ts";
 import { type BusyCliOptions, busyParamsOf, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import { type DrainedHost, drainedHost, isUnitStopping, printRows } from "./drained-host.ts";
@@ -71,6 +72,19 @@ export async function planned(
   return { client, from, options, to: { query, hostName } };
 }
 
+/** Throws HOST_DEAD if the VMs are to move, and every host that they could move to is known to be down. */
+async function refuseLostDestination({ call, to, nearest }: DrainPlan): Promise<void> {
+  if (to === undefined && !nearest) return;
+  const members = (await call("members", {}).catch(() => [])).filter(({ state }) => state !== "revoked");
+  if (members.length === 0) return;
+  const destinations =
+    to === undefined ? members.filter(({ self }) => !self) : [namedHost(members, to.query)];
+  const [first] = destinations;
+  if (first === undefined || destinations.some(({ state }) => state !== "dead" && state !== "left")) return;
+  const { hostName, state, stateSeconds = 0 } = first;
+  throw new NodeError("HOST_DEAD", { host: hostName, status: state, seconds: Math.round(stateSeconds) });
+}
+
 async function drain({ client, from, to, options }: Plan): Promise<void> {
   const isHostStopping = isUnitStopping();
   // A daemon of an earlier version does not know this method, and goes on taking VMs from other hosts.
@@ -90,6 +104,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     noteStopped: ({ id, name }) => from.notes.add({ domain: id, name }),
   };
   const work = new HostDrain(plan, from.listed);
+  if (!isHostStopping && work.vms.length > 0) await refuseLostDestination(plan);
   await tellingWhatGoesOn(
     () =>
       "the daemon goes on with the domains that it was asked to move or to shut down, and the others stay as they are: " +

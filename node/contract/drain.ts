@@ -72,6 +72,8 @@ const CANCEL_MS = 30_000;
 const ROUNDS_MAX = 3;
 /** With these errors the daemon says that the VM is on another host by now. */
 const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
+/** With these errors the destination takes no VM at all, so the fault is not the VM's. */
+const HOST_IS_OUT = new Set(["HOST_DEAD", "HOST_TWICE", "PEER_UNREACHABLE"]);
 /** With these errors the daemon says that the user has named no host that it knows. */
 const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
 /**
@@ -189,7 +191,7 @@ export class HostDrain {
 
   /**
    * Whether to shut down a VM whose migration has failed. Never if it runs at the destination already. Unless the host
-   * is shutting down, also not if the user has named a wrong destination or the VM's host is undecided.
+   * is shutting down, also not if the destination is wrong or out of reach, or if the VM's host is undecided.
    */
   #mayStop({ code, exitCode }: ApiError): boolean {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
@@ -197,7 +199,8 @@ export class HostDrain {
     if (this.#isMoveAskedFor && !stopsUnmovable) return false;
     // A daemon of an earlier version refuses the options for busy guests. The user can do without them.
     const isMistyped = (to !== undefined && NO_SUCH_HOST.has(code)) || code === "CONTROL_BAD_PARAMS";
-    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped);
+    const isOut = this.#isMoveAskedFor && HOST_IS_OUT.has(code);
+    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped && !isOut);
   }
 
   /** Returns the result if the VM has left the host, and else the error. */
@@ -256,6 +259,8 @@ export class HostDrain {
       throw new NodeError("MIGRATION_BUSY", { domain: row.name, migration: row.migration.migration });
     let refusal: unknown = new NodeError("USAGE", { reason: `no other host would take ${row.name}` });
     const plan = await planNearest(this.#plan, { domain: row.id, nearest: HOSTS_ASKED_MAX });
+    if (plan.length > 0 && !plan.some(({ reachable }) => reachable))
+      throw new NodeError("PEER_UNREACHABLE", { host: plan[0]!.hostName, reason: "no other host answers" });
     for (const { host, hostName } of nearestFirst(plan, this.#given)) {
       this.#given.set(host, (this.#given.get(host) ?? 0) + 1);
       try {
