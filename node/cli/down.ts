@@ -1,10 +1,12 @@
 /** `sojourn down`: ends this host's daemon, and lists the VMs that run on without it. */
 
+import { readdirSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
 import type { DomainDetail, DomainRow, HostInfo } from "../contract/api.ts";
 import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
+import { startTimeOf } from "../system/process-start.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 
 const POLL_MS = 50;
@@ -54,8 +56,10 @@ async function down(options: DownOptions): Promise<void> {
     throw new NodeError("DOMAIN_GUARDED", { domain, reason: "would be ended without this daemon", remedy });
   }
   for (const [index, { pid }] of reports.entries()) {
+    const isRunning = watched(pid);
     await withClient(at(addresses[index]), (client) => client.call("stop-daemon", {}));
-    await ended(pid);
+    // Poll, because the system reports a process's end only to its parent.
+    while (isRunning()) await pause(POLL_MS);
   }
   if (options.all) printResult(options, { daemons: reports }, () => reports.map(toText).join(""));
   else printResult(options, reports[0]!, toText);
@@ -115,12 +119,27 @@ function isUp({ state }: DomainRow): boolean {
   return state === "running" || state === "suspended";
 }
 
-/** Waits until the daemon has ended. It polls, because the system reports a process's end only to its parent. */
-async function ended(pid: number): Promise<void> {
-  while (isAlive(pid)) await pause(POLL_MS);
+/**
+ * Returns a function that tells whether the process still runs. A zombie does not: in a container without an init, no
+ * process ever reaps it.
+ */
+function watched(pid: number): () => boolean {
+  const startTime = startTimeOf(pid);
+  // With the mount option `hidepid`, /proc does not show the processes of other users.
+  if (startTime === undefined) return () => exists(pid);
+  // The main thread is a zombie before the other threads have ended and closed the files.
+  return () => startTimeOf(pid) === startTime || (startTimeOf(pid) === undefined && threadCountOf(pid) > 1);
 }
 
-function isAlive(pid: number): boolean {
+function threadCountOf(pid: number): number {
+  try {
+    return readdirSync(`/proc/${pid}/task`).length;
+  } catch {
+    return 0;
+  }
+}
+
+function exists(pid: number): boolean {
   try {
     process.kill(pid, 0);
     return true;

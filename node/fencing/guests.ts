@@ -1,9 +1,10 @@
 /** Finds a VM's guest and ends it, without the daemon and without waiting for a disk. */
 
 import { execFile } from "node:child_process";
-import { closeSync, readFileSync } from "node:fs";
+import { closeSync } from "node:fs";
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
+import { startTimeOf } from "../system/process-start.ts";
 import { syscall, xen } from "./calls.ts";
 import type { GuestPlace } from "./orders.ts";
 
@@ -80,17 +81,6 @@ async function processAt(place: Exclude<GuestPlace, { kind: "xen" }>): Promise<P
     if (isIt && startTime !== undefined) return { pid, startTime };
   }
   return undefined;
-}
-
-/** Returns the start time of the process; undefined if there is no such process, or only a zombie. */
-function startTimeOf(pid: number): string | undefined {
-  try {
-    const stat = readFileSync(`/proc/${pid}/stat`, "latin1");
-    const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-    return fields[0] === "Z" || fields[0] === "X" ? undefined : fields[19];
-  } catch {
-    return undefined;
-  }
 }
 
 /** Byte offsets and flags in Xen's `xen_domctl_getdomaininfo`. */

@@ -7,7 +7,7 @@ import { readFileSync } from "node:fs";
 import { readdir, rmdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { makeFolder } from "../system/make-folder.ts";
-import { startTimeOf } from "./domain-folder.ts";
+import { startTimeOf } from "../system/process-start.ts";
 
 /** For each file of the cgroup, such as `memory.max`: the value that is written to it. */
 export type Limits = Readonly<Record<string, string>>;

@@ -16,6 +16,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { mkdir, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
+import { startTimeOf } from "../system/process-start.ts";
 import { badSpec, HypervisorError } from "./errors.ts";
 import type { DomainSpec } from "./hypervisor.ts";
 
@@ -188,20 +189,6 @@ export class DomainFolder {
       // The VM was destroyed meanwhile, so the file is not needed.
     }
   }
-}
-
-/** A process's start time in clock ticks since boot; undefined if there is no such process or only a zombie. */
-export function startTimeOf(pid: number): string | undefined {
-  let stat: string;
-  try {
-    stat = readFileSync(`/proc/${pid}/stat`, "latin1");
-  } catch {
-    return undefined;
-  }
-  // The second field is the command's name in parentheses. The name may itself contain blanks and parentheses, so
-  // begin after the last parenthesis, with the third field, the state.
-  const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
-  return fields[0] === "Z" || fields[0] === "X" ? undefined : fields[19];
 }
 
 export function isAlive(file: ProcessFile): boolean {

@@ -5,7 +5,7 @@
 
 import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { startTimeOf } from "./domain-folder.ts";
+import { startTimeOf } from "../system/process-start.ts";
 import { marksFolder } from "./marks.ts";
 
 /** Lets libvirt start the VM while `start` runs. */

@@ -1,8 +1,12 @@
 /** Tests that `sojourn down` ends the daemon, but not its guests. */
 
-import { expect, test } from "vitest";
+import { spawn } from "node:child_process";
+import { readFileSync } from "node:fs";
+import { expect, onTestFinished, test } from "vitest";
 import { socketsOfDaemons } from "../../node/cli/daemons-here.ts";
 import { Cluster } from "../../testnet/cluster.ts";
+import { commandLine } from "../../testnet/executable.ts";
+import { until } from "../../testnet/waiting.ts";
 import { EXECUTABLE } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
 
@@ -27,4 +31,18 @@ test("`sojourn down` ends the daemon but not its domains, and the next daemon ta
   } finally {
     await cluster.stop();
   }
+});
+
+test("`sojourn down` returns although no process reaps the daemon", async () => {
+  const cluster = await Cluster.launch({ names: ["alpha"] });
+  onTestFinished(() => cluster.stop());
+  const alpha = cluster.host("alpha");
+  await alpha.stop();
+  // `sleep` becomes the daemon's parent, and never waits for it.
+  const up = commandLine(["up", "--data-dir", alpha.dataDir]);
+  const parent = spawn("sh", ["-c", '"$@" & exec sleep 600', "sh", ...up], { stdio: "ignore" });
+  onTestFinished(() => void parent.kill());
+  const { pid } = await until("the daemon answers", () => alpha.call("info", {}).catch(() => undefined));
+  expect(await sojourn(alpha, "down")).toMatchObject({ code: 0 });
+  expect(readFileSync(`/proc/${pid}/status`, "utf8")).toMatch(/^State:\s+Z/m);
 });

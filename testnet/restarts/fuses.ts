@@ -2,8 +2,8 @@
 
 import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
-import { startTimeOf } from "../../node/hypervisors/domain-folder.ts";
 import { switchFolder } from "../../node/switch/switch-folder.ts";
+import { startTimeOf } from "../../node/system/process-start.ts";
 import { until } from "../waiting.ts";
 
 /** Returns the process ids of the fuses that have this folder as their argument. */

@@ -11,7 +11,7 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { mkdir, open, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { startTimeOf } from "../domain-folder.ts";
+import { startTimeOf } from "../../system/process-start.ts";
 import { guardedLines } from "../libvirt-starts.ts";
 import { marksFolder } from "../marks.ts";
 import { parseLibvirtConfig } from "./config.ts";

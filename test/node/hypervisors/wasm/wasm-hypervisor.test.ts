@@ -1,9 +1,9 @@
 import { spawn } from "node:child_process";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { startTimeOf } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { startTimeOf } from "../../../../node/system/process-start.ts";
 import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
 import { type NbdVbds, serveVbds } from "./nbd-vbds.ts";
 

@@ -1,0 +1,17 @@
+/** Tells a running process from one that has ended, and from a later one with the same id. */
+
+import { readFileSync } from "node:fs";
+
+/** A process's start time in clock ticks since boot; undefined if there is no such process or only a zombie. */
+export function startTimeOf(pid: number): string | undefined {
+  let stat: string;
+  try {
+    stat = readFileSync(`/proc/${pid}/stat`, "latin1");
+  } catch {
+    return undefined;
+  }
+  // The second field is the command's name in parentheses. The name may itself contain blanks and parentheses, so
+  // begin after the last parenthesis, with the third field, the state.
+  const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
+  return fields[0] === "Z" || fields[0] === "X" ? undefined : fields[19];
+}
