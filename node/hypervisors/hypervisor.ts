@@ -107,6 +107,9 @@ export interface CpuCap {
   lift(id: string): Promise<void>;
 }
 
+/** A measurement of a running guest. `usedBytes`: at most this much of its memory holds data. Undefined: not known. */
+export type MemoryUse = { usedBytes: number | undefined; writtenBytesPerSecond: number | undefined };
+
 /** The hypervisor's live memory stream of a VM that leaves this host. */
 export interface OutgoingMemory {
   /** The stream's bytes. The hypervisor produces no more than the reader takes. */
@@ -367,6 +370,8 @@ export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration 
   readonly files: ReadOnlyFiles | undefined;
   /** Undefined if guests cannot be slowed. */
   readonly cpuCap: CpuCap | undefined;
+  /** Watches a running guest for about a second. Never rejects. Undefined if only a migration shows these figures. */
+  readonly measureMemory: ((id: string) => Promise<MemoryUse>) | undefined;
   /** Undefined for real machines. */
   readonly selfCheck: SelfCheck | undefined;
   /**

@@ -51,14 +51,17 @@ export function forecastOf(known: Known, journey: Journey, errand: Errand): Fore
   if (figures === undefined) return undefined;
   const { isOff = false } = errand;
   const noWrites = isOff && { diskWrites: NO_WRITES, memoryWrites: NO_WRITES };
-  const played = playMigration(loadOf(errand, figures), { ...figures.conditions, ...noWrites }, errand);
+  const restsOnGuess = figures.link.isGuess || (!isOff && figures.guest.memoryWritesFrom === "guess");
+  // Call a guest busy only if both its writes and the link were measured.
+  const limits = { rules: errand.rules, pause: restsOnGuess ? undefined : errand.pause };
+  const played = playMigration(loadOf(errand, figures), { ...figures.conditions, ...noWrites }, limits);
   // Earlier migrations include the time to start a guest, so do not use them for a VM that is off.
   const fixed = (isOff ? undefined : fixedPart(known, journey, errand)) ?? FIXED_GUESS;
   const expected = (of: keyof Times): Forecast["total"] => {
     // `fixed`, the time besides copying, may be negative, because it is the difference between a measured and a
     // calculated time. So use at least half of the calculated time.
     const likelyMs = Math.max(played[of] / 2, played[of] + fixed[of]);
-    const ratios = ratiosFor(known, journey, of);
+    const ratios = restsOnGuess ? [] : ratiosFor(known, journey, of);
     const { low, high } = rangeOf(ratios, of);
     const isGuess = ratios.length < OUTCOMES_MIN;
     return { likelyMs, lowMs: likelyMs * low, highMs: likelyMs * high, isGuess };
@@ -71,7 +74,7 @@ export function forecastOf(known: Known, journey: Journey, errand: Errand): Fore
         ? RESTART_GUESS
         : expected("downtimeMs"),
     ...(played.busy && { busy: played.busy }),
-    ...(played.isOutrun && { followsBytes: Math.round(played.leftBytes) }),
+    ...(played.isOutrun && !figures.link.isGuess && { followsBytes: Math.round(played.leftBytes) }),
     restsOn: groundsOf(figures, errand),
   };
 }
@@ -196,13 +199,17 @@ function groundsOf({ link, guest }: Figures, { isOff }: Errand): string[] {
     measured: `${rate} measured at ${at} UTC`,
     "way-back": `migrations from there sent ${rate}`,
   };
-  if (isOff === true) return [rates[link.from]];
-  return [
-    rates[link.from],
-    guest.isKnown
-      ? "the domain writes as in its last migrations"
-      : "the domain has not moved yet: all its memory counts, and what it writes is a guess",
-  ];
+  const doubt = link.isGuess ? ", but too little to show the link's rate, which `plan --measure` finds" : "";
+  return [rates[link.from] + doubt, ...(isOff === true ? [] : [groundsOfGuest(guest)])];
+}
+
+function groundsOfGuest({ memoryWritesFrom, memoryWrites, isKnown }: Figures["guest"]): string {
+  if (memoryWritesFrom === "moves") return "the VM writes as in its last migrations";
+  if (memoryWritesFrom === "guess")
+    return `${isKnown ? "" : "the VM has not moved yet: "}how fast the guest writes memory is a guess`;
+  const { bytesPerMs } = memoryWrites;
+  const written = bytesPerMs === 0 ? "less than 1MiB" : formatSize(bytesPerMs * 1000);
+  return `the guest changed ${written} of memory in the second that QEMU watched`;
 }
 
 /**

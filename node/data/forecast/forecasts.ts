@@ -19,11 +19,13 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { PlanVbd } from "../../contract/api.ts";
 import type { BusyOptions } from "../../contract/fields.ts";
+import type { MemoryUse } from "../../hypervisors/hypervisor.ts";
 import type { Foretold, Outrun, ReplicationRequest, Way } from "../../ipc/data-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 import { accuracyFor, forecastOf } from "./forecast.ts";
 import { type EndedMove, guestFiguresOf, type Known } from "./known-figures.ts";
+import { MemorySamples, OUTDATED_MS } from "./memory-samples.ts";
 import { outrunOf } from "./outrun-points.ts";
 import type { Rules } from "./played-migration.ts";
 import { type MovedDomain, moveOfReport } from "./reported-moves.ts";
@@ -52,10 +54,12 @@ export class Forecasts {
    */
   readonly #told = new Map<string, readonly ToldMove[]>();
   readonly #watch: WriteWatch;
+  readonly #samples: MemorySamples;
   readonly #measuring = new Map<string, Promise<string | undefined>>();
 
   constructor(deps: ForecastsDeps) {
     this.#deps = deps;
+    this.#samples = new MemorySamples(deps.clock);
     this.#watch = new WriteWatch(deps.clock, (ms) => pause(ms, undefined, { ref: false }));
   }
 
@@ -65,6 +69,13 @@ export class Forecasts {
   async watch(domain: MovedDomain, writtenBytes: () => Promise<number>): Promise<void> {
     const { isKnown } = guestFiguresOf(await this.known(domain), domain.id, domain.memoryBytes);
     if (!isKnown) await this.#watch.watch(domain.id, writtenBytes);
+  }
+
+  /** Measures how a VM uses its memory, unless a recent migration shows that. */
+  async sampleMemory(domain: MovedDomain, measure: () => Promise<MemoryUse>): Promise<void> {
+    const last = (await this.known(domain)).moves.find((move) => move.domain === domain.id);
+    if (last === undefined || this.#deps.clock.wallMs() - last.atMs > OUTDATED_MS)
+      await this.#samples.take(domain.id, measure);
   }
 
   /** Forecasts migrations of the VM to the hosts in `ways`, as if they began now. */
@@ -128,6 +139,7 @@ export class Forecasts {
     const records: ForecastRecord[] = [...stored.values(), ...others].sort((a, b) => b.atMs - a.atMs);
     return {
       watched: this.#watch.seen,
+      sampled: this.#samples.recent(),
       moves: records.flatMap((record): EndedMove[] => {
         if (record.kind !== "move") return [];
         const outcome = record.outcome ?? record.untilFailure;

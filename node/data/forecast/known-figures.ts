@@ -9,8 +9,9 @@ import type {
   MoveRecord,
   Transfer,
 } from "../../../storage/metadata/forecast-repository.ts";
+import type { MemorySample } from "./memory-samples.ts";
 import type { Conditions } from "./played-migration.ts";
-import { NO_WRITES, writesOf } from "./writes.ts";
+import { NO_WRITES, type Writes, writesOf } from "./writes.ts";
 
 /** With `untilFailure`, the migration has failed: `outcome` has its rates, but no times of a whole migration. */
 export type EndedMove = MoveRecord & { readonly outcome: MoveOutcome };
@@ -24,18 +25,27 @@ export type Known = {
   readonly links: readonly LinkRecord[];
   /** For VMs that have not migrated yet: how much each was seen to write to its disks. */
   readonly watched?: ReadonlyMap<string, Transfer>;
+  /** The hypervisors' recent measurements of their guests' memory. */
+  readonly sampled?: ReadonlyMap<string, MemorySample>;
 };
 
 export type Journey = { readonly domain: string; readonly hypervisor: string; from: string; to: string };
 
 /**
  * `from`: how the rate of the link to a host is known. `moves`: from earlier migrations to that host. `measured`:
- * from a measurement. `way-back`: from migrations from that host to this one.
+ * from a measurement. `way-back`: from migrations from that host to this one. `isGuess`: they all sent too little
+ * to show the rate, so the link may be much faster.
  */
-export type LinkRate = { bytesPerMs: number; from: "moves" | "measured" | "way-back"; atMs: number };
+export type LinkRate = {
+  bytesPerMs: number;
+  from: "moves" | "measured" | "way-back";
+  atMs: number;
+  isGuess: boolean;
+};
 
 export type Wish = {
   memorySizeBytes: number;
+  lackedBytes?: number;
   isCompared: boolean;
   roundTripMs: number;
   /** The operator's limit for the rate. */
@@ -45,20 +55,23 @@ export type Wish = {
 /** How a guest writes, and how much of its memory the first pass has to send: pages that it never used are not sent. */
 export type GuestFigures = Pick<Conditions, "diskWrites" | "memoryWrites" | "cpuShareMin"> & {
   memoryBytes: number;
-  /** False if the VM has not migrated yet, so that these figures are guesses. */
+  /** False if the VM has not migrated yet. */
   isKnown: boolean;
+  memoryWritesFrom: "moves" | "hypervisor" | "guess";
 };
 
 export type Figures = { conditions: Conditions; link: LinkRate; guest: GuestFigures };
 
 /** The assumed rate at which a VM's disk is read, until it has been measured. It is the rate of an older hard disk. */
 const READ_BYTES_PER_MS = 200e3;
-/** Until a VM has migrated once, its guest is assumed to rewrite a hundredth of its memory per second. */
+/** Without a measurement, a guest is assumed to rewrite a hundredth of its memory per second. */
 const MEMORY_REWRITTEN_PER_MS = 1e-5;
-/**
- * A transfer of fewer bytes does not show the link's rate, because most of its time is spent waiting and not sending.
- */
+/** That guess is at most this share of the link's rate. Otherwise it would call every large guest a busy one. */
+const GUESSED_SHARE_OF_LINK = 0.25;
+/** A read of fewer bytes does not show the disk's rate, because most of its time is spent waiting. */
 const TELLING_BYTES = 1 << 20;
+/** A transfer shows the rate at which a larger one would go if it has this many bytes, or has taken this long. */
+const STEADY: Transfer = { bytes: 8 << 20, ms: 1_500 };
 /** A guest's write rates are calculated from at most this many of its last migrations. */
 const WRITES_FROM = 3;
 
@@ -72,64 +85,109 @@ export function figuresOf(known: Known, journey: Journey, request: Wish): Figure
   if (link === undefined) return undefined;
   const linkBytesPerMs = Math.min(bytesPerMsMax, link.bytesPerMs);
   const guest = guestFiguresOf(known, journey.domain, memorySizeBytes);
+  const memoryBytesPerMs = Math.min(bytesPerMsMax, memoryRate(free, journey) ?? linkBytesPerMs);
+  // Small transfers do show how long another small one takes.
+  const isLarge = guest.memoryBytes + (request.lackedBytes ?? 0) > 2 * STEADY.bytes;
   return {
     conditions: {
       ...guest,
+      memoryWrites: memoryWritesOf(guest, memoryBytesPerMs),
       readBytesPerMs: readRate(known, journey, isCompared) ?? READ_BYTES_PER_MS,
       linkBytesPerMs,
-      memoryBytesPerMs: Math.min(bytesPerMsMax, memoryRate(free, journey) ?? linkBytesPerMs),
+      memoryBytesPerMs,
       roundTripMs,
     },
-    link,
+    link: { ...link, isGuess: link.isGuess && isLarge },
     guest,
   };
 }
 
-export function guestFiguresOf({ moves, watched }: Known, id: string, memorySizeBytes: number): GuestFigures {
+/** Returns how the guest writes its memory during a migration that sends `sentBytesPerMs`. */
+export function memoryWritesOf(
+  { memoryWrites, memoryWritesFrom }: GuestFigures,
+  sentBytesPerMs: number,
+): Writes {
+  if (memoryWritesFrom !== "guess") return memoryWrites;
+  return {
+    ...memoryWrites,
+    bytesPerMs: Math.min(memoryWrites.bytesPerMs, sentBytesPerMs * GUESSED_SHARE_OF_LINK),
+  };
+}
+
+export function guestFiguresOf(
+  { moves, watched, sampled }: Known,
+  id: string,
+  memorySizeBytes: number,
+): GuestFigures {
   const own = moves.filter(({ domain }) => domain === id).slice(0, WRITES_FROM);
   const last = own[0]?.outcome;
   const share = last === undefined ? 1 : last.firstPassBytes / Math.max(1, last.memorySizeBytes);
   const cpuShareMin = last?.cpuShareMin;
+  const newest = sampled?.get(id);
+  const sample = newest !== undefined && newest.atMs >= (own[0]?.atMs ?? 0) ? newest : undefined;
   return {
     diskWrites:
       writesOf(own.flatMap(({ outcome }) => outcome.diskWrites)) ??
       writesOf([watched?.get(id) ?? []].flat()) ??
       NO_WRITES,
-    memoryWrites: writesOf(own.flatMap(({ outcome }) => outcome.memoryWrites)) ?? {
-      ...NO_WRITES,
-      bytesPerMs: memorySizeBytes * MEMORY_REWRITTEN_PER_MS,
-    },
+    ...memoryFiguresOf(own, sample, memorySizeBytes),
     ...(cpuShareMin !== undefined && { cpuShareMin }),
-    memoryBytes: Math.min(1, share) * memorySizeBytes,
+    memoryBytes: Math.min(memorySizeBytes, sample?.usedBytes ?? share * memorySizeBytes),
     isKnown: last !== undefined,
   };
 }
 
+function memoryFiguresOf(
+  own: readonly EndedMove[],
+  sample: MemorySample | undefined,
+  memorySizeBytes: number,
+): Pick<GuestFigures, "memoryWrites" | "memoryWritesFrom"> {
+  const steadily = (bytesPerMs: number): Writes => ({ ...NO_WRITES, bytesPerMs });
+  const perSecond = sample?.writtenBytesPerSecond;
+  if (perSecond !== undefined)
+    return { memoryWrites: steadily(perSecond / 1000), memoryWritesFrom: "hypervisor" };
+  const memoryWrites = writesOf(own.flatMap(({ outcome }) => outcome.memoryWrites));
+  if (memoryWrites !== undefined) return { memoryWrites, memoryWritesFrom: "moves" };
+  return { memoryWrites: steadily(memorySizeBytes * MEMORY_REWRITTEN_PER_MS), memoryWritesFrom: "guess" };
+}
+
 function linkRate({ moves, links }: Known, { from, to }: Journey): LinkRate | undefined {
-  const there = moves.filter((move) => move.from === from && move.to === to);
-  const measured = links.filter((link) => link.to === to);
-  const sent = [
-    ...there.map(({ atMs, outcome }) => ({ atMs, from: "moves" as const, sent: tellingTransfer(outcome) })),
-    ...measured.map(({ atMs, sent }) => ({ atMs, from: "measured" as const, sent })),
-  ].sort((a, b) => b.atMs - a.atMs);
-  const bytesPerMs = rateOf(sent.map((each) => each.sent));
-  if (bytesPerMs !== undefined) return { bytesPerMs, from: sent[0]!.from, atMs: sent[0]!.atMs };
-  const back = moves.filter((move) => move.from === to && move.to === from);
-  const backPerMs = rateOf(back.map(({ outcome }) => tellingTransfer(outcome)));
-  return backPerMs === undefined
-    ? undefined
-    : { bytesPerMs: backPerMs, from: "way-back", atMs: back[0]!.atMs };
+  type Sent = Pick<LinkRate, "from" | "atMs"> & { sent: Transfer };
+  const between = (source: string, destination: string, kind: Sent["from"]): Sent[] =>
+    moves
+      .filter((move) => move.from === source && move.to === destination)
+      .map(({ atMs, outcome }) => ({ atMs, from: kind, sent: tellingTransfer(outcome) }));
+  const measured = links
+    .filter((link) => link.to === to)
+    .map(({ atMs, sent }): Sent => ({ atMs, from: "measured", sent }));
+  const there = [...between(from, to, "moves"), ...measured].sort((a, b) => b.atMs - a.atMs);
+  const back = between(to, from, "way-back");
+  const isTelling = ({ from, sent }: Sent): boolean => from === "measured" || isSteady(sent);
+  for (const transfers of [there.filter(isTelling), back.filter(isTelling), there, back]) {
+    const bytesPerMs = rateOf(transfers.map(({ sent }) => sent));
+    const [newest] = transfers;
+    if (bytesPerMs !== undefined && newest !== undefined)
+      return { bytesPerMs, from: newest.from, atMs: newest.atMs, isGuess: !isTelling(newest) };
+  }
+  return undefined;
+}
+
+function isSteady({ bytes, ms }: Transfer): boolean {
+  return bytes >= STEADY.bytes || ms >= STEADY.ms;
 }
 
 function tellingTransfer({ disk, memory }: MoveOutcome): Transfer {
-  return disk.bytes >= TELLING_BYTES || disk.bytes >= memory.bytes ? disk : memory;
+  return isSteady(disk) || disk.bytes >= memory.bytes ? disk : memory;
 }
 
 function memoryRate(
   moves: readonly EndedMove[],
   { domain, hypervisor, from, to }: Journey,
 ): number | undefined {
-  const alike = moves.filter((move) => move.hypervisor === hypervisor);
+  // The few pages of another, small guest say nothing about this one.
+  const alike = moves.filter(
+    (move) => move.hypervisor === hypervisor && (move.domain === domain || isSteady(move.outcome.memory)),
+  );
   const there = alike.filter((move) => move.from === from && move.to === to);
   const own = there.filter((move) => move.domain === domain);
   const back = alike.filter((move) => move.from === to && move.to === from);

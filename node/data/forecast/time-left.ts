@@ -5,7 +5,7 @@
 
 import type { SourceState } from "../../../protocol/source-state.ts";
 import type { Errand } from "./forecast.ts";
-import type { GuestFigures } from "./known-figures.ts";
+import { type GuestFigures, memoryWritesOf } from "./known-figures.ts";
 import { leftBytesOf, type MoveMeter } from "./move-meter.ts";
 import { playMigration } from "./played-migration.ts";
 import { writesOf } from "./writes.ts";
@@ -39,7 +39,7 @@ export function timeLeftMs(state: SourceState, { errand, guest, meter }: Seen): 
     memoryBytesPerMs: bytesPerMs,
     roundTripMs: 0,
     diskWrites: writesOf(diskWrites) ?? guest.diskWrites,
-    memoryWrites: guest.memoryWrites,
+    memoryWrites: memoryWritesOf(guest, bytesPerMs),
   };
   const isDiskCopied = state.phase === "memory-copy";
   const { rules, pause } = errand;
@@ -49,7 +49,7 @@ export function timeLeftMs(state: SourceState, { errand, guest, meter }: Seen): 
   const { restBytes, cpuShare, writes } = passes;
   return playMigration(
     { ...load, memoryBytes: restBytes, changingBytesMax: Math.max(...writes.map(({ bytes }) => bytes)) },
-    { ...conditions, cpuShare, memoryWrites: writesOf(writes) ?? guest.memoryWrites },
+    { ...conditions, cpuShare, memoryWrites: writesOf(writes) ?? conditions.memoryWrites },
     { rules, pause, isDiskCopied },
   ).totalMs;
 }

@@ -36,6 +36,9 @@ export class PlanService implements PlanSide {
         return attachment.written().reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
       }),
     );
+    const { measureMemory } = domains.hypervisor(record.hypervisor);
+    if (measureMemory !== undefined && record.state === "running" && ways.length > 0)
+      await forecasts.sampleMemory(record, () => measureMemory(record.id));
     return forecasts.ofWays(record, ways, options);
   }
 

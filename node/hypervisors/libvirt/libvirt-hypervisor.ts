@@ -28,6 +28,7 @@ import {
   type RestingDomains,
 } from "../hypervisor.ts";
 import { announce } from "../qemu/announcement.ts";
+import { measureMemory } from "../qemu/memory-use.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import { refuseOldQemu } from "../qemu/version.ts";
 import { connectVbds, removeTrackers } from "../qmp/libvirt-disks.ts";
@@ -122,6 +123,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly resting: RestingDomains;
   readonly files: LibvirtLayers;
   readonly overlays: LibvirtLayers;
+  readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;
   readonly cpuCap: GuardedCap<LibvirtCapNote>;
   readonly volumes: VolumeStore | undefined;
 
@@ -139,6 +141,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: deps.log });
     const uuidOf = async (id: string): Promise<string> => this.uuidOf((await this.#specOf(id)).config);
     this.cpuCap = libvirtCpuCap({ ...deps, socketFolder: deps.host.socketFolder, uuidOf });
+    this.measureMemory = (id) => measureMemory(id, { runDir: deps.runDir, clientOf: () => this.#client(id) });
     this.resting = new LibvirtRestingDomains({ elsewhere, definitions: this.#definitions, folderOf });
   }
 

@@ -3,23 +3,19 @@
  * clock stays right.
  */
 
-import { readdirSync, readFileSync } from "node:fs";
+import { readFileSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
 import { quotaFor } from "../cpu-quota.ts";
-import { DomainFolder } from "../domain-folder.ts";
 import { GuardedCap } from "../guarded-cap.ts";
 import type { CpuCap } from "../hypervisor.ts";
-import type { QmpClient } from "../qmp/qmp-client.ts";
 import { capThreads, ThreadGroup, threadGroupOf, uncapScript, uncapThreads } from "../thread-cgroup.ts";
-
-type Deps = { runDir: string; clientOf(id: string): Promise<QmpClient> };
-type Vcpus = { pid: number; threads: number[] };
+import { type QemuAccess, type Vcpus, vcpusOf } from "./vcpu-threads.ts";
 
 const MEASURE_MS = 300;
 /** The unit of CPU times in /proc/PID/stat. */
 const TICK_MS = 10;
 
-export function qemuCpuCap(deps: Deps): CpuCap {
+export function qemuCpuCap(deps: QemuAccess): CpuCap {
   return new GuardedCap(
     {
       note: ThreadGroup,
@@ -43,34 +39,6 @@ export function qemuCpuCap(deps: Deps): CpuCap {
     },
     deps.runDir,
   );
-}
-
-/** Returns only threads of the VM's own process, whatever QEMU says. It names them as its own PID namespace does. */
-async function vcpusOf(id: string, { runDir, clientOf }: Deps): Promise<Vcpus> {
-  const named = (await (await clientOf(id)).execute("query-cpus-fast")).map((cpu) => cpu["thread-id"]);
-  const pid = (await new DomainFolder({ runDir, id }).process())?.pid ?? adoptedPidOf(named[0] ?? 0);
-  const threads = readdirSync(`/proc/${pid}/task`)
-    .map(Number)
-    .filter((thread) => named.includes(statusOf(thread, "NSpid").at(-1) ?? thread));
-  if (threads.length === 0) throw new Error("the threads of its vCPUs were not found");
-  return { pid, threads };
-}
-
-/** The process of a QEMU that another program has started is known only by its threads. */
-function adoptedPidOf(thread: number): number {
-  const [pid] = statusOf(thread, "Tgid");
-  if (pid !== undefined && /qemu|kvm/.test(readFileSync(`/proc/${pid}/comm`, "utf8"))) return pid;
-  throw new Error("its QEMU's process was not found");
-}
-
-/** Returns the numbers in a line of the thread's status; none if the thread has ended. */
-function statusOf(thread: number, field: string): number[] {
-  try {
-    const line = new RegExp(`^${field}:\\s*(.*)$`, "m").exec(readFileSync(`/proc/${thread}/status`, "utf8"));
-    return line?.[1]?.split(/\s+/).map(Number) ?? [];
-  } catch {
-    return [];
-  }
 }
 
 function cpuMsOf({ pid, threads }: Vcpus): number {

@@ -37,6 +37,7 @@ import { goOnWithSpace, statusOf } from "./full-disk.ts";
 import { GuestEvents } from "./guest-events.ts";
 import { incomingQemu, receiveStream } from "./incoming-memory.ts";
 import { asGuestsSee, launchDomain } from "./launch.ts";
+import { measureMemory } from "./memory-use.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "./outgoing-memory.ts";
 import { openStream } from "./outgoing-stream.ts";
 import { putRawNodes, takeRawNodes } from "./raw-nodes.ts";
@@ -79,6 +80,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly adoption: Adoption = this;
   readonly manager = undefined;
   readonly files = undefined;
+  readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;
   readonly cpuCap: CpuCap;
   readonly selfCheck = undefined;
   readonly freeMemoryBytes = undefined;
@@ -122,7 +124,9 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     this.#events = log && new GuestEvents(log);
     this.#onEnd = onEnd;
     this.#onResume = onResume;
-    this.cpuCap = qemuCpuCap({ runDir, clientOf: (id) => this.#client(id) });
+    const access = { runDir, clientOf: (id: string) => this.#client(id) };
+    this.cpuCap = qemuCpuCap(access);
+    this.measureMemory = (id) => measureMemory(id, access);
     this.#trials = new Trials({ runDir, host, qmp, guestSockets, log });
   }
 

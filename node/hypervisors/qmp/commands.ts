@@ -97,6 +97,9 @@ export type QmpCommands = {
   "query-iothreads": Command<undefined, readonly { id: string }[]>;
   "query-status": Command<undefined, RunState>;
   "query-cpus-fast": Command<undefined, readonly { "qom-path": string; "thread-id": number }[]>;
+  "calc-dirty-rate": Command<{ "calc-time": number; "sample-pages": number }>;
+  /** `dirty-rate` is in MiB per second. */
+  "query-dirty-rate": Command<undefined, { status: string; "dirty-rate"?: number }>;
   "x-query-ramblock": Command<undefined, { "human-readable-text": string }>;
   /** `path`: the virtio device inside a virtio card. The features have the form "NAME: explanation". */
   "x-query-virtio-status": Command<

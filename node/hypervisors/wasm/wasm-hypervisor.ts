@@ -49,6 +49,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
   readonly adoption = undefined;
   readonly manager: Manager | undefined = undefined;
   readonly files = undefined;
+  readonly measureMemory = undefined;
   readonly cpuCap = wasmCpuCap((id, request) => this.#request(id, request));
   readonly release = undefined;
   readonly freeMemoryBytes = undefined;

@@ -89,6 +89,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly adoption = undefined;
   readonly manager = undefined;
   readonly files: ReadOnlyFiles | undefined;
+  readonly measureMemory = undefined;
   readonly cpuCap: GuardedCap<XenCapNote>;
   readonly selfCheck = undefined;
   readonly resizeVbds = undefined;

@@ -2,6 +2,7 @@ import { describe, expect, test } from "vitest";
 import type { Forecast } from "../../../../node/contract/api.ts";
 import { accuracyFor, type Errand, forecastOf } from "../../../../node/data/forecast/forecast.ts";
 import type { EndedMove, Known } from "../../../../node/data/forecast/known-figures.ts";
+import { pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import { MIB, move } from "./moves.ts";
 
 const WEB = { domain: "web", hypervisor: "qemu", from: "here", to: "there" };
@@ -116,5 +117,45 @@ describe("when a migration is forecast", () => {
     expect(good).toMatchObject({ isGuess: false, highMs: expect.closeTo(2_500 * 1.05, 0) });
     expect(bad!.highMs).toBeCloseTo(2_500 * 1.8, 0);
     expect(accuracyFor(foretold(20, 1.8), WEB)).toMatchObject({ forecasts: 20, worst: expect.closeTo(1.8) });
+  });
+});
+
+describe("when a large guest has never moved", () => {
+  const big = { ...WEB, domain: "big" };
+  const pause = pauseRulesOf({ freezeTimeoutMs: Number.POSITIVE_INFINITY });
+  const errand = { ...ERRAND, lackedBytes: 0, memorySizeBytes: 10_240 * MIB, pause };
+  const sample = (writtenBytesPerSecond: number, atMs = 90_000) =>
+    new Map([["big", { usedBytes: 500 * MIB, writtenBytesPerSecond, atMs }]]);
+
+  test("a guess at its writes does not make it a busy guest", () => {
+    const forecast = forecastOf(known(move(1)), big, errand)!;
+    expect(forecast).not.toHaveProperty("busy");
+    // One pass takes 205 s.
+    expect(forecast.total.likelyMs).toBeLessThan(300_000);
+    expect(forecast.restsOn[1]).toContain("is a guess");
+  });
+
+  test("the hypervisor's measurement replaces the guess", () => {
+    const idle = forecastOf({ ...known(move(1)), sampled: sample(0) }, big, errand);
+    expect(likely(idle)).toEqual([10_500, 100]);
+    expect(forecastOf({ ...known(move(1)), sampled: sample(200 * MIB) }, big, errand)).toHaveProperty("busy");
+  });
+
+  test("a later migration replaces the measurement", () => {
+    const moved = { ...known(move(2, { domain: "big" })), sampled: sample(200 * MIB) };
+    expect(forecastOf(moved, big, errand)).not.toHaveProperty("busy");
+  });
+
+  test("the migration of a tiny guest does not show the link's rate", () => {
+    const little = { ms: 300, bytes: MIB / 2 };
+    const outcome = { disk: little, memory: little, lackedBytes: little.bytes, firstPassBytes: little.bytes };
+    const tiny = { ...known(move(1, { outcome })), sampled: sample(5 * MIB) };
+    const doubtful = forecastOf(tiny, big, errand)!;
+    expect(doubtful.restsOn[0]).toContain("too little to show the link's rate");
+    expect(doubtful).not.toHaveProperty("busy");
+    const links = [
+      { kind: "link", id: "there", to: "there", atMs: 0, sent: { ms: 160, bytes: 16 * MIB } },
+    ] as const;
+    expect(forecastOf({ ...tiny, links }, big, errand)!.total.likelyMs).toBeLessThan(10_000);
   });
 });

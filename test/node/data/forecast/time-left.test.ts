@@ -4,7 +4,13 @@ import { NO_WRITES } from "../../../../node/data/forecast/writes.ts";
 import { SourceStory } from "../../../protocol/source-story.ts";
 
 const BLOCK = 4096;
-const GUEST = { diskWrites: NO_WRITES, memoryWrites: NO_WRITES, memoryBytes: 10 * BLOCK, isKnown: true };
+const GUEST = {
+  diskWrites: NO_WRITES,
+  memoryWrites: NO_WRITES,
+  memoryBytes: 10 * BLOCK,
+  isKnown: true,
+  memoryWritesFrom: "moves" as const,
+};
 
 /**
  * Returns the time that is left, for a migration that sends one block per millisecond and has sent 4 of 10 blocks of
