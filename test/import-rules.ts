@@ -64,6 +64,7 @@ export const CLI_MAY_IMPORT = [
   "node/system/own-user.ts",
   "node/system/printable.ts",
   "node/system/run.ts",
+  "node/system/process-start.ts",
   "node/system/sizes.ts",
   "storage/turns.ts",
   "node/version.ts",

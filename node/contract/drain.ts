@@ -292,9 +292,22 @@ export class HostDrain {
       to: to.query,
       ...(Object.keys(busy).length > 0 && { options: busy }),
     };
-    const { wasRestarted, bootNotes = [] } = await watch.around(call("migrate", params, { onEvent }));
+    const { wasRestarted, bootNotes = [] } = await watch
+      .around(call("migrate", params, { onEvent }))
+      .catch(async (error: unknown) => {
+        const { code, message: reason } = nodeErrorOf(error);
+        if (!isPatient || code !== "MIGRATION_FAILED" || !(await this.#isSilent(row, to.hostName)))
+          throw error;
+        throw new NodeError("PEER_UNREACHABLE", { host: to.hostName, reason }, { cause: error });
+      });
     if (!wasRestarted) return undefined;
     return ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes].join("; ");
+  }
+
+  /** Whether the host fails to answer the VM's host now. Gossip notices that only some seconds later. */
+  async #isSilent({ id }: DomainRow, hostName: string): Promise<boolean> {
+    const plan = await this.#plan.call("plan", { domain: id }).catch(() => []);
+    return plan.some((row) => row.hostName === hostName && !row.reachable);
   }
 
   /**

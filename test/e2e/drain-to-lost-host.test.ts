@@ -13,7 +13,11 @@ test("`drain` leaves the VMs running while the destination is silent or dead", a
   const ways = [["--to", "beta"], ["--nearest"]];
   await beta.kill9();
   // Alpha has not noticed the loss yet.
-  for (const way of ways) expect(await sojourn(alpha, "drain", ...way)).toMatchObject({ code: 1 });
+  for (const way of ways)
+    expect(await sojourn(alpha, "drain", ...way)).toMatchObject({
+      code: 1,
+      stdout: expect.not.stringContaining("stopped"),
+    });
   expect(await state()).toBe("running");
 
   await expect
