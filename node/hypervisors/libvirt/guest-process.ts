@@ -2,7 +2,8 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import { type ProcessFile, startTimeOf } from "../domain-folder.ts";
+import { startTimeOf } from "../../system/process-start.ts";
+import type { ProcessFile } from "../domain-folder.ts";
 
 /** Returns undefined if the VM has no QEMU that can be seen. `runFolder`: the folder of libvirt's sockets. */
 export function qemuProcessOf(runFolder: string, uuid: string): ProcessFile | undefined {

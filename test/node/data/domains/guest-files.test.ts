@@ -16,8 +16,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "vitest";
 import { type FilesOfDomain, GuestFiles, locate } from "../../../../node/data/domains/guest-files.ts";
-import { startTimeOf } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainState, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
+import { startTimeOf } from "../../../../node/system/process-start.ts";
 import { usedPath } from "../../../../storage/files/held-file.ts";
 
 const hasLoopDevices = process.getuid?.() === 0 && spawnSync("losetup", ["--find"]).status === 0;
