@@ -1,5 +1,7 @@
 /** Writes lists of names and durations for the sentences of `status`. */
 
+import { formatDuration } from "../system/durations.ts";
+
 /** Maximum number of names in one sentence. */
 const NAMES_MAX = 5;
 
@@ -12,7 +14,6 @@ export function named(names: readonly string[]): string {
 
 export function roughly(seconds: number): string {
   if (seconds < 120) return `${Math.round(seconds)} s`;
-  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
-  if (seconds < 172_800) return `${Math.round(seconds / 3600)} h`;
-  return `${Math.round(seconds / 86_400)} days`;
+  const unit = [86_400, 3600].find((each) => seconds >= 2 * each) ?? 60;
+  return formatDuration(Math.round(seconds / unit) * unit * 1000);
 }

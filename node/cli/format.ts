@@ -1,6 +1,7 @@
 /** Formats numbers, sizes and times for people. JSON output does not use this file. */
 
 import type { Forecast } from "../contract/api.ts";
+import { formatDuration } from "../system/durations.ts";
 
 const ORDINALS = new Intl.PluralRules("en", { type: "ordinal" });
 const SUFFIXES: Readonly<Record<string, string>> = { one: "st", two: "nd", few: "rd" };
@@ -10,14 +11,7 @@ export function formatOrdinal(number: number): string {
   return `${number}${SUFFIXES[ORDINALS.select(number)] ?? "th"}`;
 }
 
-export function formatDuration(ms: number): string {
-  if (ms < 1000) return `${ms < 10 ? trimZero(ms.toFixed(1)) : Math.round(ms)} ms`;
-  const seconds = ms / 1000;
-  if (seconds < 60) return `${trimZero(seconds.toFixed(1))} s`;
-  if (seconds < 3600) return `${Math.floor(seconds / 60)} min ${Math.floor(seconds % 60)} s`;
-  if (seconds < 86_400) return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
-  return `${Math.floor(seconds / 86_400)} d ${Math.floor((seconds % 86_400) / 3600)} h`;
-}
+export { formatDuration };
 
 /** Formats a duration that is not known exactly: rounds it to two digits. */
 export function formatRough(ms: number): string {
@@ -57,8 +51,4 @@ export function formatResent({
   return blocksResentAfterLoss === 0
     ? `${blocksResent}`
     : `${blocksResent} (${blocksResentAfterLoss} after a lost link)`;
-}
-
-function trimZero(digits: string): string {
-  return digits.replace(/\.0$/, "");
 }

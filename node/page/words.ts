@@ -1,5 +1,7 @@
 /** Sizes, durations and times as the page shows them. */
 
+import { formatDuration } from "../system/durations.ts";
+
 const UNITS = [
   [2 ** 40, "TiB"],
   [2 ** 30, "GiB"],
@@ -24,11 +26,8 @@ export function shortSize(bytes: number): string {
 }
 
 export function span(seconds: number): string {
-  if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
-  if (seconds < 60) return `${Math.round(seconds)} s`;
-  if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
-  if (seconds < 2 * 86_400) return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
-  return `${Math.floor(seconds / 86_400)} days`;
+  if (seconds >= 60) return formatDuration(Math.floor(seconds / 60) * 60_000);
+  return formatDuration((seconds < 1 ? seconds : Math.round(seconds)) * 1000);
 }
 
 export function ago(seconds: number): string {
