@@ -347,7 +347,7 @@ describe("other programs", () => {
     "node/cli/backup.ts",
     "node/cli/console.ts",
     "node/cli/logs.ts",
-    "node/cli/open-link.ts",
+    "node/cli/ui.ts",
     "node/control/data-process.ts",
     "node/data/hooks/hooks.ts",
     "node/data/leases/fencing-launch.ts",

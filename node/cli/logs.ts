@@ -2,12 +2,14 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
+import { Transform } from "node:stream";
+import { StringDecoder } from "node:string_decoder";
 import type { Command } from "commander";
 import { traitsOf } from "../hypervisors/kinds.ts";
+import { printableLines } from "../system/printable.ts";
 import { integer } from "./arguments.ts";
 import { type ApiOptions, addCommand, addressOption } from "./command.ts";
 import { guestHere } from "./guest-here.ts";
-import { guestText } from "./guest-text.ts";
 import { UsageError } from "./output.ts";
 
 type LogsOptions = ApiOptions & { follow?: boolean; tail?: number };
@@ -41,4 +43,40 @@ export function addLogs(program: Command): void {
       const [code] = (await once(child, "close")) as [number | null];
       process.exitCode = code ?? 0;
     });
+}
+
+const ESCAPE = "\x1b";
+/** Matches an incomplete line ending or colour sequence at the end of a chunk. The next chunk may complete it. */
+const UNFINISHED = new RegExp(`(?:\r|${ESCAPE}(?:\\[[\\d;]{0,32})?)$`);
+/** Changes of colours, and of bold and underlined letters. Without them the text is the same. */
+const COLOURS = new RegExp(`${ESCAPE}\\[[\\d;]*m`, "g");
+/** All control characters of ASCII but tabs and newlines. */
+const CONTROLS = /(?![\n\t])(?=\p{ASCII})\p{Cc}/gu;
+
+/**
+ * Shows on a terminal what a guest has written, without letting the guest control that terminal. Returns a stream that
+ * leaves colours out, and writes other control characters as `cat -v` does: the escape character as `^[`.
+ */
+function guestText(): Transform {
+  const decoder = new StringDecoder("utf8");
+  let held = "";
+  return new Transform({
+    decodeStrings: true,
+    transform(bytes: Buffer, _encoding, done): void {
+      const text = held + decoder.write(bytes);
+      held = UNFINISHED.exec(text)?.[0] ?? "";
+      done(null, legible(text.slice(0, text.length - held.length)));
+    },
+    flush(done): void {
+      done(null, legible(held + decoder.end()));
+    },
+  });
+}
+
+function legible(text: string): string {
+  const shown = text
+    .replace(/\r+\n/g, "\n")
+    .replace(COLOURS, "")
+    .replace(CONTROLS, (control) => `^${String.fromCharCode(control.charCodeAt(0) ^ 0x40)}`);
+  return printableLines(shown);
 }

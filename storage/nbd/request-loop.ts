@@ -8,17 +8,32 @@
  * the socket, while the export is suspended, while the client does not read its replies, and while too much memory is
  * held or too many operations are in flight. Bytes received but not processed stay in the receive buffer.
  */
+
 import type { Socket } from "node:net";
+import type { Extent } from "../blocks/block-store.ts";
 import type { BufferLease } from "./buffer-pool.ts";
-import { NBD_CMD, NBD_CMD_FLAG, NBD_ERRNO, PAYLOAD_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES } from "./constants.ts";
+import {
+  EXTENTS_MAX,
+  NBD_CMD,
+  NBD_CMD_FLAG,
+  NBD_ERRNO,
+  PAYLOAD_SIZE_BYTES_MAX,
+  REQUEST_SIZE_BYTES,
+} from "./constants.ts";
 import type { ExportEntry, ExportUser } from "./export-registry.ts";
 import type { SelectedContext } from "./handshake.ts";
-import { BASE_ALLOCATION } from "./metadata-contexts.ts";
+import { allocationExtents, BASE_ALLOCATION, boundedExtents } from "./metadata-contexts.ts";
 import { Operations } from "./operations.ts";
 import { ReadPath } from "./read-path.ts";
 import { ReplyWriter } from "./reply-writer.ts";
-import { statusReply } from "./status-reply.ts";
-import { errnoOfFailure, Request, type RequestLimits, refusal } from "./transmission.ts";
+import {
+  blockStatusChunk,
+  type Cookie,
+  errnoOfFailure,
+  Request,
+  type RequestLimits,
+  refusal,
+} from "./transmission.ts";
 import { WritePath } from "./write-path.ts";
 
 /**
@@ -336,4 +351,30 @@ async function inPieces(
     else await new Promise(setImmediate);
     offset += count;
   }
+}
+
+type StatusRequest = {
+  cookie: Cookie;
+  offset: number;
+  length: number;
+  requestOne: boolean;
+  contexts: readonly SelectedContext[];
+};
+
+/**
+ * Builds the reply to a BLOCK_STATUS: one chunk per context that the client selected.
+ * `allocation` is what the store says about the range, for the context `base:allocation`.
+ */
+function statusReply(request: StatusRequest, allocation: readonly Extent[] | undefined): Buffer {
+  const { cookie, offset, length, contexts } = request;
+  const extentsMax = request.requestOne ? 1 : EXTENTS_MAX;
+  const chunks = contexts.map(({ id, context }, index) => {
+    const found =
+      context.name === BASE_ALLOCATION
+        ? allocationExtents(allocation, length)
+        : context.extentsOf(offset, length);
+    const done = index === contexts.length - 1;
+    return blockStatusChunk(cookie, { id, extents: boundedExtents(found, { length, extentsMax }), done });
+  });
+  return Buffer.concat(chunks);
 }

@@ -4,8 +4,11 @@ import { existsSync } from "node:fs";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { shortagesOf } from "../../../storage/files/space-left.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { hostPaths } from "../../config/host-paths.ts";
 import type { DomainDetail, DomainRow, HopReport, LeftOver } from "../../contract/api.ts";
+import { describeShortage } from "../../system/space-words.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
 import { rowCalled } from "../names.ts";
@@ -13,7 +16,6 @@ import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
 import { reportsOf } from "./domain-reports.ts";
 import { domainRow, placedRow, withRevocation } from "./domain-rows.ts";
 import { leftOver } from "./left-over.ts";
-import { spaceWarnings } from "./space-warnings.ts";
 import { withoutSecrets } from "./without-secrets.ts";
 
 export async function showDomain(deps: ApiDeps, query: string): Promise<DomainDetail> {
@@ -123,4 +125,23 @@ async function lastMoveOf(
 function guestSizeOf(path: string): { qcow2Bytes?: number } {
   const layout = existsSync(path) ? readLayout(path) : undefined;
   return layout === undefined ? {} : { qcow2Bytes: layout.diskBytes };
+}
+
+/**
+ * Makes the warnings of `show` about nearly full disks: the one with the journal, and those with the VM's virtual
+ * disks.
+ */
+async function spaceWarnings(
+  dataDir: string,
+  vbds: readonly { path: string }[],
+): Promise<{ warnings?: readonly string[] }> {
+  const { metadata: journal } = hostPaths(dataDir);
+  const found = await shortagesOf({ journal, vbds: vbds.map(({ path }) => path) });
+  if (found.length === 0) return {};
+  return {
+    warnings: found.map((shortage) => {
+      const { found, costs, remedy } = describeShortage(shortage);
+      return `${found}; ${costs}; ${remedy}`;
+    }),
+  };
 }

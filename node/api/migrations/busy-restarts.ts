@@ -25,8 +25,8 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { RestartRequest } from "../../ipc/control-side.ts";
 import type { Network } from "../../network/network.ts";
+import { JsonFile } from "../../system/json-file.ts";
 import type { ApiDeps } from "../deps.ts";
-import { type RestartNote, RestartNotes } from "./restart-notes.ts";
 
 const RESTART_PROTOCOL = "/sojourn/restart/1.0.0";
 
@@ -290,4 +290,37 @@ function afterShutdown(
     reason,
     ...(problem !== undefined && { isOff: true }),
   });
+}
+
+/** `peer` is the other host. `generation` is the VM's at the source. */
+const RestartNote = z.object({
+  role: z.enum(["source", "destination"]),
+  domain: z.string(),
+  peer: z.string(),
+  generation: z.int(),
+  atMs: z.number(),
+});
+type RestartNote = z.infer<typeof RestartNote>;
+
+/** The file with the restarts of busy guests that are not finished, so that a later daemon finishes them. */
+class RestartNotes {
+  readonly #file: JsonFile<RestartNote[]>;
+
+  constructor(path: string) {
+    this.#file = new JsonFile(path, { schema: z.array(RestartNote), empty: [] });
+  }
+
+  async list(): Promise<readonly RestartNote[]> {
+    return this.#file.read();
+  }
+
+  /** Replaces the VM's note, if it has one. Resolves when the new one is durable. */
+  put(note: RestartNote): Promise<void> {
+    return this.#file.change((notes) => [...notes.filter(({ domain }) => domain !== note.domain), note]);
+  }
+
+  /** Leaves a later note of the same VM alone. */
+  remove({ domain, atMs }: RestartNote): Promise<void> {
+    return this.#file.change((notes) => notes.filter((note) => note.domain !== domain || note.atMs !== atMs));
+  }
 }

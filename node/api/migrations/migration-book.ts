@@ -4,8 +4,7 @@
  * a migration continues when its client has gone, and the journal does not record failures.
  */
 
-import type { HopReport, Migration, MigrationSummary } from "../../contract/api.ts";
-import { MigrationRates } from "./migration-rates.ts";
+import type { HopReport, Migration, MigrationSummary, Progress, RatePoint } from "../../contract/api.ts";
 
 /** How many ended migrations are kept. Those that were completed are in the VMs' history as well. */
 const ENDED_MAX = 1000;
@@ -207,4 +206,41 @@ const ENDS: ReadonlySet<string> = new Set(["MIGRATION_CANCELLED", "MIGRATION_FAI
 function placeIn(phase: string): Migration["domainIs"] {
   if (phase === "handing-over") return "undecided";
   return ["post-copy", "finishing", "completed"].includes(phase) ? "at-destination" : "at-source";
+}
+
+const POINTS_MAX = 240;
+const MIGRATIONS_MAX = 100;
+
+type Curve = { points: RatePoint[]; everyMs: number };
+
+/**
+ * Keeps, for each migration, how fast it sent data and how fast its guest wrote at the same time. The values are kept
+ * as a limited number of samples, which are spread over the migration's whole time.
+ */
+class MigrationRates {
+  readonly #curves = new Map<string, Curve>();
+
+  note(migration: string, progress: Progress, atMs: number): void {
+    let curve = this.#curves.get(migration);
+    if (curve === undefined) {
+      for (const old of this.#curves.keys())
+        if (this.#curves.size >= MIGRATIONS_MAX) this.#curves.delete(old);
+      curve = { points: [], everyMs: 0 };
+      this.#curves.set(migration, curve);
+    }
+    const { points } = curve;
+    const last = points.at(-1);
+    if (last !== undefined && atMs - last.atMs < curve.everyMs) return;
+    const { rateBytesPerSecond: sent, dirtyRateBytesPerSecond: written } = progress;
+    points.push({ atMs, sent, written });
+    if (points.length < POINTS_MAX) return;
+    // There are too many samples. Remove every second one, and from now on add one only half as often.
+    curve.points = points.filter((_, index) => index % 2 === 0);
+    curve.everyMs = (atMs - points[0]!.atMs) / curve.points.length;
+  }
+
+  /** Returns the migration's rate samples, the oldest first. Empty if there are none. */
+  of(migration: string): readonly RatePoint[] {
+    return this.#curves.get(migration)?.points ?? [];
+  }
 }

@@ -4,14 +4,22 @@ import { constants } from "node:fs";
 import { access, readFile } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import type { NodeConfig } from "../../config/config.ts";
+import { HypervisorError } from "../../hypervisors/errors.ts";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { libbpf } from "../../hypervisors/kernel/libbpf.ts";
 import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
-import { isOlder, versionIn, whyTooOld } from "../../hypervisors/qemu/version.ts";
+import { canLimitQemu } from "../../hypervisors/qemu/limits.ts";
+import { type Guarding, guardingOf } from "../../hypervisors/qemu/sandbox.ts";
+import {
+  isOlder,
+  QEMU_EMULATING_MIN,
+  QEMU_MIN,
+  textOf,
+  versionIn,
+  whyTooOld,
+} from "../../hypervisors/qemu/version.ts";
 import { XEN_CAPABILITIES, xenRole } from "../../hypervisors/xen/dom0.ts";
 import { type Finding, type Run, run } from "./finding.ts";
-import { howToInstallQemu } from "./qemu-package.ts";
-import { examineSandbox } from "./qemu-sandbox.ts";
 
 /** The oldest QEMU that `npm run kvm` runs, that of Debian 12. */
 const QEMU_TESTED_MIN = { major: 7, minor: 2 };
@@ -277,4 +285,65 @@ async function examineModule(name: string, { use, root }: { use: string; root: s
   }
   const remedy = "a kernel that has it, where domains of kind xen live on block devices";
   return { what, state: "missing", found: `kernel ${release} has none`, costs: `without it: ${use}`, remedy };
+}
+
+const PACKAGE = "qemu-system-x86";
+const OTHERWISE = "name another with qemu.executable in config.json";
+/** Releases of Debian whose own QEMU is too old without KVM, and whose backports have a newer one. */
+const WITH_BACKPORTS = ["bookworm"];
+
+/** Says how to install a QEMU that is new enough. Some Debian releases ship one that is too old for use without KVM. */
+export async function howToInstallQemu(
+  run: Run,
+  osReleasePath: string,
+  { isEmulating }: { isEmulating: boolean },
+): Promise<string> {
+  const release = await readFile(osReleasePath, "utf8").catch(() => "");
+  const policy = (await run("apt-cache", ["policy", PACKAGE])) ?? "";
+  const least = isEmulating ? QEMU_EMULATING_MIN : QEMU_MIN;
+  const needed = `QEMU ${textOf(least)} or newer${isEmulating ? " without KVM" : ""}`;
+  const [, major, minor] = /Candidate: (?:\d+:)?(\d+)\.(\d+)/.exec(policy) ?? [];
+  const own = major === undefined ? undefined : { major: Number(major), minor: Number(minor) };
+  const [, codename = ""] = /^VERSION_CODENAME=(\w+)/m.exec(release) ?? [];
+  if (isEmulating && /^ID=debian$/m.test(release) && WITH_BACKPORTS.includes(codename)) {
+    const suite = `${codename}-backports`;
+    const source = `deb http://deb.debian.org/debian ${suite} main`;
+    const add = toType`echo ${source} > /etc/apt/sources.list.d/backports.list`;
+    const steps = policy.includes(suite) ? [] : [add, "`apt-get update`"];
+    return `${needed}: ${[...steps, toType`apt-get install -t ${suite} ${PACKAGE}`].join(", ")}; or ${OTHERWISE}`;
+  }
+  if (own !== undefined && isOlder(own, least))
+    return `${needed}, and this release's own is ${textOf(own)}; ${OTHERWISE}`;
+  return `${needed}: ${toType`apt-get install ${PACKAGE}`}; or ${OTHERWISE}`;
+}
+
+type Options = Pick<NodeConfig["qemu"], "executable" | "user">;
+
+/**
+ * `sojourn doctor` for the protection against guests: what could a guest that has broken out of its QEMU reach on
+ * this host, besides its own disks and network?
+ */
+export async function examineSandbox(
+  qemu: Options,
+  ask: (options: Options) => Promise<Guarding> = guardingOf,
+): Promise<Finding> {
+  const what = "QEMU's sandbox";
+  let guarding: Guarding;
+  try {
+    guarding = await ask(qemu);
+  } catch (error) {
+    const hasReason = error instanceof HypervisorError && "reason" in error.detail;
+    const found = hasReason ? error.detail.reason : String(error);
+    const remedy = "correct qemu.user in config.json";
+    return { what, state: "missing", found, costs: "no domains of kind qemu", remedy };
+  }
+  const { guard, lacks, remedy = "" } = guarding;
+  if (lacks !== undefined) {
+    const costs = "a guest that breaks out of its QEMU may do more on this host than it has to";
+    return { what, state: "limited", found: `QEMU runs without ${lacks}`, costs, remedy };
+  }
+  if (guard === undefined) return { what, state: "ok", found: "QEMU runs as the daemon's user" };
+  const who = qemu.user === undefined ? "a user of its own for each domain" : `the user ${qemu.user}`;
+  const limits = canLimitQemu() ? "and limits of memory" : "no limits: cgroups of version 2 have none here";
+  return { what, state: "ok", found: `${who}, seccomp, ${limits}` };
 }

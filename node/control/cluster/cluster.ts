@@ -41,7 +41,6 @@ import {
   withInvitation,
   withoutInvitation,
 } from "./invitations.ts";
-import { logStatement } from "./log-statement.ts";
 import { readOperator } from "./operator-file.ts";
 import { followed, notAllowedYet, refuseUnsigned } from "./operator-rule.ts";
 import { formatToken } from "./token.ts";
@@ -494,4 +493,22 @@ function stateOf(given: Omit<Membership, "operator">): { list: MemberList; secre
   const list = new MemberList(given.genesis, statementCrypto);
   list.add(given.statements);
   return { list, secrets: new SecretSet(given.secrets) };
+}
+
+/** Logs the members' signed statements: which host was admitted, and which was revoked. */
+function logStatement(
+  log: Log,
+  statement: Statement,
+  { list, self, from }: { list: Pick<MemberList, "revoked">; self: string; from: string },
+): void {
+  if (statement.kind === "admit") {
+    const { host, name, by } = statement;
+    log.info("a host was admitted", { member: host, name, by, from });
+  }
+  if (statement.kind !== "revoke") return;
+  const fields = { member: statement.host, by: statement.by, reason: statement.reason, from };
+  if (!list.revoked().has(statement.host))
+    log.warn("a member revoked a host, and the operator did not", fields);
+  else if (statement.host === self) log.error("this host was revoked: nobody speaks to it any more", fields);
+  else log.warn("a host was revoked", fields);
 }

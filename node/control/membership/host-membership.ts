@@ -6,6 +6,7 @@
  */
 
 import { randomBytes } from "node:crypto";
+import { readFile } from "node:fs/promises";
 import { ProtocolError } from "../../../protocol/errors.ts";
 import type { MembershipConfig } from "../../../protocol/membership/config.ts";
 import {
@@ -22,19 +23,18 @@ import {
   type MembershipState,
   step,
 } from "../../../protocol/membership/membership.ts";
-import type { HostDescription, MemberStatus } from "../../../protocol/membership/messages.ts";
+import type { HostDescription, MemberRecord, MemberStatus } from "../../../protocol/membership/messages.ts";
 import { areTwins } from "../../../protocol/membership/twins.ts";
 import { decodeMessage, encodeMessage } from "../../../protocol/membership/wire.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
 import type { Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
+import { replaceFile } from "../../system/replace-file.ts";
 import type { Links } from "../peers/links.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
 import { PeerChannels } from "../peers/peer-channels.ts";
 import type { GossipClock } from "./cluster-clock.ts";
-import { readIncarnation, writeIncarnation } from "./incarnation-file.ts";
-import { TwinAddresses } from "./twin-addresses.ts";
 
 export type HostMembershipDeps = {
   self: string;
@@ -431,4 +431,54 @@ function shuffled<T>(items: readonly T[]): T[] {
     .map((item) => ({ item, order: Math.random() }))
     .sort((a, b) => a.order - b.order)
     .map(({ item }) => item);
+}
+
+/**
+ * Reads this host's incarnation number, by which other hosts tell its newer messages from older ones. A restarted
+ * host must use a higher number than ever before, even when its clock went back.
+ */
+async function readIncarnation(file: string): Promise<number> {
+  try {
+    const value = Number((await readFile(file, "utf8")).trim());
+    return Number.isSafeInteger(value) && value >= 0 ? value : 0;
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === "ENOENT") return 0;
+    throw error;
+  }
+}
+
+/** Stores the number. If it is lost, the other hosts still know it, and correct this host with one more message. */
+function writeIncarnation(file: string, incarnation: number): Promise<void> {
+  return replaceFile(file, `${incarnation}\n`);
+}
+
+type Seen = { life: string; addresses: readonly string[] };
+
+/**
+ * Remembers the addresses that each host's last two daemons have announced. If two machines run with one key, the user
+ * can tell them apart by these addresses.
+ */
+class TwinAddresses {
+  /** For each host, its two latest daemons, the newest first. */
+  readonly #seen = new Map<string, readonly Seen[]>();
+
+  /** Call this with each record about a member that another member sends. */
+  note({ host, life, addresses }: MemberRecord): void {
+    const others = (this.#seen.get(host) ?? []).filter((each) => each.life !== life);
+    this.#seen.set(host, [{ life, addresses }, ...others].slice(0, 2));
+  }
+
+  forget(host: string): void {
+    this.#seen.delete(host);
+  }
+
+  /**
+   * Returns the first address of each of the two daemons with this host id. If this daemon is one, pass it as `own`.
+   */
+  of(host: string, own?: Seen): readonly string[] {
+    const seen = (this.#seen.get(host) ?? []).filter((each) => each.life !== own?.life);
+    return [...(own === undefined ? [] : [own]), ...seen]
+      .slice(0, 2)
+      .flatMap((each) => each.addresses[0] ?? []);
+  }
 }

@@ -6,7 +6,6 @@ import { setImmediate } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { ProgramFailed, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
-import { freeMemoryOf } from "./free-memory.ts";
 import { PV_WAY_OUT } from "./options.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { parseXlList, type XenDomain } from "./xl-list.ts";
@@ -193,4 +192,14 @@ function logsOfXl(name: string): string[] {
       return [];
     }
   });
+}
+
+/**
+ * Reads from `xl info` how much memory a new VM can have. Undefined if the size of dom0 is not
+ * fixed, because xl can then also take memory from dom0.
+ */
+export function freeMemoryOf(info: string): number | undefined {
+  const isFixed = /^xen_commandline\s*:.*\bdom0_mem=\S/m.test(info);
+  const [, mebibytes] = /^free_memory\s*:\s*(\d+)/m.exec(info) ?? [];
+  return isFixed && mebibytes !== undefined ? Number(mebibytes) * 2 ** 20 : undefined;
 }

@@ -19,7 +19,6 @@ import { rehearseHandover } from "../rehearsal.ts";
 import type { Session } from "../session.ts";
 import { ChangesChoice } from "./changes-choice.ts";
 import type { DestinationLink } from "./destination-link.ts";
-import { FlushAhead } from "./flush-ahead.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
 import { HeldTail } from "./held-tail.ts";
 import { MemoryConnection, MemoryDial } from "./memory-connection.ts";
@@ -27,7 +26,6 @@ import { MemoryGauge } from "./memory-gauge.ts";
 import { KnownPages, MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
 import { NoMemory } from "./no-memory.ts";
-import { PreFreeze } from "./pre-freeze.ts";
 import { Slowdown } from "./slowdown.ts";
 import type { SourceRun } from "./source-deps.ts";
 import { Standstill } from "./standstill.ts";
@@ -459,5 +457,80 @@ export class MemoryCopy {
     await file?.close();
     const { context, deps } = this.#run;
     await deps.keptMemory.forget(context.domain.id);
+  }
+}
+
+const FLUSH_EVERY_MS = 5;
+/**
+ * The pause between flushes grows to this fraction of the time since the freeze was requested. On Xen a freeze can take
+ * long, because memory is still being copied.
+ */
+const PART = 1 / 32;
+
+/**
+ * Flushes the disks before a freeze. The hypervisor flushes them again when it has frozen the VM, and the guest waits
+ * for whatever is left to flush then. An error here is ignored: the flush after the freeze meets it again and reports
+ * it.
+ */
+export class FlushAhead {
+  readonly #flush: () => Promise<void>;
+  #flushing: Promise<void> | undefined;
+  #hasFailed = false;
+
+  constructor(flush: () => Promise<void>) {
+    this.#flush = flush;
+  }
+
+  /** Flushes once, or joins a flush in progress. Called after every pass over the guest's memory. */
+  once(): Promise<void> {
+    if (this.#hasFailed) return Promise.resolve();
+    this.#flushing ??= this.#flush().then(
+      () => void (this.#flushing = undefined),
+      () => void (this.#hasFailed = true),
+    );
+    return this.#flushing;
+  }
+
+  /** Flushes repeatedly until `frozen` settles or the signal aborts. */
+  async until(frozen: Promise<unknown>, signal: AbortSignal): Promise<void> {
+    let isOver = false;
+    const over = (): void => void (isOver = true);
+    frozen.then(over, over);
+    const sinceMs = performance.now();
+    while (!isOver && !this.#hasFailed && !signal.aborted) {
+      await this.once();
+      await wait(Math.max(FLUSH_EVERY_MS, (performance.now() - sinceMs) * PART), signal);
+    }
+  }
+}
+
+/**
+ * Runs the hook `pre-freeze` once in a migration, as soon as little memory is left to copy. Until the hook has ended,
+ * the VM is not frozen: each pass over its memory is reported as if much were left. The guest runs on, and so does the
+ * copying of its writes.
+ */
+export class PreFreeze {
+  readonly #run: () => Promise<void>;
+  readonly #tell: (converged: boolean) => void;
+  #hook: "due" | "running" | "done" = "due";
+  #hasConverged = false;
+
+  constructor({ run, tell }: { run(): Promise<void>; tell(converged: boolean): void }) {
+    this.#run = run;
+    this.#tell = tell;
+  }
+
+  /** Call this after each pass over the guest's memory. `converged`: little memory is left to copy. */
+  passed(converged: boolean): void {
+    this.#hasConverged = converged;
+    this.#tell(converged && this.#hook === "done");
+    if (!converged || this.#hook !== "due") return;
+    this.#hook = "running";
+    const done = (): void => {
+      this.#hook = "done";
+      // Report the last pass again now: if the guest is idle, no further pass may follow.
+      this.#tell(this.#hasConverged);
+    };
+    void this.#run().then(done, done);
   }
 }

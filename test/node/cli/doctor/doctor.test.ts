@@ -16,14 +16,14 @@ import { examineClock, examineNode, examinePort } from "../../../../node/cli/doc
 import {
   examineKvm,
   examineQemu,
+  examineSandbox,
   examineTracker,
   examineXen,
   examineXenQemu,
+  howToInstallQemu,
   SYSTEM_PATHS,
 } from "../../../../node/cli/doctor/hypervisors.ts";
 import { examineKeptMemory } from "../../../../node/cli/doctor/left-over.ts";
-import { howToInstallQemu } from "../../../../node/cli/doctor/qemu-package.ts";
-import { examineSandbox } from "../../../../node/cli/doctor/qemu-sandbox.ts";
 import { examineStorage } from "../../../../node/cli/doctor/storage.ts";
 import { buildProgram } from "../../../../node/cli/main.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";

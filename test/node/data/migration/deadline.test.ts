@@ -1,5 +1,5 @@
 import { expect, it } from "vitest";
-import { planFor } from "../../../../node/data/migration/source/deadline.ts";
+import { planFor } from "../../../../node/data/migration/source/source-driver.ts";
 
 const MIB = 1 << 20;
 const HOUR = 3_600_000;

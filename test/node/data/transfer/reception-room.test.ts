@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { afterAll, beforeEach, expect, test } from "vitest";
 import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
 import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
-import { freeMemoryOf } from "../../../../node/hypervisors/xen/free-memory.ts";
+import { freeMemoryOf } from "../../../../node/hypervisors/xen/xl.ts";
 import { mayMount } from "../../../privileges.ts";
 
 const MIB = 2 ** 20;
