@@ -3,9 +3,9 @@
  * generation of the VM.)
  */
 
-import { open } from "node:fs/promises";
 import type { Command } from "commander";
 import type { CustodyChain, CustodyReport, HistoryRow } from "../contract/api.ts";
+import { readHandedText } from "../system/handed-text.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
@@ -131,16 +131,13 @@ function formatStays(rows: readonly HistoryRow[]): string {
 
 async function chainOf(file: string): Promise<CustodyChain> {
   const { CHAIN_TEXT_SIZE_MAX, readChain } = await import("../control/recovery/chain-report.ts");
-  const opened = await open(file).catch((cause: Error) => {
-    throw new UsageError(`${file} cannot be read: ${cause.message}`, { cause });
-  });
+  let text: string;
   try {
-    const { size } = await opened.stat();
-    if (size > CHAIN_TEXT_SIZE_MAX) throw new UsageError(`${file} is larger than any chain: ${size} bytes`);
-    return readChain(await opened.readFile("utf8"), file);
-  } finally {
-    await opened.close();
+    text = readHandedText(file, CHAIN_TEXT_SIZE_MAX);
+  } catch (cause) {
+    throw new UsageError(`${file} cannot be read: ${(cause as Error).message}`, { cause });
   }
+  return readChain(text, file);
 }
 
 function printChain<T extends CustodyChain>(options: ApiOptions, chain: T): void {

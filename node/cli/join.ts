@@ -105,7 +105,12 @@ async function readGiven(given: string | undefined): Promise<string> {
   }
   // Take the argument for a file's name if such a file exists and the name has a dot or a slash, which a
   // token never has.
-  return /[./]/.test(given) && existsSync(given) ? readHandedText(given) : given;
+  if (!/[./]/.test(given) || !existsSync(given)) return given;
+  try {
+    return readHandedText(given);
+  } catch (cause) {
+    throw new UsageError(`${given} cannot be read as a token: ${(cause as Error).message}`, { cause });
+  }
 }
 
 type Sockets = { paths: readonly string[]; isRequired: boolean };

@@ -1,12 +1,12 @@
 /** Reads `config.json`, which people write. */
 
 import { existsSync } from "node:fs";
-import { readdir, readFile } from "node:fs/promises";
+import { readdir } from "node:fs/promises";
 import { dirname, join, resolve } from "node:path";
 import { toType } from "../../protocol/command-text.ts";
 import { messageOf } from "../../protocol/errors.ts";
 import { NodeError } from "../errors/errors.ts";
-import { decodeText } from "../system/handed-text.ts";
+import { readHandedText } from "../system/handed-text.ts";
 import { type NodeConfig, NodeConfigSchema, parseConfig } from "./config.ts";
 import { type Doubt, doubtsOf } from "./config-doubts.ts";
 import { applyFlags } from "./config-flags.ts";
@@ -79,7 +79,7 @@ export async function readConfigFile(file: string): Promise<unknown> {
 
 async function readHanded(file: string): Promise<HandedJson | undefined> {
   try {
-    return readHandedJson(decodeText(await readFile(file)));
+    return readHandedJson(readHandedText(file));
   } catch (cause) {
     if (cause instanceof Error && "code" in cause && cause.code === "ENOENT") return undefined;
     const reason = messageOf(cause);

@@ -3,20 +3,47 @@
  * byte-order mark.
  */
 
-import { existsSync, readFileSync } from "node:fs";
+import { closeSync, existsSync, openSync, readSync } from "node:fs";
 import { join } from "node:path";
 import { homeFolder } from "./own-user.ts";
+import { formatSize } from "./sizes.ts";
 
 /** The character that the decoder writes in place of bytes that are not valid UTF-8. The original letters are lost. */
 const LOST = "\uFFFD";
+
+/** Room for the largest settings of a VM, in UTF-16. */
+const TEXT_BYTES_MAX = 2 << 20;
+const PIECE_BYTES = 64 << 10;
 
 export function decodeText(bytes: Uint8Array): string {
   return new TextDecoder(encodingOf(bytes)).decode(bytes);
 }
 
-/** Reads a text file that a user wrote. Throws the errors of `readFileSync`. */
-export function readHandedText(path: string): string {
-  return decodeText(readFileSync(path));
+/** Reads a text file that a user wrote. Throws as `readSmallFile` does. */
+export function readHandedText(path: string, bytesMax?: number): string {
+  return decodeText(readSmallFile(path, bytesMax));
+}
+
+/**
+ * Reads a file that a user has named, which may be a disk image or an endless device by mistake. Throws the system's
+ * errors, and an error if it has more than `bytesMax`.
+ */
+export function readSmallFile(path: string, bytesMax = TEXT_BYTES_MAX): Buffer {
+  const fd = openSync(path, "r");
+  try {
+    // Count what is read: a pipe or a device has no size to ask for.
+    const pieces: Buffer[] = [];
+    for (let total = 0; total <= bytesMax; ) {
+      const piece = Buffer.allocUnsafe(PIECE_BYTES);
+      const length = readSync(fd, piece);
+      if (length === 0) return Buffer.concat(pieces);
+      pieces.push(Buffer.from(piece.subarray(0, length)));
+      total += length;
+    }
+    throw new Error(`it has more than ${formatSize(bytesMax)}, which is too large for a file of this kind`);
+  } finally {
+    closeSync(fd);
+  }
 }
 
 /** Blanks, and the invisible characters that texts from web pages and chats contain. */

@@ -1,8 +1,9 @@
 /** Reads the certificate and the key of the HTTP server, and reads them again when their files change. */
 
-import { readFileSync, unwatchFile, watchFile } from "node:fs";
+import { unwatchFile, watchFile } from "node:fs";
 import { createSecureContext } from "node:tls";
 import { NodeError } from "../../errors/errors.ts";
+import { readSmallFile } from "../../system/handed-text.ts";
 import type { Log } from "../../system/log.ts";
 
 export type KeyPair = { cert: Buffer; key: Buffer };
@@ -20,7 +21,7 @@ export function watchedKeyPair(
 ): () => void {
   const read = (): void => {
     try {
-      const pair = { cert: readFileSync(certificate), key: readFileSync(key) };
+      const pair = { cert: readSmallFile(certificate), key: readSmallFile(key) };
       createSecureContext(pair);
       use(pair);
     } catch (cause) {

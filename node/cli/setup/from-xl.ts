@@ -3,7 +3,7 @@
  * runs it now nor starts it when the host boots.
  */
 
-import { readdir, readFile, realpath } from "node:fs/promises";
+import { readdir, realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { NodeError } from "../../errors/errors.ts";
@@ -17,9 +17,10 @@ import {
 import { afterShutdown, parseXlList, type XenDomain } from "../../hypervisors/xen/xl-list.ts";
 import { parseXlSyntax } from "../../hypervisors/xen/xl-syntax.ts";
 import type { XlDefaults } from "../../hypervisors/xen/xl-vif.ts";
-import { decodeText } from "../../system/handed-text.ts";
+import { readHandedText } from "../../system/handed-text.ts";
 import { type ProgramFailed, runProgram, SLOW_MS } from "../../system/run.ts";
 
+const CONFIGURATION_BYTES_MAX = 256 << 10;
 const ENDING_TIMEOUT_MS = 60_000;
 const POLL_MS = 250;
 
@@ -60,7 +61,7 @@ export async function readXlDomain(
  */
 async function defaultsOf(file: string): Promise<XlDefaults> {
   try {
-    const settings = parseXlSyntax(decodeText(await readFile(file)));
+    const settings = parseXlSyntax(readConfiguration(file));
     // Some settings have two names. xl prefers the new one, which is the first here, wherever it stands.
     const textOf = (...keys: string[]): string | undefined => {
       const values = keys.map((name) => settings.find(({ key }) => key === name)?.value);
@@ -75,14 +76,24 @@ async function defaultsOf(file: string): Promise<XlDefaults> {
   }
 }
 
-async function importFile(file: string, options: XlImportOptions): Promise<XlImport> {
-  const bytes = await readFile(file).catch((cause: NodeJS.ErrnoException) => {
-    const reasons: Record<string, string> = { ENOENT: "there is no such file", EISDIR: "it is a folder" };
-    const reason = `${file} cannot be read: ${reasons[cause.code ?? ""] ?? cause.message}`;
-    throw new NodeError("USAGE", { reason }, { cause });
-  });
+function readConfiguration(file: string): string {
   try {
-    return importXl(decodeText(bytes), options);
+    const text = readHandedText(file, CONFIGURATION_BYTES_MAX);
+    if (text.includes("\0")) throw new Error("it is not text");
+    return text;
+  } catch (cause) {
+    const { code = "", message } = cause as NodeJS.ErrnoException;
+    const reasons: Record<string, string> = { ENOENT: "there is no such file", EISDIR: "it is a folder" };
+    const why =
+      reasons[code] ?? `${message}; --from-xl takes the VM's configuration, such as /etc/xen/web.cfg`;
+    throw new NodeError("USAGE", { reason: `${file} cannot be read: ${why}` }, { cause });
+  }
+}
+
+async function importFile(file: string, options: XlImportOptions): Promise<XlImport> {
+  const text = readConfiguration(file);
+  try {
+    return importXl(text, options);
   } catch (cause) {
     if (!(cause instanceof XlImportError)) throw cause;
     const problems = cause.problems.map(({ line, reason, remedy }) => `line ${line}: ${reason} (${remedy})`);

@@ -4,7 +4,7 @@
  */
 
 import { createPrivateKey, createPublicKey, generateKeyPairSync, type KeyObject, sign } from "node:crypto";
-import { readFileSync, writeFileSync } from "node:fs";
+import { writeFileSync } from "node:fs";
 import { publicKeyFromRaw } from "@libp2p/crypto/keys";
 import { peerIdFromPublicKey } from "@libp2p/peer-id";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -14,6 +14,7 @@ import {
   type OperatorStatement,
 } from "../../../protocol/members/operator.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { readHandedText } from "../../system/handed-text.ts";
 
 /**
  * Creates the key file; `file` must not exist yet. With an empty passphrase the key is not encrypted, so whoever has
@@ -66,7 +67,7 @@ export class OperatorKey {
 
 function readPem(file: string): string {
   try {
-    return readFileSync(file, "utf8");
+    return readHandedText(file);
   } catch (cause) {
     throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason: messageOf(cause) }, { cause });
   }

@@ -2,14 +2,17 @@
 
 import { once } from "node:events";
 import { statSync } from "node:fs";
-import { readFile } from "node:fs/promises";
+import { stat } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { z } from "zod";
 import { errnoOf } from "../../../storage/errors.ts";
+import { readSmallFile } from "../../system/handed-text.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 
 export const LIST = "backup.json";
+/** A VM's settings have at most 2^20 characters, and JSON writes at most six bytes for one. */
+const LIST_BYTES_MAX = 8 << 20;
 
 const ImageName = z.string().regex(/^[\w.-]+\.(?:raw|qcow2)$/);
 
@@ -67,11 +70,15 @@ export type BackupList = z.infer<typeof BackupList>;
 
 /** Returns undefined if the folder has no list, and "damaged" if the file is not a list. Throws the system's errors. */
 export async function readList(folder: string): Promise<BackupList | "damaged" | undefined> {
-  const bytes = await readFile(join(folder, LIST)).catch((error: unknown) => {
+  const path = join(folder, LIST);
+  const found = await stat(path).catch((error: unknown) => {
     if (errnoOf(error) !== "ENOENT") throw error;
     return undefined;
   });
-  if (bytes === undefined) return undefined;
+  if (found === undefined) return undefined;
+  // Reading a pipe would wait for ever.
+  if (!found.isFile() || found.size > LIST_BYTES_MAX) return "damaged";
+  const bytes = readSmallFile(path, LIST_BYTES_MAX);
   try {
     // The decoder drops a byte order mark, which an editor may have added.
     return BackupList.parse(JSON.parse(new TextDecoder().decode(bytes)));
