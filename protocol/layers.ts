@@ -23,6 +23,8 @@ export const LAYERS_MAX = 512;
 export const CHAIN_LENGTH_MAX = 64;
 
 const LAYER_NAME = /^sojourn-layer-[0-9a-f]{64}\.(raw|qcow2)$/;
+const HASH_IN_NAME = /(?<=sojourn-layer-)[0-9a-f]{64}/g;
+const TOLD_DIGITS = 16;
 
 /** Returns the layer's file name, which is the same on every host. */
 export function layerName({ sha256, format }: Pick<Layer, "sha256" | "format">): string {
@@ -85,4 +87,30 @@ export function withLayers(config: string, layers: readonly UsedLayer[]): string
  */
 export function withoutFileLayers<Domain extends { config: string }>(domain: Domain): Domain {
   return { ...domain, config: withLayers(domain.config, diskLayersOf(domain)) };
+}
+
+/**
+ * Returns the beginning of a layer's SHA-256, filled up with zeroes. A host that knows the whole hash can give the layer
+ * to a VM of its own. With this part, a host can only tell whether it has the layer itself.
+ */
+export function maskedHash(sha256: string): string {
+  return sha256.slice(0, TOLD_DIGITS).padEnd(sha256.length, "0");
+}
+
+/** Masks the hash in each layer's file name within a text. */
+export function withMaskedNames(text: string): string {
+  return text.replaceAll(HASH_IN_NAME, maskedHash);
+}
+
+/** Returns the VM with each layer's hash changed by `change`, also in file names. */
+export function withHashes<Domain extends { config: string }>(
+  domain: Domain,
+  change: (sha256: string) => string,
+): Domain {
+  const layers = layersOf(domain).map((layer) => ({ ...layer, sha256: change(layer.sha256) }));
+  if (layers.length === 0) return domain;
+  return {
+    ...domain,
+    config: withLayers(domain.config, layers).replaceAll(HASH_IN_NAME, (hash) => change(hash)),
+  };
 }

@@ -96,6 +96,9 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("QEMU VMs on shared b
     expect(plan?.layers).toHaveLength(2);
     expect(plan?.bytes).toBeGreaterThan(BASE_BYTES);
     expect((await sojourn(alpha, "plan", "one")).stdout).toContain("beta: lacks a base image of root (12");
+    const [told] = await beta.call("plan", { domain: "one" });
+    expect(told?.layers).toHaveLength(2);
+    for (const { name } of plan!.layers!) expect(JSON.stringify(told)).not.toContain(name);
   });
 
   test.runIf(whyMissing("5344a258") === undefined)("are refused by name by a released host", async () => {
@@ -144,6 +147,8 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("QEMU VMs on shared b
     await beta.call("destroy", { domain: "two" });
     const back = await migrate("one", beta, alpha);
     expect([back.rung, back.layers]).toEqual(["bitmaps", undefined]);
+    const [plan] = await alpha.call("plan", { domain: "one" });
+    expect([plan?.refusal, plan?.layers]).toEqual([undefined, undefined]);
     await expectClean(join(onBeta("one"), "root.qcow2"));
     await works("one", alpha);
     expect(sha256Of(file("base.img"))).toBe(baseSha256);

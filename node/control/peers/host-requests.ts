@@ -4,7 +4,7 @@
  */
 
 import { z } from "zod";
-import { LAYERS_MAX } from "../../../protocol/layers.ts";
+import { LAYERS_MAX, layersOf, maskedHash, withHashes } from "../../../protocol/layers.ts";
 import { HOSTS_PROTOCOL, NAME_LENGTH_MAX, PROTOCOL_VERSION, VBDS_MAX } from "../../../protocol/limits.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
 import { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
@@ -191,8 +191,12 @@ export class HostAsker {
   }
 
   async probe({ domain, ...facts }: Candidate, signal: AbortSignal): Promise<Probe> {
-    const copy = { ...domain, vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
-    return ProbeAnswer.parse(await this.#ask({ ask: "probe", domain: copy, ...facts }, signal));
+    const answer = ProbeAnswer.parse(
+      await this.#ask({ ask: "probe", domain: forAnyMember(domain), ...facts }, signal),
+    );
+    if (!("copies" in answer) || answer.layers === undefined) return answer;
+    const hashes = new Map(layersOf(domain).map(({ sha256 }) => [maskedHash(sha256), sha256]));
+    return { ...answer, layers: answer.layers.flatMap((masked) => hashes.get(masked) ?? []) };
   }
 
   /**
@@ -200,8 +204,9 @@ export class HostAsker {
    * method.
    */
   async differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
-    const copy = { ...domain, vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
-    return Differences.parse(await this.#ask({ ask: "differences", domain: copy, needs }, signal));
+    return Differences.parse(
+      await this.#ask({ ask: "differences", domain: forAnyMember(domain), needs }, signal),
+    );
   }
 
   /**
@@ -228,4 +233,9 @@ export class HostAsker {
   #ask(question: Question, signal: AbortSignal): Promise<unknown> {
     return askHost(this.#links, { host: this.host, protocol: HOSTS_PROTOCOL }, question, signal);
   }
+}
+
+/** A plan asks hosts that may never get the VM, so they do not learn its layers' hashes. */
+function forAnyMember(domain: Candidate["domain"]): z.infer<typeof DomainDescribed> {
+  return { ...withHashes(domain, maskedHash), vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
 }

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { messageOf, toError } from "../../../protocol/errors.ts";
+import { withMaskedNames } from "../../../protocol/layers.ts";
 import { NAME_LENGTH_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
 import { PLAIN_NAME } from "../../../protocol/names.ts";
 import type { Channel, Network } from "../../network/network.ts";
@@ -48,7 +49,11 @@ export async function answerOn<Question>(
         return { error: messageOf(error).slice(0, ERROR_LENGTH_MAX) };
       }
     };
-    for await (const frame of channel.frames()) await channel.send(encodeJson(await reply(frame)));
+    for await (const frame of channel.frames()) {
+      // Any member may ask, and any plan, event or error may name a layer's file.
+      const text = withMaskedNames(JSON.stringify(await reply(frame)));
+      await channel.send(new TextEncoder().encode(text));
+    }
     await channel.close();
   });
 }

@@ -5,11 +5,13 @@
 
 import { z } from "zod";
 import { CERTIFICATES_MAX, type SignedCertificate } from "../../../protocol/custody.ts";
+import { withLayers } from "../../../protocol/layers.ts";
 import { NAME_LENGTH_MAX } from "../../../protocol/limits.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import type { Testimony } from "../../../protocol/recovery.ts";
 import { CustodyRecord } from "../../../storage/metadata/records.ts";
 import type { RecoverReport } from "../../contract/api.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import type { Network } from "../../network/network.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/request.ts";
@@ -105,8 +107,13 @@ export function answerRecovery(network: Network, answers: RecoveryAnswers): Prom
     if (question.ask === "signed") return answers.signed(peer, question.certificates);
     if (question.ask === "your-turn") return { did: await answers.yourTurn(peer, question.domain) };
     const { testimony, description } = await answers.custody(question.domain);
-    return { testimony: nulled(testimony), description: description ?? null };
+    return { testimony: nulled(testimony), description: description ? withoutSecrets(description) : null };
   });
+}
+
+/** Any member may ask, so leave out the TPM's state, passwords and layers. No host runs the VM from this description. */
+function withoutSecrets(domain: DomainDescription): DomainDescription {
+  return { ...domain, config: withLayers(traitsOf(domain.hypervisor).withoutSecrets(domain.config), []) };
 }
 
 export class RecoveryAsker {

@@ -1,5 +1,6 @@
 /** Migrates this host's VMs, and tells other hosts whether their VMs could run here. The control process calls it. */
 
+import { layersOf, maskedHash } from "../../../protocol/layers.ts";
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
@@ -58,12 +59,16 @@ export class MigrationService implements MigrationSide {
   /** Answers another host that asks whether its VM could migrate here. */
   async probe(candidate: Candidate & { source: string }): Promise<Probe> {
     try {
-      const { domain, state } = unpacked(candidate.domain);
+      const { domain: asked, state } = unpacked(candidate.domain);
+      const domain = this.#deps.domains.layers.store.unmasked(asked);
       const hypervisor = this.#deps.domains.hypervisorFor(domain);
       const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
       await this.#deps.points.refuseToLose(domain);
       const { copies } = await examineCopies(this.#deps, request);
-      const layers = (await this.#deps.domains.layers.lackedBy(domain)).map(({ sha256 }) => sha256);
+      // Name each layer as the question did: earlier versions send whole hashes.
+      const told = new Set(layersOf(asked).map(({ sha256 }) => sha256));
+      const lacked = await this.#deps.domains.layers.lackedBy(domain);
+      const layers = lacked.map(({ sha256 }) => (told.has(sha256) ? sha256 : maskedHash(sha256)));
       return { copies, ...(layers.length > 0 && { layers }) };
     } catch (error) {
       return { refusal: refusalOf(error).reason };
@@ -84,7 +89,8 @@ export class MigrationService implements MigrationSide {
     return hypervisor.compatibility?.needs(record.id);
   }
 
-  async differences({ domain, needs }: Needy): Promise<readonly HostDifference[]> {
+  async differences({ domain: asked, needs }: Needy): Promise<readonly HostDifference[]> {
+    const domain = this.#deps.domains.layers.store.unmasked(asked);
     const hypervisor = this.#deps.domains.hypervisorFor(domain);
     return (await hypervisor.compatibility?.differences(domain, needs)) ?? [];
   }

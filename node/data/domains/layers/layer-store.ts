@@ -6,7 +6,7 @@
 import { existsSync, realpathSync, statSync } from "node:fs";
 import { link, mkdir, rm, symlink } from "node:fs/promises";
 import { basename, dirname } from "node:path";
-import { formatOfLayerName, type Layer } from "../../../../protocol/layers.ts";
+import { formatOfLayerName, type Layer, maskedHash, withHashes } from "../../../../protocol/layers.ts";
 import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
 import { otherFileOf } from "../../../../storage/blocks/qcow2-layout.ts";
 import { errnoOf, storageErrorOf } from "../../../../storage/errors.ts";
@@ -84,6 +84,14 @@ export class LayerStore {
       if (sha256 === layer.sha256 && over === undefined && (await this.has({ layer, path }))) return path;
     }
     return undefined;
+  }
+
+  /** Completes the masked hashes of those layers that this host knows. For answers to `plan` only, never for a guest. */
+  unmasked<Domain extends { config: string }>(domain: Domain): Domain {
+    const known = new Map(
+      Object.values(this.#notes.now.hashes).map(({ sha256 }) => [maskedHash(sha256), sha256]),
+    );
+    return withHashes(domain, (sha256) => known.get(sha256) ?? sha256);
   }
 
   /** Runs `work` while nothing else writes or deletes the layer at `path`. */
