@@ -49,7 +49,15 @@ export type ApiDeps = {
   placements: HostPlacements;
   recovery: Pick<
     Recovery,
-    "recover" | "cameFrom" | "custody" | "knowCustody" | "unfenced" | "mayRun" | "refuseOutdatedDisks"
+    | "recover"
+    | "cameFrom"
+    | "custody"
+    | "knowCustody"
+    | "unfenced"
+    | "mayRun"
+    | "copies"
+    | "knowPlacements"
+    | "refuseOutdatedDisks"
   >;
   guards: Failover;
   networks: HostNetworks;

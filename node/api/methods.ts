@@ -31,6 +31,7 @@ import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const own = { ...domainHandlers(deps), ...migrationHandlers(deps) };
+  const travelling = travellingHandlers(deps, own);
   const tried = new TriedCopies(deps);
   const health = new ClusterHealth(deps);
   const status = statusHandlers(deps, { tried, health });
@@ -41,7 +42,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...clusterHandlers(deps),
     ...operatorHandlers(deps),
     ...own,
-    ...travellingHandlers(deps, own),
+    ...travelling,
     ...readingHandlers(deps, own),
     ...replicationHandlers(deps),
     ...networkHandlers(deps),
@@ -53,7 +54,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...trialHandlers(deps, tried),
     ...status,
     ...withReplicas,
-    ...lastBackupHandlers(deps, { ...withReplicas, ...status }),
+    ...lastBackupHandlers(deps, { ...own, ...travelling, ...withReplicas, ...status }),
     ...accessHandlers(deps),
   });
 }

@@ -30,7 +30,7 @@ export function hostCalled(
  * GENERATION_PASSED.
  */
 export async function domainHere(
-  { metadata, peers, placements, self }: ApiDeps,
+  { metadata, peers, placements, membership, self }: ApiDeps,
   query: string,
   generation?: number,
 ): Promise<string> {
@@ -47,12 +47,14 @@ export async function domainHere(
     const laterStay = placements.laterStay.bind(placements);
     await refuseOlderState({ self, metadata, nameOf, laterStay }, id);
   }
-  if (record !== undefined) {
-    throw new NodeError("DOMAIN_ELSEWHERE", { domain: record.name, host: peers.nameOf(record.owner) });
-  }
-  if (placement !== undefined) {
-    throw new NodeError("DOMAIN_ELSEWHERE", { domain: placement.name, host: peers.nameOf(placement.host) });
-  }
+  const elsewhere = (domain: string, host: string, hostName = peers.nameOf(host)): NodeError => {
+    const isLost = !membership.isMember(host) || membership.statusOf(host) === "dead";
+    return new NodeError("DOMAIN_ELSEWHERE", { domain, host: hostName, ...(isLost && { isLost }) });
+  };
+  // The VM may have moved on since it left this host.
+  if (placement !== undefined && placement.domain === id && placement.generation > (record?.generation ?? 0))
+    throw elsewhere(placement.name, placement.host, placement.hostName);
+  if (record !== undefined) throw elsewhere(record.name, record.owner);
   throw new NodeError("DOMAIN_UNKNOWN", { query });
 }
 

@@ -31,7 +31,10 @@ export function addRestore(program: Command): void {
     summary: "bring a VM back to a backup or a recovery point, or make a new VM of one",
     example: "sojourn restore web --from /backup/web",
   })
-    .argument("<domain>", "name or id of the VM that was backed up; if it no longer exists, it is created")
+    .argument(
+      "<domain>",
+      "name or id of the VM that was backed up; if it is gone or its host was revoked, it is created",
+    )
     .option("--from <folder>", "a folder that `backup --to` has written")
     .option("--point <point>", "a recovery point that a host keeps; `sojourn points` lists them")
     .option("--on <host>", "with --point: the host that keeps it (default: any host that does)")
@@ -74,7 +77,8 @@ type Restore = { params: Api["restore"]["params"]; options: RestoreOptions; late
 async function restore(client: ControlClient, { params, options, later }: Restore): Promise<void> {
   const { offerFile } = await import("../data/export/file-link.ts");
   const { openFolder } = await import("../data/restore/folder-source.ts");
-  const folder = params.from === undefined ? undefined : await openFolder(params.from, later);
+  const { dataDir } = await client.call("info", {});
+  const folder = params.from === undefined ? undefined : await openFolder(params.from, later, dataDir);
   const line = new ProgressLine(`restore of ${params.domain}`);
   const planned = Promise.withResolvers<Restored>();
   const onEvent = (news: RestoreNews): void => {
@@ -86,10 +90,10 @@ async function restore(client: ControlClient, { params, options, later }: Restor
   done.catch(planned.reject);
   const plan = await planned.promise;
   if (!options.json) process.stdout.write(planText(plan));
-  const needsConsent = !plan.isNew && !options.yes && !options.dryRun;
+  const needsConsent = plan.losses.length > 0 && !options.yes && !options.dryRun;
   const canAsk = isTerminal() && !options.json;
   const isConfirmed = needsConsent
-    ? canAsk && (await isYes(`Overwrite ${printable(plan.name)}?`))
+    ? canAsk && (await isYes(`${plan.isNew ? "Restore" : "Overwrite"} ${printable(plan.name)}?`))
     : !options.dryRun;
   await client.call("confirm-restore", { id: params.id, isConfirmed });
   const result = await done.finally(() => line.end());
@@ -107,8 +111,8 @@ async function restore(client: ControlClient, { params, options, later }: Restor
 
 function planText({ name, point, takenAt, from, isNew, losses, notes }: Restored): string {
   const state = `point ${point} (${takenAt.slice(0, 19).replace("T", " ")} UTC) from ${from}`;
-  const head = isNew ? [`${name} is created from ${state}.`] : [`${name} goes back to ${state}. It loses:`];
-  return linesOf([...head, ...losses.map((loss) => `  - ${loss}`), ...notes.map((note) => `note: ${note}`)]);
+  const head = `${name} ${isNew ? "is created from" : "goes back to"} ${state}.${losses.length > 0 ? " It loses:" : ""}`;
+  return linesOf([head, ...losses.map((loss) => `  - ${loss}`), ...notes.map((note) => `note: ${note}`)]);
 }
 
 function resultText({ name, isDone, notes, replaced }: Restored, plan: Restored): string {

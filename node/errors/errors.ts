@@ -128,12 +128,24 @@ const DOMAINS_AND_HOSTS = {
       return `${toType`sojourn set ${domain} --name NEWNAME`} on ${host} renames that one`;
     },
   ),
-  DOMAIN_ELSEWHERE: entry<{ domain: string; host: string; command?: string }>(
+  DOMAIN_ELSEWHERE: entry<{ domain: string; host: string; command?: string; isLost?: boolean }>(
     1,
     "The domain is on another host, and only that host can do this.",
-    ({ domain, host, command }) =>
-      `${domain} is on ${host}${command === undefined ? "" : ", whose version takes no commands from other hosts"}`,
-    ({ host, command }) => `run ${command === undefined ? "this" : `\`${command}\``} on ${host}`,
+    ({ domain, host, command, isLost }) => {
+      if (isLost) return `${domain} is on ${host}, which is down or no longer a member`;
+      return `${domain} is on ${host}${command === undefined ? "" : ", whose version takes no commands from other hosts"}`;
+    },
+    ({ domain, host, command, isLost }) => {
+      if (isLost) return `${toType`sojourn recover ${domain}`} says how to run it again`;
+      return `run ${command === undefined ? "this" : `\`${command}\``} on ${host}`;
+    },
+  ),
+  DOMAIN_REPLACED: entry<{ name: string; domain: string; successor: string; host: string }>(
+    1,
+    "A restore has made another VM with this one's MAC addresses, so the two must not both run.",
+    ({ name, host }) => `this copy of ${name} stays off: since a restore, the same machine is on ${host}`,
+    ({ domain, successor, host }) =>
+      `${toType`sojourn show ${domain}`} names this copy's disks. To run it instead, first type ${toType`sojourn destroy ${successor}`} and ${toType`sojourn destroy ${successor} --purge --only-copy`} on ${host}, which deletes the VM there`,
   ),
   PURGE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
@@ -211,6 +223,14 @@ const DOMAINS_AND_HOSTS = {
     "This host's journal may be out of date, or the other host of the migration did not answer.",
     ({ domain, reason }) => `it is not certain which host owns ${domain} (${reason}); it stays frozen here`,
     ({ domain }) => `run ${toType`sojourn recover ${domain}`}`,
+  ),
+  HOST_EXCLUDED: entry<{ domain: string; dataDir: string }>(
+    1,
+    "The cluster has revoked this host, and may have restored the VM from its backup.",
+    ({ domain }) =>
+      `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from its backup`,
+    ({ domain, dataDir }) =>
+      `stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, type ${toType`sojourn backup ${domain} --forget`}, and run this again`,
   ),
   HOST_TWICE: entry<{ host: string }>(
     1,

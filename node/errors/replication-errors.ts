@@ -24,6 +24,14 @@ export const REPLICATION_ERRORS = {
         ? `${toType`sojourn points ${domain}`} lists the points of all hosts`
         : `${toType`sojourn show ${domain}`} names its host and its copies`,
   ),
+  POINT_DAMAGED: entry<{ domain: string; host: string; point: string }>(
+    1,
+    "A file that keeps the recovery point is damaged.",
+    ({ domain, host, point }) =>
+      `point ${point} of ${domain} is damaged on ${host}, and so are all older points there`,
+    ({ domain, host }) =>
+      `check the disk of ${host}; ${toType`sojourn points ${domain}`} lists the newer points, and those of other hosts`,
+  ),
   POINT_CHANGED: entry<{
     domain: string;
     host: string;

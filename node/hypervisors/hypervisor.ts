@@ -209,6 +209,8 @@ export type RestingDomains = {
   leaves(spec: DomainSpec): Promise<void>;
   /** Like `leaves`, but changes nothing if the VM has left already. */
   staysAway(spec: DomainSpec): Promise<void>;
+  /** Returns the name of the manager's VM that has the name or the UUID in these settings; undefined if none has. */
+  namesakeOf(config: string): Promise<string | undefined>;
   /** Undoes `leaves`: the VM remains here after all. */
   stays(spec: DomainSpec): Promise<void>;
   /** Gives the other program the VM's definition, because this host owns the VM now. Idempotent. */

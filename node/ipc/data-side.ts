@@ -355,6 +355,8 @@ export type RecoverySide = {
   carryOut(id: string, heard: Heard): Promise<Deed>;
   carryOutAlone(id: string): Promise<Deed>;
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
+  /** Marks this host's copy of a lost VM as `gone`, and ends a guest that is left of it. The disks stay. */
+  retire(id: string): Promise<void>;
 };
 
 /** Reports the state of VMs. These methods only read, and have a time limit: see `control/data-reads.ts`. */

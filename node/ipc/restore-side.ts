@@ -8,6 +8,8 @@ export type RestoredState = {
   name: string;
   point: string;
   atMs: number;
+  /** The VM's generation at that time, if a backup folder names it. */
+  generation?: number;
   settings: { hypervisor: string; memoryBytes: number; config: string };
   /** `isPadded`: a qcow2 image is followed by zeroes up to `sizeBytes`. */
   vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; isPadded: boolean }[];
@@ -21,8 +23,11 @@ export type RestoredState = {
 export type RestoreOrigin =
   "folder" | { host: string; domain: string; point: string; bandwidth?: readonly BandwidthRule[] };
 
-/** One of this host's VMs by its id, or a new VM. `isClone`: the VM that the state was made of still exists. */
-export type RestoreTarget = { domain: string } | { name: string; isClone: boolean };
+/**
+ * One of this host's VMs by its id, or a new VM. `isClone`: the VM that the state was made of still exists.
+ * `isSuccessor`: the new VM takes that one's place.
+ */
+export type RestoreTarget = { domain: string } | { name: string; isClone: boolean; isSuccessor?: boolean };
 
 /** What a restore is going to do. `losses`: what the VM will no longer have. `config`: its settings afterwards. */
 export type RestorePlan = { config: string; losses: readonly string[]; notes: readonly string[] };

@@ -30,6 +30,9 @@ export type NetworkErrorDetail =
   /** The peer ended the channel inside a frame. */
   | { code: "NETWORK_FRAME_TRUNCATED"; peer: string; sizeBytes: number };
 
+/** The reason of a NETWORK_REFUSED from a host that knows the cluster's secret, and does not admit this host. */
+export const NOT_ADMITTED = "closed by the peer after the handshake";
+
 export class NetworkError extends Error {
   readonly code: NetworkErrorDetail["code"];
   readonly detail: NetworkErrorDetail;

@@ -21,7 +21,7 @@ import { boundedYamux, type YamuxBounds } from "./bounded-yamux.ts";
 import type { StreamChannelOptions } from "./channel.ts";
 import { countedTcp, knownSocketOf, socketOf } from "./counted-tcp.ts";
 import { dialFailure } from "./dial-failure.ts";
-import { NetworkError } from "./errors.ts";
+import { NetworkError, NOT_ADMITTED } from "./errors.ts";
 import { GOSSIP_ADMISSION, type Gossip } from "./gossip.ts";
 import { type GossipOptions, type GossipsubDeps, GossipsubGossip } from "./gossipsub.ts";
 import { HandshakeRooms, sourceOf } from "./handshake-rooms.ts";
@@ -306,7 +306,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     } catch (error) {
       connection.abort(new Error("not admitted"));
       if (signal.aborted) throw signal.reason;
-      const reason = "closed by the peer after the handshake";
+      const reason = NOT_ADMITTED;
       throw new NetworkError({ code: "NETWORK_REFUSED", address, reason }, { cause: error });
     }
   }

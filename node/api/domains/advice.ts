@@ -87,7 +87,7 @@ export function adviceOf(
     return "it runs here and still fetches blocks from its source; keep both hosts up until the migration is complete";
   }
   if (row.state === "gone") {
-    return `${ownerName} removed the domain for good; this host has a replica: ${toType`sojourn create NAME --hypervisor ${hypervisor} --memory SIZE --image FILE`} makes a new domain of its vbd, ${toType`sojourn destroy ${row.name} --purge`} removes it`;
+    return `the VM was removed for good, or replaced by a restore; this host has a replica: ${toType`sojourn create NAME --hypervisor ${hypervisor} --memory SIZE --image FILE`} makes a new domain of its vbd, ${toType`sojourn destroy ${row.id} --purge --only-copy`} removes it`;
   }
   if (row.host === NOBODY) {
     return `this host's journal was repaired, or it has a new key, and no host claims the domain; ${toType`sojourn recover ${row.name}`} says how to run it again`;

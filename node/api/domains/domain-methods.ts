@@ -3,6 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { toldOff, toldOn } from "../failover/failover-commands.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
@@ -51,6 +52,7 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     start: async ({ domain, generation }) => {
       const id = await domainHere(deps, domain, generation);
       const unheard = await deps.recovery.mayRun(id);
+      refuseRunningRelative(deps, id);
       const replaced = await replacedDisks(deps, id);
       await deps.guards.beforeStart(id);
       // Look the VM up again: it may have moved to another host meanwhile.
@@ -83,6 +85,18 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     verify: async ({ domain }) => deps.data().domains.verify(await domainHere(deps, domain)),
     map: (params) => vbdMap(deps, params),
   };
+}
+
+/** Throws DOMAIN_REPLACED if the same machine runs under another id, as after restores on two hosts that were apart. */
+function refuseRunningRelative({ placements }: ApiDeps, domain: string): void {
+  const other = placements.relativesOf(domain).find(({ state }) => state === "running");
+  if (other === undefined) return;
+  throw new NodeError("DOMAIN_REPLACED", {
+    name: other.name,
+    domain,
+    successor: other.domain,
+    host: other.hostName,
+  });
 }
 
 function done({ id, name }: DomainRecord, state: DomainRowState): Api["start"]["result"] {

@@ -16,14 +16,15 @@ import type { HostPlacements } from "../../control/placement/host-placements.ts"
 import type { Recovery } from "../../control/recovery/recovery.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
+import { revokeFirst } from "../failover/lost-hosts.ts";
 import { knownCopies } from "./known-copies.ts";
 
 export type PurgeDeps = {
   self: string;
   metadata: Metadata;
   peers: Pick<Peers, "nameOf">;
-  membership: Pick<HostMembership, "statusOf">;
-  placements: Pick<HostPlacements, "view">;
+  membership: Pick<HostMembership, "statusOf" | "isMember">;
+  placements: Pick<HostPlacements, "view" | "find" | "giveUp">;
   recovery: Pick<Recovery, "unfenced">;
   guards: Pick<Failover, "end" | "look">;
   data(): Pick<DataSide, "domains">;
@@ -36,7 +37,7 @@ export async function purge(
 ): Promise<Purged> {
   const { metadata, self } = deps;
   const record = await metadata.domains.find(query);
-  if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+  if (record === undefined) return giveUpLost(deps, query);
   const { id, name } = record;
   const loss = onlyCopy ? undefined : lossOf(deps, record);
   if (loss !== undefined) {
@@ -49,6 +50,22 @@ export async function purge(
   if (record.owner === self && isOffState(record.state)) await deps.guards.end(id);
   const left = await deps.data().domains.purge(id);
   return { domain: id, name, left, replicas };
+}
+
+/** Frees the name of a lost VM of which this host has no copy. Deletes nothing. */
+function giveUpLost({ placements, membership, peers, self }: PurgeDeps, query: string): Purged {
+  const claim = placements.find(query)?.claim;
+  if (claim === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+  const { domain, name, host, hostName } = claim;
+  if (host !== self && membership.statusOf(host) === "alive")
+    throw new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: hostName });
+  if (host !== self && membership.isMember(host))
+    throw new NodeError("PURGE_REFUSED", { domain: name, ...revokeFirst(hostName) });
+  placements.giveUp(domain);
+  const keepers = claim.replicas.filter(
+    (replica) => replica.host !== self && membership.isMember(replica.host),
+  );
+  return { domain, name, left: [], replicas: keepers.map((replica) => peers.nameOf(replica.host)) };
 }
 
 /**

@@ -27,7 +27,7 @@ const PAUSED: Told = {
  */
 export function withRestart<R extends Row>(deps: Deps, row: R): R & Pick<DomainRow, "restart"> {
   const look = deps.guards.look(row.id);
-  if (look === undefined) return row;
+  if (look === undefined || row.state === "gone") return row;
   const { claim } = look;
   const about = { row, claim, nameOf: (host: string) => hostNameOf(deps, host) };
   const voters = claim.guard.voters.map((host) => ({

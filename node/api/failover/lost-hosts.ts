@@ -125,7 +125,15 @@ function whatIsLeft(domains: readonly DomainRow[]): string {
   const others = domains.length === 1 ? "" : ", and so for each domain that was there";
   if (first !== undefined)
     return `${toType`sojourn recover ${first.name}`} says which host can run it from a copy${others}`;
-  return `${toType`sojourn recover ${domains[0]!.name}`} asks the other hosts for a copy${others}; if there is none, restore a backup`;
+  return `${toType`sojourn recover ${domains[0]!.name}`} asks the other hosts for a copy${others}; if there is none, ${toType`sojourn restore ${domains[0]!.name} --from FOLDER`} brings it back from a backup`;
+}
+
+/** Explains why the VM of a silent member is neither replaced nor given up. */
+export function revokeFirst(hostName: string): { reason: string; remedy: string } {
+  return {
+    reason: `it is on ${hostName}, which does not answer, and may still run it or come back with it`,
+    remedy: `bring ${hostName} up. If it is off and lost for good, type ${toType`sojourn revoke ${hostName} --force`}, and run this again`,
+  };
 }
 
 function hasCopy({ replicas }: DomainRow): boolean {

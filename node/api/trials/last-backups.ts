@@ -1,6 +1,7 @@
 /**
  * Reports each VM's last good backup in `show`, `status` and the metrics. A backup is made on the VM's host or on one
- * with a replica, so those hosts are asked. Their answers are stored, so they survive the loss of those hosts.
+ * with a replica, so those hosts are asked. The record matters most when they are lost. So each backup is also told to
+ * the witnesses: all hosts of a small cluster, and the same few of a large one.
  */
 
 import { join } from "node:path";
@@ -8,18 +9,22 @@ import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import type { Api, ApiHandlers, BackupRecord, LastBackup, MetricFamily, Want } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
+import { refuseIfExcluded } from "../domains/excluded-host.ts";
 import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
 
-type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics">;
+type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics" | "start" | "recover">;
 
 /** A VM, the host that has it, and the hosts with its replicas. */
 type KnownVm = { id: string; name: string; host: string; hosts: readonly string[] };
 
 /** One call asks at most this many hosts. Those with replicas of this host's own VMs come first. */
 const HOSTS_MAX = 32;
+const WITNESSES_MAX = 16;
+/** A backup command waits this long for the witnesses. */
+const TELL_MS = 3_000;
 /** An answer is reused for this long, times the number of hosts to ask. That bounds the rate of requests. */
 const KEPT_MS = 1_000;
 /** A caller waits this long for the answers. Later ones serve the next caller. */
@@ -28,15 +33,24 @@ const ANSWER_MS = 10_000;
 /** A time that is further ahead than this would hide all later backups, so its record is ignored. */
 const FUTURE_MS_MAX = 10 * 60_000;
 
-/** Returns the handlers about backups, and those of `plain` with the backups added to their results. */
+/** Returns the handlers about backups, and those of `plain` which report backups or depend on them. */
 export function lastBackupHandlers(
   deps: ApiDeps,
   plain: Reporting,
-): Reporting & Pick<ApiHandlers, "note-backup" | "backup-records"> {
+): Reporting & Pick<ApiHandlers, "note-backup" | "backup-records" | "backup-news"> {
   const backups = new LastBackups(deps);
   return {
     "note-backup": (params) => backups.note(params),
     "backup-records": () => backups.told(),
+    "backup-news": ({ record }) => backups.take([record]).then(() => ({})),
+    start: async (params, call) => {
+      await backups.refuseSecondCopy(params.domain);
+      return plain.start(params, call);
+    },
+    recover: async (params, call) => {
+      await backups.refuseSecondCopy(params.domain);
+      return plain.recover(params, call);
+    },
     show: async (params, call) => {
       const detail = await plain.show(params, call);
       const [backup] = await backups.of(({ id }) => id === detail.id);
@@ -66,6 +80,29 @@ class LastBackups {
   constructor(deps: ApiDeps) {
     this.#deps = deps;
     this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
+    // A witness catches up on the backups that were made while it was away, or before it joined.
+    deps.membership.onChange(({ host, from, to }) => {
+      if (to !== "alive" || from === to || !this.#witnesses().includes(deps.self)) return;
+      void this.#catchUp(host).catch(() => undefined);
+    });
+  }
+
+  async #catchUp(host: string): Promise<void> {
+    await this.#deps.recovery.knowPlacements();
+    await this.#learn(host);
+  }
+
+  #witnesses(): string[] {
+    const { self, membership } = this.#deps;
+    return [...new Set([self, ...membership.active()])].sort().slice(0, WITNESSES_MAX);
+  }
+
+  /** Never rejects: a host that does not answer, or runs an earlier version, asks later. */
+  async #tell(record: BackupRecord): Promise<void> {
+    const { self, reader } = this.#deps;
+    const news = { method: "backup-news", params: { record: forMembers(record) } } as const;
+    const others = this.#witnesses().filter((host) => host !== self);
+    await Promise.allSettled(others.map((host) => reader.read(host, news, TELL_MS)));
   }
 
   async note({
@@ -86,16 +123,20 @@ class LastBackups {
       ...(forget && { forgottenAt: now }),
     };
     await this.#add([withoutReplaced((await this.#records.all()).get(domain), news)]);
+    const record = (await this.#records.all()).get(domain);
+    if (record !== undefined) await this.#tell(record);
     return { domain };
   }
 
-  /** Returns the records for another host, which should not learn this host's paths. */
+  /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM. */
+  async refuseSecondCopy(query: string): Promise<void> {
+    const vm = await this.#deps.metadata.domains.find(query);
+    if (vm?.owner !== this.#deps.self || (await this.#records.all()).get(vm.id)?.last === undefined) return;
+    await refuseIfExcluded(this.#deps, vm.name);
+  }
+
   async told(): Promise<BackupRecord[]> {
-    return [...(await this.#records.all()).values()].map(({ last, ...record }) => {
-      if (last === undefined) return record;
-      const { folder: _folder, ...open } = last;
-      return { ...record, last: open };
-    });
+    return [...(await this.#records.all()).values()].map(forMembers);
   }
 
   async of(isWanted: (vm: KnownVm) => boolean): Promise<LastBackup[]> {
@@ -104,8 +145,9 @@ class LastBackups {
     const ownFirst = new Set<string>();
     for (const vm of [...vms.filter(({ host }) => host === self), ...vms])
       for (const host of vm.hosts) ownFirst.add(host);
-    const hosts = [...ownFirst]
-      .filter((host) => host !== self && membership.statusOf(host) === "alive")
+    const isUp = (host: string): boolean => host === self || membership.statusOf(host) === "alive";
+    const hosts = [...new Set([...([...ownFirst].every(isUp) ? [] : this.#witnesses()), ...ownFirst])]
+      .filter((host) => host !== self && isUp(host))
       .slice(0, HOSTS_MAX);
     const waited = new AbortController();
     const answers = Promise.all(hosts.map((host) => this.#ask(host, KEPT_MS * hosts.length)));
@@ -140,14 +182,17 @@ class LastBackups {
 
   /** Rejects if the host does not answer, or runs an earlier version. */
   async #learn(host: string): Promise<void> {
-    const told = await this.#deps.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS);
-    const known = new Set(this.#vms().map(({ id }) => id));
+    await this.take(await this.#deps.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS));
+  }
+
+  /** Stores another host's records. */
+  async take(told: readonly BackupRecord[]): Promise<void> {
     const isCredible = ({ domain, last, madeAt, failure, forgottenAt }: BackupRecord): boolean =>
-      known.has(domain) &&
+      this.#deps.placements.view(domain) !== undefined &&
       [last?.currentAt, ...madeAt, failure?.at, forgottenAt].every(
         (at) => at === undefined || Date.parse(at) < Date.now() + FUTURE_MS_MAX,
       );
-    await this.#add(told.filter(isCredible));
+    await this.#add(told.filter(isCredible).map(forMembers));
   }
 
   #add(news: readonly BackupRecord[]): Promise<void> {
@@ -158,15 +203,34 @@ class LastBackups {
   }
 }
 
+/** Leaves out this host's paths. */
+function forMembers({ last, failure, ...record }: BackupRecord): BackupRecord {
+  const open = failure && {
+    failure: { ...failure, reason: failure.reason.replaceAll(/(?<![\w.])\/[^\s:;,]+/g, "…") },
+  };
+  if (last === undefined) return { ...record, ...open };
+  const { folder: _folder, ...rest } = last;
+  return { ...record, ...open, last: rest };
+}
+
 function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup): Want[] {
   const good =
     last === undefined ? "it has no good backup" : `its last good backup is ${roughly(ageSeconds)} old`;
   const forget = `if ${name} needs no backups, ${toType`sojourn backup ${name} --forget`} ends this reminder`;
   if (failure !== undefined) {
     const { at, hostName: host, reason } = failure;
+    const folder = last?.hostName === host ? last.folder : undefined;
+    const again = toType`sojourn backup ${name} --to ${folder ?? "FOLDER"}`;
     const says = `The backup of ${name} on ${host} failed on ${at.slice(0, 10)}, and ${good}: ${reason}`;
     return [
-      { code: "BACKUP_FAILED", isUrgent: false, domain: name, host, says, remedy: `run it again; ${forget}` },
+      {
+        code: "BACKUP_FAILED",
+        isUrgent: false,
+        domain: name,
+        host,
+        says,
+        remedy: `${again} on ${host} tries again, and says how to remove the cause; ${forget}`,
+      },
     ];
   }
   if (!isOverdue || last === undefined) return [];

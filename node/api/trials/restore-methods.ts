@@ -2,19 +2,18 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { isPlainName } from "../../../protocol/names.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
-import type { RestoredState, RestoreOrigin, RestoreSide, RestoreTarget } from "../../ipc/restore-side.ts";
+import type { RestoreOrigin, RestoreSide } from "../../ipc/restore-side.ts";
 import type { ApiDeps } from "../deps.ts";
-import { refuseNamesake } from "../domains/change-domain.ts";
 import { toldOff } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
 import { roughly } from "../words.ts";
 import { endingWith } from "./backup-methods.ts";
+import { makeWayFor, targetOf } from "./restore-target.ts";
 
 type Params = Api["restore"]["params"];
 type Run = {
@@ -66,7 +65,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   const origin = params.point === undefined ? "folder" : await pointOrigin(deps, run, params.point);
   if (origin === "folder") call.emit({ socket: await restores.listen(id) });
   const state = await restores.open(id, origin === "folder" ? origin : { ...origin, bandwidth });
-  const { target, name, doubts } = await targetOf(deps, params, state);
+  const { target, name, doubts, losses: newer = [] } = await targetOf(deps, params, state);
   const { config, losses, notes } = await restores.plan(id, target);
   await deps.checkKernels({ hypervisor: state.settings.hypervisor, config });
   const domain = "domain" in target ? target.domain : undefined;
@@ -83,7 +82,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
     from: origin === "folder" ? params.from! : hostNameOf(deps, origin.host),
     isNew: domain === undefined,
     isDone: false,
-    losses: domain === undefined ? [] : [written, ...losses],
+    losses: domain === undefined ? newer : [written, ...losses],
     notes: [...doubts, ...notes, ...(isOn ? [ending] : [])],
   };
   call.emit({ plan });
@@ -93,6 +92,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   call.signal.throwIfAborted();
   const stopped =
     domain === undefined ? [] : await stop(deps, { domain, name, force: params.force === true });
+  if ("name" in target && target.isSuccessor) await makeWayFor(deps, name, state);
   const outcome = await restores.commit(id).catch((error: unknown) => {
     // If the data process has died, it is not known whether the commit was written.
     const { code } = nodeErrorOf(error);
@@ -101,6 +101,8 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
     throw new NodeError("RESTORE_REFUSED", { domain: name, reason: nodeErrorOf(error).message, remedy });
   });
   const record = await deps.metadata.domains.get(outcome.domain);
+  // Publish the VM before the answer, so that the next command finds it on any host.
+  await deps.placements.update(outcome.domain);
   const replicated = domain === undefined && record !== undefined ? await protectNew(deps, record) : [];
   return {
     ...plan,
@@ -173,47 +175,4 @@ async function pointOrigin(deps: ApiDeps, { params, pointsOf }: Run, point: stri
       "name the host with --on",
     );
   return { host: first.host, domain, point };
-}
-
-/** Decides which VM the state is restored to. `doubts` are warnings for the user. */
-async function targetOf(
-  deps: ApiDeps,
-  { domain: query, as }: Params,
-  state: RestoredState,
-): Promise<{ target: RestoreTarget; name: string; doubts: string[] }> {
-  const { metadata, placements } = deps;
-  const here = (await metadata.domains.list()).filter((record) => record.state !== "gone");
-  const placed = placements.views().flatMap(({ claim }) => (claim.state === "gone" ? [] : [claim]));
-  const living = [...here, ...placed.map(({ domain: id, name }) => ({ id, name }))];
-  const named = living.filter(({ id, name }) => name === query || id.startsWith(query));
-  const isMeant = [state.name, state.domain].includes(query) || named.some(({ id }) => id === state.domain);
-  const refuseOther = (): never => {
-    const remedy = `${toType`sojourn restore ${state.name} --from FOLDER`} restores that VM; --as gives it another name`;
-    throw new NodeError("RESTORE_REFUSED", {
-      domain: query,
-      reason: `the backup is of another VM, ${state.name}`,
-      remedy,
-    });
-  };
-  if (
-    as !== undefined ||
-    !living.some(({ id, name }) => name === query || id === query || (isMeant && id.startsWith(query)))
-  ) {
-    if (!isMeant) refuseOther();
-    const name = as ?? state.name;
-    if (!isPlainName(name)) refuseOther();
-    await refuseNamesake(deps, "", name);
-    // The original may also have been restored before, under a new id.
-    const isClone = living.some((each) => each.id === state.domain || each.name === state.name);
-    return { target: { name, isClone }, name, doubts: [] };
-  }
-  const domain = await domainHere(deps, query);
-  const { name } = (await metadata.domains.get(domain))!;
-  if (domain === state.domain) return { target: { domain }, name, doubts: [] };
-  if (name !== state.name) refuseOther();
-  return {
-    target: { domain },
-    name,
-    doubts: [`the backup is of another VM that was called ${name}, ${state.domain}`],
-  };
 }

@@ -32,6 +32,13 @@ export const backupMethods = {
     audited: false,
     isOpenToMembers: true,
   }),
+  /** Passes on a record of `backup-records` when it has changed, so that it survives the loss of the caller's host. */
+  "backup-news": method({
+    params: z.strictObject({ record: BackupRecord }),
+    result: z.strictObject({}),
+    audited: false,
+    isOpenToMembers: true,
+  }),
   /**
    * Restores a VM of this host, or creates one. Sends what it is going to do as an event, and waits for
    * `confirm-restore`. The caller has the backup folder `from`, and serves its files as `sojourn restore` does.

@@ -84,7 +84,9 @@ export class OwnCopies {
   }
 
   async #look(domain: string, claim: Claim): Promise<OwnCopy> {
-    const { data, nowMs, afterBootMs, nameOf } = this.#deps;
+    const { data, nowMs, afterBootMs, nameOf, metadata } = this.#deps;
+    if ((await metadata.domains.get(domain))?.state === "gone")
+      return { obstacle: "the VM was removed, or restored from a backup" };
     const adopter = adopterOf(this.#deps, domain, claim);
     if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the domain` };
     const [found, mine] = [await data().recovery.find(domain), await data().recovery.testify(domain)];

@@ -4,6 +4,7 @@
  * gossip lost. The records are kept in the metadata, so a restarted host can answer at once.
  */
 
+import { lineageOf } from "../../../protocol/lineage.ts";
 import {
   contradiction,
   dateOfPlacement,
@@ -173,6 +174,28 @@ export class HostPlacements {
     return said.find((record) => record !== undefined && record.generation > generation);
   }
 
+  /** Returns the members' records of other VMs that stand for the same machine, because of a restore. */
+  relativesOf(domain: string): Placement[] {
+    const lineage = lineageOf(domain);
+    return [...this.#table.domains()]
+      .filter((id) => id !== domain && id.endsWith(lineage) && lineageOf(id) === lineage)
+      .flatMap((id) => this.view(id)?.claim ?? []);
+  }
+
+  /**
+   * Tells all hosts that a lost VM is gone, which frees its name. That is a former member's VM, or one that this host has
+   * published and that its journal does not own any more.
+   */
+  giveUp(domain: string): void {
+    const { self: host, hostName } = this.#deps;
+    const own = this.#table.claimOf(domain, host);
+    const name = (own ?? this.#stranded.get(domain))?.name;
+    if (name === undefined) return;
+    const nothing = { state: "gone", memoryBytes: 0, vbds: [], replicas: [] } as const;
+    // Use the lowest possible generation, so that any later adoption outranks this record.
+    this.#publish({ domain, name, host, hostName, generation: own?.generation ?? 1, ...nothing });
+  }
+
   /** Finds a VM by id or name. */
   find(query: string): DomainView | undefined {
     return this.view(query) ?? this.views().find(({ claim }) => claim.name === query);
@@ -211,6 +234,16 @@ export class HostPlacements {
       const isLost = claim.state !== "gone" && this.#table.claims(claim.domain).length === 0;
       if (isLost) this.#stranded.add(claim);
       else this.#stored.remove(claim);
+      this.#tellListeners(claim.domain);
+    }
+    this.#dropReplaced(this.#table.domains());
+  }
+
+  /** Forgets the former members' VMs in whose place one of `claimed` was restored. */
+  #dropReplaced(claimed: Iterable<string>): void {
+    const existing = [...claimed].filter((domain) => this.view(domain) !== undefined);
+    for (const claim of this.#stranded.takeReplaced(existing)) {
+      this.#stored.remove(claim);
       this.#tellListeners(claim.domain);
     }
   }
@@ -378,6 +411,7 @@ export class HostPlacements {
     for (const claim of dropped) this.#stored.remove(claim);
     const stranded = this.#stranded.take(placement.domain);
     if (stranded !== undefined && stranded.host !== placement.host) this.#stored.remove(stranded);
+    this.#dropReplaced([placement.domain]);
     // If a second machine has that host's key, the VM may be gone on one of the two only.
     const isTwice = this.#deps.membership.isTwice(placement.host);
     if (placement.state === "gone" && !isTwice) this.#stored.bury(placement);
@@ -483,6 +517,7 @@ export class HostPlacements {
       if (this.#table.claims(claim.domain).length === 0) this.#stranded.add(claim);
       else this.#stored.remove(claim);
     }
+    this.#dropReplaced(this.#table.domains());
     if (lost > 0) log.info("placements of before were left out", { lost, known: this.#table.size });
   }
 

@@ -3,6 +3,7 @@
  * which host had it. They are neither counted as claims nor sent to other hosts.
  */
 
+import { lineageOf } from "../../../protocol/lineage.ts";
 import type { Placement } from "../../../protocol/placement.ts";
 
 /** A record is kept for 30 days after its host signed it. */
@@ -35,6 +36,15 @@ export class StrandedPlacements {
     const claim = this.#claims.get(domain);
     this.#claims.delete(domain);
     return claim;
+  }
+
+  /** Removes and returns the records of the VMs in whose place one of `claimed` was restored. */
+  takeReplaced(claimed: Iterable<string>): readonly Placement[] {
+    if (this.#claims.size === 0) return [];
+    const lineages = new Set([...claimed].map(lineageOf));
+    const replaced = [...this.#claims.values()].filter(({ domain }) => lineages.has(lineageOf(domain)));
+    for (const { domain } of replaced) this.#claims.delete(domain);
+    return replaced;
   }
 
   sweep(nowMs: number): readonly Placement[] {

@@ -33,6 +33,8 @@ export type RecoveryDeps = AdoptionDeps & {
    * move) comes first.
    */
   claimants(domain: string): readonly { host: string; generation: number }[];
+  /** Returns the members' other VMs that stand for the same machine, because of a restore. */
+  relativesOf(domain: string): readonly { domain: string; hostName: string }[];
   members: RivalsDeps["members"];
   ownPast: RivalsDeps["ownPast"];
   laterStay: RivalsDeps["laterStay"];
@@ -79,6 +81,7 @@ export function recoveryParts(
       const view = placements.view(domain);
       return view === undefined ? [] : [view.claim, ...view.others];
     },
+    relativesOf: (domain) => placements.relativesOf(domain),
     copiesOf: (domain) => {
       const { host: owner, replicas = [] } = placements.view(domain)?.claim ?? {};
       const others = replicas.filter(({ host }) => host !== owner);

@@ -7,7 +7,6 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { withLayers } from "../../../protocol/layers.ts";
 import type { Point } from "../../../protocol/messages.ts";
 import {
   adoptionOf,
@@ -26,6 +25,7 @@ import type { KeyedNetwork } from "../../network/key-ring.ts";
 import { withHostNames } from "../peers/host-names.ts";
 import { newerCopy, refuseAlive, refuseOlder } from "./adoption-checks.ts";
 import { ClaimChecks } from "./claim-checks.ts";
+import { type Copy, datedCopy, surveyCopies } from "./copies.ts";
 import { type ArrivalSource, doubtOfArrival } from "./custody-arrival.ts";
 import { lookUpCustody } from "./custody-lookup.ts";
 import { recoverElsewhere, recoverLost } from "./elsewhere.ts";
@@ -33,6 +33,7 @@ import { isLostIn } from "./lost-points.ts";
 import { describeStates, olderStateOf, refuseOlderState } from "./older-state.ts";
 import { outcomeOf, told } from "./recover-report.ts";
 import { type LocalDeps, type RecoveryDeps, recoveryParts } from "./recovery-deps.ts";
+import { ReplacedCopies } from "./replaced-copies.ts";
 import { answerRecovery, type Custody, type RecoveryAnswers } from "./requests.ts";
 import { FOUND_FOR_MS, Rivals } from "./rivals.ts";
 
@@ -83,6 +84,7 @@ export class Recovery {
   readonly #deps: RecoveryDeps;
   readonly #checks: ClaimChecks;
   readonly #rivals: Rivals;
+  readonly #replaced: ReplacedCopies;
   readonly #started = Promise.withResolvers<void>();
   #isStarted = false;
 
@@ -105,6 +107,7 @@ export class Recovery {
         await this.#turns(domain, { peer: owner, mayAsk: false, only: "fence" });
       },
     });
+    this.#replaced = new ReplacedCopies(deps);
     this.#checks = new ClaimChecks({
       ...deps,
       check: (domain) => this.#check(domain),
@@ -137,12 +140,13 @@ export class Recovery {
   async start(): Promise<void> {
     this.#isStarted = true;
     this.#started.resolve();
+    this.#replaced.check();
     await this.#checks.start();
   }
 
   /** Stops all checks. It may be called before `start`, and more than once. */
   async stop(): Promise<void> {
-    await this.#checks.stop();
+    await Promise.all([this.#checks.stop(), this.#replaced.stop()]);
   }
 
   get #answers(): RecoveryAnswers {
@@ -204,6 +208,24 @@ export class Recovery {
     return last && { name: nameOf(last.from), timeMs: last.timeMs };
   }
 
+  /** Resolves when this host has heard from other hosts which VMs exist, or they have failed to answer. */
+  knowPlacements(): Promise<void> {
+    return this.#deps.ownPast();
+  }
+
+  /** Asks all hosts, this one too, for their complete copies of the VM. `silent`: the members that could not say. */
+  async copies(domain: string): Promise<{ copies: Copy[]; silent: string[] }> {
+    const { self, data, isMember } = this.#deps;
+    const { copies, silent } = await surveyCopies(this.#deps, domain);
+    const { replica: generation } = await data().recovery.testify(domain);
+    const own =
+      generation === undefined ? undefined : await datedCopy(this.#deps, domain, { host: self, generation });
+    return {
+      copies: own === undefined ? copies : [own, ...copies],
+      silent: silent.filter((host) => host !== self && isMember(host)),
+    };
+  }
+
   doubtOfArrival(domain: string, source: ArrivalSource): Promise<string | undefined> {
     return doubtOfArrival(this.#deps, { domain, source });
   }
@@ -253,6 +275,7 @@ export class Recovery {
     { id, name }: { id: string; name: string },
     { adopt }: { adopt?: RecoverRequest["adopt"] | undefined },
   ): Promise<RecoverReport> {
+    this.#refuseReplaced({ id, name });
     const first = await this.#deps.data().recovery.testify(id);
     const peer = this.#peerOf(id, first);
     const turns = await this.#turns(id, { peer, mayAsk: true, adopt });
@@ -262,6 +285,19 @@ export class Recovery {
     const older = await olderStateOf(this.#deps, id);
     if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
     return { domain: id, name, found, did, decision: decision.do, ...outcome };
+  }
+
+  /** Throws DOMAIN_REPLACED if a backup was restored in place of this VM, which no host has any more. */
+  #refuseReplaced({ id, name }: { id: string; name: string }): void {
+    const { claimants, relativesOf } = this.#deps;
+    const [successor] = claimants(id).length === 0 ? relativesOf(id) : [];
+    if (successor === undefined) return;
+    throw new NodeError("DOMAIN_REPLACED", {
+      name,
+      domain: id,
+      successor: successor.domain,
+      host: successor.hostName,
+    });
   }
 
   /** Recovers a VM of which this host has no copy, by asking the host that says it has the VM. */
@@ -291,7 +327,9 @@ export class Recovery {
    */
   heard(domain: string): void {
     // Before `start`, do nothing: `start` checks all VMs anyway.
-    if (this.#isStarted) this.#checks.heard(domain);
+    if (!this.#isStarted) return;
+    this.#checks.heard(domain);
+    this.#replaced.heard(domain);
   }
 
   /** Checks the VM's ownership, and returns the time until the next check. */
@@ -334,9 +372,7 @@ export class Recovery {
   async #custody(domain: string): Promise<Custody> {
     const data = this.#deps.data();
     const found = await data.recovery.find(domain);
-    // The asking host stores this only if it has never had the VM. An earlier version could not read layers in it.
-    const description = found && { ...found.description, config: withLayers(found.description.config, []) };
-    return { testimony: await data.recovery.testify(domain), description };
+    return { testimony: await data.recovery.testify(domain), description: found?.description };
   }
 
   /**

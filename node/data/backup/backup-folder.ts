@@ -15,8 +15,10 @@
 import { accessSync, constants, existsSync, lstatSync } from "node:fs";
 import { mkdir, rename, rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { baseNameOf } from "../../../protocol/layers.ts";
+import { isSameLineage } from "../../../protocol/lineage.ts";
 import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
@@ -121,10 +123,12 @@ export class BackupFolder {
   /** Throws BACKUP_FOLDER if the folder has a later state of the VM than `backup`. */
   refuseOlder({ domain, point, takenAt, generation, isCurrent }: Backup): void {
     const list = this.#list;
-    if (list?.domain !== domain || list.takenAt === undefined) return;
-    // Generations need no clock, so they decide first.
+    if (list?.takenAt === undefined || !isSameLineage(list.domain, domain)) return;
+    // Generations need no clock, so they decide first. A restored VM counts them anew.
     const ahead =
-      generation === undefined || list.generation === undefined ? 0 : list.generation - generation;
+      list.domain !== domain || generation === undefined || list.generation === undefined
+        ? 0
+        : list.generation - generation;
     const isLater = isCurrent !== true && Date.parse(list.takenAt) > Date.parse(takenAt);
     if (ahead > 0 || (ahead === 0 && isLater))
       refuse(
@@ -268,8 +272,14 @@ export class BackupFolder {
   async #claim(backup: Backup): Promise<void> {
     const { domain, name } = backup;
     const list = this.#list ?? { domain, name, vbds: [] };
-    if (list.domain !== domain)
-      refuse(this.path, `it has the backup of another VM, ${list.name} (${list.domain})`);
+    if (!isSameLineage(list.domain, domain)) {
+      const own = join(dirname(this.path), `${name}-${domain.slice(0, 8)}`);
+      refuse(
+        this.path,
+        `it has the backup of another VM, ${list.name} (${list.domain})`,
+        `each VM needs its own folder, as in ${toType`sojourn backup ${name} --to ${own}`}; nothing was changed`,
+      );
+    }
     const images = imagesOf(backup);
     const added = images.filter(({ file }) => !list.vbds.some((known) => known.file === file));
     const addedPaths = added.map(({ file }) => this.#pathOf(file));

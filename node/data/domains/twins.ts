@@ -1,6 +1,6 @@
 /**
  * Twins are VM records of Sojourn that refer to the same VM of a managing program, such as libvirt. A VM that is
- * released and taken over again gets a new id, and other hosts may still have a copy under the old one.
+ * released and taken over again, or restored after a loss, gets a new id. Hosts may still have a copy under the old one.
  */
 
 import { nodeOfPath } from "../../../storage/files/file-identity.ts";
@@ -30,4 +30,14 @@ export async function sharedFiles(
   const twinVbds = (await Promise.all(twins.map((twin) => vbds.list(twin.id)))).flat();
   const nodes = new Set(twinVbds.map(({ path }) => nodeOfPath(path)));
   return (await vbds.list(id)).map(({ path }) => path).filter((path) => nodes.has(nodeOfPath(path)));
+}
+
+/** Whether the manager's guest and definition belong to a twin, because this VM is gone and the twin is not. */
+export async function yieldsToTwin(
+  metadata: Pick<Metadata, "domains">,
+  hypervisor: Pick<Hypervisor, "manager">,
+  record: DomainRecord,
+): Promise<boolean> {
+  if (record.state !== "gone") return false;
+  return (await twinsOf(metadata, hypervisor, record)).some(({ state }) => state !== "gone");
 }

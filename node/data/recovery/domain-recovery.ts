@@ -14,6 +14,7 @@ import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
+import { yieldsToTwin } from "../domains/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replication/copy-state.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -107,6 +108,29 @@ export class DomainRecovery {
    */
   async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
     return this.#alone(id, () => this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
+  }
+
+  retire(id: string): Promise<void> {
+    const { metadata, domains, migrations, self, log } = this.#deps;
+    return this.#alone(id, async () => {
+      const known = await metadata.domains.get(id);
+      if (known === undefined || known.owner === self || known.state === "gone") return;
+      const record: DomainRecord = { ...known, state: "gone" };
+      const hypervisor = domains.hypervisor(known.hypervisor);
+      await migrations.forsake(id);
+      if (!(await yieldsToTwin(metadata, hypervisor, record))) {
+        await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await metadata.vbds.list(id)));
+        await hypervisor.destroy(id);
+      }
+      await domains.vbds.close(id);
+      const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
+      await metadata.journal.commit({
+        domain: record,
+        journalRemoved: entries.map((entry) => entry.record.migration),
+      });
+      this.#deps.changed(id);
+      log.warn("a backup was restored in place of a lost VM; its copy here stays as it is", { domain: id });
+    });
   }
 
   /** Runs `work` with the VM's lock, while no recovery point of the VM is sent. */

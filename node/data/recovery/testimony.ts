@@ -15,6 +15,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { yieldsToTwin } from "../domains/twins.ts";
 
 export type TestimonyDeps = { self: string; metadata: Metadata; domains: HostDomains; paths: HostPaths };
 
@@ -43,11 +44,13 @@ export async function testimonyOf(deps: TestimonyDeps, id: string): Promise<Test
   const isPaused = record?.owner === self && record.state === "suspended";
   const files =
     record === undefined || replica === undefined ? [] : await domains.vbds.vbdsOf(record).catch(() => []);
+  const isTwins =
+    record !== undefined && (await yieldsToTwin(metadata, domains.hypervisor(record.hypervisor), record));
   return {
     host: self,
     claim: record === undefined ? undefined : { owner: record.owner, generation: record.generation },
     guest:
-      hypervisor === undefined
+      hypervisor === undefined || isTwins
         ? "none"
         : guestOf((await domains.hypervisor(hypervisor).status(id)).state, { isPaused }),
     isStopped: record?.state === "stopped",

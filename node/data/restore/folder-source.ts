@@ -1,7 +1,8 @@
 /** Reads a backup folder for a restore, and changes nothing in it. This runs in the command's process. */
 
-import { existsSync, statSync } from "node:fs";
-import { join } from "node:path";
+import { existsSync, lstatSync, readlinkSync, realpathSync, statSync } from "node:fs";
+import { join, resolve } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layerName, layersOf } from "../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
@@ -9,6 +10,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { hostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import type { CloseLater } from "../../system/closing.ts";
@@ -30,17 +32,21 @@ type OpenImage = { vbd: RestoredState["vbds"][number]; path: string; store: Bloc
 
 const OTHER_BACKUP = "restore another backup";
 
-/** No backup can write to the folder until `later` closes it. Throws RESTORE_FOLDER. */
-export async function openFolder(folder: string, later: CloseLater): Promise<RestoreSource> {
+/** No backup can write to the folder until `later` closes it. `dataDir`: this host's. Throws RESTORE_FOLDER. */
+export async function openFolder(
+  folder: string,
+  later: CloseLater,
+  dataDir?: string,
+): Promise<RestoreSource> {
   try {
-    return await open(folder, later);
+    return await open(folder, later, dataDir);
   } catch (error) {
     if (error instanceof NodeError) throw error;
     return refuse(folder, messageOf(error), `check the folder's disk and permissions, or ${OTHER_BACKUP}`);
   }
 }
 
-async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
+async function open(folder: string, later: CloseLater, dataDir: string | undefined): Promise<RestoreSource> {
   const nameIt = `name the folder that \`sojourn backup --to\` wrote, with ${LIST} in it`;
   if (!existsSync(folder))
     refuse(folder, "it does not exist", "check the name, and that its disk is mounted");
@@ -50,9 +56,10 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
   later({ close: unlock });
   const list = (await readList(folder)) ?? refuse(folder, `it has no ${LIST}`, nameIt);
   if (list === "damaged") refuse(folder, `its ${LIST} is not Sojourn's, or is damaged`, OTHER_BACKUP);
-  const { point, takenAt, hypervisor, memoryBytes, config } = list.next ?? list;
+  const { point, takenAt, generation, hypervisor, memoryBytes, config } = list.next ?? list;
   if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
     refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", OTHER_BACKUP);
+  if (!isReplacedState(folder, dataDir)) refuseLinks(folder, list);
   const lost = list.next && lostFileOf(folder, list.next);
   if (lost !== undefined)
     refuse(
@@ -69,6 +76,7 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
     name: list.name,
     point,
     atMs: Date.parse(takenAt),
+    ...(generation !== undefined && { generation }),
     settings: { hypervisor, memoryBytes, config },
     vbds: images.map(({ vbd }) => vbd),
     layers: [...layers.keys()],
@@ -89,9 +97,33 @@ async function open(folder: string, later: CloseLater): Promise<RestoreSource> {
   };
 }
 
+/** Whether the daemon has made the folder, which then links to the disks that a restore has replaced. */
+function isReplacedState(folder: string, dataDir: string | undefined): boolean {
+  const vbds = dataDir === undefined ? undefined : hostPaths(dataDir).vbds;
+  return vbds !== undefined && existsSync(vbds) && realpathSync(folder).startsWith(`${realpathSync(vbds)}/`);
+}
+
+/** With a link or a device, whoever can write to the folder could give the guest any data of this host. */
+function refuseLinks(folder: string, { vbds, next }: BackupList): void {
+  const images = (next?.vbds ?? vbds).map(({ file }) => join(folder, file));
+  for (const path of [...images, ...(next ? images.flatMap(temporaryFilesOf) : [])]) {
+    const found = lstatSync(path, { throwIfNoEntry: false });
+    if (found === undefined || found.isFile()) continue;
+    if (!found.isSymbolicLink()) refuse(folder, `${path} is not a regular file`, OTHER_BACKUP);
+    const target = resolve(realpathSync(folder), readlinkSync(path));
+    refuse(
+      folder,
+      `${path} is a symbolic link to ${target}`,
+      `if that is the VM's image, ${toType`cp --remove-destination ${target} ${path}`} puts it in the link's place`,
+    );
+  }
+}
+
 /** Opens those of the VM's layers that the folder has, by their names. The daemon checks their contents. */
 function openLayers(folder: string, config: string, later: CloseLater): Map<string, BlockStore> {
-  const found = layersOf({ config }).filter((layer) => existsSync(join(folder, layerName(layer))));
+  const found = layersOf({ config }).filter((layer) =>
+    statSync(join(folder, layerName(layer)), { throwIfNoEntry: false })?.isFile(),
+  );
   const sizes = new Map(found.map((layer) => [layerName(layer), layer.sizeBytes]));
   return new Map([...sizes].map(([name, size]) => [name, later(readImage(join(folder, name), size))]));
 }

@@ -6,6 +6,7 @@ import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { baseNameOf, layerName, useOf } from "../../../protocol/layers.ts";
+import { successorId } from "../../../protocol/lineage.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
@@ -112,7 +113,14 @@ type Common = { state: RestoredState; stamp: string; isPoint: boolean };
 
 async function planNew(
   deps: PlanDeps,
-  { state, stamp, isPoint, name, isClone }: Common & { name: string; isClone: boolean },
+  {
+    state,
+    stamp,
+    isPoint,
+    name,
+    isClone,
+    isSuccessor = false,
+  }: Common & Exclude<RestoreTarget, { domain: string }>,
 ): Promise<Plan> {
   const { self, metadata, domains, clock } = deps;
   const original = isPoint ? await metadata.domains.get(state.domain) : undefined;
@@ -120,10 +128,10 @@ async function planNew(
   domains.hypervisor(hypervisor);
   const { config, notes } = restoredSettings(
     { hypervisor, config: saved },
-    { name, present: undefined, isClone },
+    { name, present: undefined, isClone, isSuccessor },
   );
   const record: DomainRecord = {
-    id: randomUUID(),
+    id: isSuccessor ? successorId(state.domain, randomUUID()) : randomUUID(),
     name,
     hypervisor,
     memoryBytes,
@@ -134,6 +142,13 @@ async function planNew(
     state: "stopped",
     createdAt: clock.wallMs(),
   };
+  const other = await domains.hypervisor(hypervisor).manager?.resting.namesakeOf(config);
+  if (other !== undefined)
+    refuse(
+      name,
+      `${hypervisor} on this host already has a VM ${other} with its name or UUID`,
+      `if that VM is not needed, type ${toType`virsh undefine ${other} --nvram`}, and run this again; or add ${toType`--as ${`${name}-restored`}`}`,
+    );
   if (original !== undefined) refuseOtherDisks(original, state);
   const disks = state.vbds.map((vbd, index) => newDisk(deps, { record, stamp }, { ...vbd, index }));
   return { record, before: undefined, keepsSettings: false, disks, stamp, config, losses: [], notes };

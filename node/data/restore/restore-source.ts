@@ -37,6 +37,7 @@ export const DescribedState: z.ZodType<RestoredState> = z.object({
   name: z.string().min(1).max(256),
   point: z.string().max(256),
   atMs: z.number().min(0).max(8e15),
+  generation: z.int().exactOptional(),
   settings: z.object({
     hypervisor: z.string().max(64),
     memoryBytes: z.int().min(0),

@@ -7,9 +7,14 @@ import { restoredLibvirtSettings } from "../../hypervisors/libvirt/restored-doma
 
 /**
  * `present`: the settings of the VM that is overwritten. `isClone`: the new VM may run beside the one that was backed
- * up.
+ * up. `isSuccessor`: it takes that VM's place.
  */
-export type RestoredAs = { name: string; present: string | undefined; isClone: boolean };
+export type RestoredAs = {
+  name: string;
+  present: string | undefined;
+  isClone: boolean;
+  isSuccessor?: boolean;
+};
 
 type Settings = Record<string, unknown>;
 

@@ -16,7 +16,7 @@ import { refuseOtherDefinition } from "./namesakes.ts";
 import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
 import { withoutVolumes, withVolumes } from "./volumes.ts";
-import { parseXml, type XmlTree } from "./xml.ts";
+import { parseXml, textAt, type XmlTree } from "./xml.ts";
 
 export type DefinitionsDeps = {
   libvirt: Libvirt;
@@ -49,6 +49,12 @@ export class Definitions {
   refuseOther({ config, vbds }: DomainSpec): Promise<void> {
     const disks = vbds.map(({ path = "" }) => path);
     return refuseOtherDefinition(this.#libvirt, parseLibvirtConfig(config).uuid, disks);
+  }
+
+  async namesakeOf(config: string): Promise<string | undefined> {
+    const { uuid, definition, xml } = parseLibvirtConfig(config);
+    const name = textAt(parseXml(definition || xml), "name");
+    return (await this.#libvirt.domains()).find((other) => other.name === name || other.uuid === uuid)?.name;
   }
 
   /**

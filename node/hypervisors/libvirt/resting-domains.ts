@@ -35,6 +35,10 @@ export class LibvirtRestingDomains implements RestingDomains {
     if (!(await this.#deps.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid))) await this.leaves(spec);
   }
 
+  namesakeOf(config: string): Promise<string | undefined> {
+    return this.#deps.definitions.namesakeOf(config);
+  }
+
   async stays({ config }: DomainSpec): Promise<void> {
     await this.#deps.elsewhere.isHere(parseLibvirtConfig(config).uuid);
   }

@@ -9,23 +9,29 @@ const MACHINES = ["domain", "inactiveDomain"];
 
 /**
  * `present`: the settings of the VM that is overwritten; it keeps its name and UUID in libvirt. Without them, the VM is
- * new. It gets `name` and a new UUID, because libvirt may still know the old one.
+ * new. A successor gets the name and the UUID in the backup, so its guest sees the same machine. Any other new VM gets
+ * `name` and a new UUID.
  */
 export function restoredLibvirtSettings(
   config: string,
-  { name: newName, present }: { name: string; present: string | undefined },
+  {
+    name: newName,
+    present,
+    isSuccessor,
+  }: { name: string; present: string | undefined; isSuccessor?: boolean },
 ): string {
   const saved = parseLibvirtConfig(config);
   const now = present === undefined ? undefined : parseLibvirtConfig(present);
-  const uuid = now?.uuid ?? randomUUID();
-  const name = now?.definition ? textAt(parseXml(now.definition), "name") : newName;
+  const kept = isSuccessor ? saved : now;
+  const uuid = kept?.uuid ?? randomUUID();
+  const name = kept?.definition ? textAt(parseXml(kept.definition), "name") : newName;
   const renamed = (xml: string): string => withName(xml.replaceAll(saved.uuid, uuid), name);
   const restored: LibvirtConfig = {
     ...saved,
     uuid,
     xml: renamed(saved.xml),
     definition: renamed(saved.definition),
-    autostart: now?.autostart ?? false,
+    autostart: kept?.autostart ?? false,
     ...(saved.snapshots && {
       snapshots: saved.snapshots.map((each) => ({ ...each, xml: renamed(each.xml) })),
     }),

@@ -72,6 +72,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   points: true,
   backup: true,
   "replication-state": true,
+  "backup-news": true,
   "note-backup": true,
   "backup-records": true,
   restore: true,

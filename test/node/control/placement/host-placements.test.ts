@@ -1,6 +1,8 @@
 /** Tests how hosts tell each other where domains are, over real networks on loopback. */
 
+import { randomUUID } from "node:crypto";
 import { afterEach, expect, it } from "vitest";
+import { successorId } from "../../../../protocol/lineage.ts";
 import { joinPlacement, type Placement, placementBytes } from "../../../../protocol/placement.ts";
 import { encodePlacementMessage, PLACEMENT_PROTOCOL } from "../../../../protocol/placement-messages.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
@@ -269,4 +271,24 @@ it("a host that starts with many domains scans its journal as often as with a fe
     return scans;
   };
   expect(await scansWith(100)).toBe(await scansWith(2));
+});
+
+it("a revoked host's VM gives way to its successor, whichever a host hears of first", async () => {
+  const [alpha, beta, gamma] = (await met(3)) as [GossipHost, GossipHost, GossipHost];
+  const lost = randomUUID();
+  const successor = successorId(lost, randomUUID());
+  await has(alpha, lost, 3);
+  await Promise.all([beta, gamma].map((host) => hears(host, lost, alpha, 3)));
+  await alpha.stop();
+  const revoke = (host: GossipHost): void => {
+    host.meet([beta, gamma]);
+    host.placements.forget(alpha.id);
+  };
+  revoke(beta);
+  await has(beta, successor, 1);
+  await hears(gamma, successor, beta, 1);
+  expect(gamma.placements.view(lost)).toBeDefined();
+  revoke(gamma);
+  for (const { placements } of [beta, gamma])
+    expect(placements.views().map(({ claim }) => claim.domain)).toEqual([successor]);
 });

@@ -59,6 +59,7 @@ beforeEach(async () => {
         mine = { ...mine, claim: { owner: "A", generation: heard + 1 }, guest: "running" };
         return { did: "adopted" };
       },
+      retire: async () => {},
       carryOut: async () => ({ isStale: true }) as const,
       carryOutAlone: async () => {
         did.push("booted");
@@ -102,6 +103,7 @@ beforeEach(async () => {
       const all = points[host] ? [points[host], ...older] : [];
       return { points: all.map((point) => ({ ...point, isFrozen: false, bytes: 0 })) };
     },
+    relativesOf: () => [],
     heardOf: () => undefined,
     ownPast: async () => {},
     laterStay: () => later,

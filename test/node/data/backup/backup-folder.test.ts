@@ -1,6 +1,7 @@
 /** Tests that a backup folder has one whole backup whatever fails, and that a backup changes no other file. */
 
 import { execFileSync } from "node:child_process";
+import { randomUUID } from "node:crypto";
 import {
   chownSync,
   closeSync,
@@ -24,6 +25,7 @@ import { BackupFolder } from "../../../../node/data/backup/backup-folder.ts";
 import { openFolder } from "../../../../node/data/restore/folder-source.ts";
 import { unpackPiece } from "../../../../node/data/restore/restore-source.ts";
 import { closing } from "../../../../node/system/closing.ts";
+import { successorId } from "../../../../protocol/lineage.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 import { spaceAt } from "../../../../storage/files/free-space.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
@@ -178,6 +180,7 @@ test("a symbolic link in an image's place is not written through, whenever it ap
   vm.write("root", 0, MIB);
   link();
   await expect(vm.backUp(folder)).rejects.toThrow("is a symbolic link");
+  await expect(restored()).rejects.toThrow("is a symbolic link");
   renameSync(target, image);
   await vm.backUp(folder, { beforeCommit: link }).catch(() => undefined);
   expect(has(target, before)).toBe(true);
@@ -296,3 +299,31 @@ for (const kind of ["ext4", "btrfs"] as const)
       },
     );
   });
+
+test("a restored VM continues its predecessor's folder, and no other VM does", async () => {
+  const lost = randomUUID();
+  await vm.backUp(folder, { domain: lost, generation: 7 });
+  const { takenAt } = listOf();
+  await expect(vm.backUp(folder, { domain: randomUUID() })).rejects.toMatchObject({
+    remedy: expect.stringContaining(`sojourn backup web --to ${folder}-`),
+  });
+  const domain = successorId(successorId(lost, randomUUID()), randomUUID());
+  vm.write("root", 0, MIB);
+  await vm.backUp(folder, { domain, isWhole: true });
+  expect(listOf()).toMatchObject({ domain, generation: 1 });
+  await expect(vm.backUp(folder, { domain: lost, generation: 7, takenAt })).rejects.toThrow("is newer than");
+  expect(await restored()).toEqual([digestOf(vm.contents("root"))]);
+});
+
+test("a pipe is not read as an image, and neither a pipe nor a huge file as backup.json", async () => {
+  await vm.backUp(folder);
+  const [list, image] = [join(folder, "backup.json"), join(folder, "root.raw")];
+  rmSync(image);
+  execFileSync("mkfifo", [image]);
+  await expect(restored()).rejects.toThrow("not a regular file");
+  for (const spoil of [() => truncateSync(list, 3 * 2 ** 30), () => renameSync(image, list)]) {
+    spoil();
+    await expect(restored()).rejects.toThrow("is not Sojourn's");
+    await expect(vm.backUp(folder)).rejects.toThrow("is not Sojourn's");
+  }
+});

@@ -70,3 +70,16 @@ test("a Xen clone takes no card's name; its IPv6 address is not taken for a MAC 
 test("a restored QEMU VM does not name the socket of another program's QEMU", () => {
   expect(restored("qemu", '{"cpus":2,"qmp":"/run/web.qmp","nodes":["disk0"]}')).toBe('{"cpus":2}');
 });
+
+test("the successor of a lost libvirt VM has its name, UUID, MAC address and autostart", () => {
+  const saved = { hypervisor: "libvirt", config: libvirtSettings(SAVED, "Web Server") };
+  const { config } = restoredSettings(saved, {
+    name: "web",
+    present: undefined,
+    isClone: false,
+    isSuccessor: true,
+  });
+  const { uuid, definition, autostart } = parseLibvirtConfig(config);
+  expect([uuid, textAt(parseXml(definition), "name"), autostart]).toEqual([SAVED, "Web Server", true]);
+  expect(definition).toContain(MAC);
+});

@@ -1,0 +1,148 @@
+/** Decides which VM a restore writes to: one of this host, the successor of a lost or removed one, or a second one. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { isSameLineage } from "../../../protocol/lineage.ts";
+import { isPlainName } from "../../../protocol/names.ts";
+import { type Copy, describeCopy } from "../../control/recovery/copies.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { RestoredState, RestoreTarget } from "../../ipc/restore-side.ts";
+import type { ApiDeps } from "../deps.ts";
+import { revokeFirst } from "../failover/lost-hosts.ts";
+import { domainHere, hostNameOf } from "../names.ts";
+
+/** `host`: its owner. It is absent if the VM is lost: no member owns it. */
+type KnownVm = { id: string; name: string; host?: string };
+
+/** `doubts`: warnings for the user. `losses`: the newer states of a lost VM that its successor lacks. */
+export type ChosenTarget = { target: RestoreTarget; name: string; doubts: string[]; losses?: string[] };
+
+/** Throws RESTORE_REFUSED, DOMAIN_EXISTS, DOMAIN_ELSEWHERE. */
+export async function targetOf(
+  deps: ApiDeps,
+  { domain: query, as }: { domain: string; as?: string },
+  state: RestoredState,
+): Promise<ChosenTarget> {
+  await deps.recovery.knowPlacements();
+  const known = await knownVms(deps);
+  const relatives = known.filter(({ id }) => isSameLineage(id, state.domain));
+  const called = relatives.filter(({ id, name }) => name === query || id.startsWith(query));
+  const meant = [...called, ...known.filter(({ id, name }) => name === query || id === query)];
+  const isOfBackup =
+    called.length > 0 ||
+    [state.name, state.domain].includes(query) ||
+    meant.some(({ name }) => name === state.name);
+  const name = as ?? meant[0]?.name ?? state.name;
+  if (!isOfBackup) refuseOther(query, state);
+  const owned = meant.filter(({ host }) => host !== undefined);
+  if (as === undefined && owned.length > 0)
+    return existingVm(deps, owned.find(({ host }) => host === deps.self) ?? owned[0]!, state);
+  if (!isPlainName(name)) refuseOther(query, state);
+
+  const namesakes = known.filter((vm) => vm.name === name);
+  const keepsName = name === state.name || relatives.some((vm) => vm.name === name);
+  if (keepsName && [...relatives, ...namesakes].every(({ host }) => host === undefined))
+    return successor(deps, { name, lost: [...new Set([...relatives, ...namesakes])] }, state);
+  if (namesakes.length > 0) throw new NodeError("DOMAIN_EXISTS", { name, domain: namesakes[0]!.id });
+  // An earlier version may have restored the original under an unrelated id.
+  const isClone = relatives.length > 0 || known.some((vm) => vm.name === state.name);
+  return {
+    target: { name, isClone },
+    name,
+    doubts: [`${name} is a VM of its own, so its backups need another folder`],
+  };
+}
+
+/**
+ * Frees the name of the lost VM for its successor. Call this just before the commit. Throws RESTORE_REFUSED if a host
+ * has adopted or restored the VM since the restore was planned.
+ */
+export async function makeWayFor(deps: ApiDeps, name: string, state: RestoredState): Promise<void> {
+  const lost = (await knownVms(deps)).filter((vm) => vm.name === name || isSameLineage(vm.id, state.domain));
+  const owner = lost.find(({ host }) => host !== undefined)?.host;
+  if (owner !== undefined) {
+    const reason = `it has come back on ${hostNameOf(deps, owner)} meanwhile`;
+    throw new NodeError("RESTORE_REFUSED", {
+      domain: name,
+      reason,
+      remedy: `${toType`sojourn show ${name}`} says how it is`,
+    });
+  }
+  for (const { id } of lost) {
+    await deps.data().recovery.retire(id);
+    // Hosts of earlier versions know no successors, and need this to free the name.
+    deps.placements.giveUp(id);
+  }
+}
+
+async function knownVms({ metadata, placements, membership, self }: ApiDeps): Promise<KnownVm[]> {
+  const vmOf = (id: string, name: string, host: string): KnownVm => ({
+    id,
+    name,
+    ...(membership.isMember(host) && { host }),
+  });
+  const vms = new Map(
+    placements.views().map(({ claim }) => [claim.domain, vmOf(claim.domain, claim.name, claim.host)]),
+  );
+  // The journal decides which VMs this host has. If it is from a backup, it lacks some that this host has published.
+  for (const { id, name, host } of vms.values())
+    if (host === self && !membership.isTwice(self)) vms.set(id, { id, name });
+  for (const { id, name, owner, state, generation } of await metadata.domains.list()) {
+    const isNewer = owner === self || generation > (placements.view(id)?.claim.generation ?? 0);
+    if (state !== "gone" && isNewer) vms.set(id, vmOf(id, name, owner));
+  }
+  return [...vms.values()];
+}
+
+async function existingVm(
+  deps: ApiDeps,
+  { id, name, host }: KnownVm,
+  state: RestoredState,
+): Promise<ChosenTarget> {
+  if (host !== deps.self && deps.membership.statusOf(host!) !== "alive")
+    throw new NodeError("RESTORE_REFUSED", { domain: name, ...revokeFirst(hostNameOf(deps, host!)) });
+  const target = { domain: await domainHere(deps, id) };
+  if (isSameLineage(id, state.domain)) return { target, name, doubts: [] };
+  if (name !== state.name) refuseOther(name, state);
+  return { target, name, doubts: [`the backup is of another VM that was called ${name}, ${state.domain}`] };
+}
+
+async function successor(
+  deps: ApiDeps,
+  { name, lost }: { name: string; lost: readonly KnownVm[] },
+  state: RestoredState,
+): Promise<ChosenTarget> {
+  const doubts: string[] = [];
+  const losses: string[] = [];
+  // A host that has joined after the revocation does not know the lost VM, but other hosts may have replicas of it.
+  for (const id of lost.length === 0 ? [state.domain] : lost.map((vm) => vm.id)) {
+    const former = deps.placements.view(id)?.claim.hostName;
+    if (former !== undefined)
+      doubts.push(
+        `it takes the place of the VM that was on ${former}, with its MAC addresses; that one must stay off`,
+      );
+    const { copies, silent } = await deps.recovery.copies(id);
+    for (const host of silent)
+      doubts.push(`${hostNameOf(deps, host)} does not answer, and its replica may be newer than this`);
+    for (const copy of copies.filter((each) => isNewer(each, id, state))) {
+      const host = hostNameOf(deps, copy.host);
+      const replica = `the newer replica on ${host}, ${describeCopy(copy)}`;
+      const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
+      if (lost.length === 0) doubts.push(`it lacks the writes in ${replica}, which stays as it is`);
+      else losses.push(`the writes in ${replica}; ${adopt} on ${host} runs that instead`);
+    }
+  }
+  return { target: { name, isClone: false, isSuccessor: true }, name, doubts, losses };
+}
+
+/** Whether a copy of the VM `id` may have later writes than the restored state. */
+function isNewer({ generation, point }: Copy, id: string, state: RestoredState): boolean {
+  if (typeof point === "object") return point.atMs > state.atMs;
+  if (id !== state.domain) return true;
+  // A migration has left the copy behind, at the end of its generation.
+  return generation >= (state.generation ?? 0) && state.point !== `${generation}.end`;
+}
+
+function refuseOther(domain: string, { name }: RestoredState): never {
+  const remedy = `${toType`sojourn restore ${name} --from FOLDER`} restores that VM; --as gives it another name`;
+  throw new NodeError("RESTORE_REFUSED", { domain, reason: `the backup is of another VM, ${name}`, remedy });
+}

@@ -1,0 +1,63 @@
+/**
+ * Retires this host's copies of lost VMs in whose place a backup was restored (OWNERSHIP.md §15.10). Such a copy would
+ * keep the restored VM's name taken here, and a failover could boot it beside that VM.
+ */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import { Turns } from "../../../storage/turns.ts";
+import type { RecoveryDeps } from "./recovery-deps.ts";
+
+type Deps = Pick<RecoveryDeps, "metadata" | "claimants" | "relativesOf" | "data" | "log">;
+
+const RETRY_MS = 5_000;
+
+export class ReplacedCopies {
+  readonly #deps: Deps;
+  readonly #turns = new Turns();
+  /** The VMs that were claimed at their last news. Only a VM that comes or goes calls for a check. */
+  readonly #claimed = new Set<string>();
+  #isDue = false;
+  #isStopped = false;
+
+  constructor(deps: Deps) {
+    this.#deps = deps;
+  }
+
+  /** Call this when the placement records of a VM have changed. */
+  heard(domain: string): void {
+    if (this.#deps.claimants(domain).length === 0) this.#claimed.delete(domain);
+    else if (this.#claimed.has(domain)) return;
+    else this.#claimed.add(domain);
+    this.check();
+  }
+
+  /** Checks all copies in the background, and repeats that until it has succeeded. */
+  check(): void {
+    if (this.#isDue) return;
+    this.#isDue = true;
+    this.#turns
+      .run(() => this.#retireAll())
+      .catch((error: unknown) => {
+        this.#deps.log.warn("the copy of a replaced VM is not retired yet", { reason: messageOf(error) });
+        setTimeout(() => this.check(), RETRY_MS).unref();
+      });
+  }
+
+  async stop(): Promise<void> {
+    this.#isStopped = true;
+    await this.#turns.idle();
+  }
+
+  async #retireAll(): Promise<void> {
+    const { metadata, claimants, relativesOf, data } = this.#deps;
+    this.#isDue = false;
+    if (this.#isStopped) return;
+    const replaced = (await metadata.domains.list()).filter(
+      ({ id, state }) =>
+        (state === "away" || state === "prepared") &&
+        claimants(id).length === 0 &&
+        relativesOf(id).length > 0,
+    );
+    await Promise.all(replaced.map(({ id }) => data().recovery.retire(id)));
+  }
+}
