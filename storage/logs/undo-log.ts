@@ -8,6 +8,9 @@
  * the old contents is on disk. So at most the last record can be torn, and the blocks of a torn one were not
  * overwritten.
  *
+ * A record that is on disk gets a seal: an empty record after it, which the next record replaces. So a record that is
+ * damaged later is not the last one, and is not cut off as torn.
+ *
  * `rollBack` restores the last records first and cuts them off the file, because the restored blocks may need the space.
  */
 
@@ -84,8 +87,8 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   /**
-   * Opens the log in `path`, or creates it. A log left by a killed daemon is continued. Throws `STORAGE_CORRUPT` if a
-   * record before the last one is damaged; the replica then has to be compared block by block.
+   * Opens the log in `path`, or creates it. A log left by a killed daemon is continued. Throws `STORAGE_CORRUPT` if the
+   * header of a complete record is damaged; the replica then has to be compared block by block.
    */
   static async open(path: string, { sizeBytes }: { sizeBytes: number }): Promise<UndoLog> {
     const file = openOrCreate(path);
@@ -100,10 +103,11 @@ export class UndoLog implements OldContents, UndoSegment {
   /** Like `open`, with an open file. */
   static async load(file: UndoFile, { sizeBytes }: { sizeBytes: number }): Promise<UndoLog> {
     const log = new UndoLog(file, blockCountOf(sizeBytes));
-    await log.#readRecords();
-    await file.resize(log.#end);
+    const isSealed = await log.#readRecords();
+    await file.resize(log.#end + (isSealed ? RECORD_UNIT_BYTES : 0));
     // A killed daemon may have left its last record in the page cache only.
     await file.fdatasync();
+    if (!isSealed) log.#seal();
     return log;
   }
 
@@ -126,9 +130,14 @@ export class UndoLog implements OldContents, UndoSegment {
     this.#index.read(this.#file, run, target);
   }
 
+  /** Throws `STORAGE_CORRUPT` if the log has fewer than `blocksMin` blocks, as when its file has lost its end. */
+  refuseFewer(blocksMin: number): void {
+    if (this.savedBlocks < blocksMin) throw corrupt(this.#starts.length);
+  }
+
   /** Checks every record. Throws `STORAGE_CORRUPT` if one is damaged, or if the log has fewer than `blocksMin` blocks. */
   async verify(blocksMin: number): Promise<void> {
-    if (this.savedBlocks < blocksMin) throw corrupt(this.#starts.length);
+    this.refuseFewer(blocksMin);
     await this.#turns.run(async () => {
       for (const start of this.#starts) await this.#recordAt(start);
     });
@@ -288,12 +297,27 @@ export class UndoLog implements OldContents, UndoSegment {
     } catch (error) {
       // Remove the failed record to free its space. It is not needed, because its blocks will not be overwritten.
       await this.#file.resize(start).catch(() => {});
+      this.#seal();
       throw error;
     }
     this.#starts.push(start);
     this.#end = end;
     this.#saved.union(data);
     this.#saved.union(zeroes);
+    this.#seal();
+  }
+
+  /** Call this only when all records are on disk. The seal itself needs no sync. */
+  #seal(): void {
+    const sequence = this.#starts.length;
+    if (sequence === 0) return;
+    const none = new BlockBitmap(this.#saved.blockCount);
+    const seal = encodeUndoHeader({ log: this.#id, sequence, data: none, zeroes: none, contentsCrc32: 0 });
+    try {
+      this.#file.pwrite(this.#end, seal);
+    } catch {
+      // The disk is full. The records are valid without a seal.
+    }
   }
 
   /** Copies blocks from the store to the file, and returns the checksum. Blocks of zeroes become holes in the file. */
@@ -316,7 +340,8 @@ export class UndoLog implements OldContents, UndoSegment {
     return sum;
   }
 
-  async #readRecords(): Promise<void> {
+  /** Returns whether a seal follows the records. */
+  async #readRecords(): Promise<boolean> {
     let last: PlacedRecord | undefined;
     const note = (record: PlacedRecord): void => {
       this.grow(record.data.blockCount);
@@ -333,9 +358,11 @@ export class UndoLog implements OldContents, UndoSegment {
       if (last !== undefined) note(last);
       last = record;
     }
-    if (last !== undefined && (await isWhole(this.#file, last))) note(last);
+    const isSealed = last?.data.population === 0 && last.zeroes.population === 0;
+    if (last !== undefined && !isSealed && (await isWhole(this.#file, last))) note(last);
     this.#id = last?.log ?? "";
     this.#checkTail();
+    return isSealed;
   }
 
   /** Throws if valid records follow the first invalid one. That one was then damaged later, and not torn by a crash. */

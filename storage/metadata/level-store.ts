@@ -18,6 +18,7 @@ import {
   repairDatabase,
 } from "./level-database.ts";
 import { LogEnds } from "./log-ends.ts";
+import { damagedLogBytes, removeSeal, sealLogs } from "./log-seal.ts";
 import { MetadataError } from "./metadata-errors.ts";
 import { RecordSpace } from "./record-space.ts";
 import { DamageRecord } from "./records.ts";
@@ -74,13 +75,15 @@ export class LevelStore implements KeyValueStore {
    * METADATA_RECORDS_DROPPED, METADATA_FULL, METADATA_UNAVAILABLE.
    */
   static async open(folder: string, reserve: Reserve = NO_RESERVE): Promise<LevelStore> {
+    const damagedBytes = await damagedLogBytes(folder);
     const database = await openDatabase(folder).catch(async (error: unknown) => {
       if (!(error instanceof MetadataError) || error.code !== "METADATA_FULL") throw error;
       await reserve.free();
       return openDatabase(folder);
     });
     try {
-      await refuseDamage(folder, database);
+      await removeSeal(folder);
+      await refuseDamage(folder, database, damagedBytes);
       return new LevelStore(folder, database, reserve);
     } catch (error) {
       await database.close();
@@ -94,6 +97,7 @@ export class LevelStore implements KeyValueStore {
    */
   static async repair(folder: string): Promise<LevelStore> {
     await repairDatabase(folder);
+    await removeSeal(folder);
     return new LevelStore(folder, await openDatabase(folder), NO_RESERVE);
   }
 
@@ -139,6 +143,8 @@ export class LevelStore implements KeyValueStore {
     this.writes += 1;
     await this.#writing;
     await this.#reserve.close();
+    // Seal while the database is still locked, so that no other process writes to it meanwhile.
+    if (this.#database.status === "open" && this.#failed === undefined) await sealLogs(this.#folder);
     await this.#database.close();
   }
 
@@ -275,10 +281,10 @@ export class LevelStore implements KeyValueStore {
  * Throws if LevelDB dropped records when it opened the database, now or earlier. Records the damage durably, because
  * the next open would no longer report it. The folder is refused until it is repaired.
  */
-async function refuseDamage(folder: string, database: Database): Promise<void> {
+async function refuseDamage(folder: string, database: Database, damagedBytes = 0): Promise<void> {
   const store = { get: (key: string) => database.get(key) } as KeyValueStore;
   const damage = new RecordSpace(store, "meta", DamageRecord);
-  const dropped = await bytesDroppedAtOpen(folder);
+  const dropped = (await bytesDroppedAtOpen(folder)) || damagedBytes;
   if (dropped > 0) await database.batch([damage.put(["damage"], { droppedBytes: dropped })], { sync: true });
   const record = await damage.get("damage");
   if (record !== undefined) {

@@ -23,7 +23,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
-import { OpenUndoLogs, removeUndoLogs } from "../domains/undo-files.ts";
+import { OpenUndoLogs, removeUndoLogs, unlessDamaged } from "../domains/undo-files.ts";
 import {
   type CopyStateDeps,
   exactState,
@@ -54,12 +54,12 @@ export class KeptPoints {
   }
 
   /**
-   * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED. `refuse` throws if the replica is
-   * in use.
+   * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED, POINT_DAMAGED. `refuse` throws if
+   * the replica is in use.
    */
-  pin(domain: string, { point, onEnd }: PinRequest, refuse: () => void): Promise<PinnedPoint> {
+  async pin(domain: string, { point, onEnd }: PinRequest, refuse: () => void): Promise<PinnedPoint> {
     const { metadata, domains, paths, self, hostName: host } = this.#deps;
-    return this.#locked(domain, async () => {
+    const pinned = await this.#locked(domain, async () => {
       refuse();
       const { held, state: found } = await this.#find(domain, point);
       const record = (await metadata.domains.get(domain))!;
@@ -76,10 +76,24 @@ export class KeptPoints {
         { paths, logs: this.logs, onEnd, refuseChanged },
         { state, domain: record, vbds, warning },
       );
-      await pin.follow(held, (await presentPoint(metadata, { domain, self }))?.arriving?.undo);
+      const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
+      await pin.follow(held, arriving).catch((error: unknown) => this.#refuseUnreadable(pin, error));
       this.#pins.set(domain, [...this.#pinsOf(domain), pin]);
       return pin;
     });
+    // Read the logs without the lock: that may take long, and new points must not wait for it.
+    await pinned.verify().catch((error: unknown) => this.#refuseUnreadable(pinned, error));
+    return pinned;
+  }
+
+  async #refuseUnreadable(pin: Pin, cause: unknown): Promise<never> {
+    await pin.release();
+    unlessDamaged(cause);
+    throw new NodeError(
+      "POINT_DAMAGED",
+      { domain: pin.domain.name, host: this.#deps.hostName, point: pin.name },
+      { cause },
+    );
   }
 
   /**
@@ -310,7 +324,7 @@ export class KeptPoints {
         await from.verify(blocks);
         await this.logs.with(paths.undoLog(domain, vbd, older.undo), 0, async (to) => {
           // Throw if the older log has lost blocks: `absorb` would fill the gaps with contents that are too new.
-          if (to.savedBlocks < (counts.get(vbd) ?? 0)) await to.verify(counts.get(vbd)!);
+          to.refuseFewer(counts.get(vbd) ?? 0);
           await to.absorb(from);
           counts.set(vbd, to.savedBlocks);
         });

@@ -7,7 +7,7 @@
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
-import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { OpenUndoLogs, SharedLog } from "../domains/undo-files.ts";
@@ -89,25 +89,37 @@ export class Pin implements PinnedPoint {
   /**
    * Opens the logs that lead to the pinned state now. `arriving`: the name of the logs of a point that arrives. Returns
    * false if the replica cannot go back to that state any more, or another program has changed it since it was pinned.
+   * Throws STORAGE_CORRUPT.
    */
   async follow({ newest, older }: KeptPointsRecord, arriving: string | undefined): Promise<boolean> {
     const depth = [newest, ...older].findIndex((state) => isSameState(state, this.state));
     if (depth < 0 || ([newest, ...older][depth]!.isChanged && !this.state.isChanged)) return false;
-    const names = older.slice(0, depth).map(({ undo }) => undo);
-    const chain = [...names.toReversed(), ...(arriving === undefined ? [] : [arriving])];
+    const chain: Pick<OlderState, "undo" | "logs">[] = older.slice(0, depth).toReversed();
+    if (arriving !== undefined) chain.push({ undo: arriving, logs: [] });
     const { paths, logs } = this.#deps;
     let unused: readonly (readonly SharedLog[])[] = [];
     const opened = this.vbds.map((): SharedLog[] => []);
     try {
       unused = opened;
       for (const [index, { name, sizeBytes }] of this.vbds.entries())
-        for (const file of chain.map((undo) => paths.undoLog(this.domain.id, name, undo)))
-          if (existsSync(file)) opened[index]!.push(await logs.open(file, sizeBytes));
+        for (const { undo, logs: counts } of chain) {
+          const file = paths.undoLog(this.domain.id, name, undo);
+          if (!existsSync(file)) continue;
+          const shared = await logs.open(file, sizeBytes);
+          opened[index]!.push(shared);
+          shared.log.refuseFewer(counts.find(({ vbd }) => vbd === name)?.blocks ?? 0);
+        }
       if (!this.isReleased) [unused, this.#logs] = [this.#logs, opened];
     } finally {
       await releaseAll(unused);
     }
     return true;
+  }
+
+  /** Reads all logs that lead to the pinned state. Throws STORAGE_CORRUPT. */
+  async verify(): Promise<void> {
+    // Begin all checks now: a log that `follow` releases meanwhile is closed only after its check.
+    await Promise.all(this.#logs.flat().map(({ log }) => log.verify(0)));
   }
 
   async refuseChanged(): Promise<void> {

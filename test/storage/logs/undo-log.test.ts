@@ -198,6 +198,26 @@ describe("undo log: what a replica's blocks held at its last whole point", () =>
     await log.close();
   });
 
+  it("a complete last record is not taken for a torn one when it is damaged, unless it has no seal", async () => {
+    const { copy } = await filledCopy();
+    const file = new CrashingByteFile(new Random(1));
+    const options = { sizeBytes: SIZE_BYTES };
+    await (await UndoLog.load(file, options)).over(copy).write(0, block(5));
+    for (const position of [30, at(1) + 30]) {
+      const damaged = file.afterKill();
+      damaged.pwrite(position, Uint8Array.of(77));
+      const rollBack = async () => (await UndoLog.load(damaged, options)).rollBack(copy);
+      for (const _attempt of ["first", "again"])
+        await expect(rollBack()).rejects.toMatchObject({ code: "STORAGE_CORRUPT" });
+      await damaged.resize(at(2));
+      expect((await UndoLog.load(damaged, options)).savedBlocks).toBe(0);
+    }
+    // Released versions write no seal.
+    const unsealed = file.afterKill();
+    await unsealed.resize(at(2));
+    expect((await UndoLog.load(unsealed, options)).savedBlocks).toBe(1);
+  });
+
   it("a damaged record before the last one is refused with STORAGE_CORRUPT, and changes nothing in the copy", async () => {
     const { copy } = await filledCopy();
     const file = new CrashingByteFile(new Random(1));

@@ -176,6 +176,22 @@ test("a damaged log is noticed before the copy changes, and points behind a dele
   expect(await names()).toEqual(["3.3"]);
 });
 
+test.each([
+  ["a wrong byte in a block", (bytes: Buffer) => bytes.fill(77, 5000, 5001)],
+  ["a wrong byte in a header", (bytes: Buffer) => bytes.fill(77, 30, 31)],
+  ["lost its end", (bytes: Buffer) => bytes.subarray(0, 5000)],
+])("a point whose log has %s is not read, and the newer points are", async (_, damage) => {
+  await send(2, 3);
+  const file = undoFiles().find((each) => readFileSync(each).length > 0)!;
+  await send(1, 3);
+  writeFileSync(file, damage(readFileSync(file)));
+  const pin = (point: string) => hosts.points.pin(ID, { point, onEnd: async () => {} });
+  await expect(pin("3.1")).rejects.toMatchObject({ code: "POINT_DAMAGED" });
+  const newer = await pin("3.2");
+  expect(contentsOf(newer)).toEqual(wholes.get("3.2"));
+  await newer.release();
+});
+
 test("a migration may rely on a copy that went back after a lost link, but not after a kill", async () => {
   await send(1, 1);
   const { point } = hosts.protection;
