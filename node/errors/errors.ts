@@ -372,13 +372,13 @@ const REFUSALS = {
         ? `${toType`sojourn create NAME --hypervisor KIND --memory SIZE --image ${path} --flatten`} copies its current contents to a new raw vbd, without its snapshots`
         : "make a raw image of it with `qemu-img convert -O raw`"),
   ),
-  VBD_BUSY: entry<{ vbd: string; holder: string; domain?: string }>(
+  VBD_BUSY: entry<{ vbd: string; holder: string; domain?: string; remedy?: string }>(
     1,
     "Another domain or program uses the vbd, or this host itself.",
     ({ vbd, holder }) => `${vbd} is in use by ${holder}`,
-    ({ domain }) =>
+    ({ domain, remedy = "end that use first" }) =>
       domain === undefined
-        ? "end that use first"
+        ? remedy
         : `choose another file; or, if ${domain} is not needed any more, ${toType`sojourn destroy ${domain} --purge`} releases this one`,
   ),
   REPLICA_MODIFIED: entry<{ domain: string; host: string; reason: string }>(

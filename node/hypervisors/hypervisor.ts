@@ -285,6 +285,8 @@ export interface Manager {
   guestStatus(id: string, uuid: string): Promise<DomainStatus>;
   /** True if the running guest's process is connected to one of the exports in `spec`. */
   usesExports(spec: DomainSpec): Promise<boolean>;
+  /** Throws HYPERVISOR_IMMOVABLE if the VM's disks or snapshots are no longer those in a migration's settings. */
+  refuseLateChanges(config: string): Promise<void>;
   /**
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
    */

@@ -17,7 +17,7 @@ import { libvirtHolding } from "../../node/data/attachment/qmp/libvirt-holder.ts
 import { QmpAttachment } from "../../node/data/attachment/qmp/qmp-attachment.ts";
 import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
 import { QemuHypervisor } from "../../node/hypervisors/qemu/qemu-hypervisor.ts";
-import { connectVbds } from "../../node/hypervisors/qmp/libvirt-disks.ts";
+import { connectVbds } from "../../node/hypervisors/qmp/libvirt-switch.ts";
 import { QmpConnections } from "../../node/hypervisors/qmp/qmp-connections.ts";
 import { systemClock } from "../../node/system/clock.ts";
 import { createLog } from "../../node/system/log.ts";

@@ -105,6 +105,11 @@ export interface Attachment extends Copies {
    */
   endWindow(): Promise<void>;
   /**
+   * Keeps libvirt from starting a backup, which a migration would break, until NBD mode ends. Throws if one runs, or if
+   * libvirt has taken a disk off our exports. Call `beginWindow` first.
+   */
+  reserveForMigration?(): Promise<void>;
+  /**
    * Asks QEMU or the kernel which blocks the VM wrote while it used its disks directly, not through our exports, and
    * adds them to `written`.
    */

@@ -48,6 +48,7 @@ export function pointsInWindow({
   relax,
   idle,
   window,
+  refuseBypass,
   since,
 }: {
   need(change: 1 | -1): void;
@@ -55,6 +56,8 @@ export function pointsInWindow({
   relax(): void;
   idle(): Promise<void>;
   window(): { points: PointAccess };
+  /** Rejects if a disk has left our exports, so that a snapshot may lack writes. */
+  refuseBypass(): Promise<void>;
   since: WritesSince | undefined;
 }): PointAccess {
   const end = (): Promise<void> => {
@@ -76,7 +79,16 @@ export function pointsInWindow({
     end,
     writtenSince: () => window().points.writtenSince(),
     uncollected: () => since?.untaken,
-    cut: (...taken) => window().points.cut(...taken),
+    cut: async (...taken) => {
+      const cut = await window().points.cut(...taken);
+      try {
+        await refuseBypass();
+      } catch (error) {
+        await cut.end();
+        throw error;
+      }
+      return cut;
+    },
   };
 }
 

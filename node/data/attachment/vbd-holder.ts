@@ -22,10 +22,20 @@ export interface VbdHolder {
   /** Moves the guest's I/O to our exports. If it rejects, nothing has changed, but see `usesExports`. */
   toExports(): Promise<void>;
   /**
-   * True if the guest's I/O to some disk goes to our export. That may be so although `toExports` has rejected, if the
-   * connection broke before the answer came. This method is missing if there is no such connection.
+   * True if the guest's I/O to some disk goes to our export, or a switch is half done. That may be so although
+   * `toExports` has rejected, if the connection broke before the answer came. This method is missing if there is no
+   * such connection.
    */
   usesExports?(): Promise<boolean>;
+  /**
+   * Keeps the program that manages QEMU from changing the disks that are on our exports, and closes those that it has
+   * detached. `toExports` includes this. This method and the next two are missing if there is no such program.
+   */
+  guardExports?(): Promise<void>;
+  /** Says why the guest's I/O to some disk does not go to our export any more; undefined if all of it does. */
+  bypass?(): Promise<Error | undefined>;
+  /** Keeps that program from starting any block job until `toNative`. Throws VBD_BUSY if one runs. */
+  excludeJobs?(): Promise<void>;
   /**
    * Lets the guest use the disks' files or devices directly. Calls `flush` when no more requests can reach our exports,
    * to make their writes durable.

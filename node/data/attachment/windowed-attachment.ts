@@ -131,6 +131,7 @@ export abstract class WindowedAttachment implements Attachment {
       relax: () => this.relax(),
       idle: () => this.#turns.idle(),
       window: () => this.window(),
+      refuseBypass: () => this.refuseBypass(),
       since: this.#options.since,
     });
   }
@@ -236,6 +237,9 @@ export abstract class WindowedAttachment implements Attachment {
     try {
       // Do the steps that can fail while the guest is still on our exports. If one fails, the guest stays there.
       native = new NativeVbds(this.#options.vbds, tracker);
+      // Ask only now: the tracker records all later writes that bypass our exports.
+      const bypass = await holder.bypass?.();
+      if (bypass !== undefined) await window.distrust(bypass.message);
       await window.setTracker(tracker);
       await window.flush();
       await holder.toNative(() => window.flush());
@@ -472,6 +476,9 @@ export abstract class WindowedAttachment implements Attachment {
   protected abstract mayLeave(): boolean;
 
   // The next members are for subclasses.
+
+  /** Rejects if another program has taken a disk off our exports in NBD mode. */
+  protected async refuseBypass(): Promise<void> {}
 
   protected get isClosing(): boolean {
     return this.#closing !== undefined;

@@ -31,7 +31,8 @@ import { announce } from "../qemu/announcement.ts";
 import { measureMemory } from "../qemu/memory-use.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import { refuseOldQemu } from "../qemu/version.ts";
-import { connectVbds, removeTrackers } from "../qmp/libvirt-disks.ts";
+import { removeTrackers } from "../qmp/libvirt-disks.ts";
+import { connectVbds } from "../qmp/libvirt-switch.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
 import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
@@ -53,6 +54,7 @@ import { watchGuests } from "./guest-watch.ts";
 import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
 import { resourcesOf } from "./host-resources.ts";
 import { LibvirtTaker } from "./incoming-memory.ts";
+import { refuseLateChanges } from "./late-changes.ts";
 import { LibvirtLayers } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
@@ -211,6 +213,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async usesExports({ id, vbds }: DomainSpec): Promise<boolean> {
     const nodes = await (await this.#client(id)).execute("query-named-block-nodes", { flat: true });
     return nodes.some(({ file }) => vbds.some(({ exportName }) => file.includes(exportName)));
+  }
+
+  refuseLateChanges(config: string): Promise<void> {
+    return refuseLateChanges(this.#deps.libvirt, config);
   }
 
   async disown(id: string): Promise<void> {

@@ -28,14 +28,21 @@ export type BlockNodeInfo = {
   active?: boolean;
   cache: { writeback: boolean; direct: boolean; "no-flush": boolean };
   "dirty-bitmaps"?: readonly DirtyBitmapInfo[];
-  image: {
-    filename: string;
-    format: string;
-    "virtual-size": number;
-    "backing-filename"?: string;
-    snapshots?: readonly { name: string }[];
-  };
+  image: ImageInfo;
 };
+
+export type ImageInfo = {
+  filename: string;
+  format: string;
+  "virtual-size": number;
+  "backing-filename"?: string;
+  /** The backing file, or the node below a filter. Missing in a `flat` list. */
+  "backing-image"?: ImageInfo;
+  snapshots?: readonly { name: string }[];
+};
+
+/** A job keeps its id in the status `concluded`, until it is dismissed. */
+export type JobInfo = { id: string; type: string; status: string };
 
 /**
  * A block device of the guest. `qdev`: the name of the device in QEMU. `inserted`: the block node that it uses.
@@ -133,7 +140,7 @@ export type QmpCommands = {
     "job-id": string;
     device: string;
     target: string;
-    sync: "full" | "incremental";
+    sync: "full" | "incremental" | "none";
     bitmap?: string;
   }>;
   "block-stream": Command<{
@@ -143,7 +150,10 @@ export type QmpCommands = {
     "backing-file": string;
     "backing-mask-protocol"?: boolean;
   }>;
-  "query-jobs": Command<undefined, readonly { id: string }[]>;
+  "blockdev-create": Command<{ "job-id": string; options: BlockdevOptions }>;
+  "query-jobs": Command<undefined, readonly JobInfo[]>;
+  "job-cancel": Command<{ id: string }>;
+  "job-dismiss": Command<{ id: string }>;
   "x-debug-query-block-graph": Command<
     undefined,
     {

@@ -317,3 +317,8 @@ function reasonOf(error: unknown): string {
   if (error instanceof QmpError && "reason" in error.detail) return error.detail.reason;
   return messageOf(error);
 }
+
+/** For `catch`: ignores that QEMU has refused a command, but not that the connection has ended. */
+export function ignoreRefusal(error: unknown): void {
+  if (!(error instanceof QmpError) || error.code !== "QMP_ERROR") throw error;
+}

@@ -48,6 +48,10 @@ export function mapNode(): string {
   return `sojourn-map-${randomBytes(5).toString("hex")}`;
 }
 
+export function isMapNode(name: string): boolean {
+  return name.startsWith("sojourn-map-");
+}
+
 /**
  * Options of a disk's upper node, which stays while the node `child` below it is swapped. `blockdev-reopen` needs all
  * of them, because it resets every option that is left out.

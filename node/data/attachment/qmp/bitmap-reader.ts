@@ -16,7 +16,7 @@ import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { NbdClient } from "../../../../storage/nbd/client.ts";
 import { QmpError } from "../../../hypervisors/qmp/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
-import { mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
+import { isMapNode, mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import { descriptorCalls } from "../../../system/descriptors.ts";
 
 /**
@@ -67,9 +67,12 @@ export async function readBitmaps(
     // QEMU has only one NBD server. Stop it only if our exports are on it: if another program has started the server,
     // QEMU has refused our exports.
     const isOurs = maps.every(({ holder }) => exports.some((one) => one["node-name"] === holder));
+    // A killed process may have left such nodes too. QEMU takes no internal snapshot while it has one.
+    const nodes = await qmp.execute("query-named-block-nodes", { flat: true }).catch(() => []);
+    const holders = nodes.map((node) => node["node-name"] ?? "").filter(isMapNode);
     await Promise.allSettled([
       ...(isOurs ? [qmp.execute("nbd-server-stop")] : []),
-      ...maps.map(({ holder }) => qmp.execute("blockdev-del", { "node-name": holder })),
+      ...holders.map((holder) => qmp.execute("blockdev-del", { "node-name": holder })),
     ]);
     rmSync(socketPath, { force: true });
   }
@@ -130,11 +133,18 @@ async function startServer(
     await start();
   } catch (error) {
     if (!(error instanceof QmpError) || error.code !== "QMP_ERROR") throw error;
-    const exports = (await qmp.execute("query-block-exports")).filter(({ type }) => type === "nbd");
-    if (exports.some(({ id }) => !id.startsWith(EXPORT_PREFIX))) throw error;
+    // libvirt starts the server and its backup job in one step, and adds its exports in the next.
+    const isBackingUp = (await qmp.execute("query-jobs")).some(({ type }) => type === "backup");
+    if (isBackingUp || (await isServerTaken(qmp))) throw error;
     await qmp.execute("nbd-server-stop");
     await start();
   }
+}
+
+/** True if QEMU's NBD server has exports of another program. No bitmap can be read then. */
+export async function isServerTaken(qmp: QmpClient): Promise<boolean> {
+  const exports = await qmp.execute("query-block-exports");
+  return exports.some(({ type, id }) => type === "nbd" && !id.startsWith(EXPORT_PREFIX));
 }
 
 function startAt(qmp: QmpClient, path: string): Promise<unknown> {

@@ -18,11 +18,14 @@ import { BLOCK_SIZE_BYTES, type Generation } from "../../../../protocol/units.ts
 import type { BlockNodeInfo, TransactionAction } from "../../../hypervisors/qmp/commands.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { Harvest } from "../vbd-holder.ts";
-import { type ReadingOptions, readBitmaps } from "./bitmap-reader.ts";
+import { isServerTaken, type ReadingOptions, readBitmaps } from "./bitmap-reader.ts";
 
 const NAME = /^(sojourn-\d+-[0-9a-f]{16})-(\d+)$/;
 
 export type TrackerOptions = { nodes: readonly string[] } & ReadingOptions;
+
+/** A disk's dirty bitmaps, and the file or export that the guest uses now. */
+export type TrackedNode = Pick<BlockNodeInfo, "file" | "dirty-bitmaps">;
 
 export class DirtyTracker {
   /** Identifies the tracker in the disks' logs of written blocks. A new tracker always gets a new id. */
@@ -54,6 +57,8 @@ export class DirtyTracker {
    */
   async harvest(qmp: QmpClient): Promise<Harvest> {
     const before = await this.#find(qmp);
+    // Begin no bitmap while none can be read: each costs QEMU memory, and another program's backup may take hours.
+    if (await isServerTaken(qmp)) throw new Error("another program uses QEMU's NBD server");
     const next = Math.max(...before.flatMap(({ bitmaps }) => bitmaps.map(({ number }) => number))) + 1;
     const actions = before.flatMap(({ node, bitmaps }): TransactionAction[] => [
       addAction(node, `${this.id}-${next}`),
@@ -133,7 +138,7 @@ class TrackerGone extends Error {
 }
 
 /** The ids of all trackers that have a bitmap on any of the nodes. */
-export function trackersOf(nodes: readonly BlockNodeInfo[]): readonly string[] {
+export function trackersOf(nodes: readonly TrackedNode[]): readonly string[] {
   return [...new Set(nodes.flatMap((info) => bitmapsOf(info).map(({ id }) => id)))];
 }
 
@@ -147,7 +152,7 @@ export async function nodesOf(qmp: QmpClient, names: readonly string[]): Promise
   });
 }
 
-function bitmapsOf(info: BlockNodeInfo): OwnBitmap[] {
+function bitmapsOf(info: TrackedNode): OwnBitmap[] {
   return (info["dirty-bitmaps"] ?? []).flatMap(({ name = "", recording }) => {
     const match = NAME.exec(name);
     return match === null ? [] : [{ id: match[1]!, name, number: Number(match[2]), recording }];

@@ -1,36 +1,48 @@
 /**
- * Controls the disks of a VM that libvirt started: see `qmp/libvirt-disks.ts`. QEMU's dirty bitmaps are on libvirt's
+ * Controls the disks of a VM that libvirt started: see `qmp/libvirt-switch.ts`. QEMU's dirty bitmaps are on libvirt's
  * own block nodes, because those nodes see every write that does not go to our NBD server.
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import type { BlockdevOptions, BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
 import {
-  activate,
-  connectVbds,
+  allDisksOf,
+  type BlockGraph,
+  changedDisk,
   type FormatOptions,
   isInactive,
   type LibvirtDisk,
   libvirtDisks,
-  putUpperNodes,
-  qcow2NodesOf,
-  takeUpperNodes,
+  readGraph,
 } from "../../../hypervisors/qmp/libvirt-disks.ts";
-import { formatOptions, type Qcow2Nodes } from "../../../hypervisors/qmp/qcow2-nodes.ts";
-import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
+import { cancelJobs, refuseJobs, reserveJobId } from "../../../hypervisors/qmp/libvirt-jobs.ts";
+import { lockDisks, lockedNodes, lockOf, targetsOf } from "../../../hypervisors/qmp/libvirt-locks.ts";
+import {
+  activate,
+  closeDetached,
+  connectVbds,
+  optionsAbove,
+  ourNodes,
+  putUpperNodes,
+  refuseOtherFilters,
+  restoreGraph,
+} from "../../../hypervisors/qmp/libvirt-switch.ts";
+import { ignoreRefusal, type QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
+import { childNode, exportOptions, vbdNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
+import { refuseResized } from "../native-vbds.ts";
 import type { Harvest, VbdHolder } from "../vbd-holder.ts";
-import { DirtyTracker } from "./dirty-tracker.ts";
+import { DirtyTracker, type TrackerOptions } from "./dirty-tracker.ts";
+import { type Pivot, pivot } from "./pivot.ts";
 import { renewLength, withinVbds } from "./qcow2-storage.ts";
 import type { Holding } from "./qmp-attachment.ts";
-import { QmpHolder, type QmpHolderOptions } from "./qmp-holder.ts";
+import { isSettled, type QmpHolderOptions } from "./qmp-holder.ts";
 
-export type LibvirtHolderOptions = Omit<QmpHolderOptions, "nbdSocketPath" | "socketFolder"> & {
+export type LibvirtHolderOptions = Pick<QmpHolderOptions, "vbds" | "generation"> & {
   /**
    * `folder`: where this VM's QEMU may open and create sockets. `exports`: our NBD socket in that folder. Both change
    * whenever libvirt starts the VM.
    */
   sockets(): Promise<{ folder: string; exports: string }>;
-  /** Asks libvirt for the options of the running VM's qcow2 images. */
+  /** Asks libvirt for the options of the running VM's disks. */
   formats(): Promise<FormatOptions>;
 };
 
@@ -38,15 +50,20 @@ export function libvirtHolding(options: LibvirtHolderOptions): Holding {
   return {
     hold: (qmp) => new LibvirtHolder(qmp, options),
     look: async (qmp) => {
-      const disks = await libvirtDisks(qmp, options.vbds);
-      return disks.map((disk): BlockNodeInfo => ({ ...disk.node, file: usedFile(disk) }));
+      const graph = await readGraph(qmp, options.vbds);
+      // A guest that an earlier process has left on our exports waits for them, also if it has lost a disk since.
+      const disks = hasOurNodes(graph) ? graph.disks : allDisksOf(graph);
+      return options.vbds.map(({ name, exportName }) => {
+        const disk = disks.find((one) => one.name === name);
+        return disk === undefined ? { file: exportName } : { ...disk.node, file: disk.usedFile };
+      });
     },
   };
 }
 
-/** The `file` of the node that the guest uses: it shows whether the writes go to the disk's file or to our export. */
-function usedFile({ node, upper, isOnUpper, format }: LibvirtDisk): string {
-  return (format ?? (isOnUpper ? upper : undefined) ?? node).file;
+/** True if the graph is not as libvirt has built it. */
+function hasOurNodes({ nodes }: BlockGraph): boolean {
+  return lockedNodes(nodes).length > 0 || ourNodes(nodes).length > 0;
 }
 
 class LibvirtHolder implements VbdHolder {
@@ -58,67 +75,157 @@ class LibvirtHolder implements VbdHolder {
     this.#options = options;
   }
 
-  async isSettled(): Promise<boolean> {
-    return (await this.#upper()).isSettled();
+  isSettled(): Promise<boolean> {
+    return isSettled(this.#qmp);
   }
 
   async toExports(): Promise<void> {
-    const disks = await this.#disks();
+    const { vbds } = this.#options;
     const { exports: socketPath } = await this.#options.sockets();
-    if (disks.some(({ node, upper, format }) => upper === undefined && isInactive(format ?? node)))
-      return connectVbds(this.#qmp, this.#options.vbds, { socketPath, formats: await this.#formats() });
+    const formats = await this.#options.formats();
+    const graph = await this.#graph();
+    if (graph.disks.some(({ node, upper, format }) => upper === undefined && isInactive(format ?? node)))
+      return connectVbds(this.#qmp, vbds, { socketPath, formats });
     try {
-      await putUpperNodes(this.#qmp, disks);
-      await (await this.#upper(await this.#qcow2(disks))).toExports();
+      const disks = await this.#lockIdle(graph);
+      await putUpperNodes(this.#qmp, disks, formats);
+      await this.#connect(disks, formats);
     } catch (error) {
-      // Undo `putUpperNodes`. Ignore a failure of that: the guest also works with our nodes above libvirt's.
-      await this.#disks()
-        .then((now) => takeUpperNodes(this.#qmp, now, []))
-        .catch(() => undefined);
+      // Ignore a failure of this: the guest also works with our nodes above libvirt's, and the next harvest removes them.
+      await this.#undoUnlessOnExports(formats).catch(() => undefined);
       throw error;
     }
   }
 
-  async usesExports(): Promise<boolean> {
+  /** Locks the disks, and returns them as they are then. Throws if libvirt works on one, or has changed one. */
+  async #lockIdle(graph: BlockGraph): Promise<LibvirtDisk[]> {
     const { vbds } = this.#options;
-    return (await this.#disks()).some((disk, index) => usedFile(disk).includes(vbds[index]!.exportName));
+    const images = vbds.filter(({ isQcow2 }) => isQcow2).map(({ name }) => name);
+    // A lock could disturb the end of a job, so look first. Look again for a job that began just before the lock.
+    await refuseJobs(this.#qmp, images);
+    allDisksOf(graph);
+    await this.#lock(graph).finally(() => refuseJobs(this.#qmp, images));
+    refuseResized(vbds);
+    const now = await this.#graph();
+    const locked = lockedNodes(now.nodes);
+    for (const disk of now.disks) {
+      const vbd = vbds[disk.index]!;
+      // After `virsh blockresize`, an image needs more room than its export has.
+      const hasGrown = (disk.format?.image["virtual-size"] ?? 0) > vbd.sizeBytes;
+      if (hasGrown || targetsOf(disk).some((node) => !locked.includes(node["node-name"])))
+        throw changedDisk(vbd);
+      refuseOtherFilters(now, disk);
+    }
+    return allDisksOf(now);
+  }
+
+  async #lock({ disks, nodes }: Pick<BlockGraph, "disks" | "nodes">): Promise<void> {
+    const { folder } = await this.#options.sockets();
+    await lockDisks(this.#qmp, disks, { nodes, folder });
+  }
+
+  /** Gives each disk a new connection to its export. */
+  async #connect(disks: readonly LibvirtDisk[], formats: FormatOptions): Promise<void> {
+    const { exports: socketPath } = await this.#options.sockets();
+    const pivots = disks.map((disk): Pivot => {
+      const name = childNode(vbdNode(disk.index));
+      const { exportName } = this.#options.vbds[disk.index]!;
+      const child = exportOptions(name, { socketPath, exportName });
+      return { vbd: disk.index, reopened: optionsAbove(disk, name, formats), child };
+    });
+    await pivot(this.#qmp, pivots);
+  }
+
+  async #undoUnlessOnExports(formats: FormatOptions): Promise<void> {
+    const graph = await this.#graph();
+    if (hasOurNodes(graph) && !graph.disks.some(({ isOnExport }) => isOnExport))
+      await restoreGraph(this.#qmp, graph, formats);
+  }
+
+  async usesExports(): Promise<boolean> {
+    return hasOurNodes(await this.#graph());
+  }
+
+  async guardExports(): Promise<void> {
+    const { disks: all, nodes } = await this.#withoutDetached();
+    const disks = all.filter(({ isOnExport }) => isOnExport);
+    // Ignore a refusal: a job runs already. Version 0.4.0 has left its guests on the exports without locks.
+    await this.#lock({ disks, nodes }).catch(ignoreRefusal);
+    // A job on a raw disk does not see the guest's writes, so it must not succeed.
+    await cancelJobs(
+      this.#qmp,
+      disks.filter(({ format }) => format === undefined),
+    );
+  }
+
+  async bypass(): Promise<Error | undefined> {
+    const { disks } = await this.#graph();
+    const exported = disks.filter(({ isOnExport }) => isOnExport).map(({ name }) => name);
+    const other = this.#options.vbds.find(({ name }) => !exported.includes(name));
+    return other && changedDisk(other);
+  }
+
+  async excludeJobs(): Promise<void> {
+    try {
+      for (const disk of await this.#disks()) await reserveJobId(this.#qmp, "backup", disk);
+    } finally {
+      await refuseJobs(this.#qmp);
+    }
   }
 
   async toNative(): Promise<void> {
-    const disks = await this.#disks();
-    await activate(this.#qmp, disks);
-    const formats: BlockdevOptions[] = [];
-    for (const [index, nodes] of (await this.#qcow2(disks)).entries()) {
-      const vbd = this.#options.vbds[index]!;
-      if (nodes === undefined || !disks[index]!.format!.file.includes(vbd.exportName)) continue;
-      await renewLength(this.#qmp, nodes.storage, vbd);
-      formats.push(formatOptions(nodes, nodes.storage));
+    const formats = await this.#options.formats();
+    const graph = await this.#withoutDetached();
+    // Version 0.4.0 has let libvirt change a disk that was on its export. The guest needs that export until it ends.
+    const stuck = graph.lost.find(({ exportName }) =>
+      graph.nodes.some(({ file }) => file.includes(exportName)),
+    );
+    if (stuck !== undefined) throw changedDisk(stuck);
+    await activate(this.#qmp, graph.disks);
+    for (const { format, isOnExport, node, index } of graph.disks) {
+      if (format !== undefined && isOnExport)
+        await renewLength(this.#qmp, node["node-name"], this.#options.vbds[index]!);
     }
-    await takeUpperNodes(this.#qmp, disks, formats);
+    await restoreGraph(this.#qmp, graph, formats);
+  }
+
+  /** Closes the disks that libvirt has detached, and returns the graph without them. */
+  async #withoutDetached(): Promise<BlockGraph> {
+    const graph = await this.#graph();
+    if (graph.lost.length === 0 && graph.disks.every(({ isOnExport }) => isOnExport)) return graph;
+    await closeDetached(this.#qmp, graph);
+    return this.#graph();
   }
 
   async isSmaller(): Promise<boolean> {
-    return this.#smaller(await this.#disks()).length > 0;
+    return this.#smaller((await this.#graph()).disks).length > 0;
   }
 
   async grow(): Promise<void> {
-    const { vbds } = this.#options;
-    const disks = await this.#disks();
+    const { disks } = await this.#graph();
     const smaller = this.#smaller(disks);
-    const isOutdated = (disk: LibvirtDisk, index: number): boolean =>
-      usedFile(disk).includes(vbds[index]!.exportName) &&
-      (disk.format !== undefined || smaller.some((each) => each.disk === disk));
+    const outdated = disks.filter(
+      (disk) => disk.isOnExport && (disk.format !== undefined || smaller.some((each) => each.disk === disk)),
+    );
     // An NBD connection keeps the size that the export had when it was opened, so let QEMU connect again.
-    if (disks.some(isOutdated)) await (await this.#upper(await this.#qcow2(disks))).toExports();
+    if (outdated.length > 0) await this.#connect(outdated, await this.#options.formats());
     for (const { disk, node, size } of smaller) {
       if (node === disk.node["node-name"]) await activate(this.#qmp, [disk]);
-      await this.#qmp.execute("block_resize", { "node-name": node, size });
+      await this.#resize(node, size);
     }
   }
 
   async resizeImage(vbd: number, size: number): Promise<void> {
     const { format } = (await this.#disks())[vbd]!;
-    await this.#qmp.execute("block_resize", { "node-name": format!["node-name"], size });
+    await this.#resize(format!["node-name"], size);
+  }
+
+  async #resize(node: string, size: number): Promise<void> {
+    const resize = (): Promise<unknown> => this.#qmp.execute("block_resize", { "node-name": node, size });
+    if (!lockedNodes((await this.#graph()).nodes).includes(node)) return void (await resize());
+    // Our lock refuses our own command too.
+    await this.#qmp.execute("blockdev-del", { "node-name": lockOf(node) });
+    await resize().finally(() => this.guardExports());
   }
 
   /**
@@ -126,21 +233,23 @@ class LibvirtHolder implements VbdHolder {
    * before ours, because it has the dirty bitmaps.
    */
   #smaller(disks: readonly LibvirtDisk[]): { disk: LibvirtDisk; node: string; size: number }[] {
-    return disks.flatMap((disk, index) => {
-      const { sizeBytes: size, isQcow2 } = this.#options.vbds[index]!;
+    return disks.flatMap((disk) => {
+      const { sizeBytes: size, isQcow2 } = this.#options.vbds[disk.index]!;
       const nodes = isQcow2 ? [] : [disk.node, ...(disk.upper ? [disk.upper] : [])];
       const smaller = nodes.filter(({ image }) => image["virtual-size"] < size);
       return smaller.map((info) => ({ disk, node: info["node-name"]!, size }));
     });
   }
 
+  /** Leaves lost disks out, so that the others can leave our exports. Such a tracker never counts as tracking. */
   async track(): Promise<string> {
-    const { generation } = this.#options;
-    return (await DirtyTracker.begin(this.#qmp, generation, await this.#trackerOptions())).id;
+    const options = await this.#trackerOptions((await this.#graph()).disks);
+    return (await DirtyTracker.begin(this.#qmp, this.#options.generation, options)).id;
   }
 
   async isTracking(tracker: string): Promise<boolean> {
-    return (await this.#tracker(tracker)).isRecording(this.#qmp);
+    const { disks, lost } = await this.#graph();
+    return lost.length === 0 && (await this.#tracker(tracker, disks)).isRecording(this.#qmp);
   }
 
   async written(tracker: string): Promise<readonly BlockBitmap[]> {
@@ -153,39 +262,24 @@ class LibvirtHolder implements VbdHolder {
   }
 
   async forget(tracker: string): Promise<void> {
-    await (await this.#tracker(tracker)).drop(this.#qmp);
+    await (await this.#tracker(tracker, (await this.#graph()).disks)).drop(this.#qmp);
   }
 
-  /** Returns a holder for the nodes that we have put above libvirt's, and for the format nodes in `qcow2`. */
-  async #upper(qcow2: readonly (Qcow2Nodes | undefined)[] = []): Promise<QmpHolder> {
-    const { folder, exports } = await this.#options.sockets();
-    return new QmpHolder(this.#qmp, {
-      ...this.#options,
-      qcow2,
-      nbdSocketPath: exports,
-      socketFolder: folder,
-    });
+  #graph(): Promise<BlockGraph> {
+    return readGraph(this.#qmp, this.#options.vbds);
   }
 
   #disks(): Promise<LibvirtDisk[]> {
     return libvirtDisks(this.#qmp, this.#options.vbds);
   }
 
-  async #qcow2(disks: readonly LibvirtDisk[]): Promise<(Qcow2Nodes | undefined)[]> {
-    return qcow2NodesOf(disks, this.#options.vbds, await this.#formats());
+  /** Without `disks`, throws if a disk is lost. */
+  async #tracker(id: string, disks?: readonly LibvirtDisk[]): Promise<DirtyTracker> {
+    return new DirtyTracker(id, await this.#trackerOptions(disks ?? (await this.#disks())));
   }
 
-  async #formats(): Promise<FormatOptions> {
-    const { vbds, formats } = this.#options;
-    return vbds.some(({ isQcow2 }) => isQcow2) ? formats() : new Map();
-  }
-
-  async #tracker(id: string): Promise<DirtyTracker> {
-    return new DirtyTracker(id, await this.#trackerOptions());
-  }
-
-  async #trackerOptions(): Promise<{ nodes: readonly string[]; socketFolder: string }> {
+  async #trackerOptions(disks: readonly LibvirtDisk[]): Promise<TrackerOptions> {
     const { folder } = await this.#options.sockets();
-    return { nodes: (await this.#disks()).map(({ node }) => node["node-name"]), socketFolder: folder };
+    return { nodes: disks.map(({ node }) => node["node-name"]), socketFolder: folder };
   }
 }

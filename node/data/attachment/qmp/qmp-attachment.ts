@@ -5,7 +5,6 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import type { BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
 import { QmpError } from "../../../hypervisors/qmp/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../../../hypervisors/qmp/qmp-connections.ts";
@@ -14,7 +13,7 @@ import { NbdAttachment } from "../nbd-attachment.ts";
 import type { VbdHolder } from "../vbd-holder.ts";
 import type { WindowedOptions } from "../windowed-attachment.ts";
 import { WindowedAttachment } from "../windowed-attachment.ts";
-import { trackersOf } from "./dirty-tracker.ts";
+import { type TrackedNode, trackersOf } from "./dirty-tracker.ts";
 import { lookAtNodes, QmpHolder } from "./qmp-holder.ts";
 
 export type QmpAttachmentOptions = WindowedOptions & {
@@ -33,7 +32,7 @@ export type QmpAttachmentOptions = WindowedOptions & {
 
 export type Holding = {
   /** Per disk: the block node with our dirty bitmaps. Its `file` is the file or export that the guest uses now. */
-  look(qmp: QmpClient): Promise<readonly BlockNodeInfo[]>;
+  look(qmp: QmpClient): Promise<readonly TrackedNode[]>;
   hold(qmp: QmpClient): VbdHolder;
 };
 
@@ -87,6 +86,23 @@ export class QmpAttachment extends WindowedAttachment {
     return this.isNative ? "qmp, native" : `qmp, in a window${this.obstacle}`;
   }
 
+  override async endWindow(): Promise<void> {
+    // A VM that has just arrived stays on our exports while blocks are missing. Watch what libvirt does to its disks.
+    if (this.#options.holding !== undefined) this.later(async () => void (await this.connect()));
+    await super.endWindow();
+  }
+
+  async reserveForMigration(): Promise<void> {
+    if (this.#options.holding === undefined) return;
+    await this.exclusive(async () => (await this.connect())?.excludeJobs?.());
+    await this.refuseBypass();
+  }
+
+  protected override async refuseBypass(): Promise<void> {
+    const bypass = this.#lease && (await this.#holder(this.#lease).bypass?.());
+    if (bypass !== undefined) throw bypass;
+  }
+
   protected async connect(): Promise<VbdHolder | undefined> {
     if (this.#lease !== undefined && !this.#lease.client.isClosed) return this.#holder(this.#lease);
     const lease = await acquire(this.#options);
@@ -123,7 +139,7 @@ export class QmpAttachment extends WindowedAttachment {
    * must exist already, and keeps the connection. If it rejects, nothing has changed. Returns false if the guest has
    * not been resumed yet after its migration: its disks may be placeholders, which the hypervisor code replaces.
    */
-  async #takeOver(lease: QmpLease, nodes: readonly BlockNodeInfo[]): Promise<boolean> {
+  async #takeOver(lease: QmpLease, nodes: readonly TrackedNode[]): Promise<boolean> {
     const window = this.window();
     const holder = this.#holder(lease);
     const children = nodes.map(({ file }) => file);
@@ -139,7 +155,7 @@ export class QmpAttachment extends WindowedAttachment {
       // sees them.
       await holder.grow?.();
       await holder.toExports();
-    }
+    } else await holder.guardExports?.();
     this.#watch(lease);
     // Remove the trackers that no disk's log names. Keep the others: the blocks that they have recorded must still be
     // added to the logs.
@@ -155,6 +171,7 @@ export class QmpAttachment extends WindowedAttachment {
       // The guest has shut down, so QEMU may end next and lose its record of the guest's writes. Move the disks to
       // our exports now, which saves the record.
       if (event === "SHUTDOWN") this.later(() => this.openWindow());
+      if (event === "DEVICE_DELETED") this.later(async () => this.#holder(lease).guardExports?.());
     });
     client.onLoss(() => {
       lease.release();
@@ -241,7 +258,7 @@ function holdingOf(options: QmpAttachmentOptions): Holding {
 function nodesBehind(
   lease: QmpLease | undefined,
   options: QmpAttachmentOptions,
-): Promise<readonly BlockNodeInfo[]> {
+): Promise<readonly TrackedNode[]> {
   const isNew = lease === undefined || options.held === true;
   const queried = isNew ? Promise.resolve([]) : holdingOf(options).look(lease.client);
   queried.catch(() => undefined);

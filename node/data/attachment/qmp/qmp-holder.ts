@@ -30,8 +30,6 @@ export type QmpHolderOptions = {
   vbds: readonly NbdVbd[];
   /** The names of the disks' block nodes in QEMU, if they are not `vbd0`, `vbd1` and so on. */
   nodes?: readonly string[];
-  /** Per disk: its block nodes if it is a qcow2 image. Only for a QEMU that another program started. */
-  qcow2?: readonly (Qcow2Nodes | undefined)[];
   generation: Generation;
   /** The socket on which QEMU reaches our exports. */
   nbdSocketPath: string;
@@ -51,6 +49,10 @@ export type QmpHolderOptions = {
 
 /** QEMU's run states without a migration in progress. Only then may the guest's disks be switched. */
 const SETTLED = ["running", "paused", "prelaunch", "suspended", "io-error", "debug"];
+
+export async function isSettled(qmp: QmpClient): Promise<boolean> {
+  return SETTLED.includes((await qmp.execute("query-status")).status);
+}
 
 function upperNodes({ vbds, nodes }: Pick<QmpHolderOptions, "vbds" | "nodes">): readonly string[] {
   return nodes ?? vbds.map((_, index) => vbdNode(index));
@@ -80,13 +82,13 @@ export class QmpHolder implements VbdHolder {
     this.#qmp = qmp;
     this.#options = options;
     this.#nodes = upperNodes(options);
-    this.#qcow2 =
-      options.qcow2 ??
-      options.vbds.map(({ isQcow2, layer }, vbd) => isQcow2 && ownQcow2Nodes(vbd, layer !== undefined));
+    this.#qcow2 = options.vbds.map(
+      ({ isQcow2, layer }, vbd) => isQcow2 && ownQcow2Nodes(vbd, layer !== undefined),
+    );
   }
 
   async isSettled(): Promise<boolean> {
-    if (!SETTLED.includes((await this.#qmp.execute("query-status")).status)) return false;
+    if (!(await isSettled(this.#qmp))) return false;
     return !(await this.#isUnopened());
   }
 

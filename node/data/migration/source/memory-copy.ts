@@ -7,6 +7,7 @@ import { messageOf, toError } from "../../../../protocol/errors.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import { type PauseRules, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import type { SourceState } from "../../../../protocol/source.ts";
+import { unpacked } from "../../../../protocol/travelling-state.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
@@ -259,8 +260,14 @@ export class MemoryCopy {
   async #beginStream(): Promise<OutgoingMemory> {
     const { context, deps } = this.#run;
     if (deps.isOff) return NoMemory.begin(deps.resting);
+    await Promise.all([this.#refuseLateChanges(), deps.attachment.reserveForMigration?.()]);
     const memory = await deps.hypervisor.migrateOut(context.domain.id);
     return deps.openingBlocks === undefined ? memory : new HeldTail(memory);
+  }
+
+  async #refuseLateChanges(): Promise<void> {
+    const { context, deps } = this.#run;
+    await deps.hypervisor.manager?.refuseLateChanges(unpacked(context.domain).domain.config);
   }
 
   /** Opens the connection for the memory, and sends the stream from `offset` on. */
@@ -334,7 +341,7 @@ export class MemoryCopy {
       const flushed = Promise.race([this.#flushAhead.once(), wait(FLUSH_PATIENCE_MS, stopping)]);
       // A busy guest does not let the link drain, and would only write more meanwhile.
       const drained = stream?.judge.isUrgent ? undefined : stream?.relay.narrow(stopping);
-      await Promise.all([drained, flushed, deps.lendLease?.()]);
+      await Promise.all([drained, flushed, deps.lendLease?.(), this.#refuseLateChanges()]);
       if (!isWanted() || stream === undefined) return undefined;
       await untilAborted(stream.judge.beforeFreeze(), stopping);
       if (!isWanted()) return undefined;

@@ -257,6 +257,7 @@ export class SourceDriver {
 
   async #startTracking(attempt: number): Promise<void> {
     await this.#deps.attachment.beginWindow();
+    await this.#deps.attachment.reserveForMigration?.();
     const tracked = this.#deps.attachment.startRounds();
     const atMs = this.#deps.clock.nowMs();
     const since = await this.protection.sincePoint();

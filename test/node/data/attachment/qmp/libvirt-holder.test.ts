@@ -3,7 +3,8 @@
 import { truncateSync } from "node:fs";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { libvirtHolding } from "../../../../../node/data/attachment/qmp/libvirt-holder.ts";
-import { QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
+import { type Holding, QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
+import { unlockDisks } from "../../../../../node/hypervisors/qmp/libvirt-locks.ts";
 import type { QmpClient } from "../../../../../node/hypervisors/qmp/qmp-client.ts";
 import { nativeOptions } from "../../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { blockCountOf } from "../../../../../protocol/units.ts";
@@ -15,17 +16,25 @@ import { QemuStage } from "./qemu-stage.ts";
 describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
   let stage: QemuStage;
   let attachment: QmpAttachment;
+  let holding: Holding;
 
   beforeEach(async () => {
     stage = new QemuStage();
     await stage.folder.begin();
     const options = stage.options();
     const sockets = async () => ({ folder: options.socketFolder, exports: options.nbdSocketPath });
-    const holding = libvirtHolding({ ...options, sockets, formats: async () => new Map() });
-    const args = options.vbds.flatMap(({ path }, index) => {
+    holding = libvirtHolding({ ...options, sockets, formats: async () => new Map() });
+    const args = options.vbds.flatMap(({ name, path }, index) => {
       const node = `libvirt-${index + 1}-storage`;
       const blockdev = JSON.stringify(nativeOptions(node, { path, isDevice: false }));
-      return ["-blockdev", blockdev, "-device", `virtio-blk-pci,id=vbd${index}-device,drive=${node}`];
+      const device = `virtio-blk-pci,id=vbd${index}-device`;
+      if (index === 0) return ["-blockdev", blockdev, "-device", `${device},drive=${node}`];
+      // The second disk has `copy_on_read='on'`, and a format node as in libvirt 9.0.
+      return [
+        ...["-blockdev", blockdev, "-blockdev", `raw,node-name=libvirt-2-format,file=${node}`],
+        ...["-blockdev", `copy-on-read,node-name=libvirt-CoR-${name},file=libvirt-2-format`],
+        ...["-device", `${device},drive=libvirt-CoR-${name}`],
+      ];
     });
     stage.qemu = await stage.qemus.start(args, { qmpPath: stage.qmpPath });
     attachment = await QmpAttachment.open({ ...options, holding });
@@ -55,6 +64,103 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     await attachment.beginWindow();
     return attachment.written().map((blocks) => [...blocks]);
   }
+
+  async function nodesAndJobs(): Promise<unknown[]> {
+    const client = await qmp();
+    const nodes = await client.execute("query-named-block-nodes", { flat: true });
+    return [
+      nodes.map((node) => node["node-name"]).sort(),
+      await devices(),
+      await client.execute("query-jobs"),
+    ];
+  }
+
+  /** Starts a job that runs until it is cancelled, and names it as libvirt does. */
+  async function startJob(kind: "copy" | "backup", vbd: number, device: string): Promise<void> {
+    const client = await qmp();
+    await client.execute("blockdev-add", { driver: "null-co", "node-name": "target", size: VBD_BYTES });
+    const job = { "job-id": `${kind}-${stage.folder.vbds[vbd]!.name}-${device}`, device, target: "target" };
+    try {
+      await client.execute(kind === "copy" ? "blockdev-mirror" : "blockdev-backup", { ...job, sync: "none" });
+    } catch (error) {
+      await client.execute("blockdev-del", { "node-name": "target" });
+      throw error;
+    }
+  }
+
+  async function expectLocked(): Promise<void> {
+    const filter = `libvirt-CoR-${stage.folder.vbds[1]!.name}`;
+    await expect(startJob("copy", 0, "libvirt-1-storage")).rejects.toThrow(/root block node|sojourn-lock/);
+    await expect(startJob("copy", 1, filter)).rejects.toThrow(/root block node|sojourn-lock/);
+    for (const [vbd, node] of ["libvirt-1-storage", "libvirt-2-format"].entries()) {
+      await expect(startJob("backup", vbd, node)).rejects.toThrow("already in use");
+      const resized = (await qmp()).execute("block_resize", { "node-name": node, size: 4 * VBD_BYTES });
+      await expect(resized).rejects.toThrow(/in use|sojourn-lock/);
+    }
+  }
+
+  test("has its nodes locked while it uses the exports, and gets them back as they were", async () => {
+    const before = await nodesAndJobs();
+    await attachment.points.begin();
+    await expectLocked();
+    await attachment.points.end();
+    expect(await nodesAndJobs()).toEqual(before);
+  });
+
+  test.each(["copy", "backup"] as const)("stays on its files while libvirt's %s job runs", async (kind) => {
+    await startJob(kind, 0, "libvirt-1-storage");
+    await expect(attachment.points.begin()).rejects.toMatchObject({ code: "VBD_BUSY" });
+    expect(JSON.stringify(await nodesAndJobs())).not.toMatch(/sojourn|vbd\d/);
+  });
+
+  test("stays on its files if a job begins just before the lock", async () => {
+    const client = await qmp();
+    const execute = client.execute.bind(client);
+    const spy = vi.spyOn(client, "execute").mockImplementation(async (...request) => {
+      if (request[0] !== "blockdev-add") return execute(...request);
+      spy.mockRestore();
+      await startJob("copy", 0, "libvirt-1-storage");
+      return execute(...request);
+    });
+    await expect(attachment.points.begin()).rejects.toMatchObject({ code: "VBD_BUSY" });
+    expect(JSON.stringify(await nodesAndJobs())).not.toMatch(/sojourn|vbd\d/);
+  });
+
+  test("loses a job that began while version 0.4.0 had left it on the exports, without locks", async () => {
+    await attachment.beginWindow();
+    const client = await qmp();
+    await unlockDisks(client, await client.execute("query-named-block-nodes", { flat: true }));
+    await startJob("copy", 0, "libvirt-1-storage");
+    attachment = await stage.restartDaemon({ holding });
+    await attachment.endWindow();
+    expect(attachment.isNative).toBe(true);
+    expect(JSON.stringify(await nodesAndJobs())).not.toMatch(/sojourn|vbd\d|mirror/);
+  });
+
+  test("gives no snapshot, and counts every block as written, once a disk has left its export", async () => {
+    await attachment.points.begin();
+    const drive = { path: "/machine/peripheral/vbd0-device", property: "drive", value: "libvirt-1-storage" };
+    await (await qmp()).execute("qom-set", drive);
+    const aside = (vbd: number) => ({ file: `${stage.qemus.path}/aside-${vbd}`, mayAdd: () => true });
+    const cut = attachment.points.cut(() => attachment.written(), aside);
+    await expect(cut).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
+    await attachment.points.end();
+    expect((await writtenBlocks())[0]).toHaveLength(blockCountOf(VBD_BYTES));
+  });
+
+  test("gets its nodes back wherever the daemon is killed in a point", async () => {
+    const before = await nodesAndJobs();
+    for (let commands = 1; ; commands++) {
+      const died = stage.dieAfter(commands, { countsQueries: false }).then(() => true);
+      const point = attachment.points.begin().then(() => attachment.points.end());
+      if (!(await Promise.race([died, point]))) break;
+      attachment = await stage.restartDaemon({ holding });
+      await attachment.endWindow();
+      await attachment.harvest();
+      expect(await nodesAndJobs(), `killed at command ${commands}`).toEqual(before);
+    }
+    void stage.dieAfter(Infinity);
+  });
 
   test("gets its disks back if the connection breaks just when QEMU has moved it to the exports", async () => {
     await stage.io(0, "write -P 1 0 4096");
@@ -94,6 +200,8 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     truncateSync(stage.folder.vbds[0]!.path, sizes[0]);
     await attachment.grow(sizes);
     expect((await devices()).map(({ bytes }) => bytes)).toEqual(sizes);
+    if (way === "the exports")
+      await expect(startJob("copy", 0, "libvirt-1-storage")).rejects.toThrow(/root block node|sojourn-lock/);
     await attachment.endWindow();
     expect((await devices())[0]).toEqual({ node: "libvirt-1-storage", bytes: sizes[0] });
     await stage.beginGeneration();

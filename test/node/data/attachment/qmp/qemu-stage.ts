@@ -70,7 +70,7 @@ export class QemuStage {
    * Imitates a restart of the daemon. The old attachment loses its connections and can do nothing more, as if its
    * process had been killed.
    */
-  async restartDaemon(): Promise<QmpAttachment> {
+  async restartDaemon(more: Partial<QmpAttachmentOptions> = {}): Promise<QmpAttachment> {
     this.#life.isDead = true;
     this.#life = newLife();
     const before = this.connections;
@@ -81,7 +81,7 @@ export class QemuStage {
       () => undefined,
     );
     await this.folder.restart();
-    return QmpAttachment.open(this.options());
+    return QmpAttachment.open({ ...this.options(), ...more });
   }
 
   /**
@@ -96,7 +96,8 @@ export class QemuStage {
    * Kills the daemon when it sends its command number `commands` to QEMU. This applies to the present daemon or to
    * the next one.
    */
-  dieAfter(commands: number): Promise<void> {
+  dieAfter(commands: number, { countsQueries = true } = {}): Promise<void> {
+    this.#life.countsQueries = countsQueries;
     this.#life.commandsLeft = commands;
     return this.#life.died.promise;
   }
@@ -110,7 +111,8 @@ export class QemuStage {
         const lease = life.isDead ? await never : await connections.acquire(path);
         const execute = (...request: Parameters<QmpClient["execute"]>): Promise<unknown> => {
           if (life.isDead) return never;
-          if (--life.commandsLeft > 0) return lease.client.execute(...request);
+          const counts = life.countsQueries || !request[0].startsWith("query-");
+          if (!counts || --life.commandsLeft > 0) return lease.client.execute(...request);
           life.isDead = true;
           life.died.resolve();
           return never;
@@ -153,10 +155,15 @@ export class QemuStage {
   }
 }
 
-type Life = { isDead: boolean; commandsLeft: number; died: PromiseWithResolvers<void> };
+type Life = {
+  isDead: boolean;
+  commandsLeft: number;
+  countsQueries: boolean;
+  died: PromiseWithResolvers<void>;
+};
 
 function newLife(): Life {
-  return { isDead: false, commandsLeft: Infinity, died: Promise.withResolvers() };
+  return { isDead: false, commandsLeft: Infinity, countsQueries: true, died: Promise.withResolvers() };
 }
 
 export function qemuGuest(stage: QemuStage): Guest {

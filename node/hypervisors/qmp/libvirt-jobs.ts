@@ -1,0 +1,92 @@
+/** libvirt's block jobs, as QEMU lists them. libvirt names each KIND-DISK-NODE, such as `copy-vda-libvirt-1-format`. */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { toType } from "../../../protocol/command-text.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { JobInfo } from "./commands.ts";
+import type { LibvirtDisk } from "./libvirt-disks.ts";
+import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
+
+/** By QEMU's type of a job: the command of `virsh` that starts it. */
+const COMMANDS: Readonly<Record<string, string>> = {
+  mirror: "blockcopy",
+  commit: "blockcommit",
+  stream: "blockpull",
+  backup: "backup-begin",
+};
+const POLL_MS = 20;
+
+/**
+ * Throws VBD_BUSY if a block job runs. Backups of the disks named in `backedUp` are allowed, unless they occupy QEMU's
+ * one NBD server, through which we read the dirty bitmaps.
+ */
+export async function refuseJobs(qmp: QmpClient, backedUp: readonly string[] = []): Promise<void> {
+  const jobs = await blockJobs(qmp);
+  if (jobs.length === 0) return;
+  const isServing = (await qmp.execute("query-block-exports")).length > 0;
+  const job = jobs.find((one) => isServing || one.type !== "backup" || !backedUp.includes(diskOf(one)));
+  if (job === undefined) return;
+  const { name = "VM" } = await qmp.execute("query-name");
+  const disk = diskOf(job);
+  const abort =
+    job.type === "backup"
+      ? toType`virsh domjobabort ${name}`
+      : toType`virsh blockjob ${name} ${disk} --abort`;
+  throw new NodeError("VBD_BUSY", {
+    vbd: `the disk ${disk} of ${name}`,
+    holder: `a job of libvirt (${COMMANDS[job.type]})`,
+    remedy: `try again when the job has ended; ${abort} cancels it`,
+  });
+}
+
+/** Cancels the jobs of these disks, and waits for their end. libvirt reports them as failed. */
+export async function cancelJobs(qmp: QmpClient, disks: readonly LibvirtDisk[]): Promise<void> {
+  const isLeft = (job: JobInfo): boolean =>
+    job.status !== "concluded" && disks.some(({ name }) => name === diskOf(job));
+  for (;;) {
+    const jobs = (await blockJobs(qmp)).filter(isLeft);
+    if (jobs.length === 0) return;
+    for (const { id } of jobs) await qmp.execute("job-cancel", { id }).catch(ignoreRefusal);
+    await pause(POLL_MS);
+  }
+}
+
+/**
+ * Takes the id that libvirt would give this job, so that QEMU refuses to start it. Our job fails at once, because its
+ * node does not exist, and QEMU keeps the id until `releaseJobIds`. Throws QMP_ERROR if libvirt's job runs already.
+ */
+export async function reserveJobId(
+  qmp: QmpClient,
+  kind: "backup" | "pull",
+  { name, format, node }: LibvirtDisk,
+): Promise<void> {
+  const id = `${kind}-${name}-${(format ?? node)["node-name"]}`;
+  try {
+    const options = { driver: "qcow2", file: "sojourn-lock", size: 0 };
+    await qmp.execute("blockdev-create", { "job-id": id, options });
+  } catch (error) {
+    if (!(await qmp.execute("query-jobs")).some((job) => job.id === id && isReservation(job))) throw error;
+  }
+}
+
+export async function releaseJobIds(qmp: QmpClient): Promise<void> {
+  for (;;) {
+    const jobs = (await qmp.execute("query-jobs")).filter(isReservation);
+    const ended = jobs.filter(({ status }) => status === "concluded");
+    for (const { id } of ended) await qmp.execute("job-dismiss", { id }).catch(ignoreRefusal);
+    if (ended.length === jobs.length) return;
+    await pause(POLL_MS);
+  }
+}
+
+async function blockJobs(qmp: QmpClient): Promise<JobInfo[]> {
+  return (await qmp.execute("query-jobs")).filter(({ type }) => type in COMMANDS);
+}
+
+function isReservation({ id, type }: JobInfo): boolean {
+  return type === "create" && /^(backup|pull)-/.test(id);
+}
+
+function diskOf({ id }: JobInfo): string {
+  return /^\w+-(\w+)-libvirt-/.exec(id)?.[1] ?? "DISK";
+}

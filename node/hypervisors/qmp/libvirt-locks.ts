@@ -1,0 +1,99 @@
+/**
+ * Keeps libvirt from changing a disk's block nodes while the guest's I/O goes through our exports. QEMU itself refuses
+ * the commands, so no command can slip through, and the locks hold while the daemon is down.
+ *
+ * - An empty qcow2 image names libvirt's node as its backing file. QEMU does not copy, commit, resize or snapshot a
+ *   node that is a backing file. No I/O goes through that image.
+ * - QEMU does allow backup and stream jobs there. So an ended job of ours takes the id that libvirt would give its own.
+ */
+
+import { closeSync, fchmodSync, lstatSync, openSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import type { BlockNodeInfo } from "./commands.ts";
+import { isInactive, type LibvirtDisk, type NamedNode } from "./libvirt-disks.ts";
+import { releaseJobIds, reserveJobId } from "./libvirt-jobs.ts";
+import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
+
+/** Users read this in the errors of `virsh`. A node's name has at most 31 characters. */
+const PREFIX = "sojourn-lock-";
+const CLUSTER_BITS = 9;
+
+/** Locks the disks, as far as they are not locked yet. `folder`: where this VM's QEMU may open files. */
+export async function lockDisks(
+  qmp: QmpClient,
+  disks: readonly LibvirtDisk[],
+  { nodes, folder }: { nodes: readonly BlockNodeInfo[]; folder: string },
+): Promise<void> {
+  const locked = lockedNodes(nodes);
+  const unlocked = disks.flatMap(targetsOf).filter((node) => !locked.includes(node["node-name"]));
+  for (const node of unlocked) {
+    await qmp.execute("blockdev-add", {
+      driver: "qcow2",
+      "node-name": lockOf(node["node-name"]),
+      "read-only": true,
+      // libvirt's AppArmor profile allows no file locks in that folder.
+      file: { driver: "file", filename: emptyImageIn(folder), locking: "off" },
+      backing: node["node-name"],
+      // QEMU allows no active node above an inactive one.
+      ...(isInactive(node) && { active: false }),
+    });
+  }
+  for (const disk of disks) {
+    // libvirt's backup of a raw disk would not see the guest's writes. That of a qcow2 image does.
+    if (disk.format === undefined) await reserveJobId(qmp, "backup", disk);
+    if (disk.backing !== undefined) await reserveJobId(qmp, "pull", disk);
+  }
+}
+
+/** Removes all locks, also those of an earlier process. The nodes go last, because they show that something is left. */
+export async function unlockDisks(qmp: QmpClient, nodes: readonly BlockNodeInfo[]): Promise<void> {
+  await releaseJobIds(qmp);
+  for (const name of lockedNodes(nodes))
+    await qmp.execute("blockdev-del", { "node-name": lockOf(name) }).catch(ignoreRefusal);
+}
+
+/** Returns the names of libvirt's nodes that are locked. */
+export function lockedNodes(nodes: readonly BlockNodeInfo[]): string[] {
+  return nodes.flatMap(({ "node-name": name = "" }) =>
+    name.startsWith(PREFIX) ? [name.replace(PREFIX, "libvirt-")] : [],
+  );
+}
+
+/** Returns the name of the node that locks this node of libvirt. */
+export function lockOf(node: string): string {
+  return node.replace("libvirt-", PREFIX);
+}
+
+/** Returns the nodes that libvirt names in its commands for this disk, from the top down. */
+export function targetsOf({ filter, format, node }: LibvirtDisk): NamedNode[] {
+  return [...(filter === undefined ? [] : [filter]), format ?? node];
+}
+
+/** Returns the path of an empty qcow2 image, and creates it if needed. libvirt deletes the folder when the VM ends. */
+function emptyImageIn(folder: string): string {
+  const path = join(folder, "sojourn-lock");
+  const image = emptyImage();
+  if (lstatSync(path, { throwIfNoEntry: false })?.size === image.length) return path;
+  // The folder belongs to QEMU's user, so never write through a name that exists: it may be a link.
+  rmSync(path, { force: true });
+  const fd = openSync(path, "wx");
+  try {
+    fchmodSync(fd, 0o444);
+    writeFileSync(fd, image);
+  } finally {
+    closeSync(fd);
+  }
+  return path;
+}
+
+/** A header of version 2 for a disk of no bytes, and an empty refcount table. QEMU needs no more to open it read-only. */
+function emptyImage(): Buffer {
+  const clusterBytes = 1 << CLUSTER_BITS;
+  const image = Buffer.alloc(2 * clusterBytes);
+  image.write("QFI\xfb", "latin1");
+  image.writeUInt32BE(2, 4);
+  image.writeUInt32BE(CLUSTER_BITS, 20);
+  image.writeBigUInt64BE(BigInt(clusterBytes), 48);
+  image.writeUInt32BE(1, 56);
+  return image;
+}

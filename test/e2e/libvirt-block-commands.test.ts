@@ -1,0 +1,284 @@
+/** Each block command of `virsh` works rightly or fails cleanly while Sojourn copies a VM's disks, and the other way round. */
+
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vitest";
+import { type Disk, LACK, type Stage, type Stall, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
+
+const RAW: Disk = { name: "sda", bus: "scsi", format: "raw" };
+const IMAGE: Disk = { name: "sdb", bus: "scsi", format: "qcow2" };
+const DISKS: readonly Disk[] = [
+  RAW,
+  IMAGE,
+  { name: "vda", format: "raw", driver: "copy_on_read='on' iothread='1'" },
+  { name: "vdb", format: "qcow2", driver: "copy_on_read='on' iothread='1'", hasBase: true },
+];
+const REFUSED = /sojourn-lock|Need a root block node|Job ID '.*' already in use/;
+const POLL = { interval: 200 };
+
+let stage: Stage;
+let count = 0;
+
+async function newVm(disks: readonly Disk[]): Promise<Vm> {
+  const vm = new Vm(stage, `vm${++count}`, disks);
+  await vm.start();
+  onTestFinished(async () => void (await vm.virsh(`destroy ${vm.name}`)));
+  await vm.register();
+  return vm;
+}
+
+function newPath(): string {
+  return `/var/tmp/new-${++count}`;
+}
+
+function snapshotOf(vm: Vm, disk: Disk): string {
+  const specs = vm.disks.map(
+    ({ name }) => `--diskspec ${name},${name === disk.name ? `file=${newPath()}` : "snapshot=no"}`,
+  );
+  return `snapshot-create-as ${vm.name} --disk-only --no-metadata ${specs.join(" ")}`;
+}
+
+/** Begins a backup of one disk: to the file `target`, or else one that QEMU serves until it is aborted. */
+async function beginBackup(vm: Vm, { name }: Disk, target?: string): Promise<string> {
+  const [mode, server, file] =
+    target === undefined
+      ? ["pull", `<server transport='unix' socket='${newPath()}'/>`, `<scratch file='${newPath()}'/>`]
+      : ["push", "", `<target file='${target}'/>`];
+  const disks = `<disks><disk name='${name}' type='file'>${file}</disk></disks>`;
+  const path = await vm.file(`<domainbackup mode='${mode}'>${server}${disks}</domainbackup>`);
+  return vm.virsh(`backup-begin ${vm.name} ${path}`);
+}
+
+async function untilBackedUp(vm: Vm): Promise<void> {
+  await expect.poll(() => vm.virsh(`domjobinfo ${vm.name}`), POLL).toContain("None");
+}
+
+/** Types each command that would change a disk's nodes, and expects QEMU's refusal and no change. */
+async function expectLocked(vm: Vm): Promise<void> {
+  const before = await vm.virsh(`domblklist ${vm.name}`);
+  for (const disk of vm.disks) {
+    const named = `${vm.name} ${disk.name}`;
+    const commands = [
+      `blockcopy ${named} ${newPath()} --transient-job --wait --pivot`,
+      `blockresize ${named} 64M`,
+      snapshotOf(vm, disk),
+      ...(disk.hasBase ? [`blockpull ${named} --wait`, `blockcommit ${named} --active --pivot`] : []),
+    ];
+    for (const command of commands) await expect(vm.virsh(command), command).rejects.toThrow(REFUSED);
+    if (disk.format === "raw") await expect(beginBackup(vm, disk, newPath())).rejects.toThrow(REFUSED);
+  }
+  expect(await vm.virsh(`domblklist ${vm.name}`)).toBe(before);
+}
+
+async function expectWorking(vm: Vm): Promise<void> {
+  await vm.untilRestored();
+  await vm.write();
+  await vm.expectWrites();
+}
+
+async function inPoint(vm: Vm): Promise<Stall> {
+  const stall = await stallAt(vm.host, "source-point-sending");
+  await vm.host.call("protect", { domain: vm.name, host: "beta", everyMs: 3_600_000 });
+  await stall.reached();
+  return stall;
+}
+
+/** Runs `meanwhile` while `work` waits at a fault point of alpha. Returns the error of `work`, or "done". */
+async function during(
+  point: string,
+  work: () => Promise<unknown>,
+  meanwhile: () => Promise<unknown>,
+): Promise<string> {
+  const stall = await stallAt(stage.alpha, point);
+  const outcome = work().then(() => "done", String);
+  expect(await Promise.race([stall.reached(), outcome])).toBe(true);
+  await meanwhile().finally(stall.release);
+  return outcome;
+}
+
+describe.skipIf(LACK !== undefined)(
+  `virsh beside Sojourn${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  () => {
+    beforeAll(async () => {
+      stage = await startStage();
+    });
+    afterAll(() => stage?.stop());
+
+    test("cannot change the disks during a point, and can afterwards", async () => {
+      const vm = await newVm(DISKS);
+      const point = await inPoint(vm);
+      await expectLocked(vm);
+      await expect(beginBackup(vm, RAW)).rejects.toThrow(REFUSED);
+      await vm.virsh(`domblkinfo ${vm.name} --all`);
+      await vm.virsh(`domblkstat ${vm.name} sda`);
+      await vm.virsh(`blkdeviotune ${vm.name} sda --total-iops-sec 5000`);
+      await stage.libvirt.killLibvirt("alpha");
+      await stage.libvirt.startLibvirt("alpha");
+      await expectLocked(vm);
+      await point.release();
+      await vm.expectReplica(stage.beta);
+      await expectWorking(vm);
+      for (const { name } of DISKS)
+        await vm.virsh(`blockcopy ${vm.name} ${name} ${newPath()} --transient-job --wait --pivot`);
+      await expectWorking(vm);
+    });
+
+    test("cannot change the disks while the daemon is dead in the middle of a point", async () => {
+      const vm = await newVm([RAW, IMAGE]);
+      await inPoint(vm);
+      await vm.write();
+      await stage.alpha.kill9();
+      await expect(vm.virsh(snapshotOf(vm, RAW)).finally(() => stage.alpha.start())).rejects.toThrow(REFUSED);
+      await vm.expectReplica(stage.beta);
+      await expectWorking(vm);
+    });
+
+    test("cannot change the disks during an export or a backup", async () => {
+      const vm = await newVm([RAW, IMAGE]);
+      const exporting = () => vm.sojourn("export", vm.name, newPath());
+      expect(await during("source-point-exporting", exporting, () => expectLocked(vm))).toBe("done");
+      const resize = `! virsh blockresize ${vm.name} $VBD 64M 2>&1`;
+      expect(await vm.sojourn("backup", vm.name, "--run", resize)).toMatch(REFUSED);
+      await expectWorking(vm);
+    });
+
+    test("backs up a qcow2 image during a point, and takes checkpoints and internal snapshots or fails", async () => {
+      const vm = await newVm([IMAGE]);
+      const point = await inPoint(vm);
+      await vm.write();
+      const refusal = await vm.virsh(`snapshot-create-as ${vm.name} inner`).then(() => undefined, String);
+      const listed = await vm.run("qemu-img", "snapshot", "-U", "-l", vm.firstPathOf(IMAGE));
+      expect(listed.includes("inner"), refusal).toBe(refusal === undefined);
+      if (refusal === undefined) await vm.virsh(`snapshot-delete ${vm.name} inner`);
+      await vm.virsh(`checkpoint-create-as ${vm.name} first`);
+      const target = newPath();
+      await beginBackup(vm, IMAGE, target);
+      await untilBackedUp(vm);
+      await vm.expectWrites([target]);
+      await expectLocked(vm);
+      // This backup outlasts the point.
+      await beginBackup(vm, IMAGE);
+      await expect(vm.virsh(`blockresize ${vm.name} sdb 64M`)).rejects.toThrow();
+      await point.release();
+      const way = async () => (await vm.host.call("show", { domain: vm.name })).vbdFiles?.[0]?.attachment;
+      await expect.poll(way, POLL).toBe("qmp, native");
+      await vm.write();
+      await vm.virsh(`domjobabort ${vm.name}`);
+      await expectWorking(vm);
+    });
+
+    test("leaves an image whole if internal snapshots use up its room during a point", async () => {
+      const vm = await newVm([IMAGE]);
+      const point = await inPoint(vm);
+      const takeMany = async (): Promise<void> => {
+        for (let n = 0; n < 30; n++) await vm.virsh(`snapshot-create-as ${vm.name} inner-${n}`);
+      };
+      await expect(takeMany()).rejects.toThrow(/while writing VM state|does not support snapshots/);
+      await point.release();
+      await expectWorking(vm);
+      const report = await vm.run(
+        "sh",
+        "-c",
+        `qemu-img check -U --output=json ${vm.firstPathOf(IMAGE)}; true`,
+      );
+      expect(JSON.parse(report)).not.toHaveProperty("corruptions");
+    });
+
+    test("cannot change the disks at either end of a migration", async () => {
+      const { alpha, beta } = stage;
+      const vm = await newVm(DISKS);
+      const memory = await stallAt(alpha, "source-memory-copy");
+      const postcopy = await stallAt(beta, "destination-postcopy");
+      const moved = vm.sojourn("migrate", vm.name, "beta", "--hot-sends", "1");
+      await Promise.race([memory.reached(), moved]);
+      await expectLocked(vm);
+      await expect(beginBackup(vm, IMAGE)).rejects.toThrow(REFUSED);
+      await vm.write();
+      // These blocks were sent once, so they now wait for post-copy.
+      await vm.io("write -P 1 64k 64k");
+      await memory.release();
+      await Promise.race([postcopy.reached(), moved]);
+      vm.host = beta;
+      await expect.poll(() => vm.virsh(`domstate ${vm.name}`), POLL).toBe("running");
+      await expectLocked(vm);
+      await postcopy.release();
+      await moved;
+      await expectWorking(vm);
+    });
+
+    test("ends a migration with a change that would not arrive", async () => {
+      const vm = await newVm([IMAGE]);
+      const after = (line: string) =>
+        during(
+          "source-memory-copy",
+          () => vm.migrate(stage.beta),
+          () => vm.virsh(line),
+        );
+      await vm.virsh(`snapshot-create-as ${vm.name} inner`);
+      expect(await after(`snapshot-delete ${vm.name} inner`)).toContain("its snapshots were changed");
+      expect(await after(`checkpoint-create-as ${vm.name} first`)).toContain("its checkpoints were changed");
+      await vm.virsh(`checkpoint-delete ${vm.name} first`);
+      await vm.run("truncate", "-s", "1M", "/var/tmp/more");
+      expect(await after(`attach-disk ${vm.name} /var/tmp/more vdz --config`)).toContain(
+        "its disks or CDs were changed",
+      );
+      await vm.virsh(`detach-disk ${vm.name} vdz --config`);
+      await vm.write();
+      await vm.migrate(stage.beta);
+      await expectWorking(vm);
+    });
+
+    test.each([RAW, IMAGE])("detaches a $format disk during a point", async (disk) => {
+      const vm = await newVm([RAW, IMAGE]);
+      const point = await inPoint(vm);
+      await vm.write();
+      await vm.virsh(`detach-disk ${vm.name} ${disk.name}`);
+      const nodes = async () => JSON.stringify(await vm.query("query-named-block-nodes"));
+      await expect.poll(nodes, POLL).not.toContain(disk.name);
+      await vm.expectWrites([vm.firstPathOf(disk)]);
+      await point.release();
+      await expectWorking(vm);
+    });
+
+    test.each([RAW, IMAGE])(
+      "loses no write to a $format disk that is attached again during a migration",
+      async (disk) => {
+        const vm = await newVm([RAW, IMAGE]);
+        const outcome = await during(
+          "source-memory-copy",
+          () => vm.migrate(stage.beta),
+          async () => {
+            await vm.virsh(
+              `detach-disk ${vm.name} ${disk.name}; attach-device ${vm.name} ${await vm.file(vm.xmlOf(disk))}`,
+            );
+            await vm.write();
+          },
+        );
+        expect(outcome).toContain(`libvirt has detached the disk ${disk.name}`);
+        await expectWorking(vm);
+        await vm.migrate(stage.beta);
+        await expectWorking(vm);
+      },
+    );
+
+    test.each([RAW, IMAGE])("finishes a job on a $format disk that began first", async (disk) => {
+      const vm = await newVm([disk]);
+      const backUp = () => vm.sojourn("backup", vm.name, "--to", newPath());
+      await beginBackup(vm, disk);
+      await vm.write();
+      await expect(backUp()).rejects.toThrow("a job of libvirt (backup-begin)");
+      await expect(vm.migrate(stage.beta)).rejects.toThrow("a job of libvirt (backup-begin)");
+      await stage.alpha.restart();
+      await expect(backUp()).rejects.toThrow("a job of libvirt (backup-begin)");
+      await vm.virsh(`domjobabort ${vm.name}`);
+      await untilBackedUp(vm);
+
+      const copy = newPath();
+      await vm.virsh(`blockcopy ${vm.name} ${disk.name} ${copy} --transient-job --wait`);
+      await expect(backUp()).rejects.toThrow(/blockcopy|mirror|block job/);
+      await vm.write();
+      await vm.virsh(`blockjob ${vm.name} ${disk.name} --abort`);
+      await vm.expectWrites([copy]);
+      await vm.migrate(stage.beta);
+      await expectWorking(vm);
+    });
+  },
+);
