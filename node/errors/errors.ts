@@ -159,7 +159,10 @@ const DOMAINS_AND_HOSTS = {
     ({ domain, host, copies }) =>
       `this host has no copy of ${domain}; ${host} has the domain, and ${copies.length === 0 ? "no other host is known to have a copy" : `copies are on ${copies.join(" and ")}`}`,
     // `copies` lists the hosts with a replica of the VM, the one with the newest replica first.
-    ({ host, copies }) => (copies.length === 0 ? `bring ${host} up` : `run this on ${copies[0]}`),
+    ({ domain, host, copies }) =>
+      copies.length === 0
+        ? `bring ${host} up; ${toType`sojourn recover ${domain}`} says what else can be done`
+        : `run this on ${copies[0]}`,
   ),
   DOMAIN_STATE: entry<{ domain: string; state: string; wanted: string }>(
     1,

@@ -106,6 +106,8 @@ export type ReplicaStatus = {
   everyMs: number;
   point?: PointName;
   problem?: string;
+  /** The other host refuses the points again and again, so waiting does not help. */
+  isRefused?: true;
   leftBytes?: number;
   keep?: number;
   quiesce?: true;

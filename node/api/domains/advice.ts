@@ -99,7 +99,12 @@ export function adviceOf(
     return `it ${how} here, and waits for its turn to move to ${row.migration.toName}; cancelling is safe`;
   if (row.migration !== undefined)
     return `it ${how} here, on its way to ${row.migration.toName}; cancelling is safe`;
-  if (row.state === "running") return "it runs here, and the only up-to-date copy of its vbds is here";
+  if (row.state === "running") {
+    const protect = row.protection?.length
+      ? ""
+      : `; ${toType`sojourn protect ${row.name} --on HOST`} replicates it`;
+    return `it runs here, and the only up-to-date copy of its vbds is here${protect}`;
+  }
   return `it is ${row.state} here, and the only up-to-date copy of its vbds is here; ${toType`sojourn start ${row.name}`} runs it`;
 }
 

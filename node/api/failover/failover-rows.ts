@@ -1,7 +1,7 @@
 /** Builds a VM's failover summary: who votes, who would take over, what would be lost, and what the VM waits for. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { type Claim, successorsOf } from "../../../protocol/guard/claim.ts";
+import { type Claim, isMajority, successorsOf } from "../../../protocol/guard/claim.ts";
 import type { DomainRow, Restart } from "../../contract/api.ts";
 import type { HolderStatus, WatcherStatus } from "../../control/failover/failover-status.ts";
 import { lackOfMemory } from "../../control/failover/own-copies.ts";
@@ -155,8 +155,11 @@ function atWatcher(
   const mayWin = (host: string): boolean =>
     host === self ? obstacle === undefined : membership.statusOf(host) === "alive";
   const next = (copy !== undefined && "obstacle" in copy && copy.yieldsTo) || successors.find(mayWin);
+  const mayVote = (host: string): boolean =>
+    host === self || (membership.statusOf(host) !== "dead" && membership.isMember(host));
+  const hasQuorum = isMajority(claim.guard, claim.guard.voters.filter(mayVote));
   // An election takes a few seconds. If the owner has been silent much longer, the election is blocked.
-  if (next !== undefined && (freeInMs > 0 || silentMs < 60_000 * claim.guard.patience)) {
+  if (next !== undefined && hasQuorum && (freeInMs > 0 || silentMs < 60_000 * claim.guard.patience)) {
     const when = freeInMs > 0 ? `in about ${roughly(freeInMs / 1000)}` : "now";
     return {
       state: "electing",
@@ -169,7 +172,7 @@ function atWatcher(
       ? `${nameOf(self)} cannot take over: ${obstacle}`
       : next === undefined
         ? "no host with a copy of what ran last is up"
-        : reachesVoters
+        : reachesVoters && hasQuorum
           ? `${nameOf(next)} has not been elected: it cannot start its copy, or other voters still hear ${owner}`
           : "no majority of the voters answers";
   return { state: "waits", says: `${silent}, and ${why}`, remedy };

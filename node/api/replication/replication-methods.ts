@@ -63,6 +63,7 @@ async function protect(
   const { host, hostName } = hostCalled(deps, wanted);
   const request = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
   const { name } = await deps.data().replication.protect(domain, request);
+  await endFormerNamesakes(deps, domain, hostName);
   const outrun = await deps.data().replication.outrun(domain, request);
   const notes = [
     ...(outrun === undefined
@@ -77,6 +78,13 @@ async function protect(
       : []),
   ];
   return { domain, name, protection: await protectionOf(deps, domain), ...(notes.length > 0 && { notes }) };
+}
+
+/** A new machine with the name of a revoked host takes its place. Otherwise that name would mean two replicas. */
+async function endFormerNamesakes(deps: ApiDeps, domain: string, hostName: string): Promise<void> {
+  for (const { host, everyMs } of await deps.metadata.protections.list(domain))
+    if (everyMs !== undefined && deps.peers.nameOf(host) === hostName && !deps.membership.isMember(host))
+      await deps.data().replication.unprotect(domain, host);
 }
 
 /**

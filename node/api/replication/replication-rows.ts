@@ -19,6 +19,7 @@ export function protections(names: Names, looks: readonly ReplicaStatus[] = []):
       isLast,
       sentBytesPerSecond: _rate,
       behindBytes: _behind,
+      isRefused: _isRefused,
       ...told
     } = look;
     const behindBytes = behindBytesOf(look);
@@ -64,6 +65,7 @@ export function ratesText(writtenBytesPerSecond: number, sentBytesPerSecond: num
  */
 function lateText(look: ReplicaStatus): string | undefined {
   const { everyMs, point, problem, isLast, leftBytes, behindBytes, sentBytesPerSecond } = look;
+  if (look.isRefused && !isLast) return problem;
   const ageMs = Date.now() - (point?.atMs ?? 0);
   const patienceMs = problem === undefined ? everyMs : Math.min(everyMs, FAILING_PATIENCE_MS);
   if (isLast || (point !== undefined && ageMs <= everyMs + patienceMs)) return undefined;

@@ -27,6 +27,7 @@ import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
 import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
+import { missingReplicas } from "./missing-replicas.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
@@ -245,30 +246,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   unreadyRestarts,
   singleRelayRisks,
   lateCopies,
-  ({ domains, members, isPutAway }) => {
-    const lost = lostAmong(members);
-    const alone = domains.filter(
-      ({ id, host, state, replicas, protection = [], restart }) =>
-        state !== "gone" &&
-        restart?.takesOver === undefined &&
-        replicas.length === 0 &&
-        protection.length === 0 &&
-        !isPutAway(id) &&
-        !lost.has(host),
-    );
-    if (alone.length === 0) return [];
-    const only = alone.length === 1 ? alone[0]!.name : undefined;
-    return [
-      {
-        code: "COPY_MISSING",
-        isUrgent: false,
-        ...(only !== undefined && { domain: only }),
-        says: `${named(alone.map(({ name }) => name))} ${alone.length === 1 ? "has" : "have"} no copy on a second host`,
-        remedy: `a migration leaves a copy behind; if one copy is enough, ${toType`sojourn status --put-away ${only ?? "DOMAIN"}`}`,
-        domains: alone.slice(0, NAMED_MAX).map(({ name }) => name),
-      },
-    ];
-  },
+  missingReplicas,
 ];
 
 /** Reports guests whose writes wait for free space. */

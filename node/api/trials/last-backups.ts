@@ -14,6 +14,7 @@ import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
+import { type SavedStates, withNewerBackup } from "./newer-backup.ts";
 
 type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics" | "start" | "recover">;
 
@@ -49,7 +50,10 @@ export function lastBackupHandlers(
     },
     recover: async (params, call) => {
       await backups.refuseSecondCopy(params.domain);
-      return plain.recover(params, call);
+      // Look before an adoption makes a replica the VM's disk.
+      const saved = await backups.ofLostVm(params.domain);
+      const report = await plain.recover(params, call);
+      return saved === undefined ? report : withNewerBackup(report, saved);
     },
     show: async (params, call) => {
       const detail = await plain.show(params, call);
@@ -137,6 +141,18 @@ class LastBackups {
 
   async told(): Promise<BackupRecord[]> {
     return [...(await this.#records.all()).values()].map(forMembers);
+  }
+
+  /** Returns undefined if the VM has no backup, or its host is alive. */
+  async ofLostVm(query: string): Promise<SavedStates | undefined> {
+    const { placements, membership, recovery, self } = this.#deps;
+    const claim = placements.find(query)?.claim;
+    if (claim === undefined || claim.host === self || membership.statusOf(claim.host) === "alive")
+      return undefined;
+    const backup = (await this.of(({ id }) => id === claim.domain))[0]?.last;
+    if (backup === undefined) return undefined;
+    const { copies } = await recovery.copies(claim.domain);
+    return { backup, copies, published: claim.replicas };
   }
 
   async of(isWanted: (vm: KnownVm) => boolean): Promise<LastBackup[]> {

@@ -188,10 +188,12 @@ export class Failover {
     const record = domain.read?.record;
     restarts.reset(id, { isOwed: !hasLease && record !== undefined && isOffState(record.state) });
     if (hasLease) return;
+    const name = record?.name ?? id;
+    const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
     throw new NodeError("DOMAIN_GUARDED", {
-      domain: record?.name ?? id,
+      domain: name,
       reason: "this host has no lease for it now; it starts as soon as a majority of its voters answers",
-      remedy: `${toType`sojourn show ${record?.name ?? id}`} names the voters that are silent`,
+      remedy: `${toType`sojourn show ${name}`} names the voters that are silent; if they are certainly off for good, ${adopt} runs it here without them`,
     });
   }
 

@@ -46,12 +46,10 @@ export function pointsAsker(deps: {
       : new HostAsker(deps.links, host).points(domain, signal);
 }
 
-/** Returns the complete copies of the hosts that answer, the newest first. */
-export async function findCopies(deps: CopiesDeps, domain: string): Promise<Copy[]> {
-  return (await surveyCopies(deps, domain)).copies;
-}
-
-/** Like `findCopies`. `silent`: the hosts that are known to have a copy, and are down or do not answer. */
+/**
+ * Returns the complete copies of the hosts that answer, the newest first. `silent`: the hosts that are known to have a
+ * copy, and are down or do not answer.
+ */
 export async function surveyCopies(
   deps: CopiesDeps,
   domain: string,

@@ -8,14 +8,17 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HostRefusal } from "../peers/request.ts";
-import { type CopiesDeps, findCopies } from "./copies.ts";
+import { type CopiesDeps, surveyCopies } from "./copies.ts";
 import { describeStates, type OlderStateDeps, olderStateOf } from "./older-state.ts";
+import { restoreAdvice } from "./recover-report.ts";
 import type { RecoveryAsker } from "./requests.ts";
 
 export type ElsewhereDeps = CopiesDeps & {
+  self: string;
   hostName: string;
   asker: Pick<RecoveryAsker, "recover" | "custody">;
   nameOf(host: string): string;
+  isMember(host: string): boolean;
 };
 
 const TURN_TIMEOUT_MS = 30_000;
@@ -43,7 +46,7 @@ export async function recoverElsewhere(
     const others = older.length === 0 ? "" : `; older ones are on ${older.join(" and ")}`;
     const advice =
       newest === undefined
-        ? `nobody else is known to have a copy: bring ${host} up`
+        ? withoutReplica(deps, { id, name, owner })
         : `bring ${host} up. If it is fenced for certain, ${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the copy that is there${others}`;
     return { domain: id, name, found, did: [], decision: "wait", where: host, advice };
   }
@@ -64,18 +67,29 @@ export async function recoverLost(
   const [newest] = await copies(deps, domain);
   const advice =
     newest === undefined
-      ? "no other host is known to have a copy: restore a newer backup"
+      ? `no host that answers has a replica: ${restoreAdvice(name)}`
       : `${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the copy that is there`;
   const found = [`${hostName}: ${describeStates(older, nameOf)}`];
   return { domain, name, found, did: [], decision: "wait", where: hostName, advice };
 }
 
+/** Says what is left if no host that answers has a replica: the hosts that do not answer, and a backup. */
+function withoutReplica(
+  deps: ElsewhereDeps,
+  { id, name, owner }: { id: string; name: string; owner: string },
+): string {
+  const keepers = deps.copiesOf(id).filter((host) => host !== deps.self && !deps.living().includes(host));
+  const awaited = [owner, ...keepers].filter(deps.isMember).map(deps.nameOf);
+  const first = awaited.length === 0 ? "" : `bring ${awaited.join(" or ")} up. If that is not possible, `;
+  return `no host that answers has a replica: ${first}${restoreAdvice(name)}`;
+}
+
 /**
- * Returns the names of the hosts that have a copy, the newest copy first. Asks the hosts for this. If none answers,
- * returns the hosts that have a copy according to the VM's last published record.
+ * Returns the names of the living hosts that have a copy, the newest copy first. Asks the hosts for this. If none
+ * reports a copy, returns those that did not answer in time, and have one according to the VM's last published record.
  */
 async function copies(deps: ElsewhereDeps, domain: string): Promise<string[]> {
-  const found = await findCopies(deps, domain);
-  const hosts = found.length === 0 ? deps.copiesOf(domain) : found.map(({ host }) => host);
-  return hosts.map(deps.nameOf);
+  const { copies: found, silent } = await surveyCopies(deps, domain);
+  const slow = silent.filter((host) => deps.living().includes(host));
+  return (found.length === 0 ? slow : found.map(({ host }) => host)).map(deps.nameOf);
 }

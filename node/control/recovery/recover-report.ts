@@ -57,8 +57,10 @@ export function outcomeOf(
         const advice = `${because}; it stays as it is here. ${host} has a newer copy, ${describeCopy(newer)}: if the host that does not answer is certainly off, \`recover --adopt --reason TEXT\` on ${host} runs it there, and loses the fewest writes`;
         return { where, advice };
       }
-      if ("refused" in adoption)
-        return { where, advice: `${because}; it stays as it is here: ${adoption.refused}` };
+      if ("refused" in adoption) {
+        const advice = `${because}; it stays as it is here: ${adoption.refused}. If that host is lost for good, ${restoreAdvice(name)}`;
+        return { where, advice };
+      }
       const loses =
         adoption.from === "replica" ? `, without the writes since generation ${adoption.replica}` : "";
       const advice = `${because}; it stays as it is here. If that host is certainly off, \`--adopt --reason TEXT\` runs it here from its ${adoption.from} as generation ${adoption.generation}${loses}`;
@@ -69,6 +71,11 @@ export function outcomeOf(
     default:
       return { where, advice: `not finished: ${decision.do} is due on ${nameOf(decision.at)}` };
   }
+}
+
+/** The last way out, when no host can run the VM. */
+export function restoreAdvice(name: string): string {
+  return `${toType`sojourn restore ${name} --from FOLDER`} brings it back from a backup`;
 }
 
 /** Lists the commands to choose from if the VM's host has an outdated state: one for each copy that can run. */
@@ -84,6 +91,7 @@ function choiceOf(
     "refused" in adoption
       ? `it cannot run on ${hostName}: ${adoption.refused}`
       : `${here} on ${hostName} runs it from the ${adoption.from} that is here`,
+    ...(newer === undefined && "refused" in adoption ? [restoreAdvice(name)] : []),
   ];
   return `An operator has to choose: ${ways.join("; ")}`;
 }

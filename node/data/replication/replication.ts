@@ -23,6 +23,7 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
+import { PointRefused } from "./point-talk.ts";
 import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
 import { type CheckDeps, hasLostPoint, replacedProblem } from "./resting-checks.ts";
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
@@ -149,8 +150,9 @@ export class Replication {
     // No await between these two lines: a point that ended in between would store the old schedule again.
     const stored = metadata.protections.put(record, { sync: true });
     const schedule = this.#schedule(record, more);
-    if (isOffState(domain.state)) {
-      Object.assign(schedule, { isAsked: true, dueAtMs: this.#deps.clock.nowMs() });
+    // A point from before an adoption cannot take over, so do not wait for the end of its interval.
+    if (isOffState(domain.state) || (point !== undefined && point.generation < domain.generation)) {
+      Object.assign(schedule, { isAsked: isOffState(domain.state), dueAtMs: this.#deps.clock.nowMs() });
       this.#plan(id);
     }
     await stored;
@@ -388,7 +390,9 @@ export class Replication {
     schedule.dueAtMs = Number.POSITIVE_INFINITY;
     try {
       schedule.problem = await this.#send(schedule, running);
+      schedule.refusals = 0;
     } catch (error) {
+      if (error instanceof PointRefused) schedule.refusals = (schedule.refusals ?? 0) + 1;
       // The other host may have lost a layer, for example to a purge.
       schedule.layersThere = undefined;
       schedule.problem = await this.#reasonOf(error, schedule);

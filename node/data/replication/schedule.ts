@@ -12,6 +12,9 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import type { OutgoingPoint } from "./outgoing-point.ts";
 import { PointRefused } from "./point-talk.ts";
 
+/** A host may refuse a point or two while it is busy with the replica. */
+const PASSING_REFUSALS_MAX = 2;
+
 export type ScheduledRecord = ReplicationRecord & { everyMs: number };
 
 export type Schedule = {
@@ -24,6 +27,8 @@ export type Schedule = {
   problem?: string | undefined;
   /** How many attempts in a row have failed. */
   failures: number;
+  /** How many of them the other host has refused. */
+  refusals?: number;
   /** The VM is off, and the replica lacks nothing. */
   isLast?: boolean;
   /** While `isLast` is set: when to ask the replica's host again whether it still has that point. */
@@ -49,7 +54,7 @@ export function lookOf(
   sending: OutgoingPoint | undefined,
   copies: LackingCopies | undefined,
 ): ReplicaStatus {
-  const { record, more, problem, isLast, notFrozen } = schedule;
+  const { record, more, problem, isLast, notFrozen, refusals = 0 } = schedule;
   const { host, everyMs, point } = record;
   const leftBytes = sending?.leftBytes ?? schedule.layerBytesLeft;
   const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
@@ -61,6 +66,7 @@ export function lookOf(
     ...more,
     ...(point && { point }),
     ...(problem !== undefined && { problem }),
+    ...(refusals > PASSING_REFUSALS_MAX && { isRefused: true }),
     ...(isLast && { isLast }),
     ...(notFrozen !== undefined && { notFrozen }),
     ...(leftBytes !== undefined && { leftBytes }),

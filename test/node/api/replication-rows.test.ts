@@ -37,6 +37,12 @@ test("a replica that is late, or whose points fail, is never said to lack nothin
   expect(rowOf(70, { behindBytes: 4096, problem: "no route" })).not.toHaveProperty("behindBytes");
 });
 
+test("a replica that keeps refusing its points is reported before the next one is due", () => {
+  const look = { everyMs: 3_600_000, problem: "beta says: no" };
+  expect(rowOf(5, { ...look, isRefused: true })).toMatchObject({ late: "beta says: no", isFailing: true });
+  expect(rowOf(5, look)).not.toHaveProperty("late");
+});
+
 test("a failing point is reported a minute after it was due, also with a long interval", () => {
   expect(rowOf(3670, { everyMs: 3_600_000 })).not.toHaveProperty("late");
   expect(rowOf(3670, { everyMs: 3_600_000, problem: "no route" })).toMatchObject({ isFailing: true });

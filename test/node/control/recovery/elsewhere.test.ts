@@ -21,6 +21,8 @@ function partsWith(
     return { testimony: { host, guest: "none", isStopped: false, ...ends } as const, description: undefined };
   };
   return {
+    self: "D",
+    isMember: () => true,
     hostName: "delta",
     asker: { recover: () => Promise.reject(failure), custody },
     nameOf: (host) => names[host]!,
@@ -31,13 +33,32 @@ function partsWith(
 }
 const silent = new Error("connection refused");
 
+/** These hosts have a copy and are alive, but do not answer in time. */
+function withSlow(copies: readonly string[]): ElsewhereDeps {
+  const fail = (): Promise<never> => Promise.reject(silent);
+  return { ...partsWith(silent, copies), asker: { recover: fail, custody: fail }, living: () => copies };
+}
+
 test("if the domain's host is silent, `recover` names the hosts with a copy, and decides nothing", async () => {
-  const report = await recoverElsewhere(partsWith(silent, ["C", "A"]), web, { isAdoption: false });
+  const report = await recoverElsewhere(withSlow(["C", "A"]), web, { isAdoption: false });
   expect(report).toMatchObject({ decision: "wait", where: "beta", did: [] });
   expect(report.advice).toContain("`sojourn recover web --adopt --reason TEXT` on gamma runs it");
   expect(report.advice).toContain("older ones are on alpha");
-  const alone = await recoverElsewhere(partsWith(silent, []), web, { isAdoption: false });
-  expect(alone.advice).toBe("nobody else is known to have a copy: bring beta up");
+});
+
+test.each([
+  ["there is none", partsWith(silent, []), "bring beta up. If that is not possible, "],
+  ["its host is down too", partsWith(silent, ["C"]), "bring beta or gamma up. If that is not possible, "],
+  [
+    "it was deleted",
+    partsWith(silent, ["C", "D"], { C: undefined }),
+    "bring beta up. If that is not possible, ",
+  ],
+  ["both hosts are revoked", { ...partsWith(silent, ["C"]), isMember: () => false }, ""],
+])("`recover` names a backup, and no replica, if %s", async (_, deps, first) => {
+  expect((await recoverElsewhere(deps, web, { isAdoption: false })).advice).toBe(
+    `no host that answers has a replica: ${first}\`sojourn restore web --from FOLDER\` brings it back from a backup`,
+  );
 });
 
 test("`recover` also finds copies that the domain's host has not reported, and names the newest first", async () => {
@@ -58,8 +79,10 @@ test("if the domain's host refuses to recover it, `recover` gives that host's re
 });
 
 test("`recover --adopt` on a host without a copy fails, and names the host on which to run it", async () => {
-  const word = (copies: readonly string[]) =>
-    recoverElsewhere(partsWith(silent, copies), web, { isAdoption: true });
+  const word = (copies: readonly string[]) => recoverElsewhere(withSlow(copies), web, { isAdoption: true });
   await expect(word(["A"])).rejects.toMatchObject({ code: "NO_COPY_HERE", remedy: "run this on alpha" });
-  await expect(word([])).rejects.toMatchObject({ code: "NO_COPY_HERE", remedy: "bring beta up" });
+  await expect(word([])).rejects.toMatchObject({
+    code: "NO_COPY_HERE",
+    remedy: "bring beta up; `sojourn recover web` says what else can be done",
+  });
 });
