@@ -7,6 +7,7 @@ import { afterEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { bytesOf, type Contents, differenceOf, stampsOf, UNREADABLE } from "../../testnet/week/contents.ts";
+import { type Desk, followRemedies } from "../../testnet/week/follower.ts";
 import { History, includes } from "../../testnet/week/history.ts";
 import { checkBases, checkLayersIn, makeChain } from "../../testnet/week/layers.ts";
 import { remediesIn } from "../../testnet/week/remedies.ts";
@@ -97,11 +98,71 @@ describe("remedies", () => {
     ["`sojourn list` on beta; `sojourn purge web` there", ["beta: sojourn list", "beta: sojourn purge web"]],
     ["`--adopt --reason TEXT` runs it here", ["alpha: sojourn recover web --adopt --reason TEXT"]],
     ["to give them up, add --drop-points", ["alpha: sojourn migrate web beta --drop-points"]],
+    ["remedy: run this on gamma", ["gamma: sojourn migrate web beta"]],
     ["`timedatectl set-ntp true`; only then add --although-alive", []],
     ["remove the cause and run `sojourn migrate` again", []],
   ])("in %s", (text, lines) => {
     const context = { host: "alpha", name: "web", typed: ["sojourn", "migrate", "web", "beta"] };
     expect(remediesIn(text, context).map(lineOf)).toEqual(lines);
+  });
+});
+
+describe("the follower of remedies", () => {
+  const RESTORE = "beta: sojourn restore web --from usb --yes";
+  const REVOKE = "beta: sojourn revoke alpha --force";
+  const START = "beta: sojourn start web";
+  const PROTECT = "beta: sojourn protect web --on gamma";
+  const BACKUP = "beta: sojourn backup web --to usb";
+
+  /** Follows the messages of a cluster that has lost alpha. `refusals` are commands that always fail, with their texts. */
+  async function follow(refusals: Record<string, string> = {}, more: Partial<Desk> = {}): Promise<string[]> {
+    const done: string[] = [];
+    const status = (): string => {
+      if (!done.includes(RESTORE)) return "`sojourn recover web` says more";
+      if (!done.includes(START)) return "`sojourn start web` on beta";
+      return "`sojourn status --put-away web`, or `sojourn protect web --on HOST` on beta";
+    };
+    await followRemedies({
+      name: "web",
+      hosts: ["beta", "gamma"],
+      backupFolder: "usb",
+      patienceMs: 0,
+      runsOn: () => (done.includes(START) ? "beta" : undefined),
+      isReplicated: async () => done.includes(PROTECT),
+      async type(step) {
+        const line = lineOf(step);
+        if (line in refusals) return { code: 1, text: refusals[line]! };
+        if (/status$|show web$/.test(line)) return { code: 0, text: status() };
+        if (line.endsWith("recover web"))
+          return { code: 4, text: "`sojourn start web` on alpha, or `sojourn restore web --from FOLDER`" };
+        if (line === RESTORE && !done.includes(REVOKE))
+          return { code: 1, text: "`sojourn revoke alpha --force`" };
+        done.push(line);
+        return { code: 0, text: "" };
+      },
+      ...more,
+    });
+    return done;
+  }
+
+  it("follows advice and refusals until the VM runs, is replicated and is backed up", async () => {
+    expect(await follow()).toEqual([REVOKE, RESTORE, START, PROTECT, BACKUP]);
+  });
+
+  it.each([
+    ["names a host that is down", { [RESTORE]: "run this on alpha" }],
+    ["stays after its remedy has worked", { [RESTORE]: "`sojourn revoke alpha --force`" }],
+    ["leads back to the first one", { [REVOKE]: "`sojourn restore web --from FOLDER`" }],
+    ["only ends the reminder", { [BACKUP]: "run it again, or `sojourn backup web --forget`" }],
+  ])("fails if a refusal %s", async (_, refusals) => {
+    await expect(follow(refusals)).rejects.toMatchObject({
+      kind: "dead-end",
+      message: expect.stringContaining(Object.values(refusals)[0]!),
+    });
+  });
+
+  it("fails if a remedy exits with 0, and does not help", async () => {
+    await expect(follow({}, { isReplicated: async () => false })).rejects.toThrow("web is not replicated");
   });
 });
 

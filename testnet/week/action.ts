@@ -20,6 +20,12 @@ export type Action = {
   run(operator: Operator, step: Step): Promise<void>;
 };
 
+/** For an action that only the bad day or a remedy brings about. */
+export const NEVER_DRAWN: Pick<Action, "weight" | "draw"> = {
+  weight: () => 0,
+  draw: () => ({ host: "", words: [] }),
+};
+
 export function isUsuallyPossible(model: Model, { host }: Step): boolean {
-  return host !== model.down && !model.isInDoubt;
+  return !model.down.has(host) && !model.isInDoubt;
 }

@@ -4,6 +4,7 @@ import type { Action } from "./action.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
 import { FAILOVER_ACTIONS } from "./actions/failover.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
+import { LOSS_ACTIONS } from "./actions/losses.ts";
 import { RELEASE_ACTIONS } from "./actions/release.ts";
 import { REPLICATION_ACTIONS } from "./actions/replication.ts";
 import { RESTORE_ACTIONS } from "./actions/restore.ts";
@@ -17,4 +18,5 @@ export const ACTIONS: readonly Action[] = [
   ...FAILOVER_ACTIONS,
   ...HOST_ACTIONS,
   ...RELEASE_ACTIONS,
+  ...LOSS_ACTIONS,
 ];

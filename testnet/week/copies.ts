@@ -66,7 +66,8 @@ export async function untilPoint(operator: Operator, host: string, sinceMs: numb
     const copy = (await operator.show(vm.owner)).protection?.find(({ hostName }) => hostName === host);
     const isNew = copy?.point !== undefined && Date.parse(copy.point.at) >= sinceMs;
     if (vm.state === "running" ? isNew : copy?.isLast) return;
-    if (operator.model.meetsLargerCopy(copy?.late ?? "")) return;
+    const late = copy?.late ?? "";
+    if (operator.model.meetsLargerCopy(late) || operator.model.meetsUnprovedCopy(late)) return;
     throw new Fault("no-point", `${host} gets no recovery point; ${vm.owner} says ${JSON.stringify(copy)}`);
   }, POINT_WITHIN_MS);
 }

@@ -31,7 +31,7 @@ export async function checkData(operator: Operator, reports: Reports): Promise<v
     operator.expect(!model.full.has(host) || free >= HOST_LEFT_BYTES / 4, "disk-filled", message);
   }
   for (const rescued of model.rescued)
-    if (rescued.host !== model.down) await eventually(() => checkRescued(operator, rescued), 5000);
+    if (!model.down.has(rescued.host)) await eventually(() => checkRescued(operator, rescued), 5000);
 }
 
 /** Checks the files that no step may change: base images, layers, backups and exports. */

@@ -28,6 +28,7 @@ export const FAULT_KINDS = [
   "remedy-fails",
   // The operator cannot go on.
   "refused",
+  "dead-end",
   "hangs",
   "broken",
 ] as const;

@@ -18,7 +18,7 @@ export const IDLE_GUEST: string = JSON.stringify({
 const WRITE_TIMEOUT_MS = 30_000;
 const BUSY_PAUSE_MS = 40;
 
-export type GuestParts = { site: Site; model: Model; dice: Dice; domain: string };
+export type GuestParts = { site: Site; model: Model; dice: Dice };
 
 export class Guest {
   readonly #deps: GuestParts;
@@ -45,12 +45,12 @@ export class Guest {
 
   /** Writes nothing while the VM is off, or its host's disk is full: its writes would wait there. */
   async #connected(use: (round: () => Promise<void>) => Promise<void>): Promise<void> {
-    const { site, model, domain } = this.#deps;
-    const { owner } = model.vm;
+    const { site, model } = this.#deps;
+    const { id, owner } = model.vm;
     const [isFull, isOnQemu] = [model.full.has(owner), model.bases !== undefined];
     // A guest on QEMU ignores its power button until it has booted, so wait for its answer in any case.
-    if (!model.isRunning || (isFull && !isOnQemu)) return;
-    const folder = new DomainFolder({ runDir: site.path(owner, "run"), id: domain });
+    if (!model.isRunning || model.lacksQuorum || (isFull && !isOnQemu)) return;
+    const folder = new DomainFolder({ runDir: site.path(owner, "run"), id });
     const connecting = isOnQemu ? serialWriter(folder) : nbdWriter(folder);
     const writer = await within("the guest's answer", connecting, WRITE_TIMEOUT_MS);
     try {

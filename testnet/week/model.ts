@@ -18,6 +18,8 @@ export function isFast({ everySeconds }: Schedule): boolean {
 }
 
 export type Vm = {
+  /** A restore after the loss of its host may give the VM a new one. */
+  id: string;
   name: string;
   /** The host that has the VM. */
   owner: string;
@@ -49,14 +51,20 @@ export type Rescued = {
 export class Model {
   readonly history: History;
   /** The files below the VM's first disk; undefined if the VM has no layers. */
-  readonly bases: Chain["bases"] | undefined;
+  bases: Chain["bases"] | undefined;
   vm: Vm;
   /** Sojourn no longer manages the VM, so the week is over. */
   isReleased = false;
   /** The owner's data folder is older than the VM's arrival there. No host may run the VM until one adopts it. */
   isInDoubt = false;
-  /** The host that has no power. There is at most one, so that a majority is always up. */
-  down: string | undefined;
+  /** The hosts that have no power. */
+  readonly down: Set<string> = new Set();
+  /** Those of them whose disk is gone, so that they never come back. */
+  readonly lost: Set<string> = new Set();
+  /** The lost hosts that the operator has revoked. */
+  readonly revoked: Set<string> = new Set();
+  /** The ids of lost hosts whose names new machines have taken. */
+  readonly formerIds: Set<string> = new Set();
   /** The hosts whose disk is nearly full, and `usb` for the backup disk. */
   readonly full: Set<string> = new Set();
   /** The hosts whose replica another program has written to. */
@@ -80,7 +88,29 @@ export class Model {
   }
 
   get up(): string[] {
-    return HOSTS.filter((host) => host !== this.down);
+    return HOSTS.filter((host) => !this.down.has(host));
+  }
+
+  /** The hosts that have no power, and can come back. */
+  get away(): string[] {
+    return [...this.down].filter((host) => !this.lost.has(host));
+  }
+
+  /** Whether the VM has failover, and too few voters are up. It cannot run then until the operator decides. */
+  get lacksQuorum(): boolean {
+    return this.vm.hasFailover && this.up.length < 2;
+  }
+
+  /** Whether all hosts are up, and the VM's failover has no voter that a new machine has replaced. */
+  get isWhole(): boolean {
+    return this.down.size === 0 && !this.isInDoubt && !(this.vm.hasFailover && this.formerIds.size > 0);
+  }
+
+  /** The hosts that are up, and probably have a copy that they can adopt. */
+  get keepers(): string[] {
+    return this.up.filter(
+      (host) => this.vm.schedules.get(host)?.isThrottled === false || this.leftOn.has(host),
+    );
   }
 
   /** The hosts that are up and do not have the VM. */
@@ -90,7 +120,7 @@ export class Model {
 
   /** Whether a host that is up has the VM. */
   get hasOwner(): boolean {
-    return !this.isInDoubt && this.down !== this.vm.owner;
+    return !this.isInDoubt && !this.down.has(this.vm.owner);
   }
 
   get isRunning(): boolean {
@@ -99,7 +129,7 @@ export class Model {
 
   /** Whether the host is up and has space. */
   isWell(host: string): boolean {
-    return host !== this.down && !this.full.has(host);
+    return !this.down.has(host) && !this.full.has(host);
   }
 
   /** Whether this host has the VM, and nothing excuses it from carrying out a command. */
@@ -113,6 +143,39 @@ export class Model {
    */
   meetsLargerCopy(message: string): boolean {
     return this.wasFolderRestored && /`sojourn resize [^`]+` makes/.test(message);
+  }
+
+  /**
+   * Whether this message rightly refuses to overwrite an old copy, because a host that is not there has the proof of
+   * where the VM went since. The `destroy` that it names is typed as a remedy.
+   */
+  meetsUnprovedCopy(message: string): boolean {
+    return this.down.size + this.formerIds.size > 0 && /no proof of where.*`sojourn destroy /.test(message);
+  }
+
+  /** Notes that the host's disk is gone. */
+  erased(host: string): void {
+    this.down.add(host);
+    this.lost.add(host);
+    this.full.delete(host);
+    this.deletedCopy(host);
+    // A saved data folder would bring back the cluster's members from before.
+    this.savedFolders.clear();
+    for (const folder of this.backups.keys()) if (folder.startsWith(`${host}/`)) this.backups.delete(folder);
+    if (host === HOSTS[0]) this.bases &&= new Map();
+  }
+
+  /** Notes that a new machine has the name of a lost host. */
+  installed(host: string): void {
+    for (const hosts of [this.down, this.lost, this.revoked, this.vm.schedules]) hosts.delete(host);
+    this.deletedCopy(host);
+  }
+
+  /** Notes that the host has nothing of the VM any more. */
+  deletedCopy(host: string): void {
+    this.tampered.delete(host);
+    this.leftOn.delete(host);
+    this.giveUp(host);
   }
 
   /**

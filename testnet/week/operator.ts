@@ -13,8 +13,6 @@ import type { Output } from "./terminal.ts";
 export type OperatorParts = {
   site: Site;
   model: Model;
-  /** The VM's id. */
-  domain: string;
   /** Faults of these kinds do not end the week. */
   known: ReadonlySet<FaultKind>;
 };
@@ -32,22 +30,25 @@ export type Typing = {
 export class Operator {
   readonly site: Site;
   readonly model: Model;
-  readonly domain: string;
   readonly guest: Guest;
   /** Every command with its output. */
   readonly transcript: string[] = [];
   /** The remedies that were printed during the last step and its checks. */
   remedies: Remedy[] = [];
-  /** The exit code of the last command. */
-  lastCode = 0;
+  /** What the commands of the last step have printed. */
+  outputs: { step: Step; output: Output }[] = [];
   readonly #known: ReadonlySet<FaultKind>;
 
-  constructor({ site, model, domain, known }: OperatorParts) {
+  constructor({ site, model, known }: OperatorParts) {
     this.site = site;
     this.model = model;
-    this.domain = domain;
     this.#known = known;
-    this.guest = new Guest({ site, model, domain, dice: new Dice("guest") });
+    this.guest = new Guest({ site, model, dice: new Dice("guest") });
+  }
+
+  /** The VM's id. */
+  get domain(): string {
+    return this.model.vm.id;
   }
 
   /** Types a `sojourn` command. A remedy has to work, unless it needs space on a disk that is full. */
@@ -58,16 +59,20 @@ export class Operator {
     const output = await this.site.type(step.host, step.words.slice(1), env);
     const { code, text } = output;
     this.note(`${lineOf(step)}\n${text.trimEnd()}\n[exit code ${code}]`);
-    this.lastCode = code;
+    this.outputs.push({ step, output });
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
-    if (codes.includes(code) || this.model.meetsLargerCopy(text) || (await isExcused?.())) return output;
+    const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);
+    if (codes.includes(code) || meetsCopy || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
     const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);
     // The week types such a remedy on the host that has printed it, which may have no copy.
     const isOnWrongHost =
       "source" in step && step.source.includes("on a host with a copy") && text.includes("NO_COPY_HERE");
-    if ("source" in step && !isDiskFull && !isOnWrongHost)
+    // Such a remedy promises only the next one.
+    const isRetry =
+      "source" in step && step.source.includes("tries again, and says how") && text.includes("remedy: ");
+    if ("source" in step && !isDiskFull && !isOnWrongHost && !isRetry)
       this.expect(false, "remedy-fails", `after "${step.source.trim()}", ${failure}`);
     this.expect(!mustWork, "refused", failure);
     return output;
@@ -81,7 +86,11 @@ export class Operator {
   /** Remembers the remedies in a message of this host. */
   read(host: string, text: string, typed?: readonly string[]): void {
     const { name, owner } = this.model.vm;
-    this.remedies.push(...remediesIn(text, { host, owner, name, ...(typed && { typed }) }));
+    const remedies = remediesIn(text, { host, owner, name, ...(typed && { typed }) });
+    // "Run this on beta" does not promise that the recovery point or the folder that the seed has drawn is right.
+    const isGuess = ({ words }: Remedy): boolean =>
+      words === typed && (words[1] !== "recover" || words.includes("--point"));
+    this.remedies.push(...remedies.filter((remedy) => !isGuess(remedy)));
   }
 
   /** Throws a fault unless `isTrue`, or faults of this kind are known. */
@@ -93,16 +102,25 @@ export class Operator {
     this.transcript.push(`${new Date().toISOString().slice(11, 23)} ${text}`);
   }
 
-  show(host: string): Promise<DomainDetail> {
-    return this.site.call(host, "show", { domain: this.domain });
+  async show(host: string): Promise<DomainDetail> {
+    const detail = await this.site.call(host, "show", { domain: this.domain });
+    return { ...detail, protection: this.#ofPresentHosts(detail.protection ?? []) };
   }
 
   /** If no host has a recovery point, only the VM's own host answers with a list. */
-  points(host: string): Promise<readonly Protection[]> {
-    return this.site.call(host, "points", { domain: this.domain }).catch((error: { code?: string }) => {
-      if (error.code === "DOMAIN_ELSEWHERE" || error.code === "DOMAIN_OUTDATED") return [];
-      throw error;
-    });
+  async points(host: string): Promise<readonly Protection[]> {
+    const rows = await this.site
+      .call(host, "points", { domain: this.domain })
+      .catch((error: { code?: string }) => {
+        if (error.code === "DOMAIN_ELSEWHERE" || error.code === "DOMAIN_OUTDATED") return [];
+        throw error;
+      });
+    return this.#ofPresentHosts(rows);
+  }
+
+  /** The model knows hosts by their names, so leave out those whose name a new machine has. */
+  #ofPresentHosts(rows: readonly Protection[]): Protection[] {
+    return rows.filter(({ host }) => !this.model.formerIds.has(host));
   }
 
   /** Returns all recovery points that this host keeps, also those that it has set aside. */

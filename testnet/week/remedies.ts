@@ -15,6 +15,8 @@ export type RemedyContext = {
   name: string;
   /** The command that printed the message, if it may name only the options to add. */
   typed?: readonly string[];
+  /** Other programs whose commands count, such as `virsh`. */
+  programs?: readonly string[];
 };
 
 const HOST = `(${HOSTS.join("|")})\\b`;
@@ -34,19 +36,25 @@ const NEED_A_VM = new Set([
 ]);
 
 export function remediesIn(text: string, context: RemedyContext): Remedy[] {
-  const { host, owner, name, typed } = context;
+  const { host, owner, name, typed, programs = [] } = context;
   const quoted = [...text.matchAll(/`([^`]+)`/g)].flatMap((match): Remedy[] => {
-    const words = wordsOf(match[1]!, name);
+    const plain = match[1]!.split(" ");
+    const words = programs.includes(plain[0]!) ? plain : wordsOf(match[1]!, name);
     if (words === undefined) return [];
     const [before, after] = [text.slice(0, match.index), text.slice(match.index + match[0].length)];
     const isOnOwner = before.endsWith(`${ON_OWNER}, `) || after.startsWith(` ${ON_OWNER}`);
     const meant = isOnOwner ? owner : hostOf(before, after);
     return [{ host: meant ?? host, words, source: text }];
   });
+  if (typed === undefined) return quoted;
+  const other = new RegExp(`(?:run this|adopt the domain) on ${HOST}`).exec(text)?.[1];
   // --although-alive is left out: the message asks the operator to end the guest by hand first.
   const option = /\badd (--(?!although-alive)[a-z-]+)(?![a-z-]| [A-Z])/.exec(text)?.[1];
-  if (typed === undefined || option === undefined) return quoted;
-  return [...quoted, { host, words: [...typed, option], source: text }];
+  return [
+    ...(other === undefined ? [] : [{ host: other, words: typed, source: text }]),
+    ...quoted,
+    ...(option === undefined ? [] : [{ host, words: [...typed, option], source: text }]),
+  ];
 }
 
 /** Completes the short forms that `recover` prints. Returns undefined for a text that is no `sojourn` command. */
@@ -61,10 +69,13 @@ function wordsOf(quoted: string, name: string): string[] | undefined {
   return undefined;
 }
 
-/** Understands "`…` on beta", "on beta, `…`" and "`…` there". */
+/** Understands "`…` on beta", "on beta, `…`", "`…` mends it; run this on beta" and "`…` there". */
 function hostOf(before: string, after: string): string | undefined {
-  const clause = before.split(/[;.] |remedy: |\n/).at(-1)!;
-  const named = new RegExp(`^,? on ${HOST}`).exec(after) ?? new RegExp(`^[Oo]n ${HOST}`).exec(clause);
+  const clause = before.split(/[;.] |remedy: |\n */).at(-1)!;
+  const named =
+    new RegExp(`^,? on ${HOST}`).exec(after) ??
+    new RegExp(`^[Oo]n ${HOST}`).exec(clause) ??
+    new RegExp(`^.*; run this on ${HOST}`).exec(after);
   if (named !== null) return named[1];
   return /^ there\b/.test(after) ? [...before.matchAll(new RegExp(HOST, "g"))].at(-1)?.[1] : undefined;
 }

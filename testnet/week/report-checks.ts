@@ -2,7 +2,7 @@
 
 import type { DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
 import { eventually, Fault } from "./fault.ts";
-import { ROOT_DISK } from "./model.ts";
+import { HOSTS, ROOT_DISK } from "./model.ts";
 import type { Operator } from "./operator.ts";
 
 /** An age is computed a moment before this process looks at its own clock. */
@@ -34,13 +34,17 @@ export async function checkReports(operator: Operator): Promise<Reports> {
   return reports;
 }
 
-/** Waits until each host that is up takes the host without power for dead, and all others for alive. */
+/** Waits until each host that is up knows which hosts are alive, dead and revoked. */
 export async function untilMembersAgree({ model, site }: Operator): Promise<void> {
   await eventually(async () => {
-    for (const host of model.up)
-      for (const { hostName, state } of await site.call(host, "members", {}))
-        if (state !== (hostName === model.down ? "dead" : "alive"))
-          throw new Fault("false-status", `${host} takes ${hostName} for ${state}`);
+    for (const host of model.up) {
+      const members = await site.call(host, "members", {});
+      for (const name of HOSTS) {
+        const state = members.find((member) => member.host === site.idOf(name))?.state;
+        if (state !== (model.revoked.has(name) ? "revoked" : model.down.has(name) ? "dead" : "alive"))
+          throw new Fault("false-status", `${host} takes ${name} for ${state}`);
+      }
+    }
   });
 }
 
@@ -67,8 +71,10 @@ async function checkPage(operator: Operator, host: string): Promise<void> {
   checkStatus(operator, `the page of ${host}`, status);
 }
 
-function checkList(operator: Operator, where: string, rows: readonly DomainRow[]): void {
+function checkList(operator: Operator, where: string, all: readonly DomainRow[]): void {
   const { vm, hasOwner, isInDoubt, bases } = operator.model;
+  // A host may still have a replica of the VM from before a restore gave it a new id.
+  const rows = all.filter(({ id, state }) => id === vm.id || state !== "gone");
   const [row] = rows;
   operator.expect(rows.length === 1, "false-place", `${where} has ${rows.length} VMs`);
   if (row === undefined) return;
@@ -145,9 +151,16 @@ function checkStatus(operator: Operator, where: string, status: Status): Status 
     `the VM ${model.isRunning ? "runs" : "does not run"}`,
   );
   const silent = wants.filter(({ code }) => code === "HOST_SILENT").map(({ host }) => host);
-  expect(silent.join() === (model.down ?? ""), `${model.down ?? "no host"} is down`);
+  // A revoked host is missed only while it has the VM, and the operator may have put that reminder away.
+  const missed = [...model.down].filter((host) => !model.revoked.has(host));
+  const isOwnerRevoked = model.revoked.has(model.vm.owner);
+  const named = silent.filter((host) => !isOwnerRevoked || host !== model.vm.owner);
+  expect(
+    named.toSorted().join() === missed.toSorted().join(),
+    `${missed.join(" and ") || "no host"} is down`,
+  );
   if (model.isInDoubt) expect(status.hostName !== model.vm.owner || !isFine, "the VM is in doubt");
-  if (model.down === model.vm.owner) expect(!isFine, "the VM's host is down");
+  if (missed.includes(model.vm.owner)) expect(!isFine, "the VM's host is down");
   if (!model.hasOwner) return status;
   expect(has("DOMAIN_CRASHED") === (model.vm.state === "crashed"), `the VM is ${model.vm.state}`);
   expect(!has("DOMAIN_CONFLICT") && !has("DOMAIN_IN_DOUBT"), `the VM is on ${model.vm.owner}`);

@@ -15,7 +15,7 @@ import { LibvirtSites } from "./libvirt/sites.ts";
 import { checkLibvirtStep } from "./libvirt/week.ts";
 import { shrink } from "./shrink.ts";
 import { Sites } from "./sites.ts";
-import { lineOf, parseSteps, type Step, verbOf } from "./steps.ts";
+import { FOLLOW, lineOf, parseSteps, type Step, verbOf } from "./steps.ts";
 import { checkStep, type Done, type Plan } from "./week.ts";
 
 type Options = {
@@ -119,9 +119,10 @@ async function openSites(): Promise<Sites | LibvirtSites> {
 
 /** Returns the lines of a list that `--replay` reads. */
 function listOf(done: readonly Done[]): string[] {
-  return done.map(({ step, typed, code, isRemedy }) => {
+  return done.map(({ step, typed, code, isRemedy, followed = [] }) => {
     const notes = [isRemedy && typed.words.join(" "), code !== 0 && `exit code ${code}`].filter(Boolean);
-    return `${lineOf(isRemedy ? step : typed)}${notes.length === 0 ? "" : `  # ${notes.join("; ")}`}`;
+    const line = `${lineOf(isRemedy ? step : typed)}${notes.length === 0 ? "" : `  # ${notes.join("; ")}`}`;
+    return [line, ...listOf(followed.map((each) => ({ ...each, isRemedy: false })))].join("\n    #   ");
   });
 }
 
@@ -160,7 +161,7 @@ async function work(): Promise<void> {
     const { name, plan } = queue.shift()!;
     const sinceMs = performance.now();
     const { done, fault, logs, transcript } = await sites.run(plan, { keepsLogs: true });
-    for (const { typed, code, isRemedy } of done) {
+    for (const { typed, code, isRemedy } of done.flatMap((each) => [each, ...(each.followed ?? [])])) {
       const count = (counts[verbOf(typed)] ??= { worked: 0, failed: 0, asRemedy: 0 });
       count[code === 0 ? "worked" : "failed"]++;
       if (isRemedy) count.asRemedy++;
@@ -205,6 +206,10 @@ else {
         `  ${verb.padEnd(18)}${worked} worked, ${failed} failed, ${asRemedy} as a remedy`,
     );
   say(`\n${lines.join("\n")}`);
+  const share = (verb: string, failure: string): string =>
+    `${counts[verb]?.worked ?? 0} done, ${counts[verb]?.failed ?? 0} ${failure}`;
+  say(`restores: ${share("sojourn restore", "refused")}; recoveries: ${share("sojourn recover", "refused")}`);
+  say(`ways out by the printed remedies: ${share(FOLLOW, "without a copy in reach")}`);
   say(
     `${passed} passed, ${failures.size} failed, ${summary.notBegun} not begun; ${seconds} s, ${sites.started} clusters`,
   );

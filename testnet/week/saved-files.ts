@@ -12,7 +12,7 @@ import { checkLayersIn } from "./layers.ts";
 /** `at` is the instant that the files name. */
 export type SavedFiles = { contents: Contents; at: string };
 
-type BackupList = { takenAt?: string; vbds: { name: string; file: string }[] };
+type BackupList = { name: string; takenAt?: string; vbds: { name: string; file: string }[] };
 
 type Piece = { vbd: number; runs: Run[]; zeroes: Run[]; isPacked?: boolean; bytes: number };
 type Run = [first: number, count: number];
@@ -49,12 +49,13 @@ function inScratch<T>(use: (folder: string) => T): T {
   }
 }
 
-export function readBackup(folder: string): SavedFiles {
-  const { takenAt, vbds } = JSON.parse(readFileSync(join(folder, "backup.json"), "utf8")) as BackupList;
+export function readBackup(folder: string): SavedFiles & { name: string } {
+  const { name, takenAt, vbds } = JSON.parse(readFileSync(join(folder, "backup.json"), "utf8")) as BackupList;
   if (takenAt === undefined) throw new Error("backup.json names no instant");
   return {
     contents: readImages(vbds.map(({ name, file }) => ({ name, path: join(folder, file) }))),
     at: takenAt,
+    name,
   };
 }
 

@@ -22,6 +22,7 @@ import { ControlClient } from "../../node/contract/client.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { Cluster, type Place } from "../cluster.ts";
 import { environmentOf } from "../executable.ts";
+import { editConfig, type HostPlan, initHost, joinHost } from "../forming.ts";
 import { argumentsOf, isRunning, killQuietly, processesOf } from "../processes.ts";
 import { removeDeadlines, removeFuse } from "../restarts/fuses.ts";
 import { until } from "../waiting.ts";
@@ -37,6 +38,7 @@ export const IMAGES = "images";
 const DISK_SIZE = "40m";
 const BALLAST = "ballast";
 const CALL_TIMEOUT_MS = 30_000;
+const LOOPBACK: Place = { ip: "127.0.0.1", within: [] };
 const CONFIG = {
   http: { listen: "127.0.0.1:0" },
   restart: { afterBootMs: 0 },
@@ -52,6 +54,7 @@ export class Site {
   hasLayers = false;
   readonly #within = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "w"));
   readonly #mounts: string[] = [];
+  readonly #ids = new Map<string, string>();
   readonly #tokens = new Map<string, string>();
   readonly #clients = new Map<string, Promise<ControlClient>>();
   readonly #pages = new Map<string, string>();
@@ -59,21 +62,28 @@ export class Site {
   readonly #removeAtExit = (): void => rmSync(this.#within, { recursive: true, force: true });
   #cluster: Cluster | undefined;
   #terminal: Terminal | undefined;
+  #executable = "";
+  #config: Record<string, unknown> = {};
 
   async start({ executable, qemu }: Programs): Promise<void> {
     this.hasLayers = qemu !== undefined;
+    this.#executable = executable;
+    this.#config = {
+      ...CONFIG,
+      ...(qemu !== undefined && { qemu: { executable: qemu, acceleration: "tcg" } }),
+    };
     process.prependOnceListener("exit", this.#unmountAtExit);
     const place = (name: string): Place => {
       this.folder = join(this.#within, readdirSync(this.#within)[0]!);
       this.#makeDisk(name);
-      return { ip: "127.0.0.1", within: [] };
+      return LOOPBACK;
     };
     const env = environmentOf("sources");
     const starting = Cluster.start({
       names: HOSTS,
       within: this.#within,
       build: { executable },
-      config: { ...CONFIG, ...(qemu !== undefined && { qemu: { executable: qemu, acceleration: "tcg" } }) },
+      config: this.#config,
       env,
       place,
     });
@@ -82,8 +92,11 @@ export class Site {
     this.#cluster = await starting;
     this.#makeDisk(BACKUP_DISK);
     this.#terminal = new Terminal({ executable, cwd: this.folder, env });
-    for (const host of HOSTS)
-      this.#tokens.set(host, (await this.call(host, "token-create", { name: "week", role: "view" })).token);
+    for (const { name, hostId } of this.#cluster.hosts) await this.#register(name, hostId);
+  }
+
+  idOf(host: string): string {
+    return this.#ids.get(host)!;
   }
 
   get canFill(): boolean {
@@ -147,6 +160,25 @@ export class Site {
     await this.#cluster!.host(host).start();
     this.#pages.delete(host);
     this.#clients.delete(host);
+  }
+
+  /** Cuts the host's power, and deletes all that is on its disk. */
+  async erase(host: string): Promise<void> {
+    await this.cutPower(host);
+    removeDeadlines(this.path(host));
+    for (const entry of readdirSync(this.path(host))) rmSync(this.path(host, entry), { recursive: true });
+  }
+
+  /** Sets an erased host up with a new key. It joins the cluster of `inviter`, or else makes a new one. */
+  async install(name: string, { inviter }: { inviter?: string }): Promise<void> {
+    const { dataDir, ports } = this.#cluster!.host(name);
+    const build = { executable: this.#executable };
+    const plan: HostPlan = { name, dataDir, ports, announced: {}, build, ...LOOPBACK };
+    const invitation = inviter === undefined ? undefined : await this.call(inviter, "invite", {});
+    const id = await (invitation === undefined ? initHost(plan) : joinHost(plan, invitation.token));
+    await editConfig(plan, this.#config);
+    await this.powerOn(name);
+    await this.#register(name, id);
   }
 
   /** Copies the data folder while the daemon stands still, as a backup from a snapshot of the file system does. */
@@ -215,6 +247,11 @@ export class Site {
     this.#unmount();
     await this.#cluster?.stop();
     this.#removeAtExit();
+  }
+
+  async #register(host: string, id: string): Promise<void> {
+    this.#ids.set(host, id);
+    this.#tokens.set(host, (await this.call(host, "token-create", { name: "week", role: "view" })).token);
   }
 
   #makeDisk(name: string): void {

@@ -10,6 +10,10 @@
 export type Step = { host: string; words: readonly string[] };
 
 export const OWNER = "owner";
+/** `beta: remedy start` types the `sojourn start` that beta has just advised. */
+export const REMEDY = "remedy";
+/** `beta: follow remedies` types all that the hosts advise, beginning on beta, until the VM is safe. */
+export const FOLLOW = "follow";
 
 export function step(host: string, text: string): Step {
   return { host, words: text.trim().split(/\s+/) };

@@ -5,8 +5,9 @@ import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { type Action, isUsuallyPossible } from "./action.ts";
 import { ACTIONS } from "./actions.ts";
 import { checkData } from "./data-checks.ts";
-import { Dice } from "./dice.ts";
+import { type Drawing, drawWeek } from "./drawing.ts";
 import { eventually, Fault, type FaultKind } from "./fault.ts";
+import { isReading } from "./follower.ts";
 import { IDLE_GUEST } from "./guest.ts";
 import { makeChain } from "./layers.ts";
 import { HOSTS, Model, NAMES, ROOT_DISK, type Vm } from "./model.ts";
@@ -14,33 +15,26 @@ import { Operator } from "./operator.ts";
 import type { Remedy } from "./remedies.ts";
 import { checkReports } from "./report-checks.ts";
 import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
-import { command, lineOf, OWNER, type Step, step, verbOf } from "./steps.ts";
+import { FOLLOW, lineOf, OWNER, REMEDY, type Step, verbOf } from "./steps.ts";
+import type { Output } from "./terminal.ts";
+import { canFollow, findWayOut, newestBackup } from "./way-out.ts";
 
-/** `without` names commands that are not drawn. */
-type Drawing = { seed: number; length: number; without: readonly string[] };
 export type Plan = Drawing | { steps: readonly Step[] };
 
 /** A step that was carried out. `typed` is the step with its real host and words, `code` its exit code. */
-export type Done = { step: Step; typed: Step; code: number; isRemedy: boolean };
+export type Done = {
+  step: Step;
+  typed: Step;
+  code: number;
+  isRemedy: boolean;
+  /** For `follow remedies`: the commands that it has typed to change something. */
+  followed?: Done[];
+};
 
 export type Outcome = { done: Done[]; fault?: Fault; transcript: string };
 
-const REMEDY = "remedy";
-/** Remedies with these commands change nothing unless they have options, so they are typed after every step. */
-const READING = new Set([
-  "members",
-  "hosts",
-  "list",
-  "show",
-  "points",
-  "replicas",
-  "history",
-  "status",
-  "recover",
-]);
 /** `status` exits with 1 if something is urgent, and `recover` with 4 if the operator has to decide. */
 const READING_CODES: Readonly<Record<string, readonly number[]>> = { status: [0, 1], recover: [0, 4] };
-const DRAWS_MAX = 50;
 
 export class Week {
   readonly #operator: Operator;
@@ -64,6 +58,7 @@ export class Week {
       : { hypervisor: "wasm", config: IDLE_GUEST, vbds: [{ name: ROOT_DISK, sizeBytes }] };
     const { domain } = await site.call(owner, "create", { name, memoryBytes, ...machine });
     const vm: Vm = {
+      id: domain,
       name,
       owner,
       state: "running",
@@ -74,7 +69,7 @@ export class Week {
       isDrained: false,
       stay: 1,
     };
-    return new Week(new Operator({ site, model: new Model(vm, chain), domain, known }));
+    return new Week(new Operator({ site, model: new Model(vm, chain), known }));
   }
 
   async run(plan: Plan): Promise<Outcome> {
@@ -93,7 +88,7 @@ export class Week {
   /** Removes the VM from all hosts. Returns false if the site is not as new afterwards. */
   async clear(): Promise<boolean> {
     const { site, model, domain } = this.#operator;
-    if (model.down !== undefined || model.isInDoubt) return false;
+    if (model.down.size + model.formerIds.size > 0 || model.isInDoubt) return false;
     site.clear();
     for (const host of [model.vm.owner, ...model.others]) {
       // Both fail on a host that has nothing of the VM. The check below decides.
@@ -112,40 +107,15 @@ export class Week {
     return eventually(isEmpty, 3000).catch(() => false);
   }
 
-  /** Draws each step when the last one is done. In the end, a lost host comes back, and a VM on layers is released. */
-  *#drawn({ seed, length, without }: Drawing): Generator<Step> {
-    const { model } = this.#operator;
-    const dice = new Dice(String(seed));
-    // Each seed has its own favourites, so that some weeks repeat a few actions often.
-    const tastes = new Map(ACTIONS.map((action) => [action, dice.pick([0.2, 1, 1, 3])]));
-    const weightOf = (action: Action): number =>
-      without.some((name) => action.verb === `sojourn ${name}`)
-        ? 0
-        : tastes.get(action)! * action.weight(model);
-    for (let index = 0; index < length; index++) {
-      // Each step has its own dice, so that one more remedy on offer does not change all later steps.
-      const own = new Dice(`${seed} ${index}`);
-      const followsRemedy = own.chance(model.isRunning ? 0.15 : 0.3);
+  #drawn(drawing: Drawing): Iterable<Step> {
+    const putsAway = ({ words }: Step): boolean => words.includes("--put-away");
+    return drawWeek(drawing, {
+      model: this.#operator.model,
       // Each host has its own reminders. Putting one of them away is enough for a week.
-      const offers = this.#offers.filter(
-        ({ words }) =>
-          !words.includes("--put-away") ||
-          !this.#done.some(({ typed }) => typed.words.includes("--put-away")),
-      );
-      const offer = followsRemedy && offers.length > 0 ? own.pick(offers) : undefined;
-      if (offer !== undefined) yield step(offer.host, `${REMEDY} ${offer.words[1]}`);
-      for (let left = offer === undefined ? DRAWS_MAX : 0; left > 0; left--) {
-        const next = own.weighted(ACTIONS, weightOf).draw(model, own);
-        if (!this.#isPossible(this.#resolved(next))) continue;
-        yield next;
-        break;
-      }
-    }
-    if (model.down !== undefined) yield step(model.down, "boot");
-    if (model.bases === undefined) return;
-    if (model.full.has(model.vm.owner)) yield step(OWNER, "free disk");
-    if (model.isRunning) yield command(OWNER, `stop ${model.vm.name}`);
-    yield command(OWNER, `release ${model.vm.name}`);
+      offers: () =>
+        this.#offers.filter((offer) => !putsAway(offer) || !this.#done.some(({ typed }) => putsAway(typed))),
+      isPossible: (next) => this.#isPossible(this.#resolved(next)),
+    });
   }
 
   /** Skips a step that is not possible now, as in a list from which shrinking has removed others. */
@@ -160,45 +130,73 @@ export class Week {
     await operator.guest.write();
     operator.note(`--- ${lineOf(typed)} (after write ${operator.model.history.present.number})`);
     operator.remedies = [];
-    operator.lastCode = 0;
-    await actionOf(typed)!.run(operator, typed);
-    done.code = operator.lastCode;
-    if (operator.model.isReleased) return;
+    this.#offers = [];
+    if (verbOf(typed) === FOLLOW) await this.#follow(done);
+    else done.code = (await this.#act(typed))?.code ?? 0;
+    // Without a quorum, the guest is suspended or may not boot. The model has no such state.
+    if (operator.model.isReleased || operator.model.lacksQuorum) return;
     const reports = await checkReports(operator);
     const printed = [...operator.remedies];
     await checkData(operator, reports);
     operator.remedies = printed;
-    await this.#followRemedies();
+    await this.#readRemedies();
+  }
+
+  /** Runs the step's action. Returns what the step has printed, if it is a command. */
+  async #act(typed: Step): Promise<Output | undefined> {
+    const operator = this.#operator;
+    operator.outputs = [];
+    await actionOf(typed)!.run(operator, typed);
+    return operator.outputs.findLast(({ step }) => verbOf(step) === verbOf(typed))?.output;
+  }
+
+  /** The step's exit code is 1 if no copy of the VM is within reach. */
+  async #follow(done: Done): Promise<void> {
+    const operator = this.#operator;
+    const followed: Done[] = [];
+    done.followed = followed;
+    const act = async (typed: Step): Promise<Output> => {
+      const output = actionOf(typed) && (await this.#act(typed));
+      if (output === undefined) throw new Fault("broken", `no action follows the remedy "${lineOf(typed)}"`);
+      return output;
+    };
+    const follow = async ({ host, words }: Step): Promise<Output> => {
+      const typed = { host, words: words.map((word) => word.replace(`${operator.site.folder}/`, "")) };
+      const entry: Done = { step: typed, typed, code: 0, isRemedy: true };
+      followed.push(entry);
+      const output = await act(typed);
+      entry.code = output.code;
+      return output;
+    };
+    if (!(await findWayOut(operator, { first: done.typed.host, follow, act }))) done.code = 1;
+    operator.remedies = [];
   }
 
   /** Types the remedies that only read, also those that they print in turn, and keeps the others on offer. */
-  async #followRemedies(): Promise<void> {
+  async #readRemedies(): Promise<void> {
     const operator = this.#operator;
     const seen = new Set<string>();
-    this.#offers = [];
     for (const printed of operator.remedies) {
       const remedy = this.#completed(printed);
-      if (remedy === undefined || remedy.host === operator.model.down || seen.has(lineOf(remedy))) continue;
+      if (remedy === undefined || operator.model.down.has(remedy.host) || seen.has(lineOf(remedy))) continue;
       seen.add(lineOf(remedy));
-      const verb = remedy.words[1]!;
-      const isReading = READING.has(verb) && !remedy.words.some((word) => word.startsWith("--"));
-
-      if (!isReading && this.#isPossible(remedy)) this.#offers.push(remedy);
-      if (isReading) await operator.type(remedy, { codes: READING_CODES[verb] ?? [0] });
+      if (isReading(remedy)) await operator.type(remedy, { codes: READING_CODES[remedy.words[1]!] ?? [0] });
+      else if (this.#isPossible(remedy)) this.#offers.push(remedy);
     }
   }
 
   /** Fills in a remedy's placeholders. Returns undefined if one is left. */
   #completed(remedy: Remedy): Remedy | undefined {
     const { model, site } = this.#operator;
+    const newFolder = model.full.has(BACKUP_DISK) ? undefined : `${BACKUP_DISK}/rescue${this.#done.length}`;
     const values: Record<string, string | undefined> = {
       HOST: model.others.find((host) => model.isWell(host)),
-      FOLDER: model.full.has(BACKUP_DISK) ? undefined : `${BACKUP_DISK}/rescue${this.#done.length}`,
+      FOLDER: remedy.words[1] === "restore" ? newestBackup(model) : newFolder,
       TEXT: "lost",
     };
     const words = remedy.words.map((word) => values[word] ?? word.replace(`${site.folder}/`, ""));
     const isOpen = (word: string): boolean =>
-      /^[A-Z]{2,}$/.test(word) || word === "--help" || word === model.down;
+      /^[A-Z]{2,}$/.test(word) || word === "--help" || model.down.has(word);
     return words.some(isOpen) ? undefined : { ...remedy, words };
   }
 
@@ -215,6 +213,9 @@ export class Week {
   #isPossible(typed: Step): boolean {
     const action = actionOf(typed);
     const { model } = this.#operator;
+    if (verbOf(typed) === FOLLOW) return !model.isReleased && canFollow(model);
+    if (model.lacksQuorum && !["boot", "sojourn revoke", "sojourn recover"].includes(verbOf(typed)))
+      return false;
     return (
       action !== undefined && !model.isReleased && (action.isPossible ?? isUsuallyPossible)(model, typed)
     );
@@ -227,7 +228,7 @@ function actionOf(typed: Step): Action | undefined {
 
 /** Throws for a step of a list that no week could carry out. */
 export function checkStep(given: Step): void {
-  const isKnown = given.words[0] === REMEDY || actionOf(given) !== undefined;
+  const isKnown = [REMEDY, FOLLOW].includes(verbOf(given)) || actionOf(given) !== undefined;
   if (!isKnown || ![OWNER, ...HOSTS].includes(given.host))
     throw new Error(`"${lineOf(given)}" names no known host and action`);
 }

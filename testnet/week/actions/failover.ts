@@ -7,31 +7,54 @@ import { includes, type State } from "../history.ts";
 import { HOSTS } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { textOf, untilMembersAgree } from "../report-checks.ts";
-import { command, OWNER, step } from "../steps.ts";
+import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
 /** A failover takes about 30 s. */
 const FAILOVER_WITHIN_MS = 90_000;
 const EXIT_UNDECIDED = 4;
 
+/** `lose power` or `lose everything`, which takes the host's disk too. `with beta` strikes a second host at once. */
 const lose: Action = {
   verb: "lose",
-  weight: (model) => (model.down !== undefined ? 0 : model.vm.schedules.size > 0 ? 6 : 2),
+  weight: (model) => (model.down.size > 0 ? 0 : model.keepers.length > 0 ? 6 : 1),
   draw: (_, dice) => step(dice.chance(0.8) ? OWNER : dice.pick(HOSTS), "lose power"),
-  isPossible: (model) =>
-    model.down === undefined &&
-    !model.isInDoubt &&
-    (!model.vm.hasFailover || (model.tampered.size === 0 && model.full.size === 0)),
-  async run(operator, { host }) {
+  isPossible(model, step) {
+    const isBadDay = struckBy(step).length > 1 || step.words.includes("everything");
+    // The model does not know what an adoption of a changed replica should give.
+    const mayAdopt = model.tampered.size === 0 && model.full.size === 0;
+    return model.isWhole && (mayAdopt || !(model.vm.hasFailover || isBadDay));
+  },
+  async run(operator, step) {
     const { model, site } = operator;
     const { vm } = model;
-    const wasRunning = model.isRunning && host === vm.owner;
-    const restart = wasRunning ? (await operator.show(host)).restart : undefined;
-    await site.cutPower(host);
-    model.down = host;
+    const [hosts, isForGood] = [struckBy(step), step.words.includes("everything")];
+    const wasRunning = model.isRunning && hosts.includes(vm.owner);
+    const restart = wasRunning ? (await operator.show(vm.owner)).restart : undefined;
+    await Promise.all(hosts.map((host) => (isForGood ? site.erase(host) : site.cutPower(host))));
+    for (const host of hosts) {
+      model.down.add(host);
+      if (isForGood) model.erased(host);
+    }
     if (wasRunning) vm.state = "crashed";
-    if (restart !== undefined) await followFailover(operator, { isPromised: restart.state === "ready" });
+    if (model.lacksQuorum) await untilWithoutQuorum(operator);
+    else if (restart !== undefined) await followFailover(operator, { isPromised: restart.state === "ready" });
   },
 };
+
+function struckBy(step: Step): string[] {
+  return HOSTS.filter((host) => host === step.host || host === optionOf(step, "with"));
+}
+
+/** Waits until the last host knows that it is alone, and its lease is over. */
+async function untilWithoutQuorum(operator: Operator): Promise<void> {
+  const { model } = operator;
+  await untilMembersAgree(operator);
+  await eventually(async () => {
+    const { restart, state } = await operator.show(model.up[0]!);
+    const isOver = !restart?.leaseSeconds && restart?.takesOver === undefined && state !== "running";
+    operator.expect(isOver, "failover-advice", `one voter is up, and says ${state}: ${restart?.says}`);
+  });
+}
 
 /** Waits until another host runs the VM, or all say that none can. */
 async function followFailover(operator: Operator, { isPromised }: { isPromised: boolean }): Promise<void> {
@@ -101,13 +124,16 @@ async function goOnFrom(
 
 const recover: Action = {
   verb: "sojourn recover",
-  weight: (model) => (model.hasOwner ? 0.5 : 40),
+  weight: (model) => (model.hasOwner ? 0.2 : model.isInDoubt || model.keepers.length > 0 ? 40 : 2),
   draw(model, dice) {
-    const host = dice.pick(model.isInDoubt ? model.up : model.others);
+    const { keepers, isInDoubt, up, others } = model;
+    const replicas = keepers.filter((host) => model.vm.schedules.has(host));
+    const likely = replicas.length > 0 && dice.chance(0.8) ? replicas : keepers;
+    const host = dice.pick(likely.length > 0 && dice.chance(0.9) ? likely : isInDoubt ? up : others);
     const option = dice.chance(0.7) ? "" : dice.pick(["--although-older", `--point @${dice.below(3)}`]);
     return command(host, `recover ${model.vm.name} --adopt --reason lost ${option}`);
   },
-  isPossible: (model, { host }) => host !== model.down && !model.tampered.has(host),
+  isPossible: (model, { host }) => !model.down.has(host) && !model.tampered.has(host),
   async run(operator, given) {
     const { model } = operator;
     const { history, vm } = model;
@@ -121,9 +147,13 @@ const recover: Action = {
     const [hasPoint, insists] = [step.words.includes("--point"), step.words.includes("--although-older")];
     const hasReplica = (await operator.replicaOn(host)) !== undefined;
     const mustWork =
-      insists && hasReplica && model.down === vm.owner && model.isWell(host) && !vm.hasFailover;
+      insists && hasReplica && model.down.has(vm.owner) && model.isWell(host) && !vm.hasFailover;
     const sinceMs = Date.now();
     if (!(await operator.succeeds(step, { mustWork }))) return;
+    if (model.hasOwner && model.lacksQuorum) {
+      Object.assign(vm, { state: "running", hasFailover: false, isDrained: false, stay: vm.stay + 1 });
+      return;
+    }
     if (model.hasOwner)
       return operator.expect(host === vm.owner, "runs-twice", `${host} has adopted a VM whose host is up`);
 
@@ -142,12 +172,12 @@ const recover: Action = {
 
 const boot: Action = {
   verb: "boot",
-  weight: (model) => (model.down === undefined ? 0 : 14),
-  draw: (model) => step(model.down!, "boot"),
-  isPossible: (model, { host }) => host === model.down,
+  weight: (model) => (model.away.length === 0 ? 0 : 14),
+  draw: (model, dice) => step(dice.pick(model.away), "boot"),
+  isPossible: (model, { host }) => model.away.includes(host),
   async run({ model, site }, { host }) {
     await site.powerOn(host);
-    model.down = undefined;
+    model.down.delete(host);
     if (model.vm.hasFailover && model.vm.state === "crashed") model.vm.state = "running";
   },
 };

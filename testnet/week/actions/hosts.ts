@@ -5,7 +5,7 @@ import { adoptSettings, statesOn } from "../copies.ts";
 import { HOST_LEFT_BYTES } from "../data-checks.ts";
 import { eventually, Fault } from "../fault.ts";
 import { includes } from "../history.ts";
-import { HOSTS, type Model } from "../model.ts";
+import { HOSTS } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { untilMembersAgree } from "../report-checks.ts";
 import { BACKUP_DISK } from "../site.ts";
@@ -14,10 +14,6 @@ import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 /** systemd sets this for the `drain` of a shutdown. */
 const AT_SHUTDOWN = { SERVICE_RESULT: "success" };
 const SHUTDOWN_WITHIN_MS = 60_000;
-
-function isAllUp(model: Model): boolean {
-  return model.down === undefined && !model.isInDoubt;
-}
 
 /** Types `drain`, and follows the VM. A VM that has a well host to go to must move, and not be shut down. */
 async function drainHost(operator: Operator, step: Step, env: Record<string, string> = {}): Promise<void> {
@@ -72,7 +68,7 @@ const reboot: Action = {
   verb: "reboot",
   weight: (model) => (model.vm.hasFailover ? 4 : 1.5),
   draw: (_, dice) => step(dice.chance(0.6) ? OWNER : dice.pick(HOSTS), "reboot"),
-  isPossible: isAllUp,
+  isPossible: (model) => model.isWhole,
   async run(operator, { host }) {
     await drainHost(operator, command(host, "drain"), AT_SHUTDOWN);
     await operator.site.powerOff(host);
@@ -87,7 +83,7 @@ const outage: Action = {
   verb: "shut",
   weight: (model) => (model.vm.hasFailover ? 2 : 0.5),
   draw: () => step(OWNER, "shut all hosts down"),
-  isPossible: (model) => isAllUp(model) && model.full.size === 0,
+  isPossible: (model) => model.isWhole && model.full.size === 0,
   async run(operator) {
     const { model, site } = operator;
     const { vm } = model;
@@ -133,7 +129,7 @@ const saveFolder: Action = {
   verb: "save",
   weight: (model) => (model.savedFolders.size === 0 ? 3 : 0.5),
   draw: (_, dice) => step(dice.chance(0.7) ? OWNER : dice.pick(HOSTS), "save data folder"),
-  isPossible: (model, { host }) => isAllUp(model) && !model.vm.hasFailover && !model.tampered.has(host),
+  isPossible: (model, { host }) => model.isWhole && !model.vm.hasFailover && !model.tampered.has(host),
   async run({ model, site }, { host }) {
     site.saveFolder(host);
     const state = model.history.present;
@@ -147,7 +143,7 @@ const restoreFolder: Action = {
   weight: (model) => (model.savedFolders.size > 0 ? 3 : 0),
   draw: (model, dice) => step(dice.pick([...model.savedFolders.keys()]), "restore data folder"),
   isPossible: (model, { host }) =>
-    isAllUp(model) &&
+    model.isWhole &&
     model.savedFolders.has(host) &&
     !model.vm.hasFailover &&
     model.full.size === 0 &&
@@ -193,7 +189,7 @@ const fill: Action = {
       ? step(OWNER, `fill ${BACKUP_DISK} up to ${dice.pick([0, 64, 128, 256])} KiB`)
       : step(dice.pick(model.up), "fill disk"),
   isPossible: (model, step) =>
-    !model.full.has(diskOf(step)) && !model.isInDoubt && (model.down === undefined || !model.vm.hasFailover),
+    !model.full.has(diskOf(step)) && !model.isInDoubt && (model.down.size === 0 || !model.vm.hasFailover),
   async run({ model, site }, step) {
     if (!site.canFill) return;
     const disk = diskOf(step);

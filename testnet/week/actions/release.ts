@@ -29,7 +29,6 @@ const release: Action = {
     for (const host of model.up)
       for (const args of [`destroy ${domain} --purge --only-copy`, `purge ${domain}`])
         await operator.type(command(host, args));
-    operator.lastCode = 0;
     await checkKeptFiles(operator);
     history.expect("the released VM, after purge,", readImages(vbds), [history.present]);
   },

@@ -3,7 +3,7 @@
 import { closeSync, openSync, writeSync } from "node:fs";
 import { parseDuration } from "../../../node/system/durations.ts";
 import { type Action, isUsuallyPossible } from "../action.ts";
-import { receivers, untilPoint } from "../copies.ts";
+import { adoptSettings, receivers, untilPoint } from "../copies.ts";
 import { eventually, Fault } from "../fault.ts";
 import { HOSTS, isFast, type Model } from "../model.ts";
 import type { Operator } from "../operator.ts";
@@ -29,7 +29,7 @@ const protect: Action = {
   },
   isPossible(model, step) {
     const mayVote =
-      !model.wasFolderRestored && model.down === undefined && model.full.size + model.tampered.size === 0;
+      !model.wasFolderRestored && model.down.size === 0 && model.full.size + model.tampered.size === 0;
     const isRestart = step.words.includes("--restart");
     return isUsuallyPossible(model, step) && (!isRestart || (mayVote && step.words.includes("--on")));
   },
@@ -43,7 +43,8 @@ const protect: Action = {
     if (off === "all") vm.schedules.clear();
     else if (off !== undefined) vm.schedules.delete(off);
     if (off === "all" || step.words.includes("--no-restart")) vm.hasFailover = false;
-    if (on === undefined) return;
+    // Without --on, --restart chooses the host for a replica.
+    if (on === undefined) return step.words.includes("--restart") ? adoptSettings(operator) : undefined;
     const isThrottled = step.words.includes("--bandwidth");
     vm.schedules.set(on, {
       everySeconds: parseDuration(optionOf(step, "--every") ?? "1m")! / 1000,

@@ -1,10 +1,11 @@
 /** The operator brings the VM back to a backup or a recovery point, or makes a second VM of one. */
 
-import { existsSync } from "node:fs";
+import { existsSync, rmSync } from "node:fs";
 import { resolve } from "node:path";
 import { type Action, isUsuallyPossible } from "../action.ts";
-import { adoptSettings, filesOn, withPoint } from "../copies.ts";
+import { adoptSettings, filesOn, statesOn, withPoint } from "../copies.ts";
 import { includes, type State } from "../history.ts";
+import { HOSTS } from "../model.ts";
 import type { Operator, Typing } from "../operator.ts";
 import { readBackup, readImages } from "../saved-files.ts";
 import { command, OWNER, optionOf, type Step } from "../steps.ts";
@@ -13,24 +14,35 @@ const SECOND_NAME = "second";
 
 const restore: Action = {
   verb: "sojourn restore",
-  weight: ({ hasOwner, backups, vm }) => (hasOwner && backups.size + vm.schedules.size > 0 ? 5 : 0),
+  weight(model) {
+    const { hasOwner, backups, vm } = model;
+    if (!hasOwner || backups.size + vm.schedules.size === 0) return 0;
+    return model.isWell(vm.owner) ? 7 : 1;
+  },
   draw({ backups, vm, up }, dice) {
     const source = dice.pick([
       ...[...backups.keys()].map((folder) => `--from ${folder}`),
       ...[...vm.schedules.keys()].map((host) => `--point @${dice.below(3)} --on ${host}`),
     ]);
-    if (dice.chance(0.2)) return command(dice.pick(up), `restore ${vm.name} ${source} --as ${SECOND_NAME}`);
+    // Besides the VM's host, only the keeper can read a recovery point.
+    const readers = up.filter((host) => source.startsWith("--from") || source.endsWith(host));
+    if (dice.chance(0.2))
+      return command(
+        dice.pick(dice.chance(0.8) ? [OWNER, ...readers] : up),
+        `restore ${vm.name} ${source} --as ${SECOND_NAME}`,
+      );
     return command(OWNER, `restore ${vm.name} ${source} ${dice.chance(0.9) ? "--yes" : ""}`);
   },
   isPossible: (model, step) =>
     isUsuallyPossible(model, step) &&
     model.hasOwner &&
+    !model.down.has(optionOf(step, "--on") ?? "") &&
     (step.words.includes("--from") || step.words.includes("--on")),
   async run(operator, given) {
     const { model } = operator;
     const { history, vm } = model;
     const keeper = optionOf(given, "--on");
-    if (keeper !== undefined && keeper === model.down) return;
+    if (!model.hasOwner) return restoreLost(operator, given, {});
     // An operator who follows a remedy answers the question with yes.
     const agreed = "source" in given ? { ...given, words: [...given.words, "--yes"] } : given;
     const { step, times, isReplaced } = await withPoint(operator, agreed, keeper ?? vm.owner);
@@ -64,6 +76,36 @@ const restore: Action = {
     Object.assign(vm, { name, schedules, hasFailover });
   },
 };
+
+/** Brings back a VM that no host has any more. It may get a new id, which no copy on a host knows. */
+export async function restoreLost(operator: Operator, step: Step, typing: Typing): Promise<void> {
+  const { model, site } = operator;
+  const { history, vm } = model;
+  const { host } = step;
+  const [candidates, sinceMs] = [statesInFolder(operator, step), Date.now()];
+  const held = model.down.size > 0 ? await Promise.all(model.up.map((each) => statesOn(operator, each))) : [];
+  if (!(await operator.succeeds(step, typing))) return;
+  const isNewer = (state: State): boolean =>
+    includes(history.present, state) &&
+    candidates.every((saved) => includes(state, saved) && !includes(saved, state));
+  const hasNewer = held.some((states) => states.length > 0 && states.every(isNewer));
+  operator.expect(
+    !hasNewer,
+    "old-result",
+    "the remedies have led to a backup, and a host has a newer replica",
+  );
+  const { id } = await site.call(host, "show", { domain: step.words[2]! });
+  Object.assign(vm, { id, owner: host, state: "shutoff", isDrained: false, stay: vm.stay + 1 });
+  const files = (await filesOn(operator, host)) ?? new Map();
+  history.continueFrom(history.expect("the restored VM", files, candidates), sinceMs);
+  for (const each of HOSTS) model.deletedCopy(each);
+  for (const path of model.exports.keys()) rmSync(site.path(path));
+  model.exports.clear();
+  model.savedFolders.clear();
+  model.isInDoubt = false;
+  model.wasThrottled = false;
+  await adoptSettings(operator);
+}
 
 function statesInFolder({ site, model }: Operator, step: Step): State[] {
   const name = optionOf(step, "--from")!;

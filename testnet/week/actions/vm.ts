@@ -1,10 +1,11 @@
 /** The operator starts, stops, moves and changes the VM. */
 
 import { parseSize } from "../../../node/system/sizes.ts";
-import { type Action, isUsuallyPossible } from "../action.ts";
+import { type Action, isUsuallyPossible, NEVER_DRAWN } from "../action.ts";
 import { receivers, untilPoint } from "../copies.ts";
 import { HOSTS, type Model, NAMES } from "../model.ts";
-import { command, OWNER, optionOf } from "../steps.ts";
+import type { Operator } from "../operator.ts";
+import { command, OWNER, optionOf, type Step } from "../steps.ts";
 
 const DISKS_MAX = 3;
 const GROWTH_BYTES = 256 << 10;
@@ -19,7 +20,12 @@ const start: Action = {
   draw: ({ vm }) => command(OWNER, `start ${vm.name}`),
   async run(operator, step) {
     const { model } = operator;
-    if (!(await operator.succeeds(step, { mustWork: isOff(model) && model.isWellOwner(step.host) }))) return;
+    if (
+      !(await operator.succeeds(step, {
+        mustWork: isOff(model) && !model.lacksQuorum && model.isWellOwner(step.host),
+      }))
+    )
+      return;
     model.vm.state = "running";
     model.vm.isDrained = false;
   },
@@ -31,9 +37,12 @@ function ending(verb: string, weight: number): Action {
     verb: `sojourn ${verb}`,
     weight: (model) => (model.isRunning ? weight : 0),
     draw: ({ vm }) => command(OWNER, `${verb} ${vm.name}`),
-    isPossible: (model, step) => isUsuallyPossible(model, step) && !step.words.includes("--purge"),
+    isPossible: (model, step) =>
+      isUsuallyPossible(model, step) &&
+      (!step.words.includes("--purge") || (step.host !== model.vm.owner && !("source" in step))),
     async run(operator, step) {
       const { model } = operator;
+      if (step.words.includes("--purge")) return deleteCopy(operator, step);
       const wasRunning = model.isRunning;
       if (!(await operator.succeeds(step, { mustWork: wasRunning && model.isWellOwner(step.host) }))) return;
       model.vm.state = "shutoff";
@@ -41,6 +50,13 @@ function ending(verb: string, weight: number): Action {
       if (wasRunning) for (const host of receivers(operator)) await untilPoint(operator, host, 0);
     },
   };
+}
+
+/** No seed draws this. A list may name it, and `follow remedies` may type it. */
+async function deleteCopy(operator: Operator, step: Step): Promise<void> {
+  const { model } = operator;
+  operator.expect(step.host !== model.vm.owner, "dead-end", "the remedy would delete the VM itself");
+  if (await operator.succeeds(step)) model.deletedCopy(step.host);
 }
 
 const migrate: Action = {
@@ -103,8 +119,7 @@ const set: Action = {
 /** Puts a reminder away, or acknowledges an event. It is typed only as a remedy. */
 const status: Action = {
   verb: "sojourn status",
-  weight: () => 0,
-  draw: () => command(OWNER, "status"),
+  ...NEVER_DRAWN,
   run: async (operator, step) => void (await operator.type(step)),
 };
 
