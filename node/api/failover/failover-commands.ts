@@ -66,7 +66,9 @@ export function refuseLastVoter(deps: ApiDeps, host: string): void {
     const isLeft = (voter: string): boolean =>
       voter !== host && (voter === self || membership.active().includes(voter));
     if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
-    const domain = placements.view(id)?.claim.name ?? id;
+    const domain = placements.view(id)?.claim.name;
+    // The voters of a lost VM keep its group after a restore has replaced it.
+    if (domain === undefined) continue;
     throw new NodeError("DOMAIN_GUARDED", {
       domain,
       reason: `without ${hostNameOf(deps, host)} no majority of its voters is up, so it could run nowhere`,

@@ -279,7 +279,7 @@ describe("when a user asks for the status", () => {
     }
     expect(lostDomains(members, [domainRow])).toBe(0);
     expect(statusOf({ ...fine, members: [lost], domains: alone }).wants[0]!.remedy).toContain(
-      "restore a backup",
+      "`sojourn restore web --from FOLDER`",
     );
     expect(statusOf({ ...fine, members: [burnt], domains: alone, isPutAway: () => true }).wants).toEqual([]);
   });

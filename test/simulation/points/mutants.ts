@@ -44,7 +44,7 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   {
     name: "a reader does not see the log of an arriving point",
     file: `${FOLDER}/point-pins.ts`,
-    find: "...(arriving === undefined ? [] : [arriving])",
+    find: "if (arriving !== undefined) chain.push({ undo: arriving, logs: [] });",
     replace: "",
   },
   {

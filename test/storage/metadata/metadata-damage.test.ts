@@ -2,6 +2,7 @@ import { mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { removeSeal } from "../../../storage/metadata/log-seal.ts";
 import { LevelMetadata } from "../../../storage/metadata/metadata.ts";
 import { repairMetadata } from "../../../storage/metadata/metadata-repair.ts";
 import { sourceEntry } from "../../contract/metadata-records.ts";
@@ -69,6 +70,8 @@ test("a folder whose oldest records are lost can still be repaired", async () =>
 });
 
 test("a last write that a crash cut off does not count as damage", async () => {
+  // A daemon that crashes does not seal the log.
+  await removeSeal(folder);
   await damage(".log", (bytes) => bytes.subarray(0, bytes.length - 5));
   const metadata = await LevelMetadata.open({ folder });
   const kept = (await metadata.journal.list()).map(({ record }) => record.migration);

@@ -23,6 +23,7 @@ type Facts = {
   /** alpha is up, and answers the question about its lease with this, or with an error of this code. */
   alpha?: { isLeaseless: boolean } | string;
   adopter?: string;
+  state?: "gone";
   isUnable?: boolean;
   leaseObstacle?: string;
   freeBytes?: number;
@@ -51,6 +52,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
   const deps = {
     nowMs: () => upMs,
     afterBootMs: 300_000,
+    metadata: { domains: { get: async () => ({ state: facts.state ?? "away" }) } },
     nameOf: (host: string) => host,
     living: () => (alpha === undefined ? [] : ["alpha"]),
     link: { outlook },
@@ -93,6 +95,7 @@ test.each<[string, Facts]>([
   ["its copy is not of what ran last", { mine: { replica: 2 } }],
   ["alpha is up, and may run the domain without a lease", { alpha: { isLeaseless: true } }],
   ["it runs an earlier version of Sojourn", { alpha: "NETWORK_NO_PROTOCOL" }],
+  ["restored from a backup", { state: "gone" }],
   ["delta has the domain", { adopter: "delta" }],
   ["it has lately failed to boot the domain", { isUnable: true }],
   ["it has no fuse", { leaseObstacle: "it has no fuse" }],
