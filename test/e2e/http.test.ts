@@ -60,13 +60,16 @@ test("a migration can be started over HTTP, and its progress, result and figures
   );
 });
 
-test.each(["de56945", "5344a258"])("every metric of %s is there, with its labels", async (version) => {
-  const recorded = readFileSync(new URL(`../released/${version}.txt`, import.meta.url), "utf8").split("\n");
-  const families = await Promise.all(cluster.hosts.map((host) => host.call("metrics", {})));
-  const released = recorded.filter((line) => line.startsWith("metric "));
-  expect(released.length).toBeGreaterThan(50);
-  expect(brokenLines(released, metricLines(families.flat()))).toEqual([]);
-});
+test.each(["de56945", "5344a258", "b772e3d4"])(
+  "every metric of %s is there, with its labels",
+  async (version) => {
+    const recorded = readFileSync(new URL(`../released/${version}.txt`, import.meta.url), "utf8").split("\n");
+    const families = await Promise.all(cluster.hosts.map((host) => host.call("metrics", {})));
+    const released = recorded.filter((line) => line.startsWith("metric "));
+    expect(released.length).toBeGreaterThan(50);
+    expect(brokenLines(released, metricLines(families.flat()))).toEqual([]);
+  },
+);
 
 /** Returns the names of all metrics of both hosts, while there is a domain and a migration is running. */
 async function toldNames(): Promise<Set<string>> {

@@ -1,5 +1,5 @@
 /**
- * Tests that today's program continues what the released version `5344a258` has made: recovery points, a backup folder,
+ * Tests that today's program continues what released versions have made: recovery points, a backup folder,
  * an export and a VM with failover. The hosts are upgraded one after the other, so mixed clusters replicate and vote. Each
  * test continues from the state in which the previous one ended.
  */
@@ -21,9 +21,9 @@ import { releasedProgram, whyMissing } from "./released-program.ts";
 
 type Written = { point: string; since?: string; readBytes: number };
 
-const VERSION = "5344a258";
+const VERSIONS = ["5344a258", "b772e3d4"] as const;
 
-describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has made`, () => {
+describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made", (version) => {
   let released: Build;
   let cluster: Cluster;
   let alpha: ClusterHost;
@@ -39,7 +39,7 @@ describe.skipIf(whyMissing(VERSION) !== undefined)(`data that ${VERSION} has mad
     jsonOfBuild([...args, "--address", host.socketPath], { build: released });
 
   beforeAll(async () => {
-    released = await releasedProgram(VERSION);
+    released = await releasedProgram(version);
     const config = { http: { listen: "none" }, restart: { afterBootMs: 0 } };
     cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], build: released, config });
     [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];

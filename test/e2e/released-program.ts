@@ -15,6 +15,7 @@ const RELEASED = {
   e57dcd9: "e57dcd961876e710d46e7a79630cda727d781cf5",
   de56945: "de56945afeaba99e9095e474c273e731b37415bc",
   "5344a258": "5344a2584809e28637942863fa4a33e0cdb1deb8",
+  b772e3d4: "b772e3d490155b1dc505819deca58c5d88e026f1",
 } as const;
 export type ReleasedVersion = keyof typeof RELEASED;
 

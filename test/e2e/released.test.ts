@@ -29,14 +29,14 @@ import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-pr
 const VM_BYTES = 4 << 20;
 const NO_QEMU = QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER;
 
-const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945", "5344a258"];
+const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945", "5344a258", "b772e3d4"];
 
 describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
   "when %s is upgraded",
   (version) => {
     const isFirst = version === "e57dcd9";
     /** True for the versions that take only domains that run, with raw disks. */
-    const isEarly = version !== "5344a258";
+    const isEarly = isFirst || version === "de56945";
     let released: Build;
     let cluster: Cluster;
     let alpha: ClusterHost;
