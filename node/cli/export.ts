@@ -79,6 +79,7 @@ async function exportDomain(domain: string, given: string, options: ExportOption
           `${done.name}, as it was at ${done.at}, is in ${files.join(", ")}: ${formatSize(fileBytes)}, ${isEncrypted ? "" : "not "}encrypted`,
           keptBytes > 0 && `${formatSize(keptBytes)} of that were there from an earlier attempt`,
           done.notFrozen !== undefined && `its file systems were not frozen: ${done.notFrozen}`,
+          done.warning !== undefined && `warning: ${done.warning}`,
           `unmount the disk before you pull it; on the other host: ${toType`sojourn import ${[given, ...(isEncrypted ? ["--encrypted"] : [])]}`}`,
         ]),
       );

@@ -115,13 +115,15 @@ function planText({ name, point, takenAt, from, isNew, losses, notes }: Restored
   return linesOf([head, ...losses.map((loss) => `  - ${loss}`), ...notes.map((note) => `note: ${note}`)]);
 }
 
-function resultText({ name, isDone, notes, replaced }: Restored, plan: Restored): string {
+function resultText({ name, isDone, notes, replaced, unkept }: Restored, plan: Restored): string {
   if (!isDone) return "nothing was changed\n";
+  const lack =
+    unkept === undefined ? "" : ` only in part, without what the guest wrote to ${unkept.join(", ")}`;
   const kept =
     replaced === undefined
       ? []
       : [
-          `its state from before is kept: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${toType`sojourn purge ${name}`} deletes it`,
+          `its state from before is kept${lack}: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${toType`sojourn purge ${name}`} deletes it`,
         ];
   return linesOf([
     ...notes.filter((note) => !plan.notes.includes(note)).map((note) => `note: ${note}`),

@@ -56,6 +56,10 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
       formatValue(value),
     ]),
     ...(detail.kept ?? []).map((file): [string, string] => ["kept copy", formatLeftOver(file)]),
+    ...(detail.saveWarnings ?? []).map(({ says, remedy }): [string, string] => [
+      "NOT SAVED",
+      remedy === undefined ? says : `${says}; ${remedy}`,
+    ]),
     ...(detail.warnings ?? []).map((warning): [string, string] => ["LITTLE SPACE", warning]),
     ["seen by", formatSeen(detail)],
   ])}\n${printable(detail.advice)}\n`;

@@ -55,6 +55,8 @@ export type HostPaths = {
   undoLog(domain: string, vbd: string, name: string): string;
   /** The file with the memory of a VM that has left this host. */
   keptMemory(domain: string): string;
+  /** The file with the VM's settings as each host with a replica has last accepted them. */
+  acceptedSettings(domain: string): string;
   /** The note that says which files the VM's guest uses. */
   guestFiles(domain: string): string;
 };
@@ -87,6 +89,7 @@ export function hostPaths(dataDir: string): HostPaths {
     asideFile: (domain, vbd) => join(domainFolder(domain), `${vbd}.cut`),
     undoLog: (domain, vbd, name) => join(domainFolder(domain), `${vbd}.undo-${name}`),
     keptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
+    acceptedSettings: (domain) => join(domainFolder(domain), "accepted-settings.json"),
     guestFiles: (domain) => join(dataDir, "run", "files", `${domain}.json`),
   };
 }

@@ -247,7 +247,15 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   };
   const freezer = new Freezer(agents);
   void freezer.thawLeft();
-  const shared = { ...host, ...peers, freezer, domains, isMoving, link: config.migration };
+  const shared = {
+    ...host,
+    ...peers,
+    freezer,
+    domains,
+    managedDisks: domains.disks,
+    isMoving,
+    link: config.migration,
+  };
   const marks = new BackupMarks(host);
   const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
   const protections = new Replication(shared);

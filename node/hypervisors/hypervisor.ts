@@ -9,6 +9,7 @@
 import type { HostDifference } from "../ipc/data-side.ts";
 import type { LowerFile } from "./backing-chain.ts";
 import type { ManagedOverlays, ReadOnlyFiles } from "./layer-support.ts";
+import type { ManagedMachines } from "./managed-machines.ts";
 import type { ExtentFinder } from "./memory-extents.ts";
 import type { MemoryPass } from "./memory-passes.ts";
 import type { VolumeStore } from "./volume-stores.ts";
@@ -265,6 +266,7 @@ export interface Manager {
   /** Keeps the manager from starting a VM that moves while it is off. */
   readonly resting: RestingDomains;
   readonly overlays: ManagedOverlays;
+  readonly machines: ManagedMachines;
   /** Returns the UUID by which the manager knows the VM. */
   uuidOf(config: string): string;
   /** Returns the process of the VM's guest; undefined if it has none that can be seen. */

@@ -21,7 +21,7 @@ export interface ManagedOverlays {
   chainOf(config: string, disk: string): Promise<GuestChain>;
   /**
    * Lets the guest's process write another name for the same backing file into the image's header. Returns false if the VM
-   * is off.
+   * is off, or no longer has the image.
    */
   nameBacking(config: string, image: { path: string; backing: string }): Promise<boolean>;
   /** Returns those of the layers that no VM or snapshot of the manager uses, whether Sojourn knows the VM or not. */

@@ -13,6 +13,7 @@ import type { DomainRecord, PointName, VbdRecord } from "../../storage/metadata/
 import type {
   BandwidthRule,
   CreateParams,
+  DomainRow,
   FullDisk,
   HopReport,
   MigrateOptions,
@@ -147,6 +148,7 @@ export type DomainReport = {
   untrusted?: string;
   /** The guest's process will end when the guest reboots, because an earlier version of Sojourn has moved it here. */
   endsAtReboot?: true;
+  saveWarnings?: NonNullable<DomainRow["saveWarnings"]>;
   /** The replicas on other hosts that replication keeps up to date; absent if there are none. */
   protection?: readonly ReplicaStatus[];
   /**

@@ -33,7 +33,12 @@ export type RestoreTarget = { domain: string } | { name: string; isClone: boolea
 export type RestorePlan = { config: string; losses: readonly string[]; notes: readonly string[] };
 
 /** `replaced`: the backup folder with the VM's state from before. */
-export type RestoreOutcome = { domain: string; replaced?: string; notes: readonly string[] };
+export type RestoreOutcome = {
+  domain: string;
+  replaced?: string;
+  unkept?: readonly string[];
+  notes: readonly string[];
+};
 
 /** The methods of one restore, in the order of their calls. No VM changes before `commit`. */
 export type RestoreSide = {

@@ -160,10 +160,19 @@ describe.skipIf(LACK !== undefined)(
     );
 
     it(
-      "is backed up with its present XML, and not while libvirt gives it other disks",
+      "is backed up with its present XML, and with a warning about a disk of its next start",
       async () => {
         const backUp = (): Promise<string> =>
-          sojourn(alpha, "backup", "vm", "--to", join(folder, "backup"), "--address", alpha.socketPath);
+          sojourn(
+            alpha,
+            "backup",
+            "vm",
+            "--json",
+            "--to",
+            join(folder, "backup"),
+            "--address",
+            alpha.socketPath,
+          );
         await virsh(alpha, "desc", "vm", "--live", "--config", "changed-in-libvirt");
         await backUp();
         expect(await libvirt.run("alpha", "cat", join(folder, "backup", "backup.json"))).toContain(
@@ -171,7 +180,7 @@ describe.skipIf(LACK !== undefined)(
         );
         await libvirt.run("alpha", "truncate", "-s", "1M", `${DISK}.more`);
         await virsh(alpha, "attach-disk", "vm", `${DISK}.more`, "vdb", "--subdriver", "raw", "--config");
-        await expect(backUp()).rejects.toThrow("its disks in libvirt are others now");
+        expect(await backUp()).toContain("vm is saved without its disk vdb");
         await virsh(alpha, "detach-disk", "vm", "vdb", "--config");
         await works(alpha);
       },

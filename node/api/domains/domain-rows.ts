@@ -125,6 +125,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(seen?.fullDisks && { fullDisks: seen.fullDisks }),
     ...(isMine && seen?.untrusted !== undefined && { untrusted: seen.untrusted }),
     ...older,
+    ...(isMine && seen?.saveWarnings && { saveWarnings: seen.saveWarnings }),
     ...(isMine && seen?.endsAtReboot && { endsAtReboot: seen.endsAtReboot }),
     ...(view === undefined ? {} : conflictOf(deps, view)),
     seenBy: isPlaced ? placement.hostName : hostName,

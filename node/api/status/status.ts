@@ -231,6 +231,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       },
     ];
   },
+  savedInPart,
   endingAtReboot,
   ({ domains }) =>
     domains.flatMap(({ name, hostName, untrusted }) => {
@@ -265,6 +266,15 @@ function waitingGuests({ domains }: StatusFacts): Want[] {
       },
     ];
   });
+}
+
+function savedInPart({ domains }: StatusFacts): Want[] {
+  return domains.flatMap(({ name, hostName, saveWarnings = [] }) =>
+    saveWarnings.map(({ lacksDisk, ...words }): Want => {
+      const code = lacksDisk ? "DISK_NOT_SAVED" : "SETTINGS_NOT_SAVED";
+      return { code, isUrgent: lacksDisk, domain: name, host: hostName, ...words };
+    }),
+  );
 }
 
 function takenPort({ hostName, http }: StatusFacts): Want[] {

@@ -16,6 +16,7 @@ export const Restored = z.strictObject({
   losses: Texts.describe("what the VM no longer has afterwards"),
   notes: Texts.describe("what else the user has to know"),
   replaced: z.string().describe("the backup folder with the VM's state from before").exactOptional(),
+  unkept: Texts.describe("the disks whose last contents that folder lacks").exactOptional(),
 });
 export type Restored = z.infer<typeof Restored>;
 

@@ -90,6 +90,12 @@ export const DomainRow = z.strictObject({
         "domain's own host reports this",
     )
     .exactOptional(),
+  saveWarnings: z
+    .array(z.object({ says: z.string(), remedy: z.string().exactOptional(), lacksDisk: z.boolean() }))
+    .describe(
+      "what the VM's last recovery points, backup or export have left out; only its own host reports this",
+    )
+    .exactOptional(),
   endsAtReboot: z
     .literal(true)
     .describe(

@@ -23,6 +23,7 @@ import type { BackupRequest, BackupSide, ServedPoint } from "../../ipc/reader-si
 import { writtenExtents } from "../domains/generation-contexts.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { withFormats } from "../domains/qcow2-vbds.ts";
+import { warningText } from "../domains/save-warnings.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
@@ -37,7 +38,10 @@ export type BackupsDeps = ReplicaSnapshotDeps &
     self: string;
     hostName: string;
     metadata: Metadata;
-    domains: Pick<HostDomains, "hypervisor" | "promptly" | "mine" | "survey" | "fit" | "layers">;
+    domains: Pick<
+      HostDomains,
+      "hypervisor" | "promptly" | "mine" | "surveyToSave" | "saveWarnings" | "disks" | "fit" | "layers"
+    >;
     marks: BackupMarks;
     points: Pick<IncomingPoints, "held">;
     room: Pick<ReceptionRoom, "reserves">;
@@ -79,6 +83,8 @@ export class Backups implements BackupSide {
       const { config, layers, stores } = await openLayers(this.#deps.domains.layers, instant.domain, backup);
       const socketPath = await this.#serve(backup, instant, { changed, layers: stores });
       const { id: domain, name, hypervisor, memoryBytes } = instant.domain;
+      const leftOut = source === "copy" ? undefined : this.#deps.domains.saveWarnings.get(domain);
+      const warning = leftOut === undefined ? instant.warning : warningText(leftOut);
       return {
         domain,
         name,
@@ -86,7 +92,7 @@ export class Backups implements BackupSide {
         atMs: instant.atMs,
         source,
         socketPath,
-        ...(instant.warning !== undefined && { warning: instant.warning }),
+        ...(warning !== undefined && { warning }),
         ...(instant.changed && { since: request.since! }),
         // The name of a replica's recovery point begins with its generation.
         generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
@@ -159,16 +165,17 @@ export class Backups implements BackupSide {
   }
 
   /**
-   * Returns the record of this host's VM with its present sizes and settings. Throws HYPERVISOR_IMMOVABLE if libvirt
-   * has given the VM other disks. VMs of other hypervisors are not checked with `survey`: that only checks whether they
-   * can migrate, and a backup does not need that.
+   * Returns the record of this host's VM with its present disks and settings. Throws HYPERVISOR_IMMOVABLE if libvirt has
+   * made a disk one that cannot be saved. VMs of other hypervisors need no survey: their settings are Sojourn's own.
    */
-  #present(known: DomainRecord): Promise<DomainRecord> {
+  async #present(known: DomainRecord): Promise<DomainRecord> {
     const { domains } = this.#deps;
+    await domains.disks.prepare(known);
     return domains.promptly(known, async () => {
-      const record = await domains.mine(known.id);
-      const { manager } = domains.hypervisor(record.hypervisor);
-      return domains.fit(manager !== undefined ? await domains.survey(record) : record);
+      const record = await domains.fit(await domains.mine(known.id));
+      return domains.hypervisor(record.hypervisor).manager === undefined
+        ? record
+        : domains.surveyToSave(record);
     });
   }
 

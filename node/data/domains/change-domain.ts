@@ -18,7 +18,7 @@ import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import { nodeOfPath } from "../../../storage/files/file-identity.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { DomainRecord, StoredLogEntry, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { SetParams } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -32,7 +32,7 @@ import { imagesAmong, newVbds, qcow2Among } from "./new-vbd.ts";
 import { freePlace, nameAlso, releasedPlace } from "./released-files.ts";
 import { enlargeVbds } from "./resize-vbd.ts";
 import { sparingConfig } from "./sparing-config.ts";
-import { readGenerationLog, storedEntries } from "./stored-log.ts";
+import { rearrangedLog } from "./stored-log.ts";
 import { type VbdChanges, vbdChanges } from "./vbd-changes.ts";
 import { changeOf, identified } from "./vbd-identity.ts";
 import { refuseOtherDomains } from "./vbd-users.ts";
@@ -273,11 +273,12 @@ async function storeVbds(
     await log.close({ clean: true });
   }
   const after = { ...record, vbds: vbdsAfter(record, { changes, made }) };
+  const formerNames = changes.kept.map(({ vbd }) => vbd.name);
   await domains.store({
     domain: after,
     vbds: [...renamed, ...made],
     vbdsRemoved: [...removed, ...former],
-    log: { domain: id, entries: await logAfter(metadata, { record, after, changes }) },
+    log: { domain: id, entries: await rearrangedLog(metadata, { before: record, after, formerNames }) },
   });
   for (const { name } of [...removed, ...former]) await rm(paths.dirtyLog(id, name), { force: true });
   return { after, removed };
@@ -291,23 +292,6 @@ function vbdsAfter(
     return { name, sizeBytes: vbds.find((each) => each.name === vbd.name)!.sizeBytes };
   });
   return [...left, ...made.map(({ name, sizeBytes }) => ({ name, sizeBytes }))];
-}
-
-/** Returns the log of earlier generations, rearranged for the new list of disks. New disks get empty bitmaps. */
-async function logAfter(
-  metadata: Metadata,
-  { record, after, changes: { kept } }: { record: DomainRecord; after: DomainRecord; changes: VbdChanges },
-): Promise<StoredLogEntry[]> {
-  const places = after.vbds.map((_, index) => {
-    return record.vbds.findIndex(({ name }) => name === kept[index]?.vbd.name);
-  });
-  const { entries } = await readGenerationLog(metadata, record);
-  return storedEntries(entries).map((entry) => {
-    const written = after.vbds.map(({ sizeBytes }, index) => {
-      return entry.written[places[index]!] ?? new BlockBitmap(blockCountOf(sizeBytes)).encode();
-    });
-    return { ...entry, written };
-  });
 }
 
 /**

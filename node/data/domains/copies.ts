@@ -22,6 +22,7 @@ import type { Need, ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ArrivingNetworksDeps, refuseNetworks } from "./arriving-networks.ts";
 import { placeOf, refuseFullStore } from "./arriving-places.ts";
 import { KEPT_MAX } from "./kept-copies.ts";
+import { disksOfOtherForm } from "./other-forms.ts";
 import { changeOf } from "./vbd-identity.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
@@ -113,7 +114,12 @@ export async function examineCopies(
     return { copies: places.map(() => ({ kind: "none" })), need, doubt };
   }
   const copies: CopyAtDestination[] = [];
+  const replaced = await disksOfOtherForm({ metadata, paths, hypervisor }, domain);
   for (const place of places) {
+    if (replaced.includes(place.vbd)) {
+      copies.push({ kind: "unknown", reason: "the disk has another format, base image or size now" });
+      continue;
+    }
     if (place.record !== undefined) await refuseOtherDomains(metadata, [place.record]);
     copies.push(await examineCopy(place, { domain, replica, hostName }));
   }

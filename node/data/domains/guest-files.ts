@@ -113,7 +113,7 @@ export class GuestFiles implements GuestBond {
 }
 
 /** Finds the files that the VM's guest uses, or that its next guest will. Throws VBD_REPLACED if one cannot be found. */
-export async function locate(domain: FilesOfDomain): Promise<Located> {
+export async function locate(domain: FilesOfDomain, detached: readonly string[] = []): Promise<Located> {
   const { record, hypervisor, paths, notePath } = domain;
   const note = readNote(notePath);
   const guest = hypervisor.manager?.processOf(record.config);
@@ -124,6 +124,8 @@ export async function locate(domain: FilesOfDomain): Promise<Located> {
   const noted = note?.startTime === guest.startTime ? note.files : {};
   const ways = paths.map((path) => {
     const link = linkTo(noted[path], links) ?? linkTo(fileIdOf(path), links) ?? deletedAs(path, links);
+    // The guest has closed the file of a disk that it no longer has.
+    if (link === undefined && detached.includes(path)) return path;
     if (link === undefined) throw displacedError(domain, path);
     return fileIdOf(link) === fileIdOf(path) ? path : link;
   });

@@ -28,9 +28,11 @@ import { refuseFullDisks, unlessFull } from "./full-disks.ts";
 import { HostLocks } from "./host-locks.ts";
 import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./host-vbds.ts";
 import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
+import { ManagedDisks } from "./managed-disks.ts";
 import { imagesAmong, newVbds, qcow2Among } from "./new-vbd.ts";
 import { fitToGuest } from "./present-guest.ts";
 import { refuseUnlessOff, removeDomain } from "./purge.ts";
+import { type SaveWarning, saveWarningOf } from "./save-warnings.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 import { sparingConfig } from "./sparing-config.ts";
 import { StartUpChecks } from "./start-up-checks.ts";
@@ -63,6 +65,9 @@ export class HostDomains {
   readonly #shutdowns = new Shutdowns();
   readonly vbds: HostVbds;
   readonly layers: HostLayers;
+  readonly disks: ManagedDisks;
+  /** By VM: what its last recovery point, backup or export has left out. */
+  readonly saveWarnings = new Map<string, SaveWarning>();
   readonly locks = new HostLocks();
   readonly startUp: StartUpChecks;
   /** By VM: a restore whose disks are in use, while the VM's manager may still have the state from before. */
@@ -71,6 +76,7 @@ export class HostDomains {
   constructor(deps: HostDomainsDeps) {
     this.vbds = new HostVbds(deps);
     this.layers = new HostLayers(deps);
+    this.disks = new ManagedDisks(this, deps);
     this.#deps = deps;
     this.#drained = new DrainNotes(deps.paths.drained, deps.log);
     this.startUp = new StartUpChecks(this, deps);
@@ -155,21 +161,22 @@ export class HostDomains {
    * VM's updated record. Call it before you use the disks, and hold the VM's lock. Throws VBD_REPLACED, VBD_RESIZED if a
    * disk has become smaller, and HYPERVISOR_FAILED if a running guest cannot be told the new size.
    */
-  fit(record: DomainRecord): Promise<DomainRecord> {
-    return fitToGuest(this, this.#deps, record);
+  async fit(record: DomainRecord, { isHurried = false } = {}): Promise<DomainRecord> {
+    return fitToGuest(this, this.#deps, await this.disks.follow(record, { isHurried }));
   }
 
   /**
    * Like `fit`, but only logs the error: a VM must be able to go on, or to end, even if the size of a disk is wrong.
    */
   async fitIfPossible(record: DomainRecord): Promise<DomainRecord> {
-    return this.fit(record).catch((error: unknown) => {
+    return this.fit(record, { isHurried: true }).catch(async (error: unknown) => {
       const reason = messageOf(error);
       this.#deps.log.error("the size of a domain's vbds could not be checked", {
         domain: record.id,
         reason,
       });
-      return record;
+      // The VM may have got other disks before the error.
+      return (await this.#deps.metadata.domains.get(record.id)) ?? record;
     });
   }
 
@@ -261,7 +268,36 @@ export class HostDomains {
    */
   async survey(record: DomainRecord): Promise<DomainRecord> {
     this.refuseHalfRestored(record);
-    const surveyed = { ...record, config: await this.#surveyedSettings(record) };
+    this.disks.refuseLeftOut(record.id);
+    const config = await this.#surveyedSettings(record);
+    this.saveWarnings.delete(record.id);
+    return this.#withLayers(record, config);
+  }
+
+  /**
+   * Like `survey`, for a recovery point, a backup or an export, after `fit`. If the VM cannot move, returns it with its
+   * last settings that can, and notes a warning in `saveWarnings`. Throws only if its disks cannot be saved.
+   */
+  async surveyToSave(record: DomainRecord): Promise<DomainRecord> {
+    this.refuseHalfRestored(record);
+    try {
+      return await this.survey(record);
+    } catch (obstacle) {
+      const { manager } = this.hypervisor(record.hypervisor);
+      const spec = this.vbds.spec(record, await this.vbds.vbdsOf(record));
+      const config = await manager?.machines.settingsToSave(spec).catch((error: unknown) => {
+        // The survey has better words for a manager that does not answer.
+        throw error instanceof HypervisorError ? error : obstacle;
+      });
+      const saved = await this.#withLayers(record, config ?? record.config);
+      this.saveWarnings.set(record.id, saveWarningOf(saved, obstacle));
+      return saved;
+    }
+  }
+
+  /** Like `#withSettings`, but first checks the VM's layers, and adds them to `config`. */
+  async #withLayers(record: DomainRecord, config: string): Promise<DomainRecord> {
+    const surveyed = { ...record, config };
     const disks = diskLayersOf({ config: await this.layers.checked(record) });
     const layers = [...disks, ...(await this.layers.fileLayers(surveyed))];
     return this.#withSettings(record, withLayers(surveyed.config, layers));

@@ -110,6 +110,16 @@ export class HostVbds {
     return this.open(record);
   }
 
+  /**
+   * Lets a guest that a killed daemon has left on our exports use its files again, and closes the disks. `detached`: the
+   * paths of recorded disks that the guest no longer has.
+   */
+  async leaveExports(record: DomainRecord, detached: readonly string[]): Promise<void> {
+    if (!this.#attachments.has(record.id))
+      this.#attachments.set(record.id, await this.#export(record, {}, detached));
+    await this.close(record.id);
+  }
+
   async #notingRefusal<T>({ id }: DomainRecord, work: Promise<T>): Promise<T> {
     try {
       const result = await work;
@@ -239,6 +249,7 @@ export class HostVbds {
   async #export(
     record: DomainRecord,
     options: Pick<NbdAttachmentOptions, "incoming" | "held" | "doubts">,
+    detached?: readonly string[],
     ways?: readonly string[],
   ): Promise<Attachment> {
     const { exports, metadata } = this.#deps;
@@ -246,7 +257,7 @@ export class HostVbds {
     const late: LateContexts = {};
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
     const domain = this.#filesOfDomain(record, vbds);
-    const files = new GuestFiles(domain, ways === undefined ? await locate(domain) : { ways });
+    const files = new GuestFiles(domain, ways === undefined ? await locate(domain, detached) : { ways });
     const attaching = this.#deps.attach(record, {
       vbds: withFormats(record, vbds).map((vbd, index) => ({
         ...this.#nbdVbd(record, vbd),

@@ -50,7 +50,8 @@ export function besideKept(
   return { domain, name, path: own, sizeBytes, exportToken, kept: [...(known?.kept ?? []), kept] };
 }
 
-function freePath(wanted: string, number: number): string {
+/** Returns `wanted`, or if that exists, the first free path with a number from `number` on after it. */
+export function freePath(wanted: string, number: number): string {
   if (!existsSync(wanted)) return wanted;
   const path = `${wanted}.${number}`;
   return existsSync(path) ? freePath(wanted, number + 1) : path;

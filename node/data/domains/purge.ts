@@ -31,8 +31,10 @@ export async function refuseUnlessOff(hypervisor: Hypervisor, { id, name }: Doma
  */
 export function isOwnFile(
   { paths, hypervisors }: PurgeDeps,
-  { domain, name, path }: Pick<VbdRecord, "domain" | "name" | "path">,
+  { domain, name: recorded, path }: Pick<VbdRecord, "domain" | "name" | "path">,
 ): boolean {
+  // A disk's next or former file has a record of its own: see other-forms.ts.
+  const name = recorded.replace(/~.*/, "");
   if (dirname(path) === paths.domainFolder(domain)) return true;
   if (isOwnVolume(hypervisors.values(), { domain, name, path })) return true;
   const plain = path.replace(/\.\d+$/, "");
@@ -61,7 +63,8 @@ export async function removeDomain(
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
-  for (const file of [paths.keptMemory(id), paths.guestFiles(id)]) await rm(file, { force: true });
+  for (const file of [paths.keptMemory(id), paths.guestFiles(id), paths.acceptedSettings(id)])
+    await rm(file, { force: true });
   await removeUndoLogs(paths, id);
   for (const points of await setAsideFolders(paths, id)) await rm(points, { recursive: true, force: true });
   const aside = await readdir(folder).catch(() => []);

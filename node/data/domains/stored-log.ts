@@ -51,3 +51,24 @@ export function closeGeneration(
 ): GenerationLog {
   return log.append({ first: generation, last: generation, written }).merge(replicas);
 }
+
+/**
+ * Returns the stored log for another list of disks. `formerNames`: for each disk of `after`, its name in `before`. A disk
+ * without one is new, and gets empty bitmaps.
+ */
+export async function rearrangedLog(
+  metadata: Metadata,
+  {
+    before,
+    after,
+    formerNames,
+  }: { before: DomainRecord; after: DomainRecord; formerNames: readonly (string | undefined)[] },
+): Promise<StoredLogEntry[]> {
+  return storedEntries((await readGenerationLog(metadata, before)).entries).map((entry) => {
+    const written = after.vbds.map(({ sizeBytes }, index) => {
+      const place = before.vbds.findIndex(({ name }) => name === formerNames[index]);
+      return entry.written[place] ?? new BlockBitmap(blockCountOf(sizeBytes)).encode();
+    });
+    return { ...entry, written };
+  });
+}

@@ -15,6 +15,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { warningText } from "../domains/save-warnings.ts";
 import { changeOf } from "../domains/vbd-identity.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -33,7 +34,11 @@ export type SeedingDeps = ExportDeps & {
   self: string;
   hostName: string;
   metadata: Metadata;
-  domains: StoppedDeps & Pick<HostDomains, "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "survey">;
+  domains: StoppedDeps &
+    Pick<
+      HostDomains,
+      "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
+    >;
   points: Pick<IncomingPoints, "receiveFromFile">;
   protections: Pick<Replication, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
@@ -111,7 +116,7 @@ export class Seeding implements SeedingSide {
   ): Promise<Exported> {
     const { domains, metadata, freezer, self, hostName } = this.#deps;
     const { domain, isRunning } = await domains.promptly(known, async () => {
-      const surveyed = await domains.survey(await domains.fit(await domains.mine(known.id)));
+      const surveyed = await domains.surveyToSave(await domains.fit(await domains.mine(known.id)));
       // Without base images the file stays readable for earlier versions. The importing host then needs its own CDs.
       const domain = diskLayersOf(surveyed).length > 0 ? surveyed : withoutFileLayers(surveyed);
       await domains.closeLeft(domain);
@@ -154,7 +159,16 @@ export class Seeding implements SeedingSide {
       await metadata.exports.put({ domain: id, generation, number }, { sync: true });
       await file.finish(contents, { number, atMs, ...snapshot });
       const at = new Date(atMs).toISOString();
-      return { domain: id, name, generation, at, ...snapshot, ...(notFrozen && { notFrozen }) };
+      const leftOut = domains.saveWarnings.get(id);
+      return {
+        domain: id,
+        name,
+        generation,
+        at,
+        ...snapshot,
+        ...(notFrozen && { notFrozen }),
+        ...(leftOut && { warning: warningText(leftOut) }),
+      };
     } catch (error) {
       throw told(`export of ${name}`, error, link);
     }

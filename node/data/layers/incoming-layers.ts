@@ -1,12 +1,14 @@
 /** Receives the layers that this host lacks for another host's VM: see layer-wire.ts. */
 
 import { existsSync } from "node:fs";
+import { open } from "node:fs/promises";
 import { dirname } from "node:path";
 import { badField } from "../../../protocol/bytes.ts";
 import { diskLayersOf, type Layer, layerName } from "../../../protocol/layers.ts";
 import { LAYERS_PROTOCOL } from "../../../protocol/limits.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
+import { isZero } from "../../../storage/blocks/digests.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
@@ -16,10 +18,12 @@ import { type CopiesDeps, examineCopies, refuseUnsafeNames } from "../domains/co
 import type { HostDomains } from "../domains/host-domains.ts";
 import { type LayerWriter, partOf, WrongLayer } from "../domains/layers/layer-file.ts";
 import type { Placed } from "../domains/layers/layer-store.ts";
+import { fileAtDepth } from "../domains/other-forms.ts";
 import { BulkConnection } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type Answer, decodeJson, encodeJson, Offer } from "./layer-wire.ts";
+import { chunkDigests, chunksFrom, readChunk } from "./similar-file.ts";
 
 export type IncomingLayersDeps = Omit<CopiesDeps, "room"> & {
   domains: Pick<HostDomains, "layers" | "hypervisorFor">;
@@ -27,6 +31,8 @@ export type IncomingLayersDeps = Omit<CopiesDeps, "room"> & {
   link: { stallTimeoutMs: number };
   log: Log;
 };
+
+type Piece = Awaited<ReturnType<typeof decodePiece>>;
 
 /** At most this many senders are served at once. Others lose their connection, and try again. */
 const SESSIONS_MAX = 64;
@@ -105,7 +111,12 @@ class LayerReception {
     for (const placed of needed) {
       try {
         await layers.store.exclusive(placed.path, async () => {
-          if (!(await layers.store.put(placed))) await this.#receive(placed, spaceOf(placed.layer));
+          if (await layers.store.put(placed)) return;
+          await this.#receive(
+            placed,
+            spaceOf(placed.layer),
+            await this.#similarTo(placed.layer, domain, offer),
+          );
         });
       } catch (error) {
         if (!(error instanceof WrongLayer)) throw error;
@@ -153,32 +164,86 @@ class LayerReception {
     });
   }
 
-  async #receive(placed: Placed, spaceBytes: number): Promise<void> {
+  /** Returns a file of this host's copy of the VM that is probably much like the layer. */
+  async #similarTo(
+    { sha256 }: Layer,
+    domain: DomainDescription,
+    { compares, migration }: Offer,
+  ): Promise<string | undefined> {
+    const { metadata, control, self } = this.#deps;
+    const known = await metadata.domains.get(domain.id);
+    const layer = diskLayersOf(domain).find((each) => each.sha256 === sha256);
+    if (!compares || layer === undefined || known === undefined || known.owner === self) return undefined;
+    // Digests tell what a disk contains, so only the VM's owner gets them.
+    const owner = this.#channel.peer;
+    const isOwner =
+      known.owner === owner ||
+      (migration !== undefined &&
+        (await control.doubtOfArrival(domain.id, { owner, generation: migration.generation })) === undefined);
+    const depth = diskLayersOf(domain, layer.disk)
+      .toReversed()
+      .findIndex((each) => each.sha256 === sha256);
+    return isOwner ? fileAtDepth(metadata, known, { ...layer, depth }) : undefined;
+  }
+
+  async #receive(placed: Placed, spaceBytes: number, similar: string | undefined): Promise<void> {
     const { domains, log } = this.#deps;
     const { path, layer } = placed;
     const isResumed = existsSync(partOf(path));
     try {
-      await domains.layers.store.write(placed, (writer) => this.#fill(writer, placed, spaceBytes));
+      await domains.layers.store.write(placed, (writer) => this.#fill(writer, placed, spaceBytes, similar));
     } catch (error) {
-      if (!(error instanceof WrongLayer) || !isResumed) throw error;
-      // A loss of power may have damaged the part that an earlier attempt has left.
+      if (!(error instanceof WrongLayer) || (!isResumed && similar === undefined)) throw error;
+      // A loss of power may have damaged the part that an earlier attempt has left, or the similar file has changed.
       log.warn("a layer that was continued is wrong, and is received again", { path, reason: error.message });
       await domains.layers.store.write(placed, (writer) => this.#fill(writer, placed, spaceBytes));
     }
     log.info("a layer has arrived", { path, sizeBytes: layer.sizeBytes, from: this.#channel.peer });
   }
 
-  async #fill(writer: LayerWriter, placed: Placed, spaceBytes: number): Promise<void> {
+  async #fill(writer: LayerWriter, placed: Placed, spaceBytes: number, similar?: string): Promise<void> {
     const { room } = this.#deps;
     const folder = dirname(placed.path);
     await room.demand(restOf(placed, spaceBytes), { folder });
     // The sender's figure may be wrong, and others use the same file system, so also measure what arrives.
     const meter = room.meter({ folder });
-    await this.#answer({ type: "want", sha256: placed.layer.sha256, offset: writer.offset });
-    while (!writer.isComplete) {
-      const { bytes, isHole } = await decodePiece(await this.#next());
+    const pieces =
+      similar === undefined
+        ? this.#pieces(writer, placed.layer)
+        : this.#compared(writer, placed.layer, similar);
+    for await (const { bytes, isHole } of pieces) {
       if (!isHole && !meter.take(bytes.length)) await room.demand(bytes.length, { folder });
       await writer.write(bytes);
+    }
+  }
+
+  /** Asks for the rest of the layer. The caller writes each piece before it takes the next. */
+  async *#pieces(writer: LayerWriter, { sha256 }: Layer): AsyncGenerator<Piece> {
+    await this.#answer({ type: "want", sha256, offset: writer.offset });
+    while (!writer.isComplete) yield decodePiece(await this.#next());
+  }
+
+  /** Like `#pieces`, but asks only for the chunks in which the layer differs from the file `similar`. */
+  async *#compared(
+    writer: LayerWriter,
+    { sha256, sizeBytes }: Layer,
+    similar: string,
+  ): AsyncGenerator<Piece> {
+    const file = await open(similar, "r");
+    try {
+      while (!writer.isComplete) {
+        const chunks = chunksFrom(writer.offset, sizeBytes);
+        const digests = Buffer.concat(await chunkDigests(file, chunks)).toString("base64");
+        await this.#answer({ type: "compare", sha256, offset: writer.offset, digests });
+        const differs = Buffer.from(await this.#next());
+        if (differs.length !== chunks.length) throw badField("compare", "not one byte for each chunk");
+        for (const [index, chunk] of chunks.entries()) {
+          const bytes = differs[index] === 0 ? await readChunk(file, chunk) : undefined;
+          yield bytes === undefined ? decodePiece(await this.#next()) : { bytes, isHole: isZero(bytes) };
+        }
+      }
+    } finally {
+      await file.close();
     }
   }
 

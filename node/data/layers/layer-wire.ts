@@ -6,6 +6,8 @@
  *                                  ◀──────     lacks      how much will come
  *                                  ◀──────     want       a layer, from an offset        ┐ for each layer
  *       piece, piece, …            ──────▶                                               ┘ that it lacks
+ *                                  ◀──────     compare    digests of a similar file      ┐ in place of `want`,
+ *       which differ, piece, …     ──────▶                                               ┘ for each 64 MiB
  *                                  ◀──────     done, or refuse at any time
  */
 
@@ -30,6 +32,8 @@ export const Offer = z.object({
   }),
   /** The space that each layer takes at the sender, without its holes. */
   spaces: z.array(z.object({ sha256: Sha256, bytes: Bytes })).max(LAYERS_MAX),
+  /** Set if the sender answers `compare`. */
+  compares: z.boolean().optional(),
   /** Set if a migration follows. The receiver then refuses now if it would refuse that. */
   migration: z.object({ generation: Bytes, bytesNeeded: Bytes, isOff: z.boolean() }).optional(),
 });
@@ -38,6 +42,7 @@ export type Offer = z.infer<typeof Offer>;
 export const Answer = z.discriminatedUnion("type", [
   z.object({ type: z.literal("lacks"), bytes: Bytes }),
   z.object({ type: z.literal("want"), sha256: Sha256, offset: Bytes }),
+  z.object({ type: z.literal("compare"), sha256: Sha256, offset: Bytes, digests: z.base64() }),
   z.object({ type: z.literal("done") }),
   z.object({ type: z.literal("refuse"), code: z.string().max(64), reason: z.string() }),
 ]);

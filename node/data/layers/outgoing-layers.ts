@@ -1,5 +1,6 @@
 /** Makes sure that another host has the layers of a VM, and sends those that it lacks: see layer-wire.ts. */
 
+import { open } from "node:fs/promises";
 import { badField } from "../../../protocol/bytes.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layersOf, useOf } from "../../../protocol/layers.ts";
@@ -16,6 +17,7 @@ import { PIECE_BYTES, piecesOf } from "../domains/layers/layer-file.ts";
 import { BulkConnection, type BulkDeps, LinkLost, retrying } from "../transfer/connection.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { Answer, decodeJson, encodeJson, type Offer } from "./layer-wire.ts";
+import { chunkDigests, chunksFrom, DIGEST_BYTES, readChunk } from "./similar-file.ts";
 
 export type OutgoingLayersDeps = BulkDeps & {
   addressOf(host: string): Promise<string>;
@@ -127,7 +129,7 @@ class LayerSending {
       path === undefined ? [] : { sha256, bytes: occupiedBytes(path) },
     );
     await channel.send(
-      encodeJson({ domain: { ...domain, vbds: [...domain.vbds] }, spaces, migration }),
+      encodeJson({ domain: { ...domain, vbds: [...domain.vbds] }, spaces, migration, compares: true }),
       signal,
     );
     await channel.send(Buffer.from(config), signal);
@@ -140,6 +142,8 @@ class LayerSending {
       await sending;
       if (answer.type === "done") return { kind: "there", sentBytes: this.#progress.sentBytes };
       if (answer.type === "lacks") this.#tell({ totalBytes: answer.bytes, doneBytes: 0, isConnected: true });
+      else if (answer.type === "compare")
+        sending = this.#compare(answer, channel, bulk).catch((error) => failed.abort(error));
       else sending = this.#send(answer, channel, bulk).catch((error) => failed.abort(error));
     }
     throw new LinkLost("the host has ended the session");
@@ -151,10 +155,7 @@ class LayerSending {
     bulk: BulkConnection,
   ): Promise<void> {
     const { limiter } = this.#request;
-    const source = this.#sources.get(sha256);
-    if (source === undefined || offset > source.sizeBytes)
-      throw badField("want", "no part of a layer of the VM");
-    if (source.path === undefined) throw source.missing;
+    const source = this.#sourceOf(sha256, offset);
     const pieceBytes = (): number => Math.min(PIECE_BYTES, limiter.pieceBytesMax);
     let leftBytes = source.sizeBytes - offset;
     this.#tell({ doneBytes: this.#progress.doneBytes + offset });
@@ -167,6 +168,41 @@ class LayerSending {
       this.#tell({ doneBytes: doneBytes + piece.length, sentBytes: sentBytes + bytes });
     }
     if (leftBytes > 0) throw new Error(`${source.path} became shorter while it was sent`);
+  }
+
+  /** Says which chunks differ from those of the host's similar file, and sends these. */
+  async #compare(
+    { sha256, offset, digests }: Extract<Answer, { type: "compare" }>,
+    channel: Channel,
+    bulk: BulkConnection,
+  ): Promise<void> {
+    const { path, sizeBytes } = this.#sourceOf(sha256, offset);
+    const chunks = chunksFrom(offset, sizeBytes);
+    const theirs = Buffer.from(digests, "base64");
+    const file = await open(path, "r");
+    try {
+      const differs = (await chunkDigests(file, chunks)).map(
+        (digest, index) => !digest.equals(theirs.subarray(index * DIGEST_BYTES, (index + 1) * DIGEST_BYTES)),
+      );
+      await channel.send(Uint8Array.from(differs, Number));
+      let { doneBytes, sentBytes } = this.#progress;
+      for (const [index, chunk] of chunks.entries()) {
+        if (differs[index])
+          sentBytes += await bulk.send(channel, await readChunk(file, chunk), this.#request.limiter);
+        doneBytes += chunk.length;
+        if (differs[index] || index === chunks.length - 1) this.#tell({ doneBytes, sentBytes });
+      }
+    } finally {
+      await file.close();
+    }
+  }
+
+  #sourceOf(sha256: string, offset: number): { path: string; sizeBytes: number } {
+    const source = this.#sources.get(sha256);
+    if (source === undefined || offset > source.sizeBytes)
+      throw badField("want", "no part of a layer of the VM");
+    if (source.path === undefined) throw source.missing;
+    return { path: source.path, sizeBytes: source.sizeBytes };
   }
 
   #tell(change: Partial<LayerProgress>): void {

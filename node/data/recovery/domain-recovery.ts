@@ -8,6 +8,7 @@ import type { DomainDescription } from "../../../protocol/messages.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { adoptionOf, type Decision, decide, isAbout, type Testimony } from "../../../protocol/recovery.ts";
 import { unpacked } from "../../../protocol/travelling-state.ts";
+import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
@@ -225,7 +226,13 @@ export class DomainRecovery {
     log.warn("a domain was adopted", { domain: id, generation, ...facts });
     const asOf = point === undefined ? "" : `, as of ${timeOfPoint(point)},`;
     return {
-      did: [`adopted from its ${adoption.from}${asOf} as generation ${generation}`, ...notes].join("; "),
+      did: [
+        `adopted from its ${adoption.from}${asOf} as generation ${generation}`,
+        notes,
+        unsavedWarning("it", found.description) ?? [],
+      ]
+        .flat()
+        .join("; "),
     };
   }
 

@@ -287,7 +287,10 @@ export class IncomingPoints {
     if (refusal !== undefined) return refuse(channel, refusal);
     const ended = Promise.withResolvers<void>();
     this.#arrivals.set(domain.id, { channel, isFromFile, ended: ended.promise });
-    const reception = new PointReception(this.#deps, { channel, begin, isFromFile });
+    const reception = new PointReception(
+      { ...this.#deps, aside: this.#aside },
+      { channel, begin, isFromFile },
+    );
     try {
       const accepted = await reception.open().catch((error: unknown) => refuse(channel, error));
       if (accepted === undefined) return;

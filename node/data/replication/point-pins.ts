@@ -6,6 +6,7 @@
 
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
+import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -32,7 +33,7 @@ export type PinnedPoint = {
    * Rises whenever a log is rolled back into the replica. A read of the replica's file during that has to be repeated.
    */
   readonly rollBacks: number;
-  /** A warning for the user: another program has, or may have, changed the point's disks. */
+  /** A warning for the user: another program has, or may have, changed the point's disks, or it lacks one. */
   readonly warning?: string | undefined;
   /** Call this when all is read. Throws POINT_CHANGED if another program has written to the replica meanwhile. */
   refuseChanged(): Promise<void>;
@@ -74,7 +75,8 @@ export class Pin implements PinnedPoint {
   #logs: readonly (readonly SharedLog[])[] = [];
 
   constructor(deps: PinDeps, { state, domain, vbds, warning }: Pinned) {
-    this.warning = warning;
+    const lack = unsavedWarning(`point ${nameOfState(state)}`, domain);
+    this.warning = [warning, lack].filter((text) => text !== undefined).join("; ") || undefined;
     this.#deps = deps;
     this.state = state;
     this.name = nameOfState(state);

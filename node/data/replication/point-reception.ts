@@ -17,9 +17,10 @@ import {
   type PointSenderMessage,
   stateAt,
 } from "../../../protocol/points/messages.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { digestsOf } from "../../../storage/blocks/digests.ts";
 import { type HeldFile, holdAll } from "../../../storage/files/held-file.ts";
-import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { isBootable } from "../../../storage/metadata/replica-repository.ts";
@@ -44,6 +45,7 @@ import {
 } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
 import { say } from "./point-link.ts";
+import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
 import { keepTerms, type Told } from "./terms.ts";
 
@@ -76,7 +78,7 @@ export class PointReception {
   /** Set by `open`: the blocks that this host wrote as the VM's former owner, if they are known. */
   ownBlocks: OwnBlocks | undefined;
   isWhole = false;
-  readonly #deps: ReceptionDeps;
+  readonly #deps: ReceptionDeps & RearrangementDeps;
   readonly #channel: Channel;
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
@@ -85,13 +87,15 @@ export class PointReception {
   #files: readonly HeldFile[] = [];
   /** The replica's record while the point arrives. */
   #arriving: PointRecord | undefined;
+  /** Set if the VM has other disks than the replica. */
+  #rearrangement: Rearrangement | undefined;
   #state = "";
   /** How many points the source wants kept; undefined if it has not said that. */
   #keep: number | undefined;
   #isFrozen = false;
 
   constructor(
-    deps: ReceptionDeps,
+    deps: ReceptionDeps & RearrangementDeps,
     { channel, begin, isFromFile }: { channel: Channel; begin: Begin; isFromFile: boolean },
   ) {
     this.#isFromFile = isFromFile;
@@ -117,14 +121,20 @@ export class PointReception {
     const isExpected = isOwn && isDescribed(known!, domain);
     // The replica's files exist, so reserve nothing. `ReplicaWriter` checks the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
-    const isReplica = isBootable(await metadata.replicas.get(domain.id, this.#deps.self));
+    const label = await metadata.replicas.get(domain.id, this.#deps.self);
+    const isReplica = isBootable(label);
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
     if (!this.#isFromFile)
       await kept.keepIfLost(domain.id, { owner: this.#channel.peer, generation: this.#begin.generation });
-    const end = isReplica ? wholeOf(copies) : undefined;
+    const rearrangement = isExpected ? undefined : await Rearrangement.of(this.#deps, known, domain);
+    this.#rearrangement = rearrangement;
+    let end = isReplica ? wholeOf(copies) : undefined;
+    // `copies` says nothing about the former disks.
+    if (isReplica && rearrangement !== undefined)
+      end = (await isUntouched(metadata, known!)) ? { generation: label.generation } : undefined;
     let whole = record === undefined ? end : record.whole;
-    if (known !== undefined && (hasReplacedVbd(known, domain) || hasOtherBase(known, domain)))
-      whole = undefined;
+    const isOther = known !== undefined && (hasReplacedVbd(known, domain) || hasOtherBase(known, domain));
+    if (isOther && rearrangement === undefined) whole = undefined;
     // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
     // replica.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
@@ -133,15 +143,21 @@ export class PointReception {
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
     const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
-    const { vbds, created } = await prepareFiles(this.#deps, domain, () =>
-      this.#markGrowing(whole, undo, held),
+    const beforeGrowth = (): Promise<void> => this.#markGrowing(whole, undo, held);
+    const rearranged = await rearrangement?.prepare(beforeGrowth);
+    const { vbds, created } = rearranged ?? (await prepareFiles(this.#deps, domain, beforeGrowth));
+    const files = rearranged?.files ?? vbds;
+    this.#files = holdAll(files);
+    this.#writer.open(
+      withFormats(domain, files).map((vbd, index) => ({ ...vbd, held: this.#files[index]! })),
     );
-    this.#files = holdAll(vbds);
-    this.#writer.open(withFormats(domain, vbds).map((vbd, index) => ({ ...vbd, held: this.#files[index]! })));
-    const logs = vbds.map(({ name }) => paths.undoLog(domain.id, name, undo));
+    const logs = files.map(({ name }) =>
+      rearrangement?.overwrites(name) === false ? undefined : paths.undoLog(domain.id, name, undo),
+    );
     // With a damaged log the replica cannot go back any more, so it is treated like a new one.
     if (whole !== undefined && !(await this.#writer.openLogs(kept.logs, logs))) whole = undefined;
-    const isAsLeft = record !== undefined && !isTouched && created.length === 0;
+    const isAsLeft =
+      record !== undefined && !isTouched && created.length === 0 && rearrangement === undefined;
     if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
     await this.#markReceiving({
       known,
@@ -150,7 +166,7 @@ export class PointReception {
       undo,
       created,
     });
-    room.begin(migration, [...vbds.map(({ path }) => path), ...logs]);
+    room.begin(migration, [...files.map(({ path }) => path), ...logs.filter((log) => log !== undefined)]);
     return { session: this.#state, copies };
   }
 
@@ -208,7 +224,7 @@ export class PointReception {
     const arriving = this.#arriving;
     if (arriving?.arriving === undefined) return;
     const { domains, metadata } = this.#deps;
-    const vbds = await domains.vbds.identify(this.#begin.domain, this.#files);
+    const vbds = await domains.vbds.identify(this.#rearrangement?.former ?? this.#begin.domain, this.#files);
     const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
     if (left.length < vbds.length) return;
     await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
@@ -265,7 +281,9 @@ export class PointReception {
       source === peer &&
       known?.owner === peer &&
       known.generation === generation &&
-      haveSameVbds(known, domain)
+      haveSameVbds(known, domain) &&
+      !hasOtherBase(known, domain) &&
+      `${qcow2Names(known)}` === `${qcow2Names(domain)}`
     );
   }
 
@@ -323,22 +341,12 @@ export class PointReception {
     undo: string;
     created: readonly string[];
   }): Promise<void> {
-    const { kept, clock } = this.#deps;
-    const { domain, generation } = this.#begin;
+    const { kept } = this.#deps;
+    const { generation } = this.#begin;
+    const domain = this.#rearrangement?.former ?? this.#begin.domain;
+    const { id } = domain;
     const source = this.#channel.peer;
-    const { id, name, hypervisor, memoryBytes, config } = domain;
-    const record: DomainRecord = {
-      id,
-      name,
-      hypervisor,
-      memoryBytes,
-      config,
-      generation,
-      owner: source,
-      state: "away",
-      vbds: domain.vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
-      createdAt: known?.createdAt ?? clock.wallMs(),
-    };
+    const record = this.#recordOf(domain, known);
     const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
     const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
     const marks = receivingCommit(this.#deps, {
@@ -351,6 +359,24 @@ export class PointReception {
     const changes = { ...(!isKnown && { domain: record }), vbds, ...marks };
     await kept.commit(id, changes, whole && ((held) => withoutLogsOf(created, held)));
     this.#arriving = marks.point;
+  }
+
+  #recordOf(
+    { id, name, hypervisor, memoryBytes, config, vbds }: DomainDescription,
+    known: DomainRecord | undefined,
+  ): DomainRecord {
+    return {
+      id,
+      name,
+      hypervisor,
+      memoryBytes,
+      config,
+      generation: this.#begin.generation,
+      owner: this.#channel.peer,
+      state: "away",
+      vbds: vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
+      createdAt: known?.createdAt ?? this.#deps.clock.wallMs(),
+    };
   }
 
   /** Tells the source why the point cannot go on. What has arrived stays, and the next attempt continues from there. */
@@ -387,16 +413,27 @@ export class PointReception {
     const changed = this.#writer.changed;
     await this.#writer.close();
     const point = { generation, number, atMs };
-    if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
     const whole = { generation: generation - 1, point };
     const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };
-    const logs = changed.map(({ population }, vbd) => ({ vbd: domain.vbds[vbd]!.name, blocks: population }));
-    await kept.advance(domain.id, await wholeCommit(this.#deps, domain, record, this.#files), {
-      newest: { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) },
-      undo: arriving.undo,
-      logs,
-      keep: this.#keep,
-    });
+    const newest: HeldState = { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) };
+    if (this.#rearrangement === undefined) {
+      if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
+      const logs = changed.map(({ population }, vbd) => ({
+        vbd: domain.vbds[vbd]!.name,
+        blocks: population,
+      }));
+      const step = { newest, undo: arriving.undo, logs, keep: this.#keep };
+      await kept.advance(domain.id, await wholeCommit(this.#deps, domain, record, this.#files), step);
+    } else {
+      await this.#rearrangement.complete(
+        {
+          ...(await wholeCommit(this.#deps, { ...domain, vbds: [] }, record)),
+          domain: this.#recordOf(domain, this.#rearrangement.former),
+          keptPoints: { domain: domain.id, keep: this.#keep ?? 1, newest, older: [] },
+        },
+        this.#files,
+      );
+    }
     this.#arriving = undefined;
     this.isWhole = true;
     await faults.point("destination-point-whole");

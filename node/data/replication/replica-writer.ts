@@ -77,14 +77,19 @@ export class ReplicaWriter {
     }
   }
 
-  /** Opens the undo logs in these files, or creates them. Returns false, and uses none, if one is damaged. */
-  async openLogs(logs: OpenUndoLogs, files: readonly string[]): Promise<boolean> {
+  /**
+   * Opens the undo logs in these files, or creates them. A disk without a file gets none. Returns false, and uses none, if
+   * one is damaged.
+   */
+  async openLogs(logs: OpenUndoLogs, files: readonly (string | undefined)[]): Promise<boolean> {
     for (const [vbd, disk] of this.#disks.entries()) {
-      const shared = await logs.open(files[vbd]!, disk.file.sizeBytes).catch(unlessDamaged);
+      const file = files[vbd];
+      if (file === undefined) continue;
+      const shared = await logs.open(file, disk.file.sizeBytes).catch(unlessDamaged);
       if (shared === undefined) break;
-      disk.undo = { ...shared, store: shared.log.over(disk.file), space: this.#spaceOf(files[vbd]!) };
+      disk.undo = { ...shared, store: shared.log.over(disk.file), space: this.#spaceOf(file) };
     }
-    if (this.#disks.every(({ undo }) => undo !== undefined)) return true;
+    if (this.#disks.every(({ undo }, vbd) => undo !== undefined || files[vbd] === undefined)) return true;
     for (const disk of this.#disks) {
       await disk.undo?.release();
       disk.undo = undefined;

@@ -11,13 +11,16 @@ import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
 import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import type { SaveWarning } from "../domains/save-warnings.ts";
 import type { Disks } from "../snapshot/disks.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
+import { asLastAccepted, noteAccepted } from "./accepted-settings.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
@@ -185,6 +188,19 @@ export class Replication {
       const { host } = schedule.record;
       const look = lookOf(schedule, this.#sending(domain, host)?.point, this.#sources.running(domain));
       return this.#isBarred(domain, host) ? { ...look, problem: DISKS_NEEDED } : look;
+    });
+  }
+
+  /** Returns a warning for each replica whose host refuses the VM's present settings. */
+  warnings({ id, name }: DomainRecord): SaveWarning[] {
+    const reasons = [...(this.#schedules.get(id)?.values() ?? [])].flatMap(
+      (each) => each.refusedSettings ?? [],
+    );
+    return reasons.map((reason) => {
+      return {
+        says: `A replica of ${name} gets its disks, but keeps earlier settings: ${reason}`,
+        lacksDisk: false,
+      };
     });
   }
 
@@ -420,13 +436,35 @@ export class Replication {
     const isAsked = schedule.isAsked === true;
     schedule.isAsked = false;
     if (isAsked) schedule.checkAtMs = 0;
-    const isLast = isOffState(known.state) && (await this.#sources.isLast(known, host, point));
+    const hasOtherDisks = await untilAborted(domains.disks.prepare(known), running.stop.signal);
+    const isLast =
+      isOffState(known.state) && !hasOtherDisks && (await this.#sources.isLast(known, host, point));
     schedule.isLast = isLast && (await this.#isStillThere(schedule, running));
     if (schedule.isLast) return undefined;
     const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
     const replaced = mayBeNewer ? await replacedProblem(this.#deps, known, host) : undefined;
     if (replaced !== undefined) return replaced;
-    const describe = (): Promise<DomainRecord> => this.#described(id);
+    try {
+      const problem = await this.#sendAs(() => this.#described(id), schedule, running);
+      schedule.refusedSettings = undefined;
+      return problem;
+    } catch (error) {
+      const asAccepted = asLastAccepted(this.#deps, schedule.record, error);
+      if (asAccepted === undefined) throw error;
+      const problem = await this.#sendAs(() => this.#described(id).then(asAccepted), schedule, running);
+      schedule.refusedSettings = await this.#reasonOf(error, schedule);
+      return problem;
+    }
+  }
+
+  /** Like `#send`, with the settings that `describe` returns. */
+  async #sendAs(
+    describe: () => Promise<DomainRecord>,
+    schedule: Schedule,
+    running: Running,
+  ): Promise<string | undefined> {
+    const { domains } = this.#deps;
+    const { domain: id, host } = schedule.record;
     const domain = await afterLayers(this.#deps, { schedule, signal: running.stop.signal, describe });
     if (!isOffState(domain.state)) {
       const copies = this.#sources.running(id);
@@ -487,13 +525,15 @@ export class Replication {
     schedule.notFrozen = point.notFrozen;
     await metadata.protections.put(schedule.record, { sync: false });
     if (isFirst) changed(domain.id);
+    // Ignore the error: the point is complete, also if this host's file system is full.
+    await noteAccepted(this.#deps, domain, protection.host).catch(() => undefined);
     return sent.point;
   }
 
   /** Returns the VM's record with all that another host needs to start it. */
   #described(id: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
-    return domains.exclusive(id, async () => domains.survey(await domains.fit(await domains.mine(id))));
+    return domains.exclusive(id, async () => domains.surveyToSave(await domains.fit(await domains.mine(id))));
   }
 
   /** Returns a number that no point or export of the VM has used. */

@@ -38,6 +38,8 @@ export type Schedule = {
   /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
   sentBytesPerSecond?: number | undefined;
   notFrozen?: string | undefined;
+  /** Why the host has got the last point with earlier settings than the VM's present ones. */
+  refusedSettings?: string | undefined;
   /** The VM's layers, as JSON, when the other host last said that it has them. */
   layersThere?: string | undefined;
   /** How much of the layers that are being sent is left. */

@@ -49,6 +49,8 @@ export type SetAsideOptions = {
   only?(state: HeldState): boolean;
   /** Give up if more than this has to be copied, because the file system cannot clone files. */
   copyBytesMax?: number;
+  /** The newest of the present folders stays, too. */
+  sparesNewest?: boolean;
   signal?: AbortSignal;
 };
 
@@ -138,9 +140,9 @@ export class SetAsidePoints {
         state.ownEndUntilMs === undefined
           ? options.only === undefined
           : states.some((each) => isSameState(each, state));
-      for (const shelf of await this.shelves(domain))
-        if (shelf.folder !== folder && statesOf(shelf.held).every(isReplaced))
-          await this.#removeUnread(shelf);
+      const earlier = (await this.shelves(domain)).filter((shelf) => shelf.folder !== folder);
+      for (const shelf of earlier.slice(options.sparesNewest ? 1 : 0))
+        if (statesOf(shelf.held).every(isReplaced)) await this.#removeUnread(shelf);
       return plan.lost;
     });
   }

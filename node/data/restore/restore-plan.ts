@@ -4,11 +4,11 @@ import { randomBytes, randomUUID } from "node:crypto";
 import { accessSync, constants, existsSync, realpathSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
-import { messageOf } from "../../../protocol/errors.ts";
 import { baseNameOf, layerName, useOf } from "../../../protocol/layers.ts";
 import { successorId } from "../../../protocol/lineage.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
+import { unsavedDisks, unsavedWarning, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -21,6 +21,8 @@ import { newFileOf } from "../domains/arriving-places.ts";
 import { isTheirs } from "../domains/boot.ts";
 import { isVbdName } from "../domains/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { freePath } from "../domains/kept-copies.ts";
+import { obstacleOf } from "../domains/save-warnings.ts";
 import { restoredSettings } from "./restored-settings.ts";
 
 export type PlanDeps = {
@@ -86,7 +88,17 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
       "restore another backup",
     );
   const disks = plan.disks.map((disk) => ({ ...disk, layer: baseNameOf(plan.record, disk.name) }));
-  return { ...plan, disks, notes: [...plan.notes, ...(await lackedLayers(deps, plan.record, state))] };
+  // The host of a point says that itself.
+  const lack = isPoint ? undefined : unsavedWarning("the backup", state.settings);
+  return {
+    ...plan,
+    disks,
+    notes: [
+      ...plan.notes,
+      ...(lack === undefined ? [] : [lack]),
+      ...(await lackedLayers(deps, plan.record, state)),
+    ],
+  };
 }
 
 /** Returns a note for each CD or kernel that neither this host nor the source has. Refuses if that is a base image. */
@@ -173,6 +185,11 @@ async function planOver(
   const before = await surveyed(deps, known, (reason) =>
     losses.push(`its present definition in ${hypervisor.kind} is replaced, and cannot be kept: ${reason}`),
   );
+  const unkept = unsavedDisks(before);
+  if (unkept.length > 0)
+    losses.push(
+      `what the guest wrote to ${unkept.join(", ")} is not kept with its state from before, so no undo brings that back`,
+    );
   const keepsSettings = isPoint || (hypervisor.manager === undefined && isTheirs(hypervisor, before));
   if (keepsSettings) refuseOtherDisks(before, state, isPoint ? undefined : asNew);
   const { config } = keepsSettings
@@ -192,12 +209,17 @@ async function planOver(
     const present = vbds.find((vbd) => vbd.name === saved.name && formatOf(vbd) === saved.format);
     if (present !== undefined)
       return presentDisk(deps, { record, stamp, notes }, { ...saved, index, present });
-    notes.push(`it gets the disk ${saved.name} back`);
+    const isBack = vbds.every((vbd) => vbd.name !== saved.name);
+    notes.push(
+      isBack
+        ? `it gets the disk ${saved.name} back`
+        : `${saved.name} gets a new file, because the backup has it as ${saved.format}`,
+    );
     return newDisk(deps, { record, stamp }, { ...saved, index });
   });
   if (keepsSettings) disks.sort((one, other) => vbds.indexOf(one.present!) - vbds.indexOf(other.present!));
   const removed = vbds.filter((vbd) => disks.every(({ present }) => present !== vbd));
-  for (const vbd of removed)
+  for (const vbd of removed.filter((each) => disks.every((disk) => disk.name !== each.name)))
     losses.push(`its disk ${vbd.name} is removed, because the backup does not have it`);
 
   const former = (await metadata.vbds.list(id)).filter((each) => vbds.every((vbd) => vbd.name !== each.name));
@@ -239,8 +261,8 @@ async function lossesOfMissingDisks(
 }
 
 /**
- * Returns the record with the settings that the VM's manager, such as libvirt, has now. A broken VM must not prevent
- * its own restore.
+ * Returns the record with the disks and settings that the VM's manager, such as libvirt, has now. A broken VM must not
+ * prevent its own restore: the settings then name the disks that the recorded files lack. The caller holds the VM's lock.
  */
 export async function surveyed(
   { domains }: Pick<PlanDeps, "domains">,
@@ -248,10 +270,20 @@ export async function surveyed(
   onFailure: (reason: string) => void = () => undefined,
 ): Promise<DomainRecord> {
   if (domains.hypervisor(record.hypervisor).manager === undefined) return record;
-  return domains.survey(record).catch((error: unknown) => {
-    onFailure(messageOf(error));
-    return record;
-  });
+  try {
+    const present = await domains.surveyToSave(
+      await domains.fitIfPossible(await domains.disks.follow(record)),
+    );
+    const warning = domains.saveWarnings.get(record.id);
+    if (warning !== undefined) onFailure(warning.says);
+    return present;
+  } catch (error) {
+    onFailure(obstacleOf(error).reason);
+    const known = await domains.mine(record.id);
+    // Ignore the error: while the manager does not answer, the restore is not committed.
+    const unrecorded = await domains.disks.unrecorded(known).catch(() => []);
+    return { ...known, config: withUnsavedDisks(known.config, unrecorded) };
+  }
 }
 
 /** Throws RESTORE_REFUSED unless the state has the disks that the VM's settings describe. */
@@ -260,11 +292,17 @@ function refuseOtherDisks(record: DomainRecord, state: RestoredState, remedy?: s
     ({ name }) => `${name}.${qcow2Names(record).includes(name) ? "qcow2" : "raw"}`,
   );
   const theirs = state.vbds.map(({ name, format }) => `${name}.${format}`);
-  if (ours.toSorted().join() === theirs.toSorted().join()) return;
+  const hasSameNames = ours.toSorted().join() === theirs.toSorted().join();
+  const rebased = record.vbds.find(
+    ({ name }) => baseNameOf(record, name) !== baseNameOf(state.settings, name),
+  );
+  if (hasSameNames && rebased === undefined) return;
   const backUp = toType`sojourn backup ${record.name} --point ${state.point} --to FOLDER`;
   refuse(
     record.name,
-    `it has the disks ${ours.join(", ")}, and point ${state.point} has ${theirs.join(", ")}`,
+    hasSameNames
+      ? `its disk ${rebased!.name} had other backing files at point ${state.point}`
+      : `it has the disks ${ours.join(", ")}, and point ${state.point} has ${theirs.join(", ")}`,
     remedy ?? `type ${backUp} on the host with the point, and restore from that folder`,
   );
 }
@@ -276,7 +314,10 @@ function newDisk(
   { record, stamp }: Naming,
   disk: SavedDisk & { index: number },
 ): PlannedDisk {
-  const path = newFileOf({ hypervisor: domains.hypervisor(record.hypervisor), paths }, record, disk.name);
+  const hypervisor = domains.hypervisor(record.hypervisor);
+  const file = newFileOf({ hypervisor, paths }, record, disk.name);
+  // An external snapshot may have made that file a backing file, or the disk was detached.
+  const path = hypervisor.manager === undefined ? file : freePath(file, 1);
   return {
     ...disk,
     staged: `${path}.restore-${stamp}`,

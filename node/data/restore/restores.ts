@@ -187,12 +187,13 @@ export class Restores implements RestoreSide {
         reserves: await this.#reserves(plan),
         note: (next: PendingRestore) => this.#note(run, next),
       };
+      let unkept: string[] = [];
       const work = async (): Promise<string[]> => {
         try {
           if (plan.before === undefined) await commitNew(this.#deps, step);
           else {
             await this.#refuseUnsettled(plan.record);
-            await commitOver(this.#deps, step);
+            unkept = await commitOver(this.#deps, step);
           }
         } catch (error) {
           await this.#settle(run);
@@ -205,7 +206,11 @@ export class Restores implements RestoreSide {
       };
       const notes = await withoutPoints(domain, () => domains.exclusive(domain, work));
       const replaced = replacedFolder(paths, domain, plan.stamp);
-      return { domain, notes, ...(existsSync(replaced) && { replaced }) };
+      return {
+        domain,
+        notes,
+        ...(existsSync(replaced) && { replaced, ...(unkept.length > 0 && { unkept }) }),
+      };
     });
   }
 

@@ -10,11 +10,11 @@ import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import { unsavedDisks, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
-import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
@@ -25,7 +25,7 @@ import { readImage } from "../backup/image-blocks.ts";
 import type { PurgeDeps } from "../domains/purge.ts";
 import { qcow2SizeOf } from "../domains/qcow2-vbds.ts";
 import { enlarge } from "../domains/resize-vbd.ts";
-import { readGenerationLog, storedEntries } from "../domains/stored-log.ts";
+import { rearrangedLog } from "../domains/stored-log.ts";
 import { changeOf } from "../domains/vbd-identity.ts";
 import { refuseOpenElsewhere } from "../domains/vbd-users.ts";
 import { differences } from "./differences.ts";
@@ -56,14 +56,16 @@ export async function commitNew(deps: SwitchDeps, { plan, note }: Switch): Promi
 
 /**
  * Replaces the VM's disks and settings. The caller holds the VM's lock, no migration needs the VM, and the caller
- * settles the pending restore afterwards.
+ * settles the pending restore afterwards. Returns the disks whose contents the replaced state lacks.
  */
-export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Switch): Promise<void> {
+export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Switch): Promise<string[]> {
   const { metadata, domains, paths, clock, faults } = deps;
   const { record: before, vbds: present } = await closedAsPlanned(deps, plan);
+  const missing = present.filter(({ path }) => !existsSync(path)).map(({ name }) => name);
+  const unkept = [...new Set([...unsavedDisks(before), ...missing])];
   const renames = await prepareReplaced(deps, {
     plan,
-    record: before,
+    record: { ...before, config: withUnsavedDisks(before.config, unkept) },
     vbds: present,
     reserves,
     atMs: clock.wallMs(),
@@ -81,7 +83,8 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
   const shapes = vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
   const after: DomainRecord = { ...before, memoryBytes, config, vbds: shapes, state: "stopped" };
   const removed = present.filter((old) => vbds.every(({ name }) => name !== old.name));
-  const log = await rearrangedLog(deps, { before, after, disks: plan.disks });
+  const formerNames = plan.disks.map((disk) => disk.present?.name);
+  const log = { domain: before.id, entries: await rearrangedLog(metadata, { before, after, formerNames }) };
 
   await note({
     ...pendingOf(plan),
@@ -96,6 +99,7 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
   await faults.point("restore-committed");
   // Ignore the error: the restore is decided, and a later disk of this name gets a new log.
   for (const { name } of removed) await rm(paths.dirtyLog(before.id, name)).catch(() => undefined);
+  return unkept;
 }
 
 /** Closes the VM's disks. Throws if the VM runs, or has other disks than when the restore was planned. */
@@ -184,20 +188,4 @@ async function logWrites(
   } finally {
     await log.close({ clean: true });
   }
-}
-
-/** Returns the log of earlier generations for the new list of disks. A disk that the VM gets back has empty bitmaps. */
-async function rearrangedLog(
-  { metadata }: SwitchDeps,
-  { before, after, disks }: { before: DomainRecord; after: DomainRecord; disks: readonly PlannedDisk[] },
-): Promise<NonNullable<Commit["log"]>> {
-  const places = disks.map(({ present }) => before.vbds.findIndex(({ name }) => name === present?.name));
-  const entries = storedEntries((await readGenerationLog(metadata, before)).entries).map((entry) => {
-    const written = after.vbds.map(
-      ({ sizeBytes }, index) =>
-        entry.written[places[index]!] ?? new BlockBitmap(blockCountOf(sizeBytes)).encode(),
-    );
-    return { ...entry, written };
-  });
-  return { domain: before.id, entries };
 }

@@ -76,6 +76,7 @@ export class StatusService implements StatusSide {
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
     const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
     const replaced = hasGuest ? domains.vbds.displacement(id) : undefined;
+    const saveWarnings = [domains.saveWarnings.get(id) ?? [], protections.warnings(record)].flat();
     const isAsked = options.guest && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
     return {
@@ -88,6 +89,7 @@ export class StatusService implements StatusSide {
       ...(incoming === undefined ? {} : { incoming }),
       ...(protection.length > 0 && { protection }),
       ...(untrusted === undefined ? {} : { untrusted }),
+      ...(saveWarnings.length > 0 && { saveWarnings }),
       ...(endsAtReboot && { endsAtReboot }),
       ...(attachment === undefined
         ? {}

@@ -17,6 +17,7 @@ import { StorageError } from "../../../storage/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
+import type { ManagedDisks } from "../domains/managed-disks.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { type CopySource, type CopyTarget, copyBlocks } from "../transfer/copy.ts";
@@ -30,6 +31,7 @@ export type SnapshotDeps = {
   clock: Clock;
   room: Pick<ReceptionRoom, "meter" | "spareBytes">;
   freezer: Pick<Freezer, "around">;
+  managedDisks?: Pick<ManagedDisks, "refuseChanged">;
 };
 
 export type SnapshotRequest = {
@@ -74,7 +76,7 @@ const PASSES_MAX = 30;
 
 /** Call this within `disks.hold`, and end the snapshot before that returns. */
 export function takeSnapshot(
-  { hostName, paths, clock, room, freezer }: SnapshotDeps,
+  { hostName, paths, clock, room, freezer, managedDisks }: SnapshotDeps,
   disks: Disks,
   { domain, quiesce = false, before, atInstant }: SnapshotRequest,
 ): Promise<Snapshot> {
@@ -99,6 +101,11 @@ export function takeSnapshot(
     const { result: view, notFrozen } = freezes
       ? await freezer.around(domain, take)
       : { result: await take(), notFrozen: undefined };
+    // A disk may have been attached since the VM was described, which can be hours ago.
+    await managedDisks?.refuseChanged(domain).catch(async (error: unknown) => {
+      await view.end();
+      throw error;
+    });
     return {
       atMs,
       isFrozen: freezes && notFrozen === undefined,

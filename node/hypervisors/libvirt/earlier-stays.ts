@@ -41,7 +41,7 @@ export class EarlierStays {
   }
 
   /**
-   * Returns the definition that the VM had here; undefined if it has not been here, or has other disks now. Without `vm`,
+   * Returns the definition that the VM had here; undefined if it has not been here, or a disk has another file now. Without `vm`,
    * returns what the VM will get if it returns to its old disks.
    */
   definitionOf(uuid: string, vm?: Vm): XmlElement | undefined {
@@ -49,7 +49,8 @@ export class EarlierStays {
     if (stay === undefined || stay.disks.some(({ path, identity }) => identityOf(path) !== identity))
       return undefined;
     const isOld = ({ path }: { path?: string }): boolean => stay.disks.some((disk) => disk.path === path);
-    return vm === undefined || (vm.id === stay.id && vm.vbds.every(isOld))
+    const hasOnlyGained = stay.disks.length > 0 && vm?.vbds.filter(isOld).length === stay.disks.length;
+    return vm === undefined || (vm.id === stay.id && (vm.vbds.every(isOld) || hasOnlyGained))
       ? parseXml(stay.definition)
       : undefined;
   }

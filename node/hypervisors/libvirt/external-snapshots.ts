@@ -1,6 +1,6 @@
 /**
- * Recognises an external snapshot of a registered VM. The guest then writes to a new overlay, and the file that Sojourn
- * knows as its disk has become a backing file.
+ * Words the refusal of an external snapshot that Sojourn cannot take over, such as that of a device. The guest writes to
+ * a new overlay, and the file that Sojourn knows as its disk has become a backing file.
  */
 
 import { dirname, resolve } from "node:path";
@@ -8,7 +8,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
 import { nodeOfPath } from "../../../storage/files/file-identity.ts";
 import { HypervisorError } from "../errors.ts";
-import type { DomainSpec } from "../hypervisor.ts";
+import type { RecordedMachine } from "../managed-machines.ts";
 import { disksOf, type XmlDisk } from "./disks.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
@@ -21,7 +21,7 @@ const CHAIN_LENGTH_MAX = 200;
 export async function refuseExternalSnapshot(
   libvirt: Libvirt,
   xml: string,
-  { name, vbds, isOff }: Pick<DomainSpec, "name" | "vbds"> & { isOff: boolean },
+  { name, vbds, isOff }: Pick<RecordedMachine, "name" | "vbds"> & { isOff: boolean },
 ): Promise<void> {
   const domain = parseXml(xml);
   const called = textAt(domain, "name");

@@ -67,8 +67,7 @@ export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
     });
     if (lease === undefined) return false;
     try {
-      await writeBackingName(lease.client, image);
-      return true;
+      return await writeBackingName(lease.client, image);
     } finally {
       lease.release();
     }
@@ -96,24 +95,27 @@ export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
 /**
  * Lets QEMU write another name for the same backing file into an open image. A stream job down to the backing file copies
  * nothing, and ends by writing the name. QEMU's `change-backing-file` would record a raw backing file as qcow2.
+ * Returns false if QEMU does not have the image open.
  */
 async function writeBackingName(
   qmp: QmpClient,
   { path, backing }: { path: string; backing: string },
-): Promise<void> {
+): Promise<boolean> {
   const nodes = await qmp.execute("query-named-block-nodes", { flat: true });
   const format = formatNodeOf(nodes, path);
-  const base = format?.ro === false ? await backingNodeOf(qmp, nodes, format) : undefined;
+  if (format === undefined) return false;
+  const base = format.ro === false ? await backingNodeOf(qmp, nodes, format) : undefined;
   if (base === undefined) throw new Error(`the guest does not use ${path} as a disk with a backing file`);
   await qmp.execute("block-stream", {
     "job-id": JOB,
-    device: format!["node-name"]!,
+    device: format["node-name"]!,
     "base-node": base,
     "backing-file": backing,
     // Newer versions of libvirt have no node for the format raw. QEMU would then record the format "file".
     ...(base.endsWith("storage") && { "backing-mask-protocol": true }),
   });
   while ((await qmp.execute("query-jobs")).some(({ id }) => id === JOB)) await pause(JOB_POLL_MS);
+  return true;
 }
 
 /** By disk name: the files that a VM's XML lists below the disk's image. */

@@ -57,6 +57,7 @@ import { LibvirtTaker } from "./incoming-memory.ts";
 import { refuseLateChanges } from "./late-changes.ts";
 import { LibvirtLayers } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
+import { LibvirtMachines } from "./machines.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
@@ -126,6 +127,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly files: LibvirtLayers;
   readonly overlays: LibvirtLayers;
   readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;
+  readonly machines: LibvirtMachines;
   readonly cpuCap: GuardedCap<LibvirtCapNote>;
   readonly volumes: VolumeStore | undefined;
 
@@ -135,6 +137,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#definitions = new Definitions(deps);
     this.files = new LibvirtLayers(deps);
     this.overlays = this.files;
+    const isSettled = async (id: string, uuid: string): Promise<boolean> =>
+      (await folderOf(id).domain())?.mode === "boot" && !deps.elsewhere.mayBeElsewhere(uuid);
+    this.machines = new LibvirtMachines({ ...deps, isSettled });
     this.#host = { ...deps, imageFolder: deps.host.imageFolder };
     this.volumes = volumeStoreOf(deps.host);
     this.#frozen = new FrozenGuests(deps);

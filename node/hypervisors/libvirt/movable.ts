@@ -49,7 +49,7 @@ export async function examineDomain(
   const xml = isOff ? definition : await libvirt.xml(uuid, { isMigratable: true, withSecrets: true });
   if (registered !== undefined) await refuseExternalSnapshot(libvirt, xml, registered);
   const [now, next] = [readDomain(xml), readDomain(definition)];
-  if (registered !== undefined) for (const each of [now, next]) refuseOtherDisks(registered, each);
+  if (registered !== undefined) refuseOtherDisks(registered, now);
   refusePendingChanges(now, next);
   // A registered VM may lack a disk: `restore` then still needs its settings.
   for (const disk of now.disks)
@@ -74,7 +74,7 @@ export function isForbidden(error: unknown): boolean {
 }
 
 /** Checks the disk's file. Its header tells what the XML of a VM that is off leaves out. */
-function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk): void {
+export function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk): void {
   const refuse = (why: string, remedy: string): never => {
     throw immovableAt({ element, why, remedy });
   };
@@ -96,7 +96,7 @@ function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk): void 
   if (image?.hasDataFile) refuse(`${path} has its data in another file`, convert);
 }
 
-async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
+export async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
   const found: Record<string, string> = {};
   for (const { name, uuid, media } of machines) {
     for (const { drive, path } of media) {

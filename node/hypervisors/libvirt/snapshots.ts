@@ -43,22 +43,46 @@ export async function surveySnapshots(
     const remedy = `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; the next backup is then a full one`;
     throw immovable("its checkpoints for incremental backups do not move", remedy);
   }
-  const names = await libvirt.snapshots(uuid);
-  if (names.length === 0) return {};
-  const current = await libvirt.currentSnapshot(uuid);
-  const snapshots = [];
-  for (const snapshot of names) {
-    const xml = await libvirt.snapshotXml(uuid, snapshot);
-    const why = await whyImmovable(xml, disks);
+  const found = await readSnapshots(libvirt, { uuid, disks });
+  for (const { snapshot, xml, why } of found)
     if (why !== undefined)
       throw immovable(`its snapshot ${snapshot} cannot move: ${why}`, forgetting(xml, name));
-    snapshots.push({ xml: forOtherHosts(xml), isCurrent: snapshot === current });
+  const settings = settingsOf(found);
+  if (settings !== undefined) return settings;
+  const remedy = `${toType`virsh snapshot-delete ${name} SNAPSHOT`} removes one`;
+  throw immovable(`libvirt's records of its ${found.length} snapshots are too long to move`, remedy);
+}
+
+/** Like `surveySnapshots`, but leaves out the records that cannot move. */
+export async function movableSnapshots(
+  libvirt: Libvirt,
+  domain: Pick<LibvirtDomain, "uuid" | "disks">,
+): Promise<Pick<LibvirtConfig, "snapshots">> {
+  return settingsOf((await readSnapshots(libvirt, domain)).filter(({ why }) => why === undefined)) ?? {};
+}
+
+/** `why`: why the snapshot cannot move. */
+type Found = { snapshot: string; xml: string; isCurrent: boolean; why: string | undefined };
+
+async function readSnapshots(
+  libvirt: Libvirt,
+  { uuid, disks }: Pick<LibvirtDomain, "uuid" | "disks">,
+): Promise<Found[]> {
+  const names = await libvirt.snapshots(uuid);
+  const current = names.length === 0 ? undefined : await libvirt.currentSnapshot(uuid);
+  const found: Found[] = [];
+  for (const snapshot of names) {
+    const xml = await libvirt.snapshotXml(uuid, snapshot);
+    found.push({ snapshot, xml, isCurrent: snapshot === current, why: await whyImmovable(xml, disks) });
   }
-  if (JSON.stringify(snapshots).length > SNAPSHOTS_BYTES_MAX) {
-    const remedy = `${toType`virsh snapshot-delete ${name} SNAPSHOT`} removes one`;
-    throw immovable(`libvirt's records of its ${names.length} snapshots are too long to move`, remedy);
-  }
-  return { snapshots };
+  return found;
+}
+
+/** Returns undefined if the records are too long. */
+function settingsOf(found: readonly Found[]): Pick<LibvirtConfig, "snapshots"> | undefined {
+  if (found.length === 0) return {};
+  const snapshots = found.map(({ xml, isCurrent }) => ({ xml: forOtherHosts(xml), isCurrent }));
+  return JSON.stringify(snapshots).length > SNAPSHOTS_BYTES_MAX ? undefined : { snapshots };
 }
 
 async function whyImmovable(xml: string, present: readonly XmlDisk[]): Promise<string | undefined> {

@@ -5,7 +5,7 @@
 
 import { existsSync, lstatSync, statSync } from "node:fs";
 import { rm, rmdir } from "node:fs/promises";
-import { dirname, join } from "node:path";
+import { basename, dirname, join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import {
   type DiskLayer,
@@ -73,6 +73,7 @@ export class HostLayers {
     this.#notes = new LayerNotes(deps.paths.dataDir, deps.log);
     this.store = new LayerStore(this.#notes, {
       room: deps.room,
+      isDisk: async (path) => (await deps.metadata.vbds.list()).some((vbd) => vbd.path === path),
       isForeign: (folder) =>
         [...deps.hypervisors.values()].some(
           ({ manager }) => manager !== undefined && dirname(manager.arrivingFile("", "")) === folder,
@@ -262,6 +263,40 @@ export class HostLayers {
     return [...lines, ...[...new Set(kept)].map((path) => `it needs ${path}, which Sojourn will not delete`)];
   }
 
+  /**
+   * Call this when the `former` files are no longer disks of the VM. Their headers name the user's backing files again,
+   * and the layers that only they had are deleted, unless `keepsLayers` is set.
+   */
+  async letGo(
+    domain: LayeredDomain,
+    { former, keepsLayers }: { former: readonly DiskFile[]; keepsLayers: boolean },
+  ): Promise<void> {
+    const disks = (await this.#deps.metadata.vbds.list(domain.id)).map(({ path }) => nodeOfPath(path));
+    const layers = (await this.#placesOf(domain)).map(({ path }) => nodeOfPath(path));
+    for (const disk of former) {
+      if (existsSync(disk.path) && [...disks, ...layers].includes(nodeOfPath(disk.path))) continue;
+      const { layer } = this.#notes.now.headers[disk.path] ?? {};
+      const isCommitted = layer !== undefined && disks.includes(nodeOfPath(join(dirname(disk.path), layer)));
+      await this.#overlays.giveBack(this.#imageOf(domain, disk), { isUnchecked: isCommitted });
+    }
+    if (!keepsLayers) await this.keepOnly(domain.id, [domain]);
+  }
+
+  /** Deletes the VM's base images that none of these settings name, unless something else needs them. */
+  async keepOnly(id: string, settings: readonly { config: string }[]): Promise<void> {
+    const names = settings.flatMap((each) => diskLayersOf(each).map(layerName));
+    const claims = Object.entries(this.#notes.now.claims[id] ?? {});
+    const spare = claims.filter(([path, isBase]) => isBase && !names.includes(basename(path)));
+    // Keep the claim to a layer that is still needed, so that a later call finds it.
+    await this.#drop(
+      id,
+      await this.#unused(
+        id,
+        spare.map(([path]) => path),
+      ),
+    );
+  }
+
   /** Call this when the VM's record and its own files are gone. Deletes its layers, unless something else names them. */
   async forget(id: string): Promise<void> {
     await this.#drop(id, Object.keys(this.#notes.now.claims[id] ?? {}));
@@ -330,6 +365,8 @@ export class HostLayers {
   async #unused(id: string, paths: readonly string[]): Promise<string[]> {
     let unused = paths.filter((path) => !this.#isClaimed(path, id));
     if (unused.length === 0) return [];
+    const disks = await this.#deps.metadata.vbds.list();
+    unused = unused.filter((path) => disks.every((disk) => disk.path !== path));
     for (const record of await this.#deps.metadata.domains.list()) {
       if (record.id === id || !this.#deps.hypervisors.has(record.hypervisor)) continue;
       const named = (await this.#placesOf(record)).map(({ path }) => path);

@@ -32,6 +32,8 @@ export type LayerStoreDeps = {
   room: Pick<ReceptionRoom, "demand"> | undefined;
   /** True for a folder that belongs to another program, such as libvirt. */
   isForeign(folder: string): boolean;
+  /** True if a VM uses the file as its disk, as after `virsh blockcommit` into a layer. */
+  isDisk?(path: string): Promise<boolean>;
 };
 
 export class LayerStore {
@@ -113,6 +115,7 @@ export class LayerStore {
     if (from.path === undefined) return false;
     if (source?.head === undefined) refuseOtherFiles({ ...placed, path: from.path });
     await this.#makeFolder(dirname(path));
+    await this.#refuseDisk(path);
     // A file with this name and other contents was written to. Its other name, if it has one, stays.
     await rm(path, { force: true });
     if (source?.head === undefined && (await isLinked(from.path, path))) return this.has(placed);
@@ -129,6 +132,7 @@ export class LayerStore {
    * kept for the next call. The caller holds `exclusive`. Throws `WrongLayer`.
    */
   async write({ layer, path, below }: Placed, fill: (writer: LayerWriter) => Promise<void>): Promise<void> {
+    await this.#refuseDisk(path);
     let writer: LayerWriter | undefined;
     try {
       await this.#makeFolder(dirname(path));
@@ -141,6 +145,14 @@ export class LayerStore {
       await writer?.close();
     }
     await this.#remember(path, { sha256: layer.sha256, over: undefined });
+  }
+
+  async #refuseDisk(path: string): Promise<void> {
+    if (!(await this.#deps.isDisk?.(path))) return;
+    const reason = "a layer needs this name, but a commit has made the file the disk of a VM";
+    const remedy =
+      "give that disk another file with `virsh blockcopy DOMAIN DISK FILE --transient-job --pivot`";
+    throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
   }
 
   /** Never makes libvirt's folder: its guests could not enter it, and its file system may only be unmounted. */

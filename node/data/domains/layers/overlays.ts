@@ -88,15 +88,16 @@ export class Overlays {
   /**
    * Gives the image's header its old backing file again, if `takeOver` has changed it. Returns a line for the user;
    * undefined if there was nothing to do. If that file has other contents now, or is gone, the layer stays.
+   * `isUnchecked`: its contents do not matter, because the layer is that same file.
    */
-  async giveBack(image: Image): Promise<string | undefined> {
+  async giveBack(image: Image, { isUnchecked = false } = {}): Promise<string | undefined> {
     const { path } = image;
     const before = this.#notes.now.headers[path];
     if (before === undefined) return undefined;
     let line: string | undefined;
     if (statSync(path, { throwIfNoEntry: false }) && layerIn(readHead(path)) === before.layer) {
       try {
-        await this.#restore(image, before);
+        await (isUnchecked ? this.#name(image, before) : this.#restore(image, before));
         line = `${path} names its backing file ${before.name} again`;
       } catch (error) {
         const reason = (error as { detail?: { reason?: string } }).detail?.reason ?? messageOf(error);

@@ -29,8 +29,10 @@ import { createCopy, newFileOf, placeOf } from "../../domains/arriving-places.ts
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/kept-copies.ts";
 import type { KeptMemory } from "../../domains/kept-memory.ts";
+import { disksOfOtherForm, nextCopy, replaceCopies } from "../../domains/other-forms.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/qcow2-vbds.ts";
 import { enlarge } from "../../domains/resize-vbd.ts";
+import { setAsideFolders } from "../../domains/undo-files.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { DestinationDeps, ResumeHooks } from "./destination-deps.ts";
@@ -123,6 +125,7 @@ export class DomainReception {
     const hypervisor = domains.hypervisor(domain.hypervisor);
     this.#choices = choices;
     makeDomainFolder(paths, domain.id);
+    if (this.doubt === undefined) await this.#replaceOtherForms();
     const vbds: VbdRecord[] = [];
     for (const { name, sizeBytes } of domain.vbds) {
       const known = await metadata.vbds.get(domain.id, name);
@@ -157,6 +160,23 @@ export class DomainReception {
       },
     });
     return this.#copies;
+  }
+
+  /** Gives new files to the disks that their old copies no longer fit. */
+  async #replaceOtherForms(): Promise<void> {
+    const { metadata, domains } = this.#deps;
+    const { domain } = this.#incoming;
+    const host = { ...this.#deps, hypervisor: domains.hypervisor(domain.hypervisor) };
+    const replaced = await disksOfOtherForm(host, domain);
+    for (const vbd of replaced) {
+      const next = await nextCopy(host, domain, vbd);
+      await replaceCopies(host, [next], ({ vbds, vbdsRemoved }) =>
+        metadata.journal.commit({ vbds: [next, ...vbds], vbdsRemoved }),
+      );
+    }
+    // Points that were set aside here may still need the former layers.
+    if (replaced.length > 0 && (await setAsideFolders(host.paths, domain.id)).length === 0)
+      await domains.layers.keepOnly(domain.id, [domain]);
   }
 
   async #reasonToKeep(reason: string): Promise<Keeping> {

@@ -398,3 +398,43 @@ it("brings a Xen VM the kernel and the CD that its next host lacks, outside that
   // The next host gets the kernel from this one.
   expect((await beta.layers.fileLayers(record))[0]).toEqual(layersOf(record)[0]);
 });
+
+describe.skipIf(!isInstalled("qemu-img"))("the file below a new external snapshot", () => {
+  /** Gives beta an older copy of the disk, of a VM that `owner` has. Returns the bytes that alpha then sends. */
+  async function sentBytesIf(owner: string): Promise<number> {
+    const path = join(beta.paths.vbds, "root.raw");
+    // More than one `compare` covers, and no whole number of chunks.
+    truncateSync(base, 64 * MIB);
+    writeFileSync(base, randomBytes(MIB + 512), { flag: "a" });
+    copyFileSync(base, path);
+    writeFileSync(base, "written since", { flag: "r+" });
+    const record = await alpha.takeOver(overlay("top.qcow2"));
+    const vbds = [{ domain: record.id, name: "root", path, sizeBytes: MIB, exportToken: "root" }];
+    await beta.metadata.journal.commit({ domain: { ...record, config: "{}", owner, state: "away" }, vbds });
+    const outcome = await alpha.send(record, "beta");
+    expect(sha256Of(join(beta.paths.vbds, namesOf(record)[0]!))).toBe(sha256Of(base));
+    return (outcome as { sentBytes: number }).sentBytes;
+  }
+
+  it("travels as its difference from the other host's copy of the disk", async () => {
+    expect(await sentBytesIf("alpha")).toBeLessThan(MIB / 8);
+  });
+
+  it("is not compared for a host that does not own the VM", async () => {
+    expect(await sentBytesIf("gamma")).toBeGreaterThan(3 * MIB);
+  });
+
+  it("is neither overwritten nor deleted once a commit has made its layer the disk", async () => {
+    const record = await alpha.takeOver(overlay("top.qcow2"));
+    await alpha.send(record, "beta");
+    const path = join(folderOnBeta(record), namesOf(record)[0]!);
+    rmSync(path);
+    writeFileSync(path, "committed");
+    await beta.metadata.journal.commit({
+      vbds: [{ domain: record.id, name: "root", path, sizeBytes: MIB, exportToken: "root" }],
+    });
+    expect(await alpha.send(record, "beta")).toMatchObject({ code: "FILE_UNUSABLE" });
+    await beta.layers.keepOnly(record.id, []);
+    expect(statSync(path).size).toBe("committed".length);
+  });
+});

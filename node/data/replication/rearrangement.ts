@@ -1,0 +1,122 @@
+/**
+ * Receives the first recovery point after a libvirt VM has got other disks (POINTS.md §22.10). Until that point is
+ * complete, the replica keeps its former disks and settings, so a failover still finds a complete VM.
+ */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainDescription } from "../../../protocol/messages.ts";
+import type { HeldFile } from "../../../storage/files/held-file.ts";
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { disksOfOtherForm, nextCopy, replaceCopies } from "../domains/other-forms.ts";
+import { identifiedAsHeld } from "../domains/vbd-identity.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { prepareFiles } from "./copy-files.ts";
+import type { CopyStateDeps } from "./copy-state.ts";
+import type { KeptPoints } from "./kept-points.ts";
+import type { SetAsidePoints } from "./set-aside.ts";
+
+export type RearrangementDeps = CopyStateDeps & {
+  hostName: string;
+  domains: Pick<HostDomains, "hypervisorFor" | "layers">;
+  room: ReceptionRoom;
+  kept: KeptPoints;
+  aside: SetAsidePoints;
+};
+
+type Host = RearrangementDeps & { hypervisor: Hypervisor };
+
+export class Rearrangement {
+  /** The VM as the replica's records describe it meanwhile. */
+  readonly former: DomainRecord;
+  readonly #host: Host;
+  readonly #domain: DomainDescription;
+  /** The names of the disks that get a new file in place of their copy. */
+  readonly #replaced: readonly string[];
+  #files: readonly VbdRecord[] = [];
+
+  /** Returns undefined if the replica's files fit the VM's disks. */
+  static async of(
+    deps: RearrangementDeps,
+    known: DomainRecord | undefined,
+    domain: DomainDescription,
+  ): Promise<Rearrangement | undefined> {
+    const host = { ...deps, hypervisor: deps.domains.hypervisorFor(domain) };
+    if (known === undefined || host.hypervisor.manager === undefined) return undefined;
+    const replaced = (await disksOfOtherForm(host, domain)).map(({ name }) => name);
+    const namesOf = ({ vbds }: DomainDescription): string => `${vbds.map(({ name }) => name).sort()}`;
+    const fits = replaced.length === 0 && namesOf(known) === namesOf(domain);
+    return fits ? undefined : new Rearrangement(host, { known, domain, replaced });
+  }
+
+  private constructor(
+    host: Host,
+    { known, domain, replaced }: { known: DomainRecord; domain: DomainDescription; replaced: string[] },
+  ) {
+    this.#host = host;
+    this.#domain = domain;
+    this.#replaced = replaced;
+    // A disk that stays may have grown.
+    const staying = domain.vbds.filter(({ name }) => !replaced.includes(name));
+    this.former = {
+      ...known,
+      vbds: known.vbds.map((vbd) => staying.find(({ name }) => name === vbd.name) ?? vbd),
+    };
+  }
+
+  /** True if the disk's file belongs to the replica's last complete point, and so needs an undo log. */
+  overwrites(disk: string): boolean {
+    return !this.#replaced.includes(disk) && this.former.vbds.some(({ name }) => name === disk);
+  }
+
+  /** Like `prepareFiles`. `files`: where the point is written. `vbds`: those of them that may be recorded already. */
+  async prepare(
+    beforeGrowth: () => Promise<void>,
+  ): Promise<{ files: readonly VbdRecord[]; vbds: VbdRecord[]; created: string[] }> {
+    const domain = this.#domain;
+    await this.#setOlderPointsAside();
+    const next: VbdRecord[] = [];
+    for (const vbd of domain.vbds)
+      if (this.#replaced.includes(vbd.name)) next.push(await nextCopy(this.#host, domain, vbd));
+    const others = domain.vbds.filter(({ name }) => !this.#replaced.includes(name));
+    const { vbds, created } = await prepareFiles(this.#host, { ...domain, vbds: others }, beforeGrowth);
+    this.#files = domain.vbds.map(({ name }) => [...next, ...vbds].find((vbd) => vbd.name === name)!);
+    return { files: this.#files, vbds, created };
+  }
+
+  /** Stores the new disks and `changes`, which make the point durable, in one batch. The files are closed and synced. */
+  async complete(changes: Commit & { domain: DomainRecord }, held: readonly HeldFile[]): Promise<void> {
+    const { kept, aside, domains, log } = this.#host;
+    const { id } = this.#domain;
+    await domains.layers.place(this.#domain, this.#files);
+    const files = await Promise.all(this.#files.map((vbd) => identifiedAsHeld(vbd, held)));
+    await replaceCopies(
+      this.#host,
+      files.filter(({ name }) => this.#replaced.includes(name)),
+      ({ vbds, vbdsRemoved }) => kept.commit(id, { ...changes, vbds: [...files, ...vbds], vbdsRemoved }),
+    );
+    const shelved = (await aside.shelves(id)).map(({ domain }) => domain);
+    await domains.layers
+      .keepOnly(id, [changes.domain, ...shelved])
+      .catch((error: unknown) => log.warn("a VM's former layers stay", { domain: id, error }));
+  }
+
+  /** No undo log leads back from the new disks to the older points. Throws PEER_REFUSED. */
+  async #setOlderPointsAside(): Promise<void> {
+    const { aside, hostName: host } = this.#host;
+    const { id, name } = this.#domain;
+    try {
+      // A snapshot and its commit are two changes, and the points from before both are the valuable ones.
+      await aside.add(id, { sparesNewest: true });
+    } catch (error) {
+      if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
+      const why = (error.detail as { reason: string }).reason;
+      const remedy = `free some space there, or give them up with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
+      const reason = `the VM has other disks now, and its older points cannot be set aside: ${why}; ${remedy}`;
+      throw new NodeError("PEER_REFUSED", { host, reason });
+    }
+  }
+}

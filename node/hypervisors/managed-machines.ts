@@ -1,0 +1,36 @@
+/** What the daemon needs to keep up with a VM that another program, such as libvirt, may change at any time. */
+
+/** A disk as the VM's manager has it now. */
+export type ManagedDisk = {
+  name: string;
+  path: string;
+  isQcow2: boolean;
+  /** How many backing files the manager lists below it; undefined if it does not list them all. */
+  depth: number | undefined;
+  /** Throws HYPERVISOR_IMMOVABLE if Sojourn cannot take this disk over. */
+  check(): Promise<void>;
+};
+
+/** A VM as Sojourn has recorded it. */
+export type RecordedMachine = {
+  id: string;
+  name: string;
+  config: string;
+  vbds: readonly { name: string; path?: string; isQcow2?: boolean }[];
+};
+
+export interface ManagedMachines {
+  /**
+   * Returns the disks of the running guest, or else those of its next start. Undefined if the manager has no definition
+   * that this host owns, as while the VM arrives. Throws if the manager does not answer.
+   */
+  disksOf(vm: RecordedMachine): Promise<ManagedDisk[] | undefined>;
+  /**
+   * Returns settings, without layers, that any host accepts and that have exactly the recorded disks. Parts of the
+   * machine that cannot move are as in the recorded settings. Throws HYPERVISOR_IMMOVABLE if the guest does not use the
+   * recorded disks.
+   */
+  settingsToSave(vm: RecordedMachine): Promise<string>;
+  /** Returns the `earlier` settings, with the disks and the firmware's state of the `present` ones. */
+  withPresentDisks(earlier: string, present: string): string;
+}
