@@ -69,6 +69,7 @@ const TOP_LEVEL = [
   "test",
   "docs",
   "README.md",
+  "CHANGELOG.md",
   "package.json",
   "tsconfig.json",
   // The files from here on are for tools.

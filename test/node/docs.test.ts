@@ -13,7 +13,7 @@ const ROOT = join(import.meta.dirname, "..", "..");
 const filesIn = (folder: string): string[] =>
   readdirSync(join(ROOT, folder), { recursive: true, encoding: "utf8" }).map((name) => join(folder, name));
 const MANUAL = [...filesIn("docs"), ...filesIn("testnet")].filter((path) => path.endsWith(".md"));
-const PAGES = ["README.md", "test/README.md", ...MANUAL];
+const PAGES = ["README.md", "CHANGELOG.md", "test/README.md", ...MANUAL];
 
 /** The most characters that a reader sees in one cell of a table. More is a paragraph, and belongs outside. */
 const CELL_MAX = 110;
