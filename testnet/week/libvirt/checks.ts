@@ -1,7 +1,7 @@
 /** Compares the VM, its copies and the hosts' reports with the model. */
 
 import { rmSync } from "node:fs";
-import { type Contents, isSame } from "../contents.ts";
+import { type Contents, differenceOf, isSame } from "../contents.ts";
 import { eventually, Fault } from "../fault.ts";
 import type { State } from "../history.ts";
 import { readBackup } from "../saved-files.ts";
@@ -22,6 +22,19 @@ export async function checkVm(operator: Operator): Promise<void> {
   const next = await listDisks(operator, { isInactive: true });
   if (filesOf(next) !== filesOf(model.disks)) await checkFiles(operator, "the VM's next boot", next);
   await guest.check();
+  await checkSnapshots(operator);
+}
+
+/** The file below an external snapshot's overlay stays as it was. */
+async function checkSnapshots(operator: Operator): Promise<void> {
+  const { disks, overlays, owner } = operator.model;
+  for (const { name, path, hasBacking } of disks) {
+    const snapshot = overlays.get(path);
+    if (snapshot === undefined || !hasBacking) continue;
+    const found = await readImages(operator, owner, [snapshot.base]);
+    const difference = differenceOf(found, new Map([[name, snapshot.stamps]]));
+    operator.expect(difference === undefined, "wrong-contents", `in the snapshot ${snapshot.base.path}, ${difference}`);
+  }
 }
 
 async function checkFiles(operator: Operator, what: string, disks: readonly Disk[]): Promise<void> {

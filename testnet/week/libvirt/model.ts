@@ -36,8 +36,8 @@ export class Model {
   readonly backups: Map<string, State> = new Map();
   /** The folder that the last restore has named for its undo. */
   replaced: { host: string; folder: string; state: State } | undefined;
-  /** The files that external snapshots have made. */
-  readonly overlays: Set<string> = new Set();
+  /** By the path of each external snapshot's overlay: the file below it, and what that must keep. */
+  readonly overlays: Map<string, { base: Disk; stamps: Uint32Array }> = new Map();
   job: Job | undefined;
   /** The first disk at libvirt's checkpoint; undefined if no incremental backup can start from there. */
   checkpoint: { name: string; stamps: Uint32Array } | undefined;

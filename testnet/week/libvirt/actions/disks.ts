@@ -95,7 +95,7 @@ const snapshot: Action = {
     if (output.code !== 0) return output;
     for (const { name, path } of overlays) {
       await expectFile(operator, name, path);
-      model.overlays.add(path);
+      model.overlays.set(path, { base: model.disk(name)!, stamps: model.contents.get(name)! });
     }
     return output;
   },
