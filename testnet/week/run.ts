@@ -203,7 +203,7 @@ else {
     .toSorted()
     .map(
       ([verb, { worked, failed, asRemedy }]) =>
-        `  ${verb.padEnd(18)}${worked} worked, ${failed} failed, ${asRemedy} as a remedy`,
+        `  ${verb.padEnd(28)}${worked} worked, ${failed} failed, ${asRemedy} as a remedy`,
     );
   say(`\n${lines.join("\n")}`);
   const share = (verb: string, failure: string): string =>

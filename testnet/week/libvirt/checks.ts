@@ -33,7 +33,11 @@ async function checkSnapshots(operator: Operator): Promise<void> {
     if (snapshot === undefined || !hasBacking) continue;
     const found = await readImages(operator, owner, [snapshot.base]);
     const difference = differenceOf(found, new Map([[name, snapshot.stamps]]));
-    operator.expect(difference === undefined, "wrong-contents", `in the snapshot ${snapshot.base.path}, ${difference}`);
+    operator.expect(
+      difference === undefined,
+      "wrong-contents",
+      `in the snapshot ${snapshot.base.path}, ${difference}`,
+    );
   }
 }
 

@@ -4,7 +4,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { Dice } from "../dice.ts";
 import { Fault } from "../fault.ts";
 import { HOSTS } from "../model.ts";
-import { lineOf, OWNER, type Step, step, verbOf } from "../steps.ts";
+import { FOLLOW, lineOf, OWNER, type Step, step, verbOf } from "../steps.ts";
 import type { Output } from "../terminal.ts";
 import type { Done, Outcome, Plan } from "../week.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
@@ -16,6 +16,7 @@ import { checkPlace, checkPoints, checkVm } from "./checks.ts";
 import { type Model, NAME } from "./model.ts";
 import { DURING, MOMENTS, splitMoment } from "./moments.ts";
 import type { Action, Operator } from "./operator.ts";
+import { findWayOut } from "./way-out.ts";
 
 const ACTIONS: readonly Action[] = [
   ...VM_ACTIONS,
@@ -29,7 +30,7 @@ const ACTIONS: readonly Action[] = [
 const ENDING: readonly string[] = [
   `virsh blockjob ${NAME} --pivot`,
   `virsh domjobabort ${NAME}`,
-  "wait for points",
+  `${FOLLOW} remedies`,
   "reboot guest",
 ];
 const DRAWS_MAX = 200;
@@ -45,7 +46,8 @@ export async function runWeek(operator: Operator, plan: Plan): Promise<Outcome> 
       if (!isPossible(model, typed)) continue;
       const entry: Done = { step: given, typed, code: 0, isRemedy: false };
       done.push(entry);
-      entry.code = (await take(operator, typed))?.code ?? 0;
+      if (verbOf(typed) === FOLLOW) await findWayOut(operator, (remedy) => follow(operator, remedy, entry));
+      else entry.code = (await take(operator, typed))?.code ?? 0;
     }
   } catch (error) {
     fault = error instanceof Fault ? error : new Fault("broken", messageOf(error));
@@ -73,6 +75,8 @@ function* drawn(model: Model, { seed, length, without }: Extract<Plan, { seed: n
       break;
     }
   }
+  // A lost host stays away if the VM has a replica.
+  if (!model.hasOwner && model.checkedPoints.size === 0) yield step(OWNER, "boot");
   for (const text of ENDING) yield step(OWNER, text);
 }
 
@@ -94,11 +98,23 @@ async function take(operator: Operator, typed: Step): Promise<Output | undefined
   return output;
 }
 
+/** Types a printed command. Sojourn's own go through their actions, which check them and update the model. */
+async function follow(operator: Operator, remedy: Step, within: Done): Promise<Output> {
+  const entry: Done = { step: remedy, typed: remedy, code: 0, isRemedy: true };
+  within.followed = [...(within.followed ?? []), entry];
+  const hasAction = remedy.words[0] === "sojourn" && isPossible(operator.model, remedy);
+  const output = (hasAction ? await take(operator, remedy) : undefined) ?? (await operator.type(remedy));
+  entry.code = output.code;
+  return output;
+}
+
 function resolved({ owner }: Model, given: Step): Step {
   return given.host === OWNER ? { ...given, host: owner } : given;
 }
 
 function isPossible(model: Model, typed: Step): boolean {
+  if (verbOf(typed) === FOLLOW)
+    return model.job === undefined && (model.hasOwner || model.checkedPoints.size > 0);
   const { step: plain, moment } = splitMoment(typed);
   if (moment !== undefined && !(model.isRunning && MOMENTS[moment]!.isPossible(model))) return false;
   return actionOf(plain)?.isPossible(model, plain) ?? false;
@@ -113,6 +129,6 @@ export function checkLibvirtStep(given: Step): void {
   const { moment } = splitMoment(given);
   const action = actionOf(given);
   const isKnown = action !== undefined && (moment === undefined || action.moments?.includes(moment));
-  if (!isKnown || ![OWNER, ...HOSTS].includes(given.host))
+  if (!(isKnown || verbOf(given) === FOLLOW) || ![OWNER, ...HOSTS].includes(given.host))
     throw new Error(`"${lineOf(given)}" names no known host, action and moment`);
 }

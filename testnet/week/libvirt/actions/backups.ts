@@ -1,6 +1,6 @@
 /** Sojourn's backups, exports and restores. */
 
-import { relative, resolve } from "node:path";
+import { basename, resolve } from "node:path";
 import type { Contents } from "../../contents.ts";
 import { includes, type State } from "../../history.ts";
 import { readBackup, readExport, type SavedFiles } from "../../saved-files.ts";
@@ -50,7 +50,7 @@ const backup: Action = {
     const { site, model, guest } = operator;
     const folder = optionOf(typed, "--to")!;
     const [before, last] = [model.history.present, model.backups.get(folder)];
-    const mustWork = model.job === undefined && !("source" in typed);
+    const mustWork = model.job === undefined;
     const output = await guest.writeDuring(operator.type(typed, { mustWork }));
     const read = (): SavedFiles => readBackup(resolve(site.folder, folder));
     if (output.code === 0) model.backups.set(folder, checkSaved(operator, folder, read(), before));
@@ -95,12 +95,10 @@ const restore: Action = {
     const from = optionOf(typed, "--from");
     if (typed.host === model.down) return false;
     if (from === undefined) return model.receivers.includes(optionOf(typed, "--on") ?? "");
-    return from === REPLACED
-      ? model.replaced?.host === typed.host
-      : model.backups.has(from) || "source" in typed;
+    return from === REPLACED ? model.replaced?.host === typed.host : model.backups.has(basename(from));
   },
   async run(operator, given) {
-    const { site, model } = operator;
+    const { model } = operator;
     const { history, replaced, hasOwner } = model;
     const { host } = given;
     const [from = "", keeper] = [optionOf(given, "--from"), optionOf(given, "--on")];
@@ -120,10 +118,7 @@ const restore: Action = {
     if (output.code !== 0) return output;
 
     const [what, contents] = ["the restored VM", await goneBack(operator, host)];
-    const saved =
-      from === REPLACED
-        ? replaced!.state
-        : model.backups.get(relative(site.folder, resolve(site.folder, from)));
+    const saved = from === REPLACED ? replaced!.state : model.backups.get(basename(from));
     if (point === undefined) history.expect(what, contents, [saved!]);
     else expectPoint(model, { what, contents, at: point.at });
     const folder = /`sojourn restore \S+ --from ([^`\s]+)/.exec(output.text)?.[1];

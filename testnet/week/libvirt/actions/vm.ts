@@ -1,7 +1,9 @@
 /** The VM is installed, started, powered off, moved and replicated. */
 
 import { writeFileSync } from "node:fs";
-import { command, OWNER, optionOf, step } from "../../steps.ts";
+import { remediesIn } from "../../remedies.ts";
+import { command, lineOf, OWNER, optionOf, type Step, step, verbOf } from "../../steps.ts";
+import type { Output } from "../../terminal.ts";
 import { untilPoint } from "../checks.ts";
 import { type Image, makeImage, newImage, newStamps } from "../images.ts";
 import { NAME, ROOT_DISK } from "../model.ts";
@@ -111,11 +113,23 @@ const reboot: Action = {
   },
 };
 
-/** Whether libvirt has nothing that the manual lists as a reason why a VM cannot move. */
-async function isMovable({ site, model }: Operator): Promise<boolean> {
-  const libvirt = site.libvirt(model.owner);
-  const records = [...(await libvirt.checkpoints(model.uuid)), ...(await libvirt.snapshots(model.uuid))];
-  return model.job === undefined && records.length === 0;
+/** libvirt's records of checkpoints and external snapshots do not travel. Only they and its jobs may hold a VM back. */
+const REMOVALS = ["virsh checkpoint-delete", "virsh snapshot-delete"];
+
+/** Types `migrate`, and again after each removal that its refusal names. */
+async function migrateByRemedies(operator: Operator, typed: Step): Promise<Output> {
+  for (;;) {
+    const output = await operator.type(typed);
+    if (output.code === 0 || operator.model.job !== undefined) return output;
+    const remedies = remediesIn(output.text, { host: typed.host, name: NAME, programs: ["virsh"] });
+    const removal = remedies.find((remedy) => REMOVALS.includes(verbOf(remedy)));
+    const refusal = `"${lineOf(typed)}" exits with ${output.code}: ${output.text}`;
+    operator.expect(removal !== undefined, "refused", refusal);
+    if (removal === undefined) return output;
+    const { code, text } = await operator.type(removal);
+    operator.expect(code === 0, "remedy-fails", `${refusal}and that remedy says: ${text}`);
+    if (code !== 0) return output;
+  }
 }
 
 const migrate: Action = {
@@ -124,7 +138,7 @@ const migrate: Action = {
   draw: (model, dice) => command(OWNER, `migrate ${NAME} ${dice.pick(model.others)}`),
   isPossible: (model, { words }) => model.hasOwner && model.others.includes(words[3]!),
   async run(operator, typed) {
-    const output = await operator.type(typed, { mustWork: await isMovable(operator) });
+    const output = await migrateByRemedies(operator, typed);
     if (output.code === 0) operator.model.movedTo(typed.words[3]!);
     return output;
   },
