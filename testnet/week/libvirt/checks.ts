@@ -6,7 +6,7 @@ import { eventually, Fault } from "../fault.ts";
 import type { State } from "../history.ts";
 import { readBackup } from "../saved-files.ts";
 import { command } from "../steps.ts";
-import { listDisks, readImages } from "./images.ts";
+import { formatOf, listDisks, readImages } from "./images.ts";
 import { type Disk, type Model, NAME } from "./model.ts";
 import type { Operator } from "./operator.ts";
 
@@ -18,6 +18,7 @@ export async function checkVm(operator: Operator): Promise<void> {
   const { model, guest } = operator;
   if (!model.hasOwner) return;
   model.disks = await listDisks(operator);
+  await guest.flush();
   await checkFiles(operator, "the VM", model.disks);
   const next = await listDisks(operator, { isInactive: true });
   if (filesOf(next) !== filesOf(model.disks)) await checkFiles(operator, "the VM's next boot", next);
@@ -105,7 +106,7 @@ async function readNewPoint(
   const images = vbdFiles.map(({ name, path }) => ({
     name,
     path,
-    format: path.endsWith(".qcow2") ? ("qcow2" as const) : ("raw" as const),
+    format: formatOf(site.hosts.path(host, path)),
   }));
   const contents = await readImages(operator, host, images);
   if (model.history.at(point.at).some((state) => isSame(state.contents, contents)))

@@ -42,6 +42,11 @@ export class Guest {
     return result;
   }
 
+  /** A block job may leave an image's new tables in QEMU's cache, where `qemu-img` does not see them. */
+  async flush(): Promise<void> {
+    if (this.#model.isRunning) for (const disk of this.#model.disks) await this.#request(disk, "flush");
+  }
+
   /** Reads each disk's newest block, its last block, and a random one. Throws if one is wrong. */
   async check(): Promise<void> {
     for (const disk of this.#model.isRunning ? this.#model.disks : []) {

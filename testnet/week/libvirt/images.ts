@@ -37,6 +37,10 @@ export async function makeImage(
   return image;
 }
 
+export function formatOf(path: string): Format {
+  return readFileSync(path).toString("latin1", 0, 4) === "QFI\xfb" ? "qcow2" : "raw";
+}
+
 /** Returns what a guest would read from a file with its backing files, or from an NBD address. */
 export async function readImage(
   operator: Operator,

@@ -1,6 +1,7 @@
 /** One week of a libvirt VM: carries out steps that a seed draws or a list names, and checks everything after each. */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { pause } from "../../waiting.ts";
 import { Dice } from "../dice.ts";
 import { Fault } from "../fault.ts";
 import { HOSTS } from "../model.ts";
@@ -34,6 +35,10 @@ const ENDING: readonly string[] = [
   "reboot guest",
 ];
 const DRAWS_MAX = 200;
+/** What `virsh` says while Sojourn copies the disks. */
+const LOCKED = /sojourn-lock|Need a root block node|Job ID .* already in use/;
+const LOCK_ENDS_WITHIN_MS = 20_000;
+const RETRY_MS = 200;
 
 export async function runWeek(operator: Operator, plan: Plan): Promise<Outcome> {
   const { model } = operator;
@@ -86,16 +91,30 @@ async function take(operator: Operator, typed: Step): Promise<Output | undefined
   const end = moment === undefined ? undefined : await MOMENTS[moment]!.hold(operator);
   await guest.write();
   operator.note(`--- ${lineOf(typed)} (after write ${model.history.present.number})`);
-  const output = await actionOf(plain)!.run(operator, plain);
+  let output = await actionOf(plain)!.run(operator, plain);
   if (end !== undefined) {
     await checkVm(operator);
     await guest.write();
     await end();
   }
+  if (LOCKED.test(output?.stderr ?? "")) output = (await tryAgain(operator, plain)) ?? output;
   await checkPlace(operator);
   await checkVm(operator);
   await checkPoints(operator);
   return output;
+}
+
+/** Repeats a command of `virsh` until the disks are unlocked, as the manual tells scripts to. The VM may have moved. */
+async function tryAgain(operator: Operator, { words }: Step): Promise<Output | undefined> {
+  const { model } = operator;
+  await checkVm(operator);
+  const again = { host: model.owner, words };
+  if (!isPossible(model, again)) return undefined;
+  for (const deadline = performance.now() + LOCK_ENDS_WITHIN_MS; ; await pause(RETRY_MS)) {
+    const output = await actionOf(again)!.run(operator, again);
+    if (!LOCKED.test(output?.stderr ?? "")) return output;
+    if (performance.now() > deadline) throw new Fault("refused", `the disks stay locked: ${output?.stderr}`);
+  }
 }
 
 /** Types a printed command. Sojourn's own go through their actions, which check them and update the model. */

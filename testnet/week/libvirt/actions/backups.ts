@@ -79,7 +79,7 @@ const exportVm: Action = {
 
 const restore: Action = {
   verb: "sojourn restore",
-  weight: ({ replaced, isRunning }) => (replaced !== undefined && !isRunning ? 40 : 6),
+  weight: ({ replaced, isRunning }) => (replaced !== undefined && !isRunning ? 25 : 5),
   draw({ backups, receivers, replaced }, dice) {
     const sources = [
       ...[...backups.keys()].map((folder) => `--from ${folder}`),
