@@ -24,7 +24,7 @@ export const program = defineConfig({
     main: "node/data/main.ts",
     fuse: "node/fencing/fuse.ts",
     switch: "node/switch/switch.ts",
-    "guest-process": "node/hypervisors/wasm/guest-process.ts",
+    "guest-process": "node/test-guest/guest-process.ts",
     "libxl-resume": "node/hypervisors/xen/libxl-resume.ts",
   },
   platform: "node",

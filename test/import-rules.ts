@@ -26,13 +26,14 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   api: ["data", "cli"],
   control: ["api", "data", "cli"],
   data: ["api", "control", "cli"],
-  hypervisors: ["api", "control", "data", "cli"],
+  hypervisors: ["api", "control", "data", "cli", "test-guest"],
+  "test-guest": ["api", "control", "data", "network", "cli"],
   fencing: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
   switch: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
   ipc: ["api", "control", "data", "cli"],
   page: ["api", "control", "data", "ipc", "network", "cli"],
   contract: ["api", "control", "data", "ipc", "network", "cli"],
-  network: ["api", "contract", "control", "data", "ipc", "cli"],
+  network: ["api", "contract", "control", "data", "ipc", "cli", "test-guest"],
   config: ["api", "contract", "control", "data", "ipc", "network", "cli"],
   errors: ["api", "contract", "control", "data", "ipc", "network", "cli"],
   system: ["api", "contract", "control", "data", "ipc", "network", "cli", "config"],
@@ -113,7 +114,7 @@ export const CLI_MAY_IMPORT = [
 
 /** Classes that implement an interface, and where they are. All other code in `node/` must use the interface. */
 const ADAPTERS: Record<string, string> = {
-  WasmHypervisor: "node/hypervisors/",
+  WasmHypervisor: "node/test-guest/",
   QemuHypervisor: "node/hypervisors/",
   XenHypervisor: "node/hypervisors/",
   Libp2pNetwork: "node/network/",
@@ -143,9 +144,9 @@ export function importsAgainstDirection({ path, text }: SourceFile): string[] {
 
 /** The daemon's two processes do not import each other, and shared folders import neither. */
 export function importsOfOtherRooms(file: SourceFile): string[] {
-  const room = /^node\/(\w+)\//.exec(file.path)?.[1] ?? "";
+  const room = /^node\/([\w-]+)\//.exec(file.path)?.[1] ?? "";
   return importsOf(file).flatMap(({ target }) => {
-    const other = /^node\/(\w+)\//.exec(target ?? "")?.[1];
+    const other = /^node\/([\w-]+)\//.exec(target ?? "")?.[1];
     const isRefused = other !== undefined && ROOMS_NEVER_IMPORTED[room]?.includes(other);
     return isRefused ? [`${file.path} imports ${target}`] : [];
   });

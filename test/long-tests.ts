@@ -18,7 +18,7 @@ export const LONG_TESTS = [
   "test/node/switch/links.test.ts",
   "test/node/control/networks/host-setup.test.ts",
   "test/node/hypervisors/recorded-streams.test.ts",
-  "test/node/hypervisors/wasm/wasm-hypervisor.test.ts",
+  "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/node/control/cluster/cluster.test.ts",
   "test/storage/metadata/level-store.test.ts",
   "test/storage/metadata/metadata-crash.test.ts",
@@ -43,7 +43,7 @@ export const LONG_TESTS = [
   "test/node/control/peers/redial.test.ts",
   "test/node/control/reach/meetings.test.ts",
   "test/node/data/transfer/packing/link-probe.test.ts",
-  "test/node/hypervisors/wasm/guest-machine.test.ts",
+  "test/node/test-guest/guest-machine.test.ts",
   "test/node/network/libp2p-{admission,traps}.test.ts",
   "test/storage/nbd/server-limits.test.ts",
   "test/node/cli/{cli,drain,remedies,doubtful-settings,local}.test.ts",
@@ -56,7 +56,7 @@ export const LONG_TESTS = [
 /** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
 export const LONGEST_TESTS = [
   "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
-  "test/node/hypervisors/wasm/wasm-hypervisor.test.ts",
+  "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-disks.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{cluster,failover}.test.ts",

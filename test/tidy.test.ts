@@ -142,7 +142,7 @@ describe("imports between files", () => {
 
   it("hypervisors, attachments and the network do not import each other", () => {
     const text = 'import type { X } from "../../network/network.ts";\n';
-    expect(importsOfStrangers({ path: "node/hypervisors/wasm/a.ts", text })).toHaveLength(1);
+    expect(importsOfStrangers({ path: "node/hypervisors/qemu/a.ts", text })).toHaveLength(1);
     expect(breaches(importsOfStrangers)).toEqual([]);
   });
 
@@ -337,7 +337,7 @@ describe("texts for users", () => {
     expect(found("f(toType`sojourn start #{name}`);")).toEqual([]);
     expect(found("f(`#{name} is off; \\`sojourn list\\` shows all`);")).toEqual([]);
     const isOurs = ({ path }: SourceFile): boolean =>
-      /^(?:protocol|storage|node)\//.test(path) && !path.startsWith("node/hypervisors/wasm/guest/");
+      /^(?:protocol|storage|node)\//.test(path) && !path.startsWith("node/test-guest/guest/");
     expect(sources().filter(isOurs).flatMap(commandsByHand)).toEqual([]);
   });
 });
@@ -356,7 +356,7 @@ describe("other programs", () => {
     "node/hypervisors/guarded-cap.ts",
     "node/hypervisors/qemu/netdevs.ts",
     "node/hypervisors/qemu/qemu-process.ts",
-    "node/hypervisors/wasm/guest-launch.ts",
+    "node/test-guest/guest-launch.ts",
     "node/hypervisors/xen/incoming-memory.ts",
     "node/hypervisors/xen/pty-console.ts",
     "node/hypervisors/xen/shutdown-watch.ts",

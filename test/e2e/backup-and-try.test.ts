@@ -8,7 +8,7 @@ import { dirname, join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { Backup, TrialReport, TriedCopy } from "../../node/contract/api.ts";
-import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { isRunning, killQuietly, processesOf } from "../../testnet/processes.ts";

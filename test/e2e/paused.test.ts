@@ -4,7 +4,7 @@
  */
 
 import { expect, test } from "vitest";
-import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";

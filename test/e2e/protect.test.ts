@@ -3,7 +3,7 @@
 import { afterEach, beforeEach, expect, test } from "vitest";
 import type { DomainDetail, Protection, RecoverReport } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
-import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";

@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 import { parseQemuConfig } from "../../node/hypervisors/qemu/config.ts";
-import { parseGuestConfig } from "../../node/hypervisors/wasm/config.ts";
 import { parseXenConfig } from "../../node/hypervisors/xen/config.ts";
+import { parseGuestConfig } from "../../node/test-guest/config.ts";
 import { travellingConfig, unpacked } from "../../protocol/travelling-state.ts";
 import { DOMAIN } from "./destination-story.ts";
 

@@ -5,7 +5,7 @@
  */
 
 import type { Hypervisor } from "../../node/hypervisors/hypervisor.ts";
-import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { pause } from "../waiting.ts";
 

@@ -3,7 +3,7 @@
 import { closeSync, openSync, readFileSync, readSync, statSync } from "node:fs";
 import type { DomainRow, HopReport } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
-import { WasmHypervisor } from "../../node/hypervisors/wasm/wasm-hypervisor.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
 import { type GuestFigures, guestFigures, guestIsFilled } from "../guest.ts";
 import { isRunning, processesOf } from "../processes.ts";

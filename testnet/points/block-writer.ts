@@ -6,8 +6,8 @@
 
 import { readFile } from "node:fs/promises";
 import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
+import { ReconnectingNbdClient } from "../../node/test-guest/reconnecting-client.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { ReconnectingNbdClient } from "../../storage/nbd/reconnecting-client.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
 import { guestIsFilled } from "../guest.ts";
 import { pause } from "../waiting.ts";

@@ -1,7 +1,7 @@
 /** Hears where a domain's guest works, without asking any daemon, and notices if it works on two hosts. */
 
 import { join } from "node:path";
-import { ControlConnection } from "../../node/hypervisors/wasm/control-socket.ts";
+import { ControlConnection } from "../../node/test-guest/control-socket.ts";
 import type { ClusterHost } from "../cluster.ts";
 import { pause, until } from "../waiting.ts";
 

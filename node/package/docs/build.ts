@@ -13,8 +13,8 @@ import { NodeConfigSchema } from "../../config/config.ts";
 import { type ConfigOption, optionsOf } from "../../config/config-flags.ts";
 import { defaultDataDir } from "../../config/socket-path.ts";
 import { QemuConfig } from "../../hypervisors/qemu/config.ts";
-import { GuestConfig } from "../../hypervisors/wasm/config.ts";
 import { XenConfig } from "../../hypervisors/xen/config.ts";
+import { GuestConfig } from "../../test-guest/config.ts";
 import { explainedArguments, manualPage } from "./manual-page.ts";
 import { wrapped } from "./wrap.ts";
 

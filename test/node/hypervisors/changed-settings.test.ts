@@ -1,10 +1,10 @@
 import { expect, test } from "vitest";
 import type { DomainSpec, SettingsChange } from "../../../node/hypervisors/hypervisor.ts";
 import { changedQemuSettings } from "../../../node/hypervisors/qemu/changed-settings.ts";
-import { changedGuestSettings } from "../../../node/hypervisors/wasm/changed-settings.ts";
 import { changedXenSettings } from "../../../node/hypervisors/xen/changed-settings.ts";
 import { parseXenConfig } from "../../../node/hypervisors/xen/config.ts";
 import { xlConfig } from "../../../node/hypervisors/xen/xl-config.ts";
+import { changedGuestSettings } from "../../../node/test-guest/changed-settings.ts";
 
 const MIB = 2 ** 20;
 const MAC = "52:54:00:12:34:56";

@@ -6,9 +6,9 @@ import { spawn } from "node:child_process";
 import { closeSync, openSync } from "node:fs";
 import { Hooks } from "../../../node/data/hooks/hooks.ts";
 import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
-import { launchGuest } from "../../../node/hypervisors/wasm/guest-launch.ts";
 import { begun } from "../../../node/system/child-process.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
+import { launchGuest } from "../../../node/test-guest/guest-launch.ts";
 
 const [runDir = "", hooks = ""] = process.argv.slice(2);
 const codeOf = (error: unknown): unknown => (error as NodeJS.ErrnoException).code;

@@ -9,9 +9,9 @@ import { type GuestStartDeps, GuestStarts, noteStart } from "../../../../node/da
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
 import type { Manager } from "../../../../node/hypervisors/hypervisor.ts";
-import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { WasmHypervisor } from "../../../../node/test-guest/wasm-hypervisor.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";

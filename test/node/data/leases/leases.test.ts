@@ -14,11 +14,11 @@ import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
-import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
 import type { FailoverCandidate, Lease } from "../../../../node/ipc/lease-side.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { startTimeOf } from "../../../../node/system/process-start.ts";
 import { uptimeMs } from "../../../../node/system/uptime.ts";
+import { WasmHypervisor } from "../../../../node/test-guest/wasm-hypervisor.ts";
 import { fusesOf, removeFuse } from "../../../../testnet/restarts/fuses.ts";
 import { until } from "../../../../testnet/waiting.ts";
 import {
@@ -27,7 +27,7 @@ import {
   QEMU_EXECUTABLE,
   SECTOR_GUEST_MEMORY_BYTES,
 } from "../../hypervisors/qemu/sector-guest.ts";
-import { type NbdVbds, serveVbds } from "../../hypervisors/wasm/nbd-vbds.ts";
+import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 
 const MIB = 1 << 20;
 const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";

@@ -12,10 +12,10 @@ import { KnownPages, MemoryPages } from "../../../../node/data/migration/source/
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";
-import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/hypervisors/wasm/layout.ts";
-import { MemoryEncoder } from "../../../../node/hypervisors/wasm/memory-stream.ts";
-import { WasmExtents } from "../../../../node/hypervisors/wasm/stream-extents.ts";
 import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
+import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/test-guest/layout.ts";
+import { MemoryEncoder } from "../../../../node/test-guest/memory-stream.ts";
+import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import type { Message } from "../../../../protocol/messages.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 import { seeded } from "../../../seeded.ts";

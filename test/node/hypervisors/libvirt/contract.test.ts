@@ -25,8 +25,8 @@ import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts"
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../../../testnet/waiting.ts";
 import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
+import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import { bootSector, HAS_ASSEMBLER, SECTOR_GUEST_MEMORY_BYTES } from "../qemu/sector-guest.ts";
-import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
 
 const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
 const SIDES = ["source", "target"] as const;

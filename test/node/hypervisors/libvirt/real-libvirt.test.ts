@@ -27,7 +27,7 @@ import {
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
-import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 
 const LACK = libvirtLacks();
 const HOST = "alpha";

@@ -7,7 +7,7 @@ import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import type { DomainSpec, IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
-import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import { bootSector, HAS_ASSEMBLER, QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "./sector-guest.ts";
 
 const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";

@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { until } from "../../../../testnet/waiting.ts";
-import { serveVbds } from "../wasm/nbd-vbds.ts";
+import { serveVbds } from "../../test-guest/nbd-vbds.ts";
 import { QEMU_EXECUTABLE } from "./sector-guest.ts";
 
 const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";

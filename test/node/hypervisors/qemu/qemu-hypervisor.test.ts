@@ -15,7 +15,7 @@ import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hyperviso
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";
 import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
-import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import {
   bootSector,
   HAS_ASSEMBLER,

@@ -7,7 +7,7 @@ import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
-import { type NbdVbds, serveVbds } from "../wasm/nbd-vbds.ts";
+import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import {
   bootSector,
   HAS_ASSEMBLER,

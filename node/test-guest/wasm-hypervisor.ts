@@ -3,8 +3,8 @@
  * packages. Every call finds the VM through its folder.
  */
 
-import { DomainFolder, isAlive, lifeOf, type ProcessFile } from "../domain-folder.ts";
-import { badSpec, HypervisorError } from "../errors.ts";
+import { DomainFolder, isAlive, lifeOf, type ProcessFile } from "../hypervisors/domain-folder.ts";
+import { badSpec, HypervisorError } from "../hypervisors/errors.ts";
 import type {
   DomainSpec,
   DomainStatus,
@@ -15,8 +15,8 @@ import type {
   SelfCheck,
   VbdAttachment,
   VerifyResult,
-} from "../hypervisor.ts";
-import { KnownEnds } from "../known-ends.ts";
+} from "../hypervisors/hypervisor.ts";
+import { KnownEnds } from "../hypervisors/known-ends.ts";
 import { changedGuestSettings } from "./changed-settings.ts";
 import { checkMemoryBytes, parseGuestConfig } from "./config.ts";
 import { ControlConnection, type Json } from "./control-socket.ts";

@@ -11,12 +11,12 @@
  * writes to the same block.
  */
 import { backOffMs } from "../../protocol/back-off.ts";
-import { NbdClient, type NbdClientOptions } from "./client.ts";
-import { type NbdAnswer, NbdCommands, type NbdRequest } from "./client-commands.ts";
-import type { NbdExportInfo } from "./client-handshake.ts";
-import { NBD_ERRNO } from "./constants.ts";
-import { NbdError } from "./errors.ts";
-import type { NbdAddress } from "./server.ts";
+import { NbdClient, type NbdClientOptions } from "../../storage/nbd/client.ts";
+import { type NbdAnswer, NbdCommands, type NbdRequest } from "../../storage/nbd/client-commands.ts";
+import type { NbdExportInfo } from "../../storage/nbd/client-handshake.ts";
+import { NBD_ERRNO } from "../../storage/nbd/constants.ts";
+import { NbdError } from "../../storage/nbd/errors.ts";
+import type { NbdAddress } from "../../storage/nbd/server.ts";
 
 export type NbdClientState = "connecting" | "connected" | "quiesced" | "closed";
 

@@ -1,18 +1,18 @@
 import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
-import { StorageError } from "../../../storage/errors.ts";
-import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import {
   type NbdClientState,
   type NbdStateChange,
   ReconnectingNbdClient,
   type ReconnectingOptions,
-} from "../../../storage/nbd/reconnecting-client.ts";
+} from "../../../node/test-guest/reconnecting-client.ts";
+import { StorageError } from "../../../storage/errors.ts";
+import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import { type NbdAddress, NbdServer } from "../../../storage/nbd/server.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
-import { MemoryBlockStore } from "../blocks/memory-block-store.ts";
-import { ErrorBlockStore } from "./error-block-store.ts";
-import { exportOf, GatedStore, serve, temporaryDirectory } from "./fixtures.ts";
+import { MemoryBlockStore } from "../../storage/blocks/memory-block-store.ts";
+import { ErrorBlockStore } from "../../storage/nbd/error-block-store.ts";
+import { exportOf, GatedStore, serve, temporaryDirectory } from "../../storage/nbd/fixtures.ts";
 
 type Watched = {
   client: ReconnectingNbdClient;

@@ -1,8 +1,8 @@
 import { describe, expect, it } from "vitest";
-import { parseGuestConfig } from "../../../../node/hypervisors/wasm/config.ts";
-import { GuestMachine } from "../../../../node/hypervisors/wasm/guest-machine.ts";
-import { guestErrors, guestFigures } from "../../../../node/hypervisors/wasm/guest-report.ts";
-import { type BlockClient, GuestRunner } from "../../../../node/hypervisors/wasm/guest-runner.ts";
+import { parseGuestConfig } from "../../../node/test-guest/config.ts";
+import { GuestMachine } from "../../../node/test-guest/guest-machine.ts";
+import { guestErrors, guestFigures } from "../../../node/test-guest/guest-report.ts";
+import { type BlockClient, GuestRunner } from "../../../node/test-guest/guest-runner.ts";
 
 const MIB = 2 ** 20;
 

@@ -1,9 +1,9 @@
 /** The daemon's side of a wasm VM's incoming memory stream. */
 
 import type { Socket } from "node:net";
-import { connectUnix } from "../../system/connect-unix.ts";
-import { HypervisorError } from "../errors.ts";
-import type { IncomingMemory } from "../hypervisor.ts";
+import { HypervisorError } from "../hypervisors/errors.ts";
+import type { IncomingMemory } from "../hypervisors/hypervisor.ts";
+import { connectUnix } from "../system/connect-unix.ts";
 import type { ControlConnection } from "./control-socket.ts";
 
 /** `isAlive`: true if the VM's process still runs. */

@@ -1,12 +1,12 @@
 import { readFile } from "node:fs/promises";
 import { describe, expect, it } from "vitest";
-import { parseGuestConfig } from "../../../../node/hypervisors/wasm/config.ts";
-import { compileGuest, moduleText } from "../../../../node/hypervisors/wasm/guest/build.ts";
-import { GuestMachine, type GuestRequest } from "../../../../node/hypervisors/wasm/guest-machine.ts";
-import { GUEST_MODULE_BASE64 } from "../../../../node/hypervisors/wasm/guest-module.ts";
-import { guestErrors, guestFigures, verifyResult } from "../../../../node/hypervisors/wasm/guest-report.ts";
-import * as L from "../../../../node/hypervisors/wasm/layout.ts";
-import { isLogPage } from "../../../../node/hypervisors/wasm/memory-stream.ts";
+import { parseGuestConfig } from "../../../node/test-guest/config.ts";
+import { compileGuest, moduleText } from "../../../node/test-guest/guest/build.ts";
+import { GuestMachine, type GuestRequest } from "../../../node/test-guest/guest-machine.ts";
+import { GUEST_MODULE_BASE64 } from "../../../node/test-guest/guest-module.ts";
+import { guestErrors, guestFigures, verifyResult } from "../../../node/test-guest/guest-report.ts";
+import * as L from "../../../node/test-guest/layout.ts";
+import { isLogPage } from "../../../node/test-guest/memory-stream.ts";
 
 const MIB = 2 ** 20;
 const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31)) || 1;
@@ -71,7 +71,7 @@ function verify(machine: GuestMachine, disks: Disk[]) {
 
 describe("in the compiled test guest", () => {
   it("the test guest's module is what its source compiles to", async () => {
-    const path = new URL("../../../../node/hypervisors/wasm/guest-module.ts", import.meta.url);
+    const path = new URL("../../../node/test-guest/guest-module.ts", import.meta.url);
     expect(await readFile(path, "utf8")).toBe(moduleText(await compileGuest()));
   });
 

@@ -1,8 +1,8 @@
 /** The settings of a wasm VM: what its guest does, how much, and how fast. */
 
 import { z } from "zod";
-import { badSpec } from "../errors.ts";
-import { parseSettings } from "../settings.ts";
+import { badSpec } from "../hypervisors/errors.ts";
+import { parseSettings } from "../hypervisors/settings.ts";
 import { MEMORY_BYTES_MIN, UNLIMITED, VBDS_MAX } from "./layout.ts";
 
 const WASM_PAGE_BYTES = 65_536;

@@ -6,8 +6,8 @@
  * next host issues it again.
  */
 
-import { toError } from "../../../protocol/errors.ts";
-import type { CapWish } from "../hypervisor.ts";
+import { toError } from "../../protocol/errors.ts";
+import type { CapWish } from "../hypervisors/hypervisor.ts";
 import type { GuestMachine, GuestRequest } from "./guest-machine.ts";
 import { BLOCKED } from "./layout.ts";
 

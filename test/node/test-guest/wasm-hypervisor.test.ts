@@ -1,10 +1,10 @@
 import { spawn } from "node:child_process";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
-import { WasmHypervisor } from "../../../../node/hypervisors/wasm/wasm-hypervisor.ts";
-import { startTimeOf } from "../../../../node/system/process-start.ts";
-import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
+import type { DomainSpec, Hypervisor } from "../../../node/hypervisors/hypervisor.ts";
+import { startTimeOf } from "../../../node/system/process-start.ts";
+import { WasmHypervisor } from "../../../node/test-guest/wasm-hypervisor.ts";
+import { describeHypervisor } from "../../contract/hypervisor.contract.ts";
 import { type NbdVbds, serveVbds } from "./nbd-vbds.ts";
 
 const MIB = 2 ** 20;
@@ -212,7 +212,7 @@ describe("while a host runs a test guest", () => {
   });
 
   it("an incoming test guest ends if its daemon dies before all of it has arrived", async () => {
-    const module = new URL("../../../../node/hypervisors/wasm/wasm-hypervisor.ts", import.meta.url).href;
+    const module = new URL("../../../node/test-guest/wasm-hypervisor.ts", import.meta.url).href;
     const script = `
       const { WasmHypervisor } = await import(${JSON.stringify(module)});
       const hypervisor = new WasmHypervisor({ runDir: ${JSON.stringify(join(vbds.dir, "b"))} });

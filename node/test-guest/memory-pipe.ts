@@ -2,8 +2,8 @@
 
 import { unlinkSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";
-import { listening } from "../../system/listening.ts";
-import { badStream } from "../errors.ts";
+import { badStream } from "../hypervisors/errors.ts";
+import { listening } from "../system/listening.ts";
 import { MemoryDecoder } from "./memory-stream.ts";
 
 export type StreamPipe = {

@@ -5,8 +5,8 @@
  * The memory is the guest's whole state: a machine made over a copy of it is the same guest.
  */
 
-import { badSpec, badStream } from "../errors.ts";
-import type { VbdAttachment } from "../hypervisor.ts";
+import { badSpec, badStream } from "../hypervisors/errors.ts";
+import type { VbdAttachment } from "../hypervisors/hypervisor.ts";
 import { checkMemoryBytes, type GuestConfig, rateNumber, WORKLOAD_DEFAULTS } from "./config.ts";
 import { GUEST_MODULE_BASE64 } from "./guest-module.ts";
 import * as L from "./layout.ts";

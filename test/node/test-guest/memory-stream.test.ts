@@ -1,14 +1,14 @@
 import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
-import { HypervisorError } from "../../../../node/hypervisors/errors.ts";
-import { DIRTY_LOG, PAGE_BYTES } from "../../../../node/hypervisors/wasm/layout.ts";
+import { HypervisorError } from "../../../node/hypervisors/errors.ts";
+import { DIRTY_LOG, PAGE_BYTES } from "../../../node/test-guest/layout.ts";
 import {
   isLogPage,
   MemoryDecoder,
   MemoryEncoder,
   RECORD_TYPE,
   STREAM_HEADER_BYTES,
-} from "../../../../node/hypervisors/wasm/memory-stream.ts";
+} from "../../../node/test-guest/memory-stream.ts";
 
 const PAGES = 1024;
 const MEMORY_BYTES = PAGES * PAGE_BYTES;

@@ -3,12 +3,12 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { VbdAttachment } from "../../../../node/hypervisors/hypervisor.ts";
-import { listenForGuests } from "../../../../node/hypervisors/qmp/guest-sockets.ts";
-import type { BlockStore, Completion } from "../../../../storage/blocks/block-store.ts";
-import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
-import { NbdServer } from "../../../../storage/nbd/server.ts";
-import { MemoryBlockStore } from "../../../storage/blocks/memory-block-store.ts";
+import type { VbdAttachment } from "../../../node/hypervisors/hypervisor.ts";
+import { listenForGuests } from "../../../node/hypervisors/qmp/guest-sockets.ts";
+import type { BlockStore, Completion } from "../../../storage/blocks/block-store.ts";
+import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
+import { NbdServer } from "../../../storage/nbd/server.ts";
+import { MemoryBlockStore } from "../../storage/blocks/memory-block-store.ts";
 
 /** Counts the requests to a disk, so that tests can wait for a number of them. */
 export class CountingStore implements BlockStore {

@@ -5,9 +5,9 @@ import { open, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import type { Readable } from "node:stream";
 import { fileURLToPath } from "node:url";
-import { begun } from "../../system/child-process.ts";
-import type { DomainFolder } from "../domain-folder.ts";
-import { HypervisorError, type HypervisorErrorDetail } from "../errors.ts";
+import type { DomainFolder } from "../hypervisors/domain-folder.ts";
+import { HypervisorError, type HypervisorErrorDetail } from "../hypervisors/errors.ts";
+import { begun } from "../system/child-process.ts";
 
 export type Launched = { pid: number; streamPath?: string };
 

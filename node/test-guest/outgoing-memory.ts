@@ -1,10 +1,10 @@
 /** The daemon's side of a wasm VM's outgoing memory stream: a control connection, and the stream's own socket. */
 
 import type { Socket } from "node:net";
-import { connectUnix } from "../../system/connect-unix.ts";
-import { HypervisorError } from "../errors.ts";
-import type { OutgoingMemory } from "../hypervisor.ts";
-import type { MemoryPass } from "../memory-passes.ts";
+import { HypervisorError } from "../hypervisors/errors.ts";
+import type { OutgoingMemory } from "../hypervisors/hypervisor.ts";
+import type { MemoryPass } from "../hypervisors/memory-passes.ts";
+import { connectUnix } from "../system/connect-unix.ts";
 import type { ControlConnection, Json } from "./control-socket.ts";
 import type { Round } from "./memory-outgoing.ts";
 import { WasmExtents } from "./stream-extents.ts";

@@ -1,7 +1,7 @@
 /** Finds the guest's memory in the stream of a wasm VM: see memory-stream.ts. */
 
-import { ExtentReader } from "../extent-reader.ts";
-import type { ExtentFinder, MemoryExtent } from "../memory-extents.ts";
+import { ExtentReader } from "../hypervisors/extent-reader.ts";
+import type { ExtentFinder, MemoryExtent } from "../hypervisors/memory-extents.ts";
 import { PAGE_BYTES, SECTOR_BYTES, SECTORS_PER_BLOCK } from "./layout.ts";
 import { RECORD_HEADER_BYTES, RECORD_TYPE, STREAM_HEADER_BYTES } from "./memory-stream.ts";
 

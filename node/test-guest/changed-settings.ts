@@ -1,8 +1,8 @@
 /** Changes the settings of a `wasm` VM that is off. */
 
-import { mergedSettings, settingsText } from "../changed-settings.ts";
-import { badSpec } from "../errors.ts";
-import type { ChangedSettings, DomainSpec, SettingsChange } from "../hypervisor.ts";
+import { mergedSettings, settingsText } from "../hypervisors/changed-settings.ts";
+import { badSpec } from "../hypervisors/errors.ts";
+import type { ChangedSettings, DomainSpec, SettingsChange } from "../hypervisors/hypervisor.ts";
 import { checkMemoryBytes, parseGuestConfig } from "./config.ts";
 import { VBDS_MAX } from "./layout.ts";
 

@@ -1,8 +1,8 @@
 /** Connects a guest process to a virtual disk: our NBD export on a unix socket. Reconnects without a time limit. */
 
-import { ReconnectingNbdClient } from "../../../storage/nbd/reconnecting-client.ts";
-import type { VbdAttachment } from "../hypervisor.ts";
+import type { VbdAttachment } from "../hypervisors/hypervisor.ts";
 import type { BlockClient } from "./guest-runner.ts";
+import { ReconnectingNbdClient } from "./reconnecting-client.ts";
 
 export function connectVbd({ name, sizeBytes, socketPath, exportName }: VbdAttachment): BlockClient {
   let isReported = false;

@@ -1,7 +1,7 @@
 /** Slows a wasm guest by pauses between its steps. The guest's process ends them itself when the memory stream ends. */
 
 import { setTimeout as pause } from "node:timers/promises";
-import type { CpuCap } from "../hypervisor.ts";
+import type { CpuCap } from "../hypervisors/hypervisor.ts";
 import type { Json } from "./control-socket.ts";
 
 const MEASURE_MS = 300;

@@ -7,8 +7,8 @@
  */
 
 import { randomBytes } from "node:crypto";
-import type { DomainFile, DomainFolder } from "../domain-folder.ts";
-import { badState } from "../errors.ts";
+import type { DomainFile, DomainFolder } from "../hypervisors/domain-folder.ts";
+import { badState } from "../hypervisors/errors.ts";
 import type {
   CapWish,
   DomainSpec,
@@ -16,7 +16,7 @@ import type {
   DomainStatus,
   VbdAttachment,
   VerifyResult,
-} from "../hypervisor.ts";
+} from "../hypervisors/hypervisor.ts";
 import { parseGuestConfig } from "./config.ts";
 import { GuestMachine } from "./guest-machine.ts";
 import { guestErrors, guestFigures, verifyResult } from "./guest-report.ts";

@@ -1,6 +1,6 @@
 /** Reads reports from a guest's memory: figures and errors, for users and tests. */
 
-import type { VerifyResult } from "../hypervisor.ts";
+import type { VerifyResult } from "../hypervisors/hypervisor.ts";
 import type { GuestMachine } from "./guest-machine.ts";
 import * as L from "./layout.ts";
 

@@ -4,10 +4,10 @@
  */
 
 import { createServer, type Server, type Socket } from "node:net";
-import { messageOf } from "../../../protocol/errors.ts";
-import { connectUnix } from "../../system/connect-unix.ts";
-import { listening } from "../../system/listening.ts";
-import { HypervisorError, type HypervisorErrorDetail } from "../errors.ts";
+import { messageOf } from "../../protocol/errors.ts";
+import { HypervisorError, type HypervisorErrorDetail } from "../hypervisors/errors.ts";
+import { connectUnix } from "../system/connect-unix.ts";
+import { listening } from "../system/listening.ts";
 
 const LINE_BYTES_MAX = 256 * 1024;
 

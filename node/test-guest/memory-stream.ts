@@ -14,7 +14,7 @@
  * guest is thawed, more records follow an end mark, up to the next one. The dirty log is not sent.
  */
 
-import { badStream } from "../errors.ts";
+import { badStream } from "../hypervisors/errors.ts";
 import { DIRTY_LOG, PAGE_BYTES, SECTOR_BYTES, SECTORS_PER_BLOCK } from "./layout.ts";
 import { DIGEST_BYTES, PageDigest } from "./page-digest.ts";
 
