@@ -21,7 +21,8 @@ import { FirmwareStates } from "../hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../hypervisors/libvirt/sockets.ts";
-import { theirNodes } from "../hypervisors/qemu/config.ts";
+import { processBehind } from "../hypervisors/qemu/adoption.ts";
+import { parseQemuConfig, theirNodes } from "../hypervisors/qemu/config.ts";
 import { QemuHypervisor } from "../hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpError } from "../hypervisors/qmp/errors.ts";
 import { QmpConnections, type QmpLease } from "../hypervisors/qmp/qmp-connections.ts";
@@ -109,16 +110,39 @@ function qemuEntry(deps: HypervisorsDeps, qmp: QmpConnections): HypervisorEntry 
       const nodes = theirNodes(domain);
       const folder = new DomainFolder({ runDir, id: domain.id });
       const qmpPath = folder.controlPath;
+      const isAdopted = domain.generation === 1 && parseQemuConfig(domain.config).qmp !== undefined;
       const byQmp = {
         ...options,
         isGuarded: () => folder.isGuarded(),
         ...windowOptions(domain.id, deps),
-        connections: qmp,
+        connections: isAdopted
+          ? { acquire: (path: string) => acquireAdopted(qmp, path, options.guest) }
+          : qmp,
         socketFolder: runDir,
       };
       return QmpAttachment.open({ ...byQmp, tellsOfFullDisk: true, qmpPath, ...(nodes && { nodes }) });
     },
   };
+}
+
+/** Connects to a QEMU that another program has started. Reports a later QEMU on the same socket as absent. */
+async function acquireAdopted(
+  qmp: QmpConnections,
+  path: string,
+  guest: GuestBond | undefined,
+): Promise<QmpLease> {
+  const lease = await qmp.acquire(path);
+  try {
+    if (guest?.admit(await processBehind(lease.client)) !== false) return lease;
+    throw absent(path, "its guest has ended");
+  } catch (error) {
+    lease.release();
+    throw error;
+  }
+}
+
+function absent(path: string, reason: string): QmpError {
+  return new QmpError({ code: "QMP_UNREACHABLE", path, reason, isAbsent: true });
 }
 
 /** The kind `libvirt`. Between migrations, libvirt's QEMU uses the files of the disks directly. */
@@ -181,13 +205,11 @@ async function acquireHere(
   path: string,
   { arriving, guest }: { arriving: ReadonlyMap<string, unknown>; guest: GuestBond | undefined },
 ): Promise<QmpLease> {
-  const absent = (reason: string): QmpError =>
-    new QmpError({ code: "QMP_UNREACHABLE", path, reason, isAbsent: true });
-  if (arriving.has(path)) throw absent("the domain is arriving");
+  if (arriving.has(path)) throw absent(path, "the domain is arriving");
   const lease = await qmp.acquire(path);
   if (guest?.admit() !== false) return lease;
   lease.release();
-  throw absent("its guest has ended");
+  throw absent(path, "its guest has ended");
 }
 
 /**

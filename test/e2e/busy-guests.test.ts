@@ -12,7 +12,7 @@ import { FaultLog } from "../../testnet/faults/stage.ts";
 import { until } from "../../testnet/waiting.ts";
 import { mayCapThreads } from "../node/hypervisors/capped-threads.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
-import { expectUnharmed, sojourn } from "./hosts.ts";
+import { expectUnharmed, sojourn, vbdPath } from "./hosts.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 
@@ -113,6 +113,23 @@ describe("the embedded guest", () => {
     expect(states).toEqual(["completed", "failed"]);
     for (const { dataDir } of [alpha, beta])
       expect(await readFile(join(dataDir, "restarts.json"), "utf8")).toBe("[]\n");
+  });
+
+  test("`--if-busy restart` does not shut down a guest whose disk's file is deleted", async () => {
+    await create(BUSY);
+    await rm(await vbdPath(alpha, name));
+    const { stderr } = await sojourn(
+      alpha,
+      "migrate",
+      name,
+      "beta",
+      "--max-downtime",
+      "100ms",
+      "--if-busy",
+      "restart",
+    );
+    expect(stderr).toContain("its guest uses a deleted file");
+    await expectUnharmed(alpha, name);
   });
 
   test("a guest that was shut down for a restart boots again when its daemon returns", async () => {

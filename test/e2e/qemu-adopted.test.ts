@@ -2,7 +2,7 @@
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, mkdir, rm } from "node:fs/promises";
+import { copyFile, mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
@@ -43,11 +43,14 @@ describe.skipIf(!CAN_RUN_QEMU)("when a running QEMU of another program becomes a
    * Starts a QEMU as another program would. Its machine is the same as that of Sojourn's domains, but it uses the
    * file of its disk directly.
    */
-  async function startTheirs(node: Node): Promise<{ folder: DomainFolder; disk: string; node: Node }> {
+  async function startTheirs(
+    node: Node,
+    image = "image",
+  ): Promise<{ folder: DomainFolder; disk: string; node: Node }> {
     const folder = new DomainFolder({ runDir: stage.folder, id: `theirs-${stage.name}` });
-    await mkdir(folder.path);
+    await mkdir(folder.path, { recursive: true });
     const disk = join(folder.path, "disk.raw");
-    await copyFile(join(stage.folder, "image"), disk);
+    await copyFile(join(stage.folder, image), disk);
     const isPlain = node === "libvirt-1-storage";
     const lower = isPlain ? node : childNode("theirs");
     const vbd = [
@@ -116,6 +119,30 @@ describe.skipIf(!CAN_RUN_QEMU)("when a running QEMU of another program becomes a
     await copyFile(join(stage.folder, "image"), started.disk);
     await expect(adopt(started)).rejects.toThrow("was replaced after its QEMU had opened it");
     await works(started.folder.consoleLogPath);
+  });
+
+  test("a QEMU that its program restarts on a replaced file migrates with that file", async () => {
+    const { alpha, beta, folder } = stage;
+    const next = await readFile(join(folder, "image"));
+    next[next.length - 1] = 0x22;
+    await writeFile(join(folder, "next"), next);
+    const started = await startTheirs("libvirt-1-format");
+    const domain = await adopt(started);
+    await isNative();
+    // The daemon sees nothing between the two QEMUs.
+    const pids = alpha.pids();
+    for (const pid of pids) process.kill(pid, "SIGSTOP");
+    try {
+      theirs!.kill("SIGKILL");
+      await once(theirs!, "exit");
+      await rm(started.folder.path, { recursive: true });
+      await startTheirs("libvirt-1-format", "next");
+    } finally {
+      for (const pid of pids) process.kill(pid, "SIGCONT");
+    }
+    await alpha.call("migrate", { domain: name, to: "beta" });
+    await works(consoleOn(beta, domain));
+    expect((await readFile(join(beta.dataDir, "vbds", domain, "root.raw"))).at(-1)).toBe(0x22);
   });
 
   test("the adopted QEMU can migrate, and can be stopped and started at the destination", async () => {

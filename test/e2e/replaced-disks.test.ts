@@ -37,6 +37,9 @@ describe.skipIf(!CAN_RUN_QEMU)("when the file of a disk is replaced", () => {
     expectGuestsDisk(join(folder, domain, "root.raw"));
     const resized = alpha.call("resize", { domain, vbd: "root", sizeBytes: 2 * VBD_BYTES });
     await expect(resized).rejects.toMatchObject({ code: "VBD_REPLACED" });
+    await expect(alpha.call("stop", { domain, drain: true })).rejects.toMatchObject({ code: "VBD_REPLACED" });
+    const { stdout, stderr } = await sojourn(alpha, "restore", domain, "--from", join(folder, domain));
+    expect(stdout + stderr).toContain("present disk cannot be kept");
     await alpha.restart();
     await stage.works(alpha);
     const { wants } = await alpha.call("status", {});
@@ -52,6 +55,20 @@ describe.skipIf(!CAN_RUN_QEMU)("when the file of a disk is replaced", () => {
     expect(await alpha.call("plan", { domain })).toHaveLength(1);
     await moves(alpha, beta);
     await moves(beta, alpha);
+  });
+
+  test("the way back compares a copy that was replaced during the handover of a VM that is off", async () => {
+    const { alpha, beta, name: domain } = stage;
+    await alpha.call("destroy", { domain });
+    const point = "source-completed";
+    await alpha.call("arm-fault", { point, action: "stall:120000" });
+    const moved = alpha.call("migrate", { domain, to: "beta" });
+    await until(point, () => readFileSync(alpha.logPath).includes("fault point fires") || undefined);
+    replaceOn(alpha);
+    await alpha.call("arm-fault", { point, action: "release" });
+    await moved;
+    await beta.call("migrate", { domain, to: "alpha" });
+    expectGuestsDisk(stage.vbdFile(alpha));
   });
 
   test("a migration fails if its blocks have gone to a file that is replaced, and the next one compares", async () => {

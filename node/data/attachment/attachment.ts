@@ -71,8 +71,11 @@ export type ArrivedBlocks = { runs: readonly BlockRun[]; zeroes: readonly BlockR
 export interface GuestBond {
   /** True if the guest has ended. Its successor may have other files, and its writes are not tracked. */
   readonly isOutdated: boolean;
-  /** Call this after connecting to the VM's QEMU. Returns false if the disks do not belong to that process. */
-  admit(): boolean;
+  /**
+   * Call this after connecting to the VM's QEMU. Returns false if the disks do not belong to that process. `process`:
+   * that QEMU, if no manager names it. Throws VBD_REPLACED if it uses a deleted file instead of an open disk.
+   */
+  admit(process?: { pid: number; startTime: string }): boolean;
   /** Throws VBD_REPLACED if a disk's path no longer leads to the guest's file. */
   refuseDisplaced(): void;
 }

@@ -5,7 +5,7 @@
  * starts opens them itself, so its process is looked at. A note tells the next daemon which files these are.
  */
 
-import { mkdirSync, readFileSync, realpathSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, readFileSync, realpathSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import { z } from "zod";
 import { currentBootId } from "../../../storage/files/boot-id.ts";
@@ -29,10 +29,10 @@ export type FilesOfDomain = {
 /** `ways`: per disk, a path that leads to the guest's file. `guest`: the process that a manager has started. */
 export type Located = { ways: readonly string[]; guest?: ProcessFile };
 
-/** `files`: by path, the id of the file that was held. `startTime`: that of the process that a manager has started. */
+/** `files`: by path, the id of the file that was held. `guest`: the process, if another program has started it. */
 const Note = z.object({
   bootId: z.string(),
-  startTime: z.string().optional(),
+  guest: z.object({ pid: z.int(), startTime: z.string() }).optional(),
   files: z.record(z.string(), z.string().optional()),
 });
 type Note = z.infer<typeof Note>;
@@ -58,15 +58,21 @@ export class GuestFiles implements GuestBond {
     return this.held.some(({ isDisplaced }) => isDisplaced);
   }
 
-  /** False if the manager's guest has closed a displaced file. Its QEMU has then opened the path anew. */
+  /** True if a file would be lost with the guest. */
+  get hasDeleted(): boolean {
+    return this.held.some(({ link }) => statSync(link, { throwIfNoEntry: false })?.nlink === 0);
+  }
+
+  /** False if the guest has closed a displaced file. Its QEMU has then opened the path anew. */
   get keepsDisplaced(): boolean {
     return this.held.every((file) => !file.isDisplaced || this.#guestsLinkTo(file) !== undefined);
   }
 
-  admit(): boolean {
+  admit(process?: ProcessFile): boolean {
     if (this.#guest === undefined) {
       const { hypervisor, record } = this.#domain;
-      this.#guest = hypervisor.manager?.processOf(record.config);
+      if (process !== undefined) this.#refuseDeletedIn(process);
+      this.#guest = process ?? hypervisor.manager?.processOf(record.config);
       this.#hasOtherFiles ||= !this.keepsDisplaced;
       if (!this.#hasOtherFiles) this.note();
     }
@@ -75,6 +81,7 @@ export class GuestFiles implements GuestBond {
 
   /** Call this when Sojourn has started a guest on these files. It takes the place of a crashed one. */
   started(): void {
+    if (!this.isOutdated) return;
     this.#guest = undefined;
     this.#hasOtherFiles = false;
   }
@@ -94,7 +101,7 @@ export class GuestFiles implements GuestBond {
   note(): void {
     const { notePath } = this.#domain;
     const files = Object.fromEntries(this.held.map(({ path, link }) => [path, fileIdOf(link)]));
-    const note: Note = { bootId: currentBootId(), startTime: this.#guest?.startTime, files };
+    const note: Note = { bootId: currentBootId(), guest: this.#guest, files };
     try {
       mkdirSync(dirname(notePath), { recursive: true, mode: 0o700 });
       writeFileSync(notePath, JSON.stringify(note));
@@ -107,6 +114,14 @@ export class GuestFiles implements GuestBond {
     for (const file of this.held) file.close();
   }
 
+  #refuseDeletedIn({ pid }: ProcessFile): void {
+    const links = linksOf(pid);
+    for (const { path, link } of this.held) {
+      if (deletedAs(path, links) !== undefined && linkTo(fileIdOf(link), links) === undefined)
+        throw displacedError(this.#domain, path);
+    }
+  }
+
   #guestsLinkTo({ link }: HeldFile): string | undefined {
     return this.#guest && linkTo(fileIdOf(link), linksOf(this.#guest.pid));
   }
@@ -115,13 +130,14 @@ export class GuestFiles implements GuestBond {
 /** Finds the files that the VM's guest uses, or that its next guest will. Throws VBD_REPLACED if one cannot be found. */
 export async function locate(domain: FilesOfDomain, detached: readonly string[] = []): Promise<Located> {
   const { record, hypervisor, paths, notePath } = domain;
-  const note = readNote(notePath);
+  const stored = readNote(notePath);
+  const note = stored?.guest === undefined || isAlive(stored.guest) ? stored : undefined;
   const guest = hypervisor.manager?.processOf(record.config);
   const mayDiffer = hypervisor.manager ? guest !== undefined : !paths.every((path) => isAsNoted(path, note));
   if (!mayDiffer || hasEnded(await hypervisor.status(record.id))) return { ways: paths };
   if (guest === undefined) return { ways: locateNoted(domain) };
   const links = linksOf(guest.pid);
-  const noted = note?.startTime === guest.startTime ? note.files : {};
+  const noted = note?.guest?.pid === guest.pid ? note.files : {};
   const ways = paths.map((path) => {
     const link = linkTo(noted[path], links) ?? linkTo(fileIdOf(path), links) ?? deletedAs(path, links);
     // The guest has closed the file of a disk that it no longer has.
@@ -140,6 +156,11 @@ export function locateNoted(domain: FilesOfDomain): string[] {
     if (way === undefined) throw displacedError(domain, path);
     return way;
   });
+}
+
+/** True if the note has another file for this path than the one that is there now. */
+export function differsFromNote(notePath: string, path: string): boolean {
+  return !isAsNoted(path, readNote(notePath));
 }
 
 export function removeNote(notePath: string): void {

@@ -413,6 +413,9 @@ export class HostDomains {
     const hypervisor = this.hypervisor(record.hypervisor);
     const disks = { domains: this, status: () => hypervisor.status(id) };
     await refuseFullDisks(record, disks);
+    // The operator who drains a host may not know that this guest has the only copy of a disk.
+    const files = this.vbds.guestFiles(id);
+    if (shutdown.isDrain && files?.hasDeleted) files.refuseDisplaced();
     const isKnown = await this.#beginLastWindow(id);
     if (shutdown.isDrain) await this.#drained.add(record);
     else await this.#drained.remove(id);

@@ -35,7 +35,14 @@ import {
 } from "../attachment/nbd-attachment.ts";
 import { WritesSince } from "../attachment/writes-since.ts";
 import { generationContexts } from "./generation-contexts.ts";
-import { type FilesOfDomain, GuestFiles, locate, locateNoted, removeNote } from "./guest-files.ts";
+import {
+  differsFromNote,
+  type FilesOfDomain,
+  GuestFiles,
+  locate,
+  locateNoted,
+  removeNote,
+} from "./guest-files.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
 import { changeOf, identifiedAsHeld } from "./vbd-identity.ts";
 
@@ -200,8 +207,7 @@ export class HostVbds {
     return this.#export(record, { ...(incoming && { incoming }), held: true }, ways);
   }
 
-  async unstage(domain: string, staged: Attachment): Promise<void> {
-    removeNote(this.#deps.paths.guestFiles(domain));
+  async unstage(staged: Attachment): Promise<void> {
     await staged.close().finally(() => this.#files.get(staged)?.close());
   }
 
@@ -371,6 +377,14 @@ export class HostVbds {
     return files.map((file, vbd) => ({ ...file, path: ways[vbd]! }));
   }
 
+  /** Notes the files that a migration opens by itself, so that `identify` and the next daemon take no others for them. */
+  noteFiles(record: DomainRecord, vbds: readonly VbdRecord[]): void {
+    const domain = this.#filesOfDomain(record, vbds);
+    const files = new GuestFiles(domain, { ways: domain.paths });
+    files.note();
+    files.close();
+  }
+
   /** Like `filesOf`, for a VM that an earlier daemon has handed over. Throws VBD_REPLACED. */
   async leftFilesOf(record: DomainRecord): Promise<CopyFile[]> {
     const files = await this.filesOf(record);
@@ -390,11 +404,15 @@ export class HostVbds {
     const files = this.guestFiles(record.id);
     try {
       await this.#closeAttachment(record.id);
-      removeNote(this.#deps.paths.guestFiles(record.id));
+      const notePath = this.#deps.paths.guestFiles(record.id);
       // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
       // points.
       await shortenClosed(await this.filesOf({ config: "", ...record }));
       const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identifiedAsHeld(vbd, held)));
+      // A file that has replaced the noted one gets no identity, so it is compared later.
+      for (const vbd of vbds)
+        if (held.length === 0 && differsFromNote(notePath, vbd.path)) delete vbd.identity;
+      removeNote(notePath);
       if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
       return vbds;
     } finally {

@@ -35,7 +35,8 @@ export async function fitToGuest(
   if (hasEnded(status)) await domains.closeLeft(known);
   if (status.state !== "running" && status.state !== "suspended") return fitRecord(domains, deps, known);
   const isManaged = hypervisor.manager !== undefined;
-  if (isManaged && isOfOtherGuest(vbds, known)) await vbds.abandon(known, "its guest was restarted");
+  const isOfOther = isManaged ? isOfOtherGuest(vbds, known) : vbds.guestFiles(id)?.isOutdated;
+  if (isOfOther) await vbds.abandon(known, "its guest was restarted");
   const isStarted = isManaged && isOffState(known.state);
   try {
     const record = await fitRecord(domains, deps, known);
@@ -55,7 +56,7 @@ export function isInLine(domains: Pick<Domains, "vbds" | "hypervisor">, record: 
   const { vbds } = domains;
   const files = vbds.guestFiles(record.id);
   if (vbds.displacement(record.id) !== undefined) return false;
-  if (domains.hypervisor(record.hypervisor).manager === undefined) return true;
+  if (domains.hypervisor(record.hypervisor).manager === undefined) return files?.isOutdated !== true;
   return files !== undefined && !isOfOtherGuest(vbds, record);
 }
 

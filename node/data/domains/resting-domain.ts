@@ -15,6 +15,7 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
   const vbds = await Promise.all(
     (await domains.vbds.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
   );
+  domains.vbds.noteFiles(record, vbds);
   return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
     generation: record.generation,
     writes: written.map((blocks, vbd) => {

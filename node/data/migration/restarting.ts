@@ -6,10 +6,15 @@
 import type { HopReport, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestartRequest } from "../../ipc/control-side.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
 import type { MigrationPlace } from "./migration-place.ts";
 import type { OutgoingMigration } from "./source/outgoing-migration.ts";
 
-export type RestartingDeps = { hostName: string; restartBusy(request: RestartRequest): Promise<HopReport> };
+export type RestartingDeps = {
+  hostName: string;
+  domains: Pick<HostDomains, "vbds">;
+  restartBusy(request: RestartRequest): Promise<HopReport>;
+};
 
 export class Restarting {
   readonly #deps: RestartingDeps;
@@ -22,6 +27,8 @@ export class Restarting {
   /** `live` is the migration that has given up, for `reason`. Its figures are added to the report. */
   async run(place: MigrationPlace, live: OutgoingMigration, reason: string): Promise<HopReport> {
     const { domain: id, generation, destination, bandwidth, options } = place.record;
+    // The next boot would get the file that has the name now.
+    this.#deps.domains.vbds.guestFiles(id)?.refuseDisplaced();
     const { memoryPass: _, leftSeconds: __, etaSeconds: ___, ...last } = live.summary()!;
     const entry = { summary: { ...last, phase: "restarting", connected: true } };
     const before = live.figures();

@@ -9,6 +9,7 @@ import { successorId } from "../../../protocol/lineage.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { unsavedDisks, unsavedWarning, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -202,6 +203,9 @@ async function planOver(
   if (config !== before.config) losses.push("its settings become those in the backup");
 
   const vbds = await domains.vbds.vbdsOf(before);
+  const displaced = isOffState(known.state) ? undefined : domains.vbds.displacement(known.id);
+  if (displaced !== undefined)
+    losses.push(`the guest's present disk cannot be kept, because ${displaced.message}`);
   losses.push(...(await lossesOfMissingDisks(deps, { record: before, vbds, state })));
   const formatOf = (vbd: VbdRecord): string => (qcow2Names(before).includes(vbd.name) ? "qcow2" : "raw");
   const notes: string[] = [];

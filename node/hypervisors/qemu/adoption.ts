@@ -3,6 +3,8 @@
 import { readlink, realpath } from "node:fs/promises";
 import { fileIdOf } from "../../../storage/files/held-file.ts";
 import { linksOf, linkTo } from "../../../storage/files/process-files.ts";
+import { startTimeOf } from "../../system/process-start.ts";
+import type { ProcessFile } from "../domain-folder.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import type { BlockNodeInfo } from "../qmp/commands.ts";
@@ -26,7 +28,8 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
   }
   const nodes = await client.execute("query-named-block-nodes", { flat: true });
   const names = namedNodes({ vbds, config });
-  const links = await openFilesOf(client);
+  const qemu = await processBehind(client);
+  const links = qemu === undefined ? [] : linksOf(qemu.pid);
   for (const [index, { name, sizeBytes, path }] of vbds.entries()) {
     const nodeName = names[index] ?? "";
     const node = nodes.find((one) => one["node-name"] === nodeName);
@@ -58,12 +61,14 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
   }
 }
 
-/** Returns the links to the files that QEMU has open; none if its process cannot be seen, as in another container. */
-async function openFilesOf(client: QmpClient): Promise<string[]> {
+/** Returns a thread that lives as long as QEMU; undefined if it cannot be seen, as in another container. */
+export async function processBehind(client: QmpClient): Promise<ProcessFile | undefined> {
   const [cpu] = await client.execute("query-cpus-fast");
-  if (cpu === undefined) return [];
-  const program = await readlink(`/proc/${cpu["thread-id"]}/exe`).catch(() => "");
-  return /qemu|kvm/.test(program) ? linksOf(cpu["thread-id"]) : [];
+  if (cpu === undefined) return undefined;
+  const pid = cpu["thread-id"];
+  const program = await readlink(`/proc/${pid}/exe`).catch(() => "");
+  const startTime = startTimeOf(pid);
+  return /qemu|kvm/.test(program) && startTime !== undefined ? { pid, startTime } : undefined;
 }
 
 /** Returns the names of the disks' block nodes in a QEMU that another program started. */

@@ -153,6 +153,7 @@ export class DomainReception {
       migration,
       vbds.map(({ path }) => path),
     );
+    domains.vbds.noteFiles(this.#record(), vbds);
     this.#copies = CopyAttachment.open(withFormats(domain, vbds), {
       arriving: (bytes) => {
         this.#hasWritten = true;
@@ -379,7 +380,7 @@ export class DomainReception {
   async unstage(): Promise<void> {
     const staged = this.#staged;
     this.#staged = undefined;
-    if (staged !== undefined) await this.#deps.domains.vbds.unstage(this.#incoming.domain.id, staged);
+    if (staged !== undefined) await this.#deps.domains.vbds.unstage(staged);
     await this.#closeBegun();
     // Let the hypervisor connect to the disk exports again: the memory stream may go on, or a new process may start.
     if (this.#reserved !== undefined)
@@ -396,8 +397,7 @@ export class DomainReception {
     await copies?.close();
     if (this.#isOff) {
       // Store the files' identity, so that the next start or migration notices changes by other programs.
-      const vbds = await domains.vbds.identify(domain);
-      if (this.#copies?.displaced === undefined) await metadata.journal.commit({ vbds });
+      await metadata.journal.commit({ vbds: await domains.vbds.identify(domain) });
       const spec = domains.vbds.spec(this.#record(), await this.#vbds());
       await domains.hypervisor(domain.hypervisor).manager?.resting.arrives(spec);
       return new ArrivedCopies(domain.vbds);
