@@ -57,7 +57,7 @@ export const LONG_TESTS = [
 export const LONGEST_TESTS = [
   "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
   "test/node/test-guest/wasm-hypervisor.test.ts",
-  "test/e2e/libvirt-disks.test.ts",
+  "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{cluster,failover}.test.ts",
 ];

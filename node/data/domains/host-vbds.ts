@@ -123,7 +123,7 @@ export class HostVbds {
    */
   async leaveExports(record: DomainRecord, detached: readonly string[]): Promise<void> {
     if (!this.#attachments.has(record.id))
-      this.#attachments.set(record.id, await this.#export(record, {}, detached));
+      this.#attachments.set(record.id, await this.#export(record, {}, { detached }));
     await this.close(record.id);
   }
 
@@ -204,7 +204,7 @@ export class HostVbds {
     incoming: NbdAttachmentOptions["incoming"],
     ways?: readonly string[],
   ): Promise<Attachment> {
-    return this.#export(record, { ...(incoming && { incoming }), held: true }, ways);
+    return this.#export(record, { ...(incoming && { incoming }), held: true }, { ways });
   }
 
   async unstage(staged: Attachment): Promise<void> {
@@ -255,8 +255,7 @@ export class HostVbds {
   async #export(
     record: DomainRecord,
     options: Pick<NbdAttachmentOptions, "incoming" | "held" | "doubts">,
-    detached?: readonly string[],
-    ways?: readonly string[],
+    { ways, detached }: { ways?: readonly string[] | undefined; detached?: readonly string[] } = {},
   ): Promise<Attachment> {
     const { exports, metadata } = this.#deps;
     const vbds = await this.vbdsOf(record);

@@ -2,6 +2,7 @@
 
 import { readFileSync, renameSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { CopyAttachment } from "../../../../node/data/attachment/copy-attachment.ts";
 import { foreignWriteOf } from "../../../../node/data/replication/foreign-writes.ts";
 import { ID, type PointHost, TwoHosts } from "./two-hosts.ts";
 
@@ -52,6 +53,20 @@ test("points come from the guest's file until the guest ends, and then from the 
   await hosts.openDisks();
   await hosts.send();
   expectReplica(readFileSync(rootOf(hosts.alpha)));
+});
+
+test("an arriving guest gets the file that has its blocks, although that is replaced just before the handover", async () => {
+  const { domains } = hosts.alpha;
+  const record = await domains.mine(ID);
+  await domains.vbds.close(ID);
+  const copies = CopyAttachment.open(await domains.vbds.filesOf(record));
+  replace(rootOf(hosts.alpha));
+  const staged = await domains.vbds.stage(record, undefined, copies.links);
+  await copies.close();
+  const first = new Uint8Array(1);
+  await staged.store(0).read(0, first);
+  await domains.vbds.unstage(staged);
+  expect([...first]).toEqual([1]);
 });
 
 test("a disk that was untrusted before is compared again if it is overwritten between two boots", async () => {
