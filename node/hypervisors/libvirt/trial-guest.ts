@@ -17,6 +17,7 @@ import { qemuImg } from "../../system/run.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest, VbdAttachment } from "../hypervisor.ts";
+import { joinThreadOf } from "../qmp/device-thread.ts";
 import { backingNodeOf, formatNodeOf } from "../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import { exportOptions } from "../qmp/vbd-nodes.ts";
@@ -82,6 +83,7 @@ export class LibvirtTrialGuest implements TrialGuest {
       const node = `trial${index}`;
       const file = exportOptions(`${node}-export`, { socketPath, exportName });
       await this.#execute(uuid, "blockdev-add", { ...format, "node-name": node, discard: "unmap", file });
+      await joinThreadOf(this.#qmp(uuid), device, node);
       await this.#execute(uuid, "qom-set", {
         path: device.replace(/\/virtio-backend$/, ""),
         property: "drive",
@@ -110,8 +112,7 @@ export class LibvirtTrialGuest implements TrialGuest {
 
   /** Returns libvirt's block nodes for an overlay and its first base image; undefined if the guest lacks that disk. */
   async #overlayNodes(uuid: string, path: string): Promise<{ format: string; backing: string } | undefined> {
-    const execute = (command: string, args = {}): Promise<unknown> => this.#execute(uuid, command, args);
-    const qmp = { execute } as Pick<QmpClient, "execute">;
+    const qmp = this.#qmp(uuid);
     const nodes = await qmp.execute("query-named-block-nodes", { flat: true });
     const format = formatNodeOf(nodes, path);
     if (format === undefined) return undefined;
@@ -119,6 +120,11 @@ export class LibvirtTrialGuest implements TrialGuest {
     if (backing !== undefined) return { format: format["node-name"]!, backing };
     const reason = `libvirt has not opened the base image of ${path}`;
     throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+  }
+
+  #qmp(uuid: string): Pick<QmpClient, "execute"> {
+    const execute = (command: string, args = {}): Promise<unknown> => this.#execute(uuid, command, args);
+    return { execute } as Pick<QmpClient, "execute">;
   }
 
   async #execute(uuid: string, execute: string, args: object): Promise<unknown> {

@@ -102,6 +102,7 @@ export type QmpCommands = {
   /** `enabled`: KVM runs the guest. Otherwise QEMU emulates the guest's processor. */
   "query-kvm": Command<undefined, { enabled: boolean; present: boolean }>;
   "query-iothreads": Command<undefined, readonly { id: string }[]>;
+  "query-vm-generation-id": Command<undefined, { guid: string }>;
   "query-status": Command<undefined, RunState>;
   "query-cpus-fast": Command<undefined, readonly { "qom-path": string; "thread-id": number }[]>;
   "calc-dirty-rate": Command<{ "calc-time": number; "sample-pages": number }>;
@@ -113,6 +114,7 @@ export type QmpCommands = {
     { path: string },
     { "guest-features": { "dev-features": readonly string[] } }
   >;
+  "x-blockdev-set-iothread": Command<{ "node-name": string; iothread: string }>;
   "qom-get": Command<{ path: string; property: string }, unknown>;
   "qom-set": Command<{ path: string; property: string; value: unknown }>;
   stop: Command<undefined>;

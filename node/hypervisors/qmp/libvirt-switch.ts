@@ -13,6 +13,7 @@
 import { dirname } from "node:path";
 import { HypervisorError } from "../errors.ts";
 import type { BlockdevOptions, BlockNodeInfo } from "./commands.ts";
+import { joinThreadOf } from "./device-thread.ts";
 import {
   allDisksOf,
   type BlockGraph,
@@ -96,7 +97,9 @@ export async function connectVbds(
         return;
       }
       if (disk.upper === undefined) await qmp.execute("blockdev-add", { ...options, file });
-      if (!disk.isOnUpper) await setDrive(qmp, disk, vbdNode(disk.index));
+      if (disk.isOnUpper) return;
+      await joinThreadOf(qmp, disk.device, vbdNode(disk.index));
+      await setDrive(qmp, disk, vbdNode(disk.index));
     }),
   );
 }
