@@ -276,6 +276,8 @@ export interface Manager {
    * happened to any guest.
    */
   watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void;
+  /** Changes the VM generation ID in a definition that the manager still has, because `start` keeps that definition. */
+  renewGenerationId(config: string): Promise<void>;
   /** Returns the memory that these settings give a VM. The manager can change it. */
   memoryBytesOf(config: string): number | undefined;
   /** Returns how much of that memory is in huge pages, which the kernel does not count as free memory. */

@@ -4,6 +4,9 @@
  */
 
 import type { HypervisorKind } from "./hypervisor.ts";
+import { hasReadOnlyDisks } from "./libvirt/drives.ts";
+import { withNewGenid } from "./libvirt/generation-id.ts";
+import { withGuid } from "./qemu/generation-id.ts";
 
 export type KindTraits = {
   /** `test`: Sojourn's own test guest. `disks`: `create` makes a machine from disks. `takeover`: it only registers one. */
@@ -12,6 +15,10 @@ export type KindTraits = {
   kernelSettings: "qemu" | "xen" | undefined;
   /** Returns a VM's settings as `show` and other hosts may see them. */
   withoutSecrets(config: string): string;
+  /** Returns the settings for a guest that boots from an earlier state: with a new VM generation ID, if it has one. */
+  withNewGenerationId(config: string): string;
+  /** True if one of the VM's read-only files is a disk, for which no file of another host can stand in. */
+  hasReadOnlyDisks?(config: string): boolean;
   /** How the fencing process finds a guest: by `process.json` in its folder, by libvirt's pid files, or by asking Xen. */
   fencing: "process" | "libvirt" | "xen";
   /** How the QEMU guest agent is reached: by a socket in the VM's folder, or through libvirt. */
@@ -38,6 +45,7 @@ const PLAIN: KindTraits = {
   creation: "disks",
   kernelSettings: undefined,
   withoutSecrets: unchanged,
+  withNewGenerationId: unchanged,
   fencing: "process",
   agent: undefined,
   trial: "adapter",
@@ -47,11 +55,13 @@ const PLAIN: KindTraits = {
 
 const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
   wasm: { ...PLAIN, creation: "test" },
-  qemu: { ...PLAIN, kernelSettings: "qemu", agent: "socket" },
+  qemu: { ...PLAIN, kernelSettings: "qemu", agent: "socket", withNewGenerationId: withGuid },
   libvirt: {
     creation: "takeover",
     kernelSettings: undefined,
     withoutSecrets: withoutLibvirtSecrets,
+    withNewGenerationId: withNewGenid,
+    hasReadOnlyDisks,
     fencing: "libvirt",
     agent: "libvirt",
     trial: "libvirt",
@@ -62,6 +72,8 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
     creation: "disks",
     kernelSettings: "xen",
     withoutSecrets: unchanged,
+    // xl makes a new one for each boot.
+    withNewGenerationId: unchanged,
     fencing: "xen",
     agent: undefined,
     trial: "xen",

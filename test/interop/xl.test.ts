@@ -212,9 +212,8 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
     const spec = specOf({ ...domain, options: { [key]: value } });
     const text = read(write(spec));
     expect(text).not.toBe(read(write(specOf(domain))));
-    // Ignore this id when comparing, because Windows gets a new one each time the domain starts.
-    const withoutId = (machine: string): string => machine.replace(/"ms_vm_genid": \[[^\]]*\]/, "");
-    expect(withoutId(readThere(text, spec))).toBe(withoutId(text));
+    // An arriving guest keeps the generation ID in its memory only if xl has none for it.
+    expect(readThere(text, spec)).toBe(key === "ms_vm_genid" ? read(write(specOf(domain))) : text);
   });
 
   it.each(readdirSync(FILES_IN_USE))("xl finds the same domain in the imported file %s", (name) => {

@@ -6,10 +6,10 @@
 import { existsSync, readFileSync } from "node:fs";
 import { mkdir, rename, rm, symlink, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { Apt } from "../qemu/packages.ts";
+import { Apt, UNSTABLE } from "../qemu/packages.ts";
 import { MERGED, unpack } from "../xen/packages.ts";
 
-export const RELEASES = { "12": "bookworm", "13": "trixie" } as const;
+export const RELEASES = { "12": "bookworm", "13": "trixie", sid: UNSTABLE } as const;
 export type Release = keyof typeof RELEASES;
 
 const CACHE = join(import.meta.dirname, "..", "..", ".cache", "libvirt");

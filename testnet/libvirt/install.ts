@@ -65,7 +65,7 @@ export async function install(hosts: LibvirtHosts, host: string, what: Installat
     ...["virt-install", "--connect", "qemu:///system", "--print-xml", "--import", "--name", name],
     ...["--osinfo", "debian11", "--virt-type", "qemu", "--memory", "256", "--vcpus", "1"],
     ...["--boot", UEFI, "--tpm", "emulator", "--graphics", "spice", "--watchdog", "default"],
-    ...["--metadata", "genid_enable=yes,title=The shop,description=Sells <things> & more"],
+    ...["--metadata", "title=The shop,description=Sells <things> & more"],
     ...(hasIothread ? ["--iothreads", "1"] : []),
     ...[...disk(root, "format=raw"), ...disk(second, `format=${format}`)],
     ...[...disk(boot, "format=raw,boot.order=1"), "--disk", `${CD},device=cdrom`],

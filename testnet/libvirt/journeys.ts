@@ -29,7 +29,7 @@ export async function thereAndBack(stage: LibvirtStage, hops: number, say: Say):
     "<owner>Ada</owner>",
     "--config",
   );
-  match(await stage.sojourn(stage.at, "plan", stage.name), /new <genid>/);
+  await stage.sojourn(stage.at, "plan", stage.name);
   const pauses: number[] = [];
   for (let hop = 0; hop < hops; hop++) {
     const from = stage.at.name;

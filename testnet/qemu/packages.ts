@@ -28,6 +28,9 @@ export type QemuPackages = {
  */
 export const QEMU_MAJOR_MIN = 9;
 
+/** The code name of Debian's unstable release. */
+export const UNSTABLE = "sid";
+
 const QEMU = "qemu-system-x86_64";
 const KERNEL = "linux-image-cloud-amd64";
 const BUSYBOX = "busybox-static";
@@ -226,6 +229,15 @@ async function machineSources(): Promise<{ name: string; text: string }[]> {
 
 /** Replaces a release by another in apt's list of sources. */
 export function ofRelease(text: string, from: string, to: string): string {
+  // Unstable has no updates, backports or security archive.
+  if (to === UNSTABLE) {
+    const isMain = (entry: string): boolean =>
+      new RegExp(`^(?:Suites:|\\s*deb).*\\s${from}(?:\\s|$)`, "m").test(entry);
+    const entries = text.split(text.includes("Suites:") ? /\n\s*\n/ : "\n").filter(isMain);
+    return `${entries.join("\n\n")}\n`
+      .replace(/^Suites:.*/gm, `Suites: ${to}`)
+      .replaceAll(` ${from} `, ` ${to} `);
+  }
   return text.replace(new RegExp(`(?<=\\s)${from}(?=[\\s/-]|$)`, "g"), to);
 }
 

@@ -13,6 +13,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Exported, Imported } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
@@ -118,7 +119,10 @@ export class Seeding implements SeedingSide {
     const { domain, isRunning } = await domains.promptly(known, async () => {
       const surveyed = await domains.surveyToSave(await domains.fit(await domains.mine(known.id)));
       // Without base images the file stays readable for earlier versions. The importing host then needs its own CDs.
-      const domain = diskLayersOf(surveyed).length > 0 ? surveyed : withoutFileLayers(surveyed);
+      const needsLayers =
+        diskLayersOf(surveyed).length > 0 ||
+        traitsOf(surveyed.hypervisor).hasReadOnlyDisks?.(surveyed.config);
+      const domain = needsLayers ? surveyed : withoutFileLayers(surveyed);
       await domains.closeLeft(domain);
       return {
         domain,

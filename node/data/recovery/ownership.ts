@@ -16,6 +16,7 @@ import type {
 } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import { certify } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
@@ -64,7 +65,9 @@ export async function own(
   // names of the generation in which it was started, or in which it was to start on this host.
   const promised = mine.incoming === undefined ? generation : mine.incoming.generation + 1;
   const names = mine.claim?.owner === self ? mine.claim.generation : (mine.outgoing?.generation ?? promised);
-  const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : rest;
+  // An adopted VM may have run further on another host, so its guest goes back in time.
+  const config = log === "unknown" && !isFrozen ? await withNewGenerationId(deps, record) : record.config;
+  const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : { ...rest, config };
   const files = await domains.vbds.vbdsOf(next);
   // Points come from another host, and QEMU would open any file that their images name.
   for (const { path, isQcow2, layer } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path, layer);
@@ -107,6 +110,15 @@ export async function own(
     throw error;
   }
   await domains.endWindow(id);
+}
+
+async function withNewGenerationId(
+  { domains }: OwnershipDeps,
+  { hypervisor, config }: DomainRecord,
+): Promise<string> {
+  const renewed = traitsOf(hypervisor).withNewGenerationId(config);
+  if (renewed !== config) await domains.hypervisor(hypervisor).manager?.renewGenerationId(config);
+  return renewed;
 }
 
 /** Records a failed boot as a crash. Otherwise the VM would count as running, or as shut down on purpose. */

@@ -19,6 +19,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { hasEnded } from "../../hypervisors/hypervisor.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import { closing } from "../../system/closing.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { readImage } from "../backup/image-blocks.ts";
@@ -42,7 +43,8 @@ type Switch = { plan: Plan; reserves: readonly Reserve[]; note(pending: PendingR
 export async function commitNew(deps: SwitchDeps, { plan, note }: Switch): Promise<void> {
   const { metadata, domains } = deps;
   const vbds = plan.disks.map((disk) => stagedVbd(plan, disk, undefined));
-  const record = { ...plan.record, vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })) };
+  const config = traitsOf(plan.record.hypervisor).withNewGenerationId(plan.record.config);
+  const record = { ...plan.record, config, vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })) };
   const namesake = await metadata.domains.find(record.name);
   if (namesake?.name === record.name && namesake.state !== "gone")
     throw new NodeError("DOMAIN_EXISTS", { name: record.name, domain: namesake.id });
@@ -79,7 +81,8 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
     await logWrites(deps, before, vbd, old && (await changedBlocks(old, disk)));
     vbds.push(vbd);
   }
-  const { memoryBytes, config } = plan.keepsSettings ? before : plan.record;
+  const { memoryBytes, config: settings } = plan.keepsSettings ? before : plan.record;
+  const config = traitsOf(before.hypervisor).withNewGenerationId(settings);
   const shapes = vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
   const after: DomainRecord = { ...before, memoryBytes, config, vbds: shapes, state: "stopped" };
   const removed = present.filter((old) => vbds.every(({ name }) => name !== old.name));

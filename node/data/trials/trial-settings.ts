@@ -5,6 +5,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isNetworkAllowed } from "../../config/networks-allowed.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
+import { traitsOf } from "../../hypervisors/kinds.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
 import { trialObstacle } from "../../hypervisors/libvirt/trial-xml.ts";
 import { parseQemuConfig } from "../../hypervisors/qemu/config.ts";
@@ -47,7 +48,10 @@ export function trialSettings(
       `guests may not join the bridge ${bridge} there`,
       `add "bridge:${bridge}" to migration.networksAllowed on ${host}`,
     );
-  return CHANGES[hypervisor as HypervisorKind](config, { bridge, refuse });
+  return CHANGES[hypervisor as HypervisorKind](traitsOf(hypervisor).withNewGenerationId(config), {
+    bridge,
+    refuse,
+  });
 }
 
 /** Returns the test boot's QEMU settings. Keeps the network cards, because a guest may wait for them when it boots. */

@@ -4,6 +4,7 @@ import { isDrive } from "./drives.ts";
 import { attributeAt, elementsAt, type XmlTree } from "./xml.ts";
 import {
   ANY_TEXT,
+  CPU_SET,
   each,
   element,
   elements,
@@ -26,7 +27,7 @@ const IOTHREADS: Rule = { children: { iothread: elements("id", { children: { que
 /** The children that every device may have: its name in QEMU, and its place on the guest's buses. */
 const PLACE = {
   alias: element("name"),
-  acpi: element("index"),
+  acpi: element("index", { attributes: { nodeset: CPU_SET } }),
   address: element(
     "type domain bus slot function multifunction controller target unit port reg cssid ssid devno iobase irq base",
     { children: { zpci: element("uid fid") } },
@@ -46,6 +47,14 @@ const IO_LIMITS = ["total", "read", "write"].flatMap((way) =>
   ["bytes", "iops"].flatMap((unit) => ["", "_max", "_max_length"].map((end) => `${way}_${unit}_sec${end}`)),
 );
 
+const PRINTABLE_TEXT: Rule = { text: /^[ -~]*$/ };
+const STATISTICS: Rule = {
+  children: {
+    statistic: elements("interval"),
+    "latency-histogram": elements("type", { children: { bin: elements("start") } }),
+  },
+};
+
 /** disks.ts and drives.ts check the kind and the format. A disk gets a path of this host, and a CD needs a fingerprint. */
 const DISK: Rule = device("type model snapshot", {
   attributes: { device: oneOf("disk cdrom floppy") },
@@ -60,13 +69,17 @@ const DISK: Rule = device("type model snapshot", {
        detect_zeroes iothread queues queue_size ${VIRTIO}`,
       {
         attributes: { name: oneOf("qemu") },
-        children: { metadata_cache: { children: { max_size: SIZE } }, iothreads: IOTHREADS },
+        children: {
+          metadata_cache: { children: { max_size: SIZE } },
+          iothreads: IOTHREADS,
+          statistics: STATISTICS,
+        },
       },
     ),
-    target: element("dev bus tray removable rotation_rate"),
+    target: element("dev bus tray removable rotation_rate dpofua"),
     backingStore: ({ children }) => (children.length === 0 ? {} : HOSTS_ELEMENT),
     ...each("readonly shareable", {}),
-    ...each("serial vendor product", { text: /^[ -~]*$/ }),
+    ...each("serial vendor product", PRINTABLE_TEXT),
     wwn: WORD_TEXT,
     boot: BOOT,
     geometry: element("cyls heads secs trans"),
@@ -92,6 +105,7 @@ const CONTROLLER: Rule = device("type index model ports vectors", {
     target: element("chassisNr chassis port busNr index hotplug memReserve", {
       children: { node: WORD_TEXT },
     }),
+    serial: PRINTABLE_TEXT,
     pcihole64: SIZE,
     driver: element(`queues cmd_per_lun max_sectors ioeventfd iothread ${VIRTIO}`, {
       children: { iothreads: IOTHREADS },
@@ -123,7 +137,7 @@ const CARD_PARTS: Rule["children"] = {
   port: element("isolated"),
   boot: BOOT,
   rom: element("enabled bar", { attributes: { file: /^$/ } }),
-  backend: { attributes: { type: oneOf("default passt") } },
+  backend: element("hostname fqdn", { attributes: { type: oneOf("default passt") } }),
   portForward: HOSTS_ELEMENT,
   ip: elements("address family prefix peer"),
   route: elements("family address netmask prefix gateway metric"),
@@ -131,7 +145,10 @@ const CARD_PARTS: Rule["children"] = {
   tune: { children: { sndbuf: WORD_TEXT } },
   coalesce: { children: { rx: { children: { frames: element("max") } } } },
   vlan: element("trunk", { children: { tag: elements("id nativeMode") } }),
-  bandwidth: { children: each("inbound outbound", element("average peak floor burst")) },
+  bandwidth: {
+    attributes: { classID: HOSTS },
+    children: each("inbound outbound", element("average peak floor burst")),
+  },
   filterref: { attributes: { filter: NAME }, children: { parameter: elements("name value") } },
   virtualport: element("type", {
     children: {
@@ -276,7 +293,8 @@ const VIDEO: Rule = device("", {
   children: {
     // `name='vhostuser'` would start a helper program on the host's graphics card.
     driver: element(`vgaconf ${VIRTIO}`, { attributes: { name: oneOf("qemu") } }),
-    model: element("type ram vram vram64 vgamem heads primary blob", {
+    model: element("type ram vram vram64 vgamem heads primary blob edid", {
+      attributes: { device: oneOf("virtio-vga virtio-gpu virtio-vga-gl virtio-gpu-gl") },
       children: { acceleration: element("accel3d accel2d"), resolution: element("x y") },
     }),
   },
@@ -306,6 +324,34 @@ function randomSourceRule({ attributes: { model }, text }: XmlTree): Rule {
 
 const VIRTIO_DRIVER = element(VIRTIO);
 
+function memoryRule({ attributes: { model } }: XmlTree): Rule {
+  if (model !== "dimm" && model !== "virtio-mem")
+    return refused("this memory is a file or a device of this host");
+  return device("model access discard", {
+    children: {
+      source: refused("it names NUMA nodes or huge pages of this host", "use <numatune> and <memoryBacking>"),
+      driver: VIRTIO_DRIVER,
+      target: element("dynamicMemslots", {
+        children: {
+          ...each("size block requested current", SIZE),
+          node: WORD_TEXT,
+          address: element("base"),
+        },
+      }),
+    },
+  });
+}
+
+const IOMMU: Rule = device("model", {
+  children: {
+    driver: element(
+      "intremap caching_mode eim iotlb aw_bits dma_translation xtsup passthrough pciBus ats ril ssidsize oas",
+      // With "on", these two use the host's own IOMMU.
+      { attributes: each("accel cmdqv", oneOf("off")), children: { granule: element("mode size unit") } },
+    ),
+  },
+});
+
 export const DEVICES: Rule = {
   children: {
     // host-parts.ts replaces it.
@@ -314,6 +360,22 @@ export const DEVICES: Rule = {
     controller: CONTROLLER,
     interface: cardRule,
     ...each("serial console channel", portRule),
+    parallel: ({ attributes: { type } }) =>
+      type === "pty" || type === "null"
+        ? device("type", { children: { source: HOSTS_ELEMENT, target: element("port") } })
+        : refused("it uses a file, a device or a connection of this host", "use `type='pty'`"),
+    smartcard: ({ attributes: { type } }) =>
+      type === "spicevmc"
+        ? device("type", { attributes: { mode: oneOf("passthrough") } })
+        : refused(
+            "it uses a card reader, certificates or a connection of this host",
+            "use `type='spicevmc'`",
+          ),
+    memory: memoryRule,
+    iommu: IOMMU,
+    // host-check.ts looks for the host's side of it.
+    vsock: device("model", { children: { cid: element("auto address"), driver: VIRTIO_DRIVER } }),
+    nvram: device(""),
     graphics: screenRule,
     audio: audioRule,
     video: VIDEO,

@@ -3,6 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { badSpec } from "../errors.ts";
 import type { FormatOptions } from "../qmp/libvirt-disks.ts";
+import { isDrive } from "./drives.ts";
 import { type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xml.ts";
 
@@ -52,7 +53,12 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
       remedy,
     };
   }
-  const fixed = ["transient", "shareable", "readonly", "encryption", "mirror"];
+  for (const element of elementsAt(disk, "readonly")) {
+    const remedy =
+      "shut the guest down; `qemu-img convert -O raw` makes such a file, and `virsh edit` names it";
+    yield { element, why: "a read-only disk moves only if it is a raw file", remedy };
+  }
+  const fixed = ["transient", "shareable", "encryption", "mirror"];
   for (const element of disk.children.filter(({ name }) => fixed.includes(name)))
     yield { element, why: `a disk that is "${element.name}" does not move yet`, remedy: TAKE_OUT };
 }
@@ -118,6 +124,7 @@ export function formatOptionsIn(xml: string): FormatOptions {
   );
 }
 
-function isDisk({ attributes: { device = "disk" } }: XmlElement): boolean {
-  return device === "disk" || device === "lun";
+function isDisk(disk: XmlElement): boolean {
+  const { device = "disk" } = disk.attributes;
+  return (device === "disk" || device === "lun") && !isDrive(disk);
 }

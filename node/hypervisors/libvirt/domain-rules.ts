@@ -1,15 +1,18 @@
 /**
- * The allow-list for a VM's XML, as libvirt 9.0 to 11.3 write it; device-rules.ts has the devices. libvirt acts on this XML
+ * The allow-list for a VM's XML, as libvirt 9.0 to 12.8 write it; device-rules.ts has the devices. libvirt acts on this XML
  * as root. Before you add an element or an attribute, read what libvirt does with it:
  *
  * - If it only shapes what the guest sees, list it. Use `WORD` or `NAME` for the value, never a pattern that allows a path.
  * - If it takes something of the host that the VM can run without, mark it as the host's (`HOSTS`, `HOSTS_ELEMENT`).
  * - If the VM needs something of the host for it, list it, and let host-check.ts look for that.
+ *
+ * allow-list.test.ts names all that libvirt's schema has and this list refuses.
  */
 
 import { DEVICES } from "./device-rules.ts";
 import {
   ANY_TEXT,
+  CPU_SET,
   each,
   element,
   elements,
@@ -22,8 +25,6 @@ import {
   WORD,
 } from "./xml-rules.ts";
 
-/** A set of processors or NUMA nodes, such as `0-3,^2`. */
-const CPU_SET = /^[\d,^ -]*$/;
 /** A text that libvirt passes on as the value of one of QEMU's options. */
 const OPTION_VALUE = /^[^,\p{Cc}]*$/u;
 const WORD_TEXT: Rule = { text: WORD };
@@ -64,6 +65,7 @@ const OS: Rule = element("firmware", {
     firmware: { children: { feature: elements("enabled name") } },
     loader: element("readonly secure type stateless format", FREE_TEXT),
     nvram: element("templateFormat format", { attributes: { template: ANY_TEXT }, text: ANY_TEXT }),
+    varstore: { attributes: each("template path", ANY_TEXT) },
     boot: elements("dev"),
     bootmenu: element("enable timeout"),
     bios: element("useserial rebootTimeout"),
@@ -74,7 +76,7 @@ const OS: Rule = element("firmware", {
 const STATE = element("state");
 const FEATURES: Rule = {
   children: {
-    ...each("acpi pae viridian privnet", {}),
+    ...each("acpi pae viridian privnet virtualization", {}),
     ...each("hap pvspinlock pmu vmport vmcoreinfo htm nested-hv ccf-assist ras ps2", STATE),
     ...each("cfpc sbbc ibs aia", element("value")),
     apic: element("eoi"),
@@ -111,7 +113,7 @@ const CPU_TUNE: Rule = {
     iothreadpin: elements("iothread", { attributes: { cpuset: CPU_SET } }),
     emulatorpin: { attributes: { cpuset: CPU_SET } },
     // A real-time thread, or a reserved share of the cache or the memory bus, can starve the host's other programs.
-    ...each("vcpusched iothreadsched emulatorsched cachetune memorytune", HOSTS_ELEMENT),
+    ...each("vcpusched iothreadsched emulatorsched cachetune memorytune energytune", HOSTS_ELEMENT),
   },
 };
 
@@ -134,6 +136,11 @@ export const DOMAIN: Rule = {
     metadata: { isOpaque: true, hasPrefixes: true },
     memory: element("unit dumpCore", WORD_TEXT),
     currentMemory: SIZE,
+    maxMemory: element("unit slots", WORD_TEXT),
+    // A `<device>` limits the use of one of the host's disks.
+    blkiotune: { children: { weight: WORD_TEXT, device: HOSTS_ELEMENT } },
+    perf: { children: { event: elements("name enabled") } },
+    keywrap: { children: { cipher: elements("name state") } },
     memtune: { children: each("hard_limit soft_limit min_guarantee swap_hard_limit", SIZE) },
     memoryBacking: {
       children: {
@@ -157,10 +164,11 @@ export const DOMAIN: Rule = {
     iothreadids: {
       children: {
         iothread: elements("id thread_pool_min thread_pool_max", {
-          children: { poll: element("max grow shrink") },
+          children: { poll: element("max grow shrink weight") },
         }),
       },
     },
+    defaultiothread: element("thread_pool_min thread_pool_max"),
     cputune: CPU_TUNE,
     sysinfo: SYSINFO,
     os: OS,

@@ -16,7 +16,7 @@ import { changeFolderMode, makeFolder, setOwnerAndMode } from "../../../storage/
 import { replaceFile } from "../../system/replace-file.ts";
 import { badSpec, HypervisorError } from "../errors.ts";
 import { type FirmwareState, PACKED_MAX } from "./config.ts";
-import { type Firmware, NVRAM_FOLDER } from "./firmware.ts";
+import { type Firmware, isInLibvirtsFolder, NVRAM_FOLDER } from "./firmware.ts";
 
 const TPM_FOLDER = "/var/lib/libvirt/swtpm";
 /** The files in which swtpm keeps a TPM that is off, by the TPM's version. */
@@ -49,7 +49,7 @@ export class FirmwareStates {
    */
   nvramOf(uuid: string, before?: Firmware): string {
     const path = before?.nvram?.path;
-    if (path !== undefined && dirname(path) !== NVRAM_FOLDER) return path;
+    if (path !== undefined && !isInLibvirtsFolder(path)) return path;
     return join(NVRAM_FOLDER, `sojourn-${uuid}_VARS.fd`);
   }
 
@@ -110,7 +110,7 @@ export class FirmwareStates {
    * would use them. A file in a folder that a user has chosen stays there, as the disks do.
    */
   async putAway(uuid: string, { nvram }: Firmware): Promise<void> {
-    if (nvram === undefined || dirname(nvram.path) !== NVRAM_FOLDER) return;
+    if (nvram === undefined || !isInLibvirtsFolder(nvram.path)) return;
     const [from, to] = [nvram.path, this.nvramOf(uuid)].map((path) => join(this.#root, path));
     // Ignore the error: the file was never created, or it is on another file system.
     await rename(from!, to!).catch(() => undefined);

@@ -1,7 +1,7 @@
 /** Reads the firmware and the TPM in a libvirt VM's XML, and finds those that cannot move. */
 
-import { normalize } from "node:path";
-import type { Obstacle } from "./obstacle.ts";
+import { dirname, normalize } from "node:path";
+import { type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import {
   attributeAt,
   changedAt,
@@ -15,6 +15,14 @@ import {
 
 /** Where libvirt keeps the UEFI variables of its VMs. */
 export const NVRAM_FOLDER = "/var/lib/libvirt/qemu/nvram";
+
+/** The same for VMs with `<varstore>`, which takes the place of `<nvram>`. */
+const VARSTORE_FOLDER = "/var/lib/libvirt/qemu/varstore";
+
+/** True if libvirt has chosen the folder of these UEFI variables, and not a user. */
+export function isInLibvirtsFolder(path: string): boolean {
+  return [NVRAM_FOLDER, VARSTORE_FOLDER].includes(dirname(path));
+}
 
 export type Firmware = {
   /** The firmware's file. Empty for QEMU's own BIOS, and while libvirt has not chosen a file. */
@@ -40,12 +48,17 @@ export function firmwareOf(domain: XmlElement): Firmware {
     path: textAt(domain, "os", "nvram") || `${NVRAM_FOLDER}/${textAt(domain, "name")}_VARS.fd`,
     format: attributeAt(domain, "format", "os", "nvram") || "raw",
   };
+  const [varstore] = elementsAt(domain, "os", "varstore");
+  const stored = varstore && {
+    path: varstore.attributes.path ?? `${VARSTORE_FOLDER}/${textAt(domain, "name")}.json`,
+    format: "json",
+  };
   const [backend] = elementsAt(domain, "devices", "tpm", "backend");
   return {
     loader: textAt(domain, "os", "loader"),
-    template: attributeAt(domain, "template", "os", "nvram"),
+    template: attributeAt(domain, "template", "os", varstore ? "varstore" : "nvram"),
     isChosen,
-    nvram: isFlash && loader?.attributes.stateless !== "yes" ? nvram : undefined,
+    nvram: stored ?? (isFlash && loader?.attributes.stateless !== "yes" ? nvram : undefined),
     tpm: backend && {
       version: backend.attributes.version ?? "2.0",
       secret: attributeAt(backend, "secret", "encryption"),
@@ -56,6 +69,10 @@ export function firmwareOf(domain: XmlElement): Firmware {
 /** Returns the XML with another file for the UEFI variables. */
 export function withNvram(xml: string, path: string): string {
   const domain = parseXml(xml);
+  if (elementsAt(domain, "os", "varstore").length > 0)
+    return writeXml(
+      changedAt(domain, ["os", "varstore"], ({ name, attributes }) => treeOf(name, { ...attributes, path })),
+    );
   const [nvram] = elementsAt(domain, "os", "nvram");
   if (nvram === undefined && firmwareOf(domain).nvram === undefined) return xml;
   const moved = changedAt(domain, ["os"], ({ attributes, children }) => {
@@ -71,7 +88,10 @@ export function* firmwareObstacles(os: XmlElement): Generator<Obstacle> {
     const { name, attributes, children } = element;
     if (["kernel", "initrd", "cmdline", "dtb"].includes(name))
       yield { element, why: "the kernel is a file of this host", remedy: "boot it from the guest's disk" };
-    else if (name !== "loader" && name !== "nvram") continue;
+    else if (name !== "loader" && name !== "nvram" && name !== "varstore") continue;
+    // `withNvram` replaces the path of only one of them.
+    else if (name === "nvram" && elementsAt(os, "varstore").length > 0)
+      yield { element, why: "its UEFI variables are in a <varstore> too", remedy: TAKE_OUT };
     else if (children.length > 0 || elementsAt(os, name).length > 1)
       yield { element, why: "it is not a plain file", remedy: `write it as <${name}>PATH</${name}>` };
     else if (!isPackaged(name === "loader" ? element.text : (attributes.template ?? "")))

@@ -8,7 +8,7 @@ import type { HostDifference } from "../../ipc/data-side.ts";
 import { badSpec } from "../errors.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { checkedCpu, type LibvirtDomain, readDomain } from "./domain-xml.ts";
-import { ejection } from "./drives.ts";
+import { removal } from "./drives.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import { checkState } from "./firmware-state.ts";
@@ -39,6 +39,7 @@ const Needs = z.object({
   cpu: z.string(),
   isHostsCpu: z.boolean(),
   loader: z.object({ path: z.string(), sizeBytes: z.int() }).optional(),
+  /** Hosts up to version 0.4.0 change the `<genid>` of a VM that arrives, and warn of that. */
   hasGenid: z.boolean(),
   /** Missing from hosts of earlier versions. `now` is missing for a VM that is off; `next` applies from its next start on. */
   resources: z.object({ now: Resources.optional(), next: Resources }).optional(),
@@ -95,12 +96,20 @@ async function lacksFor(host: CheckedHost, domain: LibvirtDomain, config: string
         `the free name ${dev} for its card's tap device (\`virsh edit\` at the source changes <target dev>)`,
       );
   }
+  if (elementsAt(domain.element, "devices", "vsock").length > 0 && !existsSync(join(root, "dev/vhost-vsock")))
+    lacks.push("/dev/vhost-vsock for its <vsock> (`modprobe vhost_vsock`)");
   const secret = domain.firmware.tpm?.secret ?? "";
   if (secret !== "" && !(await libvirt.hasSecret(secret)))
     lacks.push(`libvirt's secret ${secret}, which encrypts its TPM`);
-  for (const { drive, path } of domain.media) {
-    if (await lacksCd(config, path, root))
-      lacks.push(`the CD ${path} (copy it to this path, or at the source ${ejection(domain.name, drive)})`);
+  for (const medium of domain.media) {
+    const { path, isDisk } = medium;
+    if (!(await lacksCd(config, path, root))) continue;
+    const remedy = `at the source ${removal(domain.name, medium)}`;
+    lacks.push(
+      isDisk
+        ? `the read-only disk ${path} (${remedy})`
+        : `the CD ${path} (copy it to this path, or ${remedy})`,
+    );
   }
   return lacks;
 }
@@ -205,11 +214,6 @@ export async function differencesHere(
     const size = statSync(join(host.root ?? "/", firmware.loader), { throwIfNoEntry: false })?.size;
     const text = `its firmware ${firmware.loader} has ${size} bytes, and the guest's has ${needs.loader.sizeBytes}`;
     if (size !== undefined && size !== needs.loader.sizeBytes) differences.push({ text, isFatal: true });
-  }
-  if (needs.hasGenid) {
-    const text =
-      "libvirt gives the guest a new <genid> there, which a Windows domain controller takes for a restore";
-    differences.push({ text, isFatal: false });
   }
   for (const lack of resourceLacks(needs, host.root))
     differences.push({ text: `it lacks ${lack}`, isFatal: true });

@@ -50,11 +50,17 @@ export function forThisHost(xml: string, { own, root }: ThisHost): string {
  */
 function withFittingTuning(arriving: XmlTree, own: XmlTree): [XmlTree, XmlTree] {
   const hasSameThreads = ["vcpu", "iothreads"].every((name) => textAt(arriving, name) === textAt(own, name));
-  if (!hasSameThreads) return [arriving, changedAt(own, ["cputune"], () => [])];
-  // The other host's libvirt has dropped a <cputune> that had only settings specific to this host.
-  const isDropped = elementsAt(arriving, "cputune").length < elementsAt(own, "cputune").length;
-  const children = isDropped ? [...arriving.children, treeOf("cputune")] : arriving.children;
-  return [treeOf(arriving.name, arriving.attributes, children), own];
+  const tuned = withDropped(arriving, own, "blkiotune");
+  if (!hasSameThreads) return [tuned, changedAt(own, ["cputune"], () => [])];
+  return [withDropped(tuned, own, "cputune"), own];
+}
+
+/** Puts back an element that the other host's libvirt has dropped, because it had only settings of this host. */
+function withDropped(arriving: XmlTree, own: XmlTree, name: string): XmlTree {
+  const isDropped = elementsAt(arriving, name).length < elementsAt(own, name).length;
+  return isDropped
+    ? treeOf(arriving.name, arriving.attributes, [...arriving.children, treeOf(name)])
+    : arriving;
 }
 
 /** Returns the program that runs the VM on this host; undefined for libvirt's default. */
@@ -136,6 +142,10 @@ const LEFT_BEHIND: readonly { isSet(domain: XmlTree): boolean; text: string }[] 
     isSet: (domain) =>
       elementsAt(domain, "devices", "serial").some(({ attributes }) => attributes.type === "unix"),
     text: "its serial port is a terminal there (`virsh console`), not a socket",
+  },
+  {
+    isSet: (domain) => elementsAt(domain, "blkiotune", "device").length > 0,
+    text: "the limits for single disks of the host in its <blkiotune> do not apply there",
   },
   { isSet: hasPortLogs, text: `its ports write their logs to new files in ${LOG_FOLDER} there` },
 ];

@@ -6,7 +6,7 @@ import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { LibvirtDomain } from "./domain-xml.ts";
-import { attributeAt, elementsAt, type XmlTree } from "./xml.ts";
+import { attributeAt, elementsAt, textAt, type XmlTree } from "./xml.ts";
 
 const KIB = 1024;
 /** libvirt accepts this size among huge pages, and means ordinary pages. */
@@ -62,14 +62,20 @@ function hugeMemoryOf(domain: XmlTree, memoryBytes: number): HugeMemory[] {
     id: Number(attributes.id ?? index),
     bytes: Number(attributes.memory) * KIB,
   }));
+  const modules = elementsAt(domain, "devices", "memory", "target").map((target) => ({
+    id: Number(textAt(target, "node")),
+    bytes: Number(textAt(target, "size")) * KIB,
+  }));
   const pages = hugepages.children.map(({ attributes }) => attributes);
-  return (cells.length > 0 ? cells : [{ id: 0, bytes: memoryBytes }]).flatMap(({ id, bytes }) => {
-    const page =
-      pages.find(({ nodeset = "" }) => numbersOf(nodeset).includes(id)) ??
-      pages.find(({ nodeset }) => nodeset === undefined);
-    const pageBytes = Number(page?.size) * KIB;
-    return pageBytes > SMALL_PAGE_BYTES && bytes > 0 ? [{ bytes, pageBytes }] : [];
-  });
+  return (cells.length > 0 ? [...cells, ...modules] : [{ id: 0, bytes: memoryBytes }]).flatMap(
+    ({ id, bytes }) => {
+      const page =
+        pages.find(({ nodeset = "" }) => numbersOf(nodeset).includes(id)) ??
+        pages.find(({ nodeset }) => nodeset === undefined);
+      const pageBytes = Number(page?.size) * KIB;
+      return pageBytes > SMALL_PAGE_BYTES && bytes > 0 ? [{ bytes, pageBytes }] : [];
+    },
+  );
 }
 
 /** Says which of the processors to which the VM is pinned this host lacks. */

@@ -1,16 +1,18 @@
 /**
  * Receives the live memory stream of a libvirt VM. libvirt can restore a VM from a file, and here the file is a pipe:
- * see restore-pipe.ts.
+ * see restore-pipe.ts. A VM with a generation ID needs migration-tunnel.ts instead.
  */
 
-import type { Socket } from "node:net";
+import type { Writable } from "node:stream";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { badStream } from "../errors.ts";
 import type { StreamTaker } from "../framed-memory.ts";
 import { listenToDomain } from "./domain-events.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
+import { hasGenid } from "./generation-id.ts";
 import type { Libvirt } from "./libvirt.ts";
+import { openTunnel } from "./migration-tunnel.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
 
 /** A restore whose stream has ended is destroyed if it has not ended by itself after this time. */
@@ -33,7 +35,7 @@ export type ReceivingDeps = {
 
 type Attempt = {
   /** Resolves when QEMU reads the pipe. Rejects if it never will. */
-  pipe: Promise<Socket>;
+  pipe: Promise<Writable>;
   restored: Promise<unknown>;
   /** Resolves only if the restore fails. */
   failure: Promise<Error>;
@@ -123,7 +125,25 @@ export class LibvirtTaker implements StreamTaker {
   }
 }
 
-async function begin({ libvirt, uuid, xml, pipePath, began }: ReceivingDeps): Promise<Attempt> {
+async function begin(deps: ReceivingDeps): Promise<Attempt> {
+  const { libvirt, uuid, xml, began } = deps;
+  const { pipe, restored } = await (hasGenid(xml) ? openTunnel(libvirt, uuid, xml) : beginRestore(deps));
+  const failure = restored.then(
+    () => new Promise<Error>(() => undefined),
+    (error: Error) => error,
+  );
+  began(restored);
+  // Ignore the error: `pass` reports it.
+  pipe.catch(() => undefined);
+  return { pipe, restored, failure, hasData: false };
+}
+
+async function beginRestore({
+  libvirt,
+  uuid,
+  xml,
+  pipePath,
+}: ReceivingDeps): Promise<Pick<Attempt, "pipe" | "restored">> {
   await createPipe(pipePath);
   const events = await libvirt.connect();
   const reading = Promise.withResolvers<void>();
@@ -138,16 +158,8 @@ async function begin({ libvirt, uuid, xml, pipePath, began }: ReceivingDeps): Pr
     throw error;
   }
   const restored = libvirt.restorePaused(pipePath);
-  const failure = restored.then(
-    () => new Promise<Error>(() => undefined),
-    (error: Error) => error,
-  );
-  began(restored);
   const opened = Promise.race([reading.promise, restored]).finally(() => events.close());
-  const pipe = servePipe(pipePath, xml, opened);
-  // Ignore the error: `pass` reports it.
-  pipe.catch(() => undefined);
-  return { pipe, restored, failure, hasData: false };
+  return { pipe: servePipe(pipePath, xml, opened), restored };
 }
 
 function close({ pipe, hasData }: Attempt): void {

@@ -49,6 +49,7 @@ import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { FrozenGuests } from "./frozen-guests.ts";
+import { renewDefinedGenid } from "./generation-id.ts";
 import { qemuProcessOf } from "./guest-process.ts";
 import { watchGuests } from "./guest-watch.ts";
 import { type CheckedHost, differencesHere, needsOf, tryHere } from "./host-check.ts";
@@ -192,6 +193,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void {
     void watchGuests(this.#deps.host.socketFolder, changed, signal);
+  }
+
+  renewGenerationId(config: string): Promise<void> {
+    return renewDefinedGenid(this.#deps.libvirt, this.uuidOf(config));
   }
 
   memoryBytesOf(config: string): number | undefined {

@@ -104,6 +104,12 @@ export class Libvirt {
     return withVolumePaths(this, reply.string().trimEnd());
   }
 
+  /** Returns the VM's definition in the form that `define` takes back. */
+  async definitionAsItIs(uuid: string): Promise<string> {
+    const flags = xdr.int(XML_FLAG.secure | XML_FLAG.inactive);
+    return (await this.#rpc.call("DOMAIN_GET_XML_DESC", domainArgument(uuid), flags)).string();
+  }
+
   /** Returns libvirt's numbers: see domain-state.ts. */
   async state(uuid: string): Promise<{ state: number; reason: number }> {
     const reply = await this.#rpc.call("DOMAIN_GET_STATE", domainArgument(uuid), NO_FLAGS);

@@ -12,7 +12,7 @@ import type { ManagedDisk, ManagedMachines, RecordedMachine } from "../managed-m
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { diskObstacles, disksOf, qcow2Of, type XmlDisk } from "./disks.ts";
 import { readDomain } from "./domain-xml.ts";
-import { fingerprintOf, mediaOf } from "./drives.ts";
+import { entryOfMedium, mediaOf } from "./drives.ts";
 import { refuseExternalSnapshot } from "./external-snapshots.ts";
 import { firmwareOf } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
@@ -185,13 +185,16 @@ function withFileOf({ path, isQcow2 }: XmlDisk, element: XmlTree): XmlTree {
   ]);
 }
 
-/** Empties the drives whose images are gone. */
+/** Empties the drives whose images are gone, and leaves out read-only disks that are gone. */
 async function withoutLostCds(xml: string): Promise<string> {
   const domain = parseXml(xml);
   const lost = [];
-  for (const { path, element } of mediaOf(domain)) {
-    const fingerprint = await fingerprintOf(readableCd(textAt(domain, "uuid"), path));
-    if (fingerprint === undefined) lost.push({ element, by: "" });
+  for (const medium of mediaOf(domain)) {
+    if (await entryOfMedium(medium, readableCd(textAt(domain, "uuid"), medium.path))) continue;
+    const disk = elementsAt(domain, "devices", "disk").find(({ children }) =>
+      children.includes(medium.element),
+    )!;
+    lost.push({ element: medium.isDisk ? disk : medium.element, by: "" });
   }
   return replaced(xml, lost);
 }

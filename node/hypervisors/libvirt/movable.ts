@@ -16,7 +16,7 @@ import type { LibvirtConfig } from "./config.ts";
 import type { XmlDisk } from "./disks.ts";
 import { askStatus } from "./domain-state.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
-import { ejection, fingerprintOf } from "./drives.ts";
+import { entryOfMedium, removal } from "./drives.ts";
 import { refuseExternalSnapshot } from "./external-snapshots.ts";
 import { listedChains, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
@@ -99,10 +99,11 @@ export function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk)
 export async function fingerprintsOf(machines: readonly LibvirtDomain[]): Promise<LibvirtConfig["media"]> {
   const found: Record<string, string> = {};
   for (const { name, uuid, media } of machines) {
-    for (const { drive, path } of media) {
-      const fingerprint = found[path] ?? (await fingerprintOf(readableCd(uuid, path)));
+    for (const medium of media) {
+      const { path } = medium;
+      const fingerprint = found[path] ?? (await entryOfMedium(medium, readableCd(uuid, path)));
       if (fingerprint === undefined)
-        throw immovable(`${path} in its drive is gone, or is not the image of a CD`, ejection(name, drive));
+        throw immovable(`${path} in its drive is gone, or is not the image of a CD`, removal(name, medium));
       found[path] = fingerprint;
     }
   }

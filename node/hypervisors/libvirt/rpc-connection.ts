@@ -2,6 +2,7 @@
 
 import { EventEmitter, once } from "node:events";
 import { connect, type Socket } from "node:net";
+import { Writable } from "node:stream";
 import { messageOf } from "../../../protocol/errors.ts";
 import { LibvirtError } from "./libvirt-error.ts";
 import {
@@ -29,6 +30,8 @@ const OPEN_ENDED: readonly Procedure[] = [
   "DOMAIN_MONITOR_COMMAND",
   "DOMAIN_AGENT_COMMAND",
 ];
+/** Every version of libvirt takes messages of a stream up to this size. */
+const STREAM_PIECE_BYTES = 262_120;
 const RESTART = "`systemctl restart libvirtd` (or virtqemud) restarts it, and its guests run on";
 
 type Call = PromiseWithResolvers<xdr.XdrReader> & { procedure: Procedure; waitedMs: number };
@@ -87,6 +90,28 @@ export class RpcConnection extends EventEmitter<Events> {
       encodeMessage({ procedure, type: MESSAGE_TYPE.call, serial, status: STATUS.ok }, values),
     );
     return reply.promise;
+  }
+
+  /**
+   * Calls a procedure that takes a stream of bytes, and returns that stream. libvirt drops the bytes of a stream that
+   * has failed, so the caller must ask for the outcome.
+   */
+  async callWithStream(procedure: Procedure, ...values: readonly Buffer[]): Promise<Writable> {
+    const reply = this.call(procedure, ...values);
+    const header = { procedure, type: MESSAGE_TYPE.stream, serial: this.#serial, status: STATUS.continue };
+    await reply;
+    const write = (data: Buffer, _encoding: unknown, done: (error?: Error | null) => void): void => {
+      if (data.length === 0) done();
+      for (let offset = 0; offset < data.length; offset += STREAM_PIECE_BYTES) {
+        const end = offset + STREAM_PIECE_BYTES;
+        this.#socket.write(
+          encodeMessage(header, [data.subarray(offset, end)]),
+          end < data.length ? undefined : done,
+        );
+      }
+    };
+    // Ignore the error: each write reports it.
+    return new Writable({ write }).on("error", () => undefined);
   }
 
   /** An idle connection does not keep this process from ending. */

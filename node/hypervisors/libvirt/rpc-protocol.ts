@@ -15,8 +15,8 @@ export const HEADER_BYTES = 28;
 /** libvirt's own limit. */
 export const MESSAGE_BYTES_MAX = (32 << 20) + 4;
 
-export const MESSAGE_TYPE = { call: 0, reply: 1, event: 2 } as const;
-export const STATUS = { ok: 0, error: 1 } as const;
+export const MESSAGE_TYPE = { call: 0, reply: 1, event: 2, stream: 3 } as const;
+export const STATUS = { ok: 0, error: 1, continue: 2 } as const;
 
 /** The program and the number of each procedure. Events are procedures that libvirt sends. */
 const PROCEDURES = {
@@ -54,6 +54,8 @@ const PROCEDURES = {
   DOMAIN_SNAPSHOT_CURRENT: [REMOTE, 191],
   DOMAIN_CREATE_WITH_FLAGS: [REMOTE, 196],
   DOMAIN_GET_STATE: [REMOTE, 212],
+  DOMAIN_MIGRATE_PREPARE_TUNNEL3: [REMOTE, 215],
+  DOMAIN_MIGRATE_FINISH3: [REMOTE, 217],
   DOMAIN_SET_SCHEDULER_PARAMETERS_FLAGS: [REMOTE, 219],
   DOMAIN_UNDEFINE_FLAGS: [REMOTE, 231],
   DOMAIN_RESTORE_FLAGS: [REMOTE, 233],

@@ -11,7 +11,7 @@ import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./c
 import type { XmlDisk } from "./disks.ts";
 import { SNAPSHOT } from "./domain-rules.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
-import { fingerprintOf } from "./drives.ts";
+import { entryOfMedium } from "./drives.ts";
 import { forOtherHosts } from "./host-parts.ts";
 import { lacksCd, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
@@ -93,8 +93,9 @@ async function whyImmovable(xml: string, present: readonly XmlDisk[]): Promise<s
   try {
     for (const { uuid, disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
       if (!disks.every(isVbd)) return "the domain had other disks then";
-      for (const { path } of media)
-        if ((await fingerprintOf(readableCd(uuid, path))) === undefined) return `its CD ${path} is gone`;
+      for (const medium of media)
+        if ((await entryOfMedium(medium, readableCd(uuid, medium.path))) === undefined)
+          return `its ${medium.isDisk ? "disk" : "CD"} ${medium.path} is gone`;
     }
     return undefined;
   } catch (error) {

@@ -21,10 +21,13 @@ export type TrialMachine = {
   bridge?: string | undefined;
 };
 
-const KEPT = "memory currentMemory vcpu vcpus iothreads iothreadids os features cpu clock on_reboot pm".split(
+const KEPT =
+  "memory currentMemory maxMemory vcpu vcpus iothreads iothreadids os features cpu clock on_reboot pm".split(
+    " ",
+  );
+const KEPT_DEVICES = "emulator controller input video rng watchdog memballoon panic hub memory iommu".split(
   " ",
 );
-const KEPT_DEVICES = "emulator controller input video rng watchdog memballoon panic hub".split(" ");
 
 /** Returns why no second guest can boot from this XML; undefined if one can. */
 export function trialObstacle(xml: string, bridge: string | undefined): string | undefined {
@@ -73,6 +76,8 @@ export function trialXml(
   const trial = treeOf("domain", { type: domain.attributes.type ?? "" }, [
     treeOf("name", {}, name),
     treeOf("uuid", {}, uuid),
+    // libvirt makes up a new generation ID, because the guest boots from an earlier state.
+    ...partsOf(domain, "genid").map(() => treeOf("genid")),
     ...partsOf(domain, ...KEPT),
     treeOf("devices", {}, devices),
   ]);

@@ -18,7 +18,10 @@ export function hyper(value: number): Buffer {
 /** Throws on a NUL character: libvirt would ignore the rest of the text. */
 export function string(text: string): Buffer {
   if (text.includes("\0")) throw new RangeError("a text for libvirt contains a NUL character");
-  const bytes = Buffer.from(text);
+  return opaque(Buffer.from(text));
+}
+
+export function opaque(bytes: Buffer): Buffer {
   return Buffer.concat([int(bytes.length), bytes, Buffer.alloc(paddingOf(bytes.length))]);
 }
 

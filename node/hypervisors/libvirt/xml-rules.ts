@@ -108,6 +108,8 @@ function entryOf<Entry>(table: Readonly<Record<string, Entry>> | undefined, name
 export const WORD = /^[\w.:+-]*$/;
 /** A name that a user has chosen, such as that of a network. It is no path. */
 export const NAME = /^[^/\p{Cc}]*$/u;
+/** A set of processors or NUMA nodes, such as `0-3,^2`. */
+export const CPU_SET = /^[\d,^ -]*$/;
 export const ANY_TEXT = /^/;
 export const HOSTS_ELEMENT: Rule = { isHosts: true };
 

@@ -34,6 +34,7 @@ import { type LaunchMode, qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuHostOptions, withProcessor } from "./config.ts";
 import { qemuCpuCap } from "./cpu-cap.ts";
 import { goOnWithSpace, statusOf } from "./full-disk.ts";
+import { withPresentGuid } from "./generation-id.ts";
 import { GuestEvents } from "./guest-events.ts";
 import { incomingQemu, receiveStream } from "./incoming-memory.ts";
 import { asGuestsSee, launchDomain } from "./launch.ts";
@@ -154,7 +155,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
 
   async survey(spec: DomainSpec): Promise<string> {
     // A VM that Sojourn started needs no check: every host builds it from the same arguments.
-    if ((await this.#folder(spec.id).process()) !== undefined) return spec.config;
+    if ((await this.#folder(spec.id).process()) !== undefined)
+      return withPresentGuid(spec.config, () => this.#client(spec.id));
     // If the VM was adopted already, this process is connected to its QEMU. Do not connect again then, because a QMP
     // socket serves only one client at a time.
     const isTaken = (await this.#folder(spec.id).domain()) !== undefined;
@@ -164,7 +166,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       const client = lease?.client ?? (await this.#client(spec.id));
       if (!isTaken) await checkAdoptable(client, spec);
       const parts = { runDir: this.#runDir, host: this.#host, qmp: this.#qmp };
-      const { config, isCompared } = await surveyMachine(client, spec, parts);
+      const settings = await withPresentGuid(spec.config, async () => client);
+      const { config, isCompared } = await surveyMachine(client, { ...spec, config: settings }, parts);
       if (!isCompared) {
         this.#log?.warn("the next host's machine was not compared: some arguments cannot be tried", {
           domain: spec.id,

@@ -12,6 +12,14 @@ describe("apt sources for the packages of the test guest", () => {
     );
   });
 
+  it("Debian's unstable release has only its main source", () => {
+    const stanzas = "URIs: a\nSuites: bookworm bookworm-updates\n\nURIs: b\nSuites: bookworm-security";
+    expect(ofRelease(stanzas, suite, "sid")).toBe("URIs: a\nSuites: sid\n");
+    expect(ofRelease("deb a bookworm main\ndeb a bookworm-backports main\n", suite, "sid")).toBe(
+      "deb a sid main\n",
+    );
+  });
+
   it("apt's security sources get no backports", () => {
     const text = "Types: deb\nURIs: http://mirror.test/security\nSuites: bookworm-security\nComponents: main";
     expect(withBackports(text, { suite, isDeb822: true })).toBe(text);

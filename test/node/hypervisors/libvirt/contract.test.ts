@@ -118,85 +118,86 @@ function adapter(side: string, listen: NbdVbds["listen"], client: Libvirt): Hear
   return Object.assign(hypervisor, { side });
 }
 
-describe.skipIf(LACK !== undefined)(
-  `with a real libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`,
-  () => {
-    beforeAll(async () => {
-      folder = mkdtempSync(join(tmpdir(), "sojourn-contract-"));
-      libvirt = await LibvirtHosts.start(SIDES);
-      for (const side of SIDES) {
-        symlinkSync(libvirt.path(side, "/"), rootOf(side));
-        symlinkSync("/", libvirt.path(side, rootOf(side)));
-        writeFileSync(libvirt.path(side, HOOK_PATH), hookText(join(folder, side), ""), { mode: 0o755 });
-        writeFileSync(libvirt.path(side, DISK), Buffer.alloc(DISK_BYTES));
-        chmodSync(libvirt.path(side, DISK), 0o666);
-        libvirt.reload(side);
-      }
-      writeFileSync(join(folder, "guest.xml"), XML);
-      await libvirt.virsh("source", "define", join(folder, "guest.xml"));
-      xml = await libvirt.virsh("source", "dumpxml", "guest");
-    });
+// A VM with a generation ID is received in another way.
+describe.skipIf(LACK !== undefined).each([
+  ["a pipe", XML],
+  ["a tunnel", XML.replace("<vcpu>", "<genid/><vcpu>")],
+])(`with a real libvirt and %s${LACK ? ` (this machine lacks ${LACK})` : ""}`, (_way, machine) => {
+  beforeAll(async () => {
+    folder = mkdtempSync(join(tmpdir(), "sojourn-contract-"));
+    libvirt = await LibvirtHosts.start(SIDES);
+    for (const side of SIDES) {
+      symlinkSync(libvirt.path(side, "/"), rootOf(side));
+      symlinkSync("/", libvirt.path(side, rootOf(side)));
+      writeFileSync(libvirt.path(side, HOOK_PATH), hookText(join(folder, side), ""), { mode: 0o755 });
+      writeFileSync(libvirt.path(side, DISK), Buffer.alloc(DISK_BYTES));
+      chmodSync(libvirt.path(side, DISK), 0o666);
+      libvirt.reload(side);
+    }
+    writeFileSync(join(folder, "guest.xml"), machine);
+    await libvirt.virsh("source", "define", join(folder, "guest.xml"));
+    xml = await libvirt.virsh("source", "dumpxml", "guest");
+  });
 
-    afterAll(async () => {
-      await libvirt?.stop();
-      for (const path of [folder, ...SIDES.map(rootOf)]) rmSync(path, { recursive: true, force: true });
-    });
+  afterAll(async () => {
+    await libvirt?.stop();
+    for (const path of [folder, ...SIDES.map(rootOf)]) rmSync(path, { recursive: true, force: true });
+  });
 
-    describeHypervisor("libvirt", async () => {
-      const vbds = await serveVbds([DISK_BYTES]);
-      await vbds.stores[0]!.write(0, await bootSector());
-      const opened: { hypervisor: Heard; client: MortalLibvirt }[] = [];
-      // A daemon's sockets end with it. Here one server outlives all adapters.
-      const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);
-      const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
-      return {
-        spec: {
-          id: "6f9619ff-8b86-4d01-b42d-00c04fc964ff",
-          name: "guest",
-          memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-          config: JSON.stringify({ uuid: UUID, xml, definition: xml }),
-          vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
-        },
-        open: (side) => {
-          for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.client.die();
-          const client = new MortalLibvirt(libvirt.socketFolder(side));
-          opened.push({ client, hypervisor: adapter(side, listen, client) });
-          return opened.at(-1)!.hypervisor;
-        },
-        works: () => vbds.stores[0]!.further(20),
-        requests: () => vbds.stores[0]!.requests,
-        faults: async (hypervisor) => {
-          await heard(hypervisor).prints(".", 2);
-          return heard(hypervisor).said.includes("E") ? ["sectors or pages were not as written"] : [];
-        },
-        kill: async (hypervisor) => {
-          const { side } = heard(hypervisor);
-          process.kill(
-            Number(readFileSync(libvirt.path(side, "/run/libvirt/qemu/guest.pid"), "utf8")),
-            "SIGKILL",
-          );
-          await until(
-            "libvirt notices",
-            async () => (await libvirt.virsh(side, "domstate", "guest")) === "shut off" || undefined,
-          );
-        },
-        incidents: {
-          "it reboots": (hypervisor) => heard(hypervisor).prints("B", 1, "R"),
-          "virsh suspends and resumes it": (hypervisor) =>
-            libvirt.virsh(heard(hypervisor).side, "suspend guest; resume guest; domstate guest"),
-        },
-        close: async () => {
-          for (const { hypervisor, client } of opened) {
-            hypervisor.reader?.kill();
-            client.close();
-          }
-          for (const side of SIDES) {
-            await libvirt.virsh(side, "destroy guest; undefine guest").catch(() => undefined);
-            rmSync(join(folder, side), { recursive: true, force: true });
-          }
-          await vbds.close();
-        },
-      };
-    });
-  },
-);
+  describeHypervisor("libvirt", async () => {
+    const vbds = await serveVbds([DISK_BYTES]);
+    await vbds.stores[0]!.write(0, await bootSector());
+    const opened: { hypervisor: Heard; client: MortalLibvirt }[] = [];
+    // A daemon's sockets end with it. Here one server outlives all adapters.
+    const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);
+    const heard = (hypervisor: Hypervisor): Heard => hypervisor as Heard;
+    return {
+      spec: {
+        id: "6f9619ff-8b86-4d01-b42d-00c04fc964ff",
+        name: "guest",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+        config: JSON.stringify({ uuid: UUID, xml, definition: xml }),
+        vbds: [{ ...vbds.vbds[0]!, name: "vda", path: DISK }],
+      },
+      open: (side) => {
+        for (const earlier of opened) if (earlier.hypervisor.side === side) earlier.client.die();
+        const client = new MortalLibvirt(libvirt.socketFolder(side));
+        opened.push({ client, hypervisor: adapter(side, listen, client) });
+        return opened.at(-1)!.hypervisor;
+      },
+      works: () => vbds.stores[0]!.further(20),
+      requests: () => vbds.stores[0]!.requests,
+      faults: async (hypervisor) => {
+        await heard(hypervisor).prints(".", 2);
+        return heard(hypervisor).said.includes("E") ? ["sectors or pages were not as written"] : [];
+      },
+      kill: async (hypervisor) => {
+        const { side } = heard(hypervisor);
+        process.kill(
+          Number(readFileSync(libvirt.path(side, "/run/libvirt/qemu/guest.pid"), "utf8")),
+          "SIGKILL",
+        );
+        await until(
+          "libvirt notices",
+          async () => (await libvirt.virsh(side, "domstate", "guest")) === "shut off" || undefined,
+        );
+      },
+      incidents: {
+        "it reboots": (hypervisor) => heard(hypervisor).prints("B", 1, "R"),
+        "virsh suspends and resumes it": (hypervisor) =>
+          libvirt.virsh(heard(hypervisor).side, "suspend guest; resume guest; domstate guest"),
+      },
+      close: async () => {
+        for (const { hypervisor, client } of opened) {
+          hypervisor.reader?.kill();
+          client.close();
+        }
+        for (const side of SIDES) {
+          await libvirt.virsh(side, "destroy guest; undefine guest").catch(() => undefined);
+          rmSync(join(folder, side), { recursive: true, force: true });
+        }
+        await vbds.close();
+      },
+    };
+  });
+});

@@ -143,9 +143,9 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
     await expect(tryHere(there, config)).rejects.toThrow("domain web shop on this host has its UUID");
   });
 
-  it("is warned of a new <genid> and of another processor, and refused where the host's own does not fit", async () => {
+  it("is warned of another processor, and refused where the host's own does not fit", async () => {
     const differences = async () => differencesHere(there, await survey(), await needsOf(here, uuid));
-    expect(await differences()).toEqual([{ text: expect.stringContaining("<genid>"), isFatal: false }]);
+    expect(await differences()).toEqual([]);
     there.put("answers/hypervisor-cpu-compare", "incompatible");
     expect((await differences())[0]).toEqual({ text: expect.stringContaining("CPU model"), isFatal: false });
     here.change("dumpxml--migratable", (text) =>

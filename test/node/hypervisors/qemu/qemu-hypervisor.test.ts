@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
+import { traitsOf } from "../../../../node/hypervisors/kinds.ts";
 import { qemuArguments } from "../../../../node/hypervisors/qemu/command-line.ts";
 import {
   parseQemuConfig,
@@ -125,6 +126,20 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
     function start(config: Record<string, unknown>): Promise<void> {
       return hypervisor.start(specOf(config));
     }
+
+    it("a generation ID that QEMU has made up travels with the VM, and changes when it goes back in time", async () => {
+      const host = { ...hostOptions(vbds), extraArguments: true };
+      hypervisor = new QemuHypervisor({ runDir: join(vbds.dir, "a"), host, qmp: new QmpConnections() });
+      const spec = specOf({ arguments: ["-device", "vmgenid,guid=auto"] });
+      await hypervisor.start(spec);
+      const config = await hypervisor.survey(spec);
+      expect(config).toMatch(/"vmgenid,guid=[\da-f-]{36}"/);
+      await hypervisor.destroy(ID);
+      const renewed = traitsOf("qemu").withNewGenerationId(config);
+      expect(renewed).not.toBe(config);
+      await hypervisor.start({ ...spec, config: renewed });
+      expect(await hypervisor.survey(spec)).toBe(renewed);
+    });
 
     /** Starts a QEMU in the way that another program would, with a guest that works. */
     async function startTheirs(): Promise<{ controlPath: string; process: ChildProcess }> {

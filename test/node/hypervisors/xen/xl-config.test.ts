@@ -30,6 +30,13 @@ describe("when the xl configuration of a domain is written", () => {
     return xlConfig({ ...SPEC, ...spec }, config, { xl: "xl", kernelFolder: folder, configFolder: folder });
   }
 
+  it("xl makes a generation ID for a guest that boots, and leaves that of an arriving guest alone", () => {
+    const settings = { type: "hvm", options: { ms_vm_genid: "generate" } };
+    expect(configOf(settings)).toContain('ms_vm_genid = "generate"');
+    const host = { xl: "xl", kernelFolder: folder, configFolder: folder };
+    expect(xlConfig(SPEC, parseXenConfig(JSON.stringify(settings)), host, {})).not.toContain("ms_vm_genid");
+  });
+
   it("each disk in an xl configuration names the domain and its vbd, and nothing of the host", () => {
     expect(configOf({})).toContain(
       'disk = [ "format=raw, vdev=xvda, access=rw, backendtype=phy, script=block-sojourn, ' +

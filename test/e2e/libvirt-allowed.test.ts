@@ -1,0 +1,153 @@
+/**
+ * Tries the allow-list and the generation ID with two real libvirts, on machines that have many settings each. Each test
+ * continues from the state in which the previous one ended. `DEBIAN=sid` takes the libvirt of another release.
+ */
+
+import { randomUUID } from "node:crypto";
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { afterAll, beforeAll, describe, expect, it } from "vitest";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { commandLine } from "../../testnet/executable.ts";
+import type { Release } from "../../testnet/libvirt/host-root.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+
+const RELEASE = (process.env.DEBIAN ?? "12") as Release;
+const LACK = libvirtLacks(RELEASE);
+const MACHINES = join(import.meta.dirname, "../node/hypervisors/libvirt/machines");
+const BACKUP = "/var/tmp/backup";
+
+describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lacks ${LACK})` : ""}`, () => {
+  let libvirt: LibvirtHosts;
+  let cluster: Cluster;
+  let alpha: ClusterHost;
+  let beta: ClusterHost;
+  const generationIds: string[] = [];
+
+  const sojourn = (host: ClusterHost, ...args: string[]): Promise<string> =>
+    libvirt.run(host.name, ...commandLine([...args, "--address", host.socketPath]));
+  const virsh = ({ name }: ClusterHost, ...words: string[]): Promise<string> => libvirt.virsh(name, ...words);
+  const generationId = (host: ClusterHost, name = "running"): Promise<string> =>
+    virsh(host, "qemu-monitor-command", name, "--hmp", "info vm-generation-id");
+
+  async function expectNewGenerationId(host: ClusterHost, name?: string): Promise<void> {
+    const id = await generationId(host, name);
+    expect(id).toMatch(/^[\da-f-]{36}$/);
+    expect(generationIds).not.toContain(id);
+    generationIds.push(id);
+  }
+
+  /** Defines a machine on alpha. Each of its disks is filled with its own path. */
+  async function define(name: string): Promise<void> {
+    const xml = readFileSync(join(MACHINES, `${name}.xml`), "utf8");
+    for (const [path] of xml.matchAll(/\/var\/lib\/libvirt\/images\/[^']+/g))
+      writeFileSync(libvirt.path("alpha", path), Buffer.alloc(4 << 20, path));
+    writeFileSync(libvirt.path("alpha", "/var/tmp/vm.xml"), xml);
+    await virsh(alpha, "define", "/var/tmp/vm.xml");
+  }
+
+  /** Leaves out the files, which each host chooses. Sorts the lines, because libvirt reorders controllers. */
+  async function definitionOn(host: ClusterHost, name: string): Promise<string> {
+    const xml = await virsh(host, "dumpxml", name, "--inactive", "--security-info");
+    return xml
+      .replaceAll(/\/var\/lib\/libvirt\/[^'<]+|\s*<nvram.*/g, "")
+      .split("\n")
+      .sort()
+      .join("\n");
+  }
+
+  async function expectToMove(name: string): Promise<void> {
+    const definition = await definitionOn(alpha, name);
+    await sojourn(alpha, "create", "--from-libvirt", name);
+    await sojourn(alpha, "migrate", name, "beta");
+    await expect.poll(() => virsh(beta, "list", "--all", "--persistent", "--name")).toContain(name);
+    expect(await definitionOn(beta, name)).toBe(definition);
+  }
+
+  async function readOnlyDisk(host: ClusterHost, name: string): Promise<string> {
+    const [, path = ""] = /vdb +(\S+)/.exec(await virsh(host, "domblklist", name)) ?? [];
+    return readFileSync(libvirt.path(host.name, path), "latin1").slice(0, 100);
+  }
+
+  beforeAll(async () => {
+    libvirt = await LibvirtHosts.start(["alpha", "beta"], RELEASE);
+    const config = { migration: { networksAllowed: ["bridge:lo", "user"] } };
+    cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name), config });
+    [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+    for (const { name, dataDir } of cluster.hosts) {
+      await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
+      libvirt.reload(name);
+    }
+  });
+
+  afterAll(async () => {
+    await cluster?.stop();
+    await libvirt?.stop();
+  });
+
+  it("a machine that is off arrives with all its settings", async () => {
+    await define("defined");
+    await expectToMove("defined");
+  });
+
+  it.runIf(RELEASE === "sid")(
+    "a machine with a <varstore> and other new settings arrives with them",
+    async () => {
+      // Debian has no template for these variables yet.
+      for (const { name } of cluster.hosts)
+        writeFileSync(libvirt.path(name, "/usr/share/ovmf/vars.json"), '{"version":2,"variables":[]}');
+      await define("newest");
+      await virsh(alpha, "start", "newest");
+      await expectToMove("newest");
+      expect(await virsh(beta, "dumpxml", "newest")).toMatch(/<varstore .*sojourn-.*device='virtio-vga'/s);
+      await virsh(beta, "destroy", "newest");
+      await sojourn(beta, "migrate", "newest", "alpha");
+      for (const command of ["start", "destroy"]) await virsh(alpha, command, "newest");
+    },
+  );
+
+  it("a running machine arrives with all its settings, its read-only disk and its generation ID", async () => {
+    await define("running");
+    await virsh(alpha, "start", "running");
+    await expectNewGenerationId(alpha);
+    await expectToMove("running");
+    expect(await virsh(beta, "domstate", "running")).toBe("running");
+    expect(await generationId(beta)).toBe(generationIds[0]);
+    expect(await readOnlyDisk(beta, "running")).toContain("read-only.img");
+  });
+
+  it("a restore gives the guest a new generation ID, and so does its undo", async () => {
+    await sojourn(beta, "backup", "running", "--to", BACKUP);
+    const said = await sojourn(beta, "restore", "running", "--from", BACKUP, "--yes", "--force");
+    await virsh(beta, "start", "running");
+    await expectNewGenerationId(beta);
+    const [, undo = ""] = /`sojourn (restore [^`]+)`/.exec(said) ?? [];
+    await sojourn(beta, ...undo.split(" "), "--yes", "--force");
+    await sojourn(beta, "start", "running");
+    await expectNewGenerationId(beta);
+  });
+
+  it("a VM that is restored under a new name has its own generation ID, and the read-only disk", async () => {
+    expect(await libvirt.run("beta", "grep", "-rlF", "read-only.img/var", BACKUP)).not.toBe("");
+    await sojourn(beta, "restore", "running", "--as", "clone", "--from", BACKUP);
+    await virsh(beta, "start", "clone");
+    await expectNewGenerationId(beta, "clone");
+    expect(await readOnlyDisk(beta, "clone")).toContain("read-only.img");
+    await virsh(beta, "destroy", "clone");
+  });
+
+  it("a test boot and an adoption give the guest a new generation ID", async () => {
+    await sojourn(beta, "protect", "running", "--on", "alpha", "--every", "1h");
+    await expect.poll(async () => (await beta.call("points", { domain: "running" }))[0]?.point).toBeDefined();
+    const [id, started] = [randomUUID(), Promise.withResolvers<unknown>()];
+    const trial = alpha.call("try", { id, domain: "running" }, { onEvent: started.resolve });
+    await Promise.race([started.promise, trial]);
+    await expectNewGenerationId(alpha, await virsh(alpha, "list", "--name"));
+    await Promise.all([alpha.call("end-try", { id }), trial]);
+
+    await beta.kill9();
+    await virsh(beta, "destroy", "running");
+    await sojourn(alpha, "recover", "running", "--adopt", "--reason", "beta is lost");
+    await expectNewGenerationId(alpha);
+  });
+});
