@@ -83,7 +83,7 @@ class Follower {
     const { patienceMs = PATIENCE_MS } = this.#desk;
     const tried = new Set<string>();
     const isWanted = ({ host, words }: Step): boolean =>
-      (words[0] !== "sojourn" || verbs.includes(words[1]!)) && !tried.has(lineOf({ host, words }));
+      (words[0] !== "sojourn" || verbs.includes(words[1]!)) && !tried.has(effectOf({ host, words }));
     let [sinceMs, waitMs] = [performance.now(), POLL_MS.first];
     while (!(await isReached())) {
       this.#screen = [];
@@ -97,7 +97,7 @@ class Follower {
         waitMs = Math.min(2 * waitMs, POLL_MS.max);
         continue;
       }
-      const worked = lineOf(await this.carryOut(remedy));
+      const worked = effectOf(await this.carryOut(remedy));
       if (tried.has(worked)) throw this.#deadEnd(`${name} ${lack}, and the remedies lead in a circle`);
       tried.add(worked);
       [sinceMs, waitMs] = [performance.now(), POLL_MS.first];
@@ -176,6 +176,11 @@ class Follower {
   #deadEnd(what: string): Fault {
     return new Fault("dead-end", `${what}:\n${this.#screen.join("\n").replace(/^/gm, "  | ")}`);
   }
+}
+
+/** Several hosts may print one remedy for the VM. Only a purge is about the host on which it is typed. */
+function effectOf(step: Step): string {
+  return step.words.includes("--purge") ? lineOf(step) : step.words.join(" ");
 }
 
 /** Whether the remedy takes the place of the refused command. Otherwise it only removes an obstacle. */
