@@ -1,15 +1,25 @@
 /** Finds the late replicas of this host's VMs, for `status` and the metrics. */
 
-import type { DomainRow, Want } from "../../contract/api.ts";
+import { toType } from "../../../protocol/command-text.ts";
+import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import { lostAmong } from "../failover/lost-hosts.ts";
 import { roughly } from "../words.ts";
 
-/** Reports replicas that lag behind their schedule. That is urgent if points fail, and the VM has failover. */
-export function lateCopies({ domains }: { domains: readonly DomainRow[] }): Want[] {
+type Facts = { domains: readonly DomainRow[]; members: readonly MemberRow[] };
+
+/**
+ * Reports replicas that lag behind their schedule. That is urgent if points fail, and the VM has failover. If all of a
+ * VM's replicas are on lost hosts, as after a failover or an adoption, they are reported before a point is due.
+ */
+export function lateCopies({ domains, members }: Facts): Want[] {
+  const lost = lostAmong(members);
   return domains.flatMap(({ name, state, hostName, restart, migration, protection = [] }) =>
     protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
+      const isCutOff = protection.every(({ host }) => lost.has(host));
       // Do not report a slow first copy, or the slow last recovery point of a VM that is off, unless sending has
       // failed.
-      if (late === undefined || (!isFailing && (point === undefined || state !== "running"))) return [];
+      const isExcused = late === undefined || (!isFailing && (point === undefined || state !== "running"));
+      if (isExcused && !isCutOff) return [];
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
       // A migration only pauses the points.
       const isUrgent = isFailing === true && restart !== undefined && migration === undefined;
@@ -21,9 +31,14 @@ export function lateCopies({ domains }: { domains: readonly DomainRow[] }): Want
           isUrgent,
           domain: name,
           host: hostName,
-          says: `The replica of ${name} on ${copyHost} ${age}${risk}: ${late}`,
+          says: `The replica of ${name} on ${copyHost} ${age}${risk}: ${isExcused ? `${copyHost} is down or no longer a member` : late}`,
+          ...(isCutOff && { remedy: protectAdvice({ name, hostName }) }),
         },
       ];
     }),
   );
+}
+
+export function protectAdvice({ name, hostName }: Pick<DomainRow, "name" | "hostName">): string {
+  return `${toType`sojourn protect ${name} --on HOST`} on ${hostName} replicates ${name} to another host`;
 }

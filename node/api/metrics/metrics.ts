@@ -77,7 +77,7 @@ export class Metrics {
       ...relayFamilies(this.#deps.reach.usage),
       ...networkFamilies(this.#deps),
       ...domainFamilies(domains),
-      await this.#lateReplicas(domains),
+      await this.#lateReplicas(domains, members),
       ...(await takeoverFamilies(this.#deps, { domains, tried: this.#tried, failovers: this.#failovers })),
       ...this.#migrations.families(running),
       gauge(
@@ -88,9 +88,12 @@ export class Metrics {
     ];
   }
 
-  async #lateReplicas(domains: readonly MeasuredDomain[]): Promise<MetricFamily> {
+  async #lateReplicas(
+    domains: readonly MeasuredDomain[],
+    members: readonly MemberRow[],
+  ): Promise<MetricFamily> {
     const { wants } = await this.#health.forStatus();
-    const late = [...lateCopies({ domains }), ...wants.filter(({ code }) => code === "COPY_LATE")];
+    const late = [...lateCopies({ domains, members }), ...wants.filter(({ code }) => code === "COPY_LATE")];
     const urgent = late.filter(({ isUrgent }) => isUrgent).length;
     return gauge(
       "replicas_late",

@@ -1,8 +1,9 @@
-/** Finds the VMs that the loss of their own host would take with it. A replica on a lost host does not count. */
+/** Finds the VMs that the loss of their own host would take with it. A copy on a revoked host does not count. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
 import { lostAmong, NAMED_MAX } from "../failover/lost-hosts.ts";
+import { protectAdvice } from "../health/late-replicas.ts";
 import { named } from "../words.ts";
 
 type Facts = {
@@ -15,9 +16,6 @@ export function missingReplicas({ members, domains, isPutAway }: Facts): Want[] 
   const lost = lostAmong(members);
   const former = formerNames(members);
   const watched = domains.filter(({ host, state }) => state !== "gone" && !lost.has(host));
-  const cutOff = watched.filter(
-    ({ protection = [] }) => protection.length > 0 && protection.every(({ host }) => lost.has(host)),
-  );
   const alone = watched.filter(
     ({ id, replicas, protection = [], restart }) =>
       restart?.takesOver === undefined &&
@@ -25,7 +23,7 @@ export function missingReplicas({ members, domains, isPutAway }: Facts): Want[] 
       protection.length === 0 &&
       !isPutAway(id),
   );
-  return [...replicatedToLostHosts(cutOff), ...withoutCopy(alone)];
+  return withoutCopy(alone);
 }
 
 /** Returns the names of revoked and departed hosts, unless a member has the same name. */
@@ -33,22 +31,6 @@ function formerNames(members: readonly MemberRow[]): ReadonlySet<string> {
   const isFormer = ({ state }: MemberRow): boolean => state === "revoked" || state === "left";
   const byName = [...Map.groupBy(members, ({ hostName }) => hostName)];
   return new Set(byName.flatMap(([name, hosts]) => (hosts.every(isFormer) ? [name] : [])));
-}
-
-/** After a failover or an adoption, the lost host takes the place of the replica. So this is the usual state then. */
-function replicatedToLostHosts(domains: readonly DomainRow[]): Want[] {
-  const [first] = domains;
-  if (first === undefined) return [];
-  const hosts = new Set(domains.flatMap(({ protection = [] }) => protection.map(({ hostName }) => hostName)));
-  const names = `${named(domains.map(({ name }) => name))} ${domains.length === 1 ? "is" : "are"}`;
-  return [
-    {
-      code: "COPY_LATE",
-      ...about(domains),
-      says: `${names} not replicated now: the replication goes only to ${named([...hosts])}, which ${hosts.size === 1 ? "is" : "are"} down or revoked`,
-      remedy: protectAdvice(first),
-    },
-  ];
 }
 
 function withoutCopy(domains: readonly DomainRow[]): Want[] {
@@ -59,21 +41,11 @@ function withoutCopy(domains: readonly DomainRow[]): Want[] {
   return [
     {
       code: "COPY_MISSING",
-      ...about(domains),
+      isUrgent: false,
+      ...(isOnly && { domain: first.name }),
+      domains: domains.slice(0, NAMED_MAX).map(({ name }) => name),
       says: `${named(domains.map(({ name }) => name))} ${isOnly ? "has" : "have"} no copy on a second host`,
       remedy: `${protectAdvice(first)}; if one copy is enough, ${putAway}`,
     },
   ];
-}
-
-function protectAdvice({ name, hostName }: DomainRow): string {
-  return `${toType`sojourn protect ${name} --on HOST`} on ${hostName} replicates ${name} to another host`;
-}
-
-function about(domains: readonly DomainRow[]): Omit<Want, "code" | "says"> {
-  return {
-    isUrgent: false,
-    ...(domains.length === 1 && { domain: domains[0]!.name }),
-    domains: domains.slice(0, NAMED_MAX).map(({ name }) => name),
-  };
 }
