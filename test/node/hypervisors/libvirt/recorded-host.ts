@@ -230,7 +230,9 @@ export class RecordedHost {
       DOMAIN_GET_XML_DESC: (values) => {
         const [uuid, flags] = [uuidIn(values), values.int()];
         const option = flags & 2 ? "--inactive" : flags & 8 ? "--migratable" : "";
-        return [xdr.string(this.#ask(`dumpxml ${uuid} ${option}`, `dumpxml${option}`))];
+        // Unless a test gives the present machine, that is the same as the definition.
+        const xml = this.#ask(`dumpxml ${uuid} ${option}`, `dumpxml${option}`);
+        return [xdr.string(xml || this.answer("dumpxml--inactive"))];
       },
       DOMAIN_GET_STATE: () => STATES[this.#ask("domstate") || "running (booted)"]!.map(xdr.int),
       DOMAIN_IS_PERSISTENT: () => this.#says("dominfo", /^Persistent:\s+yes/m),
