@@ -40,7 +40,10 @@ export async function surveySnapshots(
 ): Promise<Pick<LibvirtConfig, "snapshots">> {
   const [checkpoint] = await libvirt.checkpoints(uuid);
   if (checkpoint !== undefined) {
-    const remedy = `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; the next backup is then a full one`;
+    // The plain command fails while the VM is off, and after a crash or a `blockcopy` has lost the checkpoint's bitmap.
+    const remedy =
+      `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; if libvirt refuses that, ` +
+      `${toType`virsh checkpoint-delete ${name} ${checkpoint} --metadata`} does; the next backup is then a full one`;
     throw immovable("its checkpoints for incremental backups do not move", remedy);
   }
   const found = await readSnapshots(libvirt, { uuid, disks });

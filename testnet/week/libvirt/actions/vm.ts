@@ -122,13 +122,12 @@ async function migrateByRemedies(operator: Operator, typed: Step): Promise<Outpu
     const output = await operator.type(typed);
     if (output.code === 0 || operator.model.job !== undefined) return output;
     const remedies = remediesIn(output.text, { host: typed.host, name: NAME, programs: ["virsh"] });
-    const removal = remedies.find((remedy) => REMOVALS.includes(verbOf(remedy)));
-    const refusal = `"${lineOf(typed)}" exits with ${output.code}: ${output.text}`;
-    operator.expect(removal !== undefined, "refused", refusal);
-    if (removal === undefined) return output;
-    const { code, text } = await operator.type(removal);
-    operator.expect(code === 0, "remedy-fails", `${refusal}and that remedy says: ${text}`);
-    if (code !== 0) return output;
+    let isRemoved = false;
+    for (const remedy of remedies)
+      if (REMOVALS.includes(verbOf(remedy))) isRemoved ||= (await operator.type(remedy)).code === 0;
+    operator.expect(isRemoved, "refused", `"${lineOf(typed)}" exits with ${output.code}: ${output.text}`);
+    if (!isRemoved) return output;
+    operator.model.checkpoint = undefined;
   }
 }
 
