@@ -8,6 +8,7 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { diskLayersOf } from "../../../protocol/layers.ts";
 import { RESTORE_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
@@ -131,8 +132,10 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         source = await openPoint(deps, request, later);
         compresses = request.compress === true;
         const state = await source.describe();
-        // The VM's host keeps its own settings, and they may be too long for a frame.
-        return jsonOf({ ...state, settings: { ...state.settings, config: "" }, compresses });
+        // The VM's host keeps its own settings, and they may be too long for a frame. It only compares backing files.
+        const layers = state.vbds.flatMap(({ name }) => diskLayersOf(state.settings, name).slice(0, 1));
+        const config = JSON.stringify({ layers });
+        return jsonOf({ ...state, settings: { ...state.settings, config }, compresses });
       };
       try {
         for await (const frame of framesOf(channel)) {
@@ -179,8 +182,8 @@ type RemotePoint = Wanted & {
 };
 
 /**
- * Opens a point on another host. Its description has no settings. Rejects with NETWORK_NO_PROTOCOL for an older
- * version.
+ * Opens a point on another host. Its settings have only the backing file of each disk, and are empty if that host has
+ * version 0.4.0. Rejects with NETWORK_NO_PROTOCOL for an older version.
  */
 export async function openRemotePoint(
   deps: BulkDeps,
