@@ -1,6 +1,7 @@
 /** Compares the VM, its copies and the hosts' reports with the model. */
 
 import { rmSync } from "node:fs";
+import { isDeepStrictEqual } from "node:util";
 import { type Contents, differenceOf, isSame } from "../contents.ts";
 import { eventually, Fault } from "../fault.ts";
 import type { State } from "../history.ts";
@@ -17,7 +18,9 @@ export const POINT_WITHIN_MS = 45_000;
 export async function checkVm(operator: Operator): Promise<void> {
   const { model, guest } = operator;
   if (!model.hasOwner) return;
-  model.disks = await listDisks(operator);
+  const disks = await listDisks(operator);
+  if (!isDeepStrictEqual(disks, model.disks)) model.disksSinceMs = Date.now();
+  model.disks = disks;
   await guest.flush();
   await checkFiles(operator, "the VM", model.disks);
   const next = await listDisks(operator, { isInactive: true });

@@ -29,6 +29,8 @@ export class Model {
   down: string | undefined;
   /** As libvirt has listed them after the last step. Only `history` says what they must contain. */
   disks: readonly Disk[] = [];
+  /** When that list last changed. */
+  disksSinceMs = 0;
   /** The hosts that get recovery points. */
   replicas: Set<string> = new Set();
   /** The time of each host's recovery point that was last compared with the history. */

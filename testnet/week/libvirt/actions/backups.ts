@@ -109,12 +109,20 @@ const restore: Action = {
       [NEWEST]: point?.name,
     };
     const sinceMs = Date.now();
-    // The next point may replace the one that was named.
     const mustWork = hasOwner && point === undefined && model.job === undefined;
     const output = await operator.type(
       { host, words: given.words.map((word) => values[word] ?? word) },
       { mustWork },
     );
+    if (output.code !== 0 && point !== undefined && model.job === undefined) {
+      const isReplaced = (await operator.pointOn(keeper!))?.at !== point.at;
+      const hasOtherDisks = Date.parse(point.at) < model.disksSinceMs;
+      operator.expect(
+        isReplaced || hasOtherDisks,
+        "refused",
+        `point ${point.name} is not restored: ${output.text}`,
+      );
+    }
     if (output.code !== 0) return output;
 
     const [what, contents] = ["the restored VM", await goneBack(operator, host)];
