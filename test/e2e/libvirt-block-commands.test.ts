@@ -11,7 +11,7 @@ const DISKS: readonly Disk[] = [
   { name: "vda", format: "raw", driver: "copy_on_read='on' iothread='1'" },
   { name: "vdb", format: "qcow2", driver: "copy_on_read='on' iothread='1'", hasBase: true },
 ];
-const REFUSED = /sojourn-lock|Need a root block node|Job ID '.*' already in use/;
+const REFUSED = /sojourn-lock|Need a root block node|Job ID '.*' already in use|Device '.*' is in use/;
 const POLL = { interval: 200 };
 
 let stage: Stage;
@@ -77,6 +77,8 @@ async function expectWorking(vm: Vm): Promise<void> {
 async function inPoint(vm: Vm): Promise<Stall> {
   const stall = await stallAt(vm.host, "source-point-sending");
   await vm.host.call("protect", { domain: vm.name, host: "beta", everyMs: 3_600_000 });
+  // A later point of this VM would wait at the fault point of the next test.
+  onTestFinished(async () => void (await vm.sojourn("protect", vm.name, "--off", "all")));
   await stall.reached();
   return stall;
 }

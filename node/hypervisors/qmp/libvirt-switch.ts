@@ -18,6 +18,7 @@ import {
   allDisksOf,
   type BlockGraph,
   backingNodeOf,
+  changedDisk,
   type FormatOptions,
   isInactive,
   type LibvirtDisk,
@@ -86,6 +87,12 @@ export async function connectVbds(
   const disks = allDisksOf(graph);
   for (const disk of disks) refuseOtherFilters(graph, disk);
   await lockDisks(qmp, disks, { nodes: graph.nodes, folder: dirname(socketPath) });
+  // A command that has waited for the VM's start may have come just before the lock, and given a device another node.
+  const devices = await qmp.execute("query-block");
+  const used = (list: BlockGraph["devices"], { device }: LibvirtDisk): string | undefined =>
+    list.find(({ qdev }) => qdev === device || qdev?.startsWith(`${device}/`))?.inserted?.["node-name"];
+  const changed = disks.find((disk) => used(devices, disk) !== used(graph.devices, disk));
+  if (changed !== undefined) throw changedDisk(vbds[changed.index]!);
   await Promise.all(
     disks.map(async (disk) => {
       const child = childNode(vbdNode(disk.index));

@@ -5,6 +5,7 @@ import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } fro
 import { libvirtHolding } from "../../../../../node/data/attachment/qmp/libvirt-holder.ts";
 import { type Holding, QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
 import { unlockDisks } from "../../../../../node/hypervisors/qmp/libvirt-locks.ts";
+import { connectVbds } from "../../../../../node/hypervisors/qmp/libvirt-switch.ts";
 import type { QmpClient } from "../../../../../node/hypervisors/qmp/qmp-client.ts";
 import { nativeOptions } from "../../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { blockCountOf } from "../../../../../protocol/units.ts";
@@ -125,6 +126,35 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     await expect(attachment.points.begin()).rejects.toMatchObject({ code: "VBD_BUSY" });
     expect(JSON.stringify(await nodesAndJobs())).not.toMatch(/sojourn|vbd\d/);
   });
+
+  test.each(["a point", "its start"])(
+    "keeps an external snapshot from just before the lock for %s",
+    async (what) => {
+      const client = await qmp();
+      const execute = client.execute.bind(client);
+      const overlay = {
+        "snapshot-node-name": "libvirt-3-format",
+        "snapshot-file": `${stage.qemus.path}/overlay`,
+      };
+      const spy = vi.spyOn(client, "execute").mockImplementation(async (...request) => {
+        if (request[0] !== "blockdev-add") return execute(...request);
+        spy.mockRestore();
+        // Sojourn never sends this command, so it has no type.
+        await execute("blockdev-snapshot-sync" as "blockdev-del", {
+          "node-name": "libvirt-1-storage",
+          ...overlay,
+        });
+        return execute(...request);
+      });
+      const { vbds, nbdSocketPath: socketPath } = stage.options();
+      const moved =
+        what === "a point"
+          ? attachment.points.begin()
+          : connectVbds(client, vbds, { socketPath, formats: new Map() });
+      await expect(moved).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
+      expect((await devices())[0]?.node).toBe("libvirt-3-format");
+    },
+  );
 
   test("loses a job that began while version 0.4.0 had left it on the exports, without locks", async () => {
     await attachment.beginWindow();
