@@ -1,4 +1,4 @@
-/** The step `follow remedies`: the operator types only what Sojourn prints. */
+/** The step `follow remedies`: the operator types only printed `sojourn` commands. Saving a VM must need no `virsh`. */
 
 import { followRemedies, isReading } from "../follower.ts";
 import type { Step } from "../steps.ts";
@@ -16,7 +16,6 @@ export async function findWayOut(operator: Operator, follow: (step: Step) => Pro
     name: NAME,
     hosts: model.up,
     backupFolder: NIGHTLY,
-    programs: ["virsh"],
     type: (step) => (isReading(step) ? operator.type(step) : follow(step)),
     runsOn: () => site.hostsWithGuest()[0],
     async isReplicated() {

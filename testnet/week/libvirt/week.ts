@@ -117,11 +117,11 @@ async function tryAgain(operator: Operator, { words }: Step): Promise<Output | u
   }
 }
 
-/** Types a printed command. Sojourn's own go through their actions, which check them and update the model. */
+/** Types a printed command. Its action, if it has one, checks it and updates the model. */
 async function follow(operator: Operator, remedy: Step, within: Done): Promise<Output> {
   const entry: Done = { step: remedy, typed: remedy, code: 0, isRemedy: true };
   within.followed = [...(within.followed ?? []), entry];
-  const hasAction = remedy.words[0] === "sojourn" && isPossible(operator.model, remedy);
+  const hasAction = isPossible(operator.model, remedy);
   const output = (hasAction ? await take(operator, remedy) : undefined) ?? (await operator.type(remedy));
   entry.code = output.code;
   return output;
