@@ -1,6 +1,6 @@
 /**
  * Receives the live memory stream of a libvirt VM. libvirt can restore a VM from a file, and here the file is a pipe:
- * see restore-pipe.ts. A VM with a generation ID needs migration-tunnel.ts instead.
+ * see restore-pipe.ts. Where that does not work, migration-tunnel.ts takes its place.
  */
 
 import type { Writable } from "node:stream";
@@ -10,9 +10,8 @@ import { badStream } from "../errors.ts";
 import type { StreamTaker } from "../framed-memory.ts";
 import { listenToDomain } from "./domain-events.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
-import { hasGenid } from "./generation-id.ts";
 import type { Libvirt } from "./libvirt.ts";
-import { openTunnel } from "./migration-tunnel.ts";
+import { needsTunnel, openTunnel } from "./migration-tunnel.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
 
 /** A restore whose stream has ended is destroyed if it has not ended by itself after this time. */
@@ -127,7 +126,8 @@ export class LibvirtTaker implements StreamTaker {
 
 async function begin(deps: ReceivingDeps): Promise<Attempt> {
   const { libvirt, uuid, xml, began } = deps;
-  const { pipe, restored } = await (hasGenid(xml) ? openTunnel(libvirt, uuid, xml) : beginRestore(deps));
+  const isTunnelled = needsTunnel(xml, await libvirt.version());
+  const { pipe, restored } = await (isTunnelled ? openTunnel(libvirt, uuid, xml) : beginRestore(deps));
   const failure = restored.then(
     () => new Promise<Error>(() => undefined),
     (error: Error) => error,

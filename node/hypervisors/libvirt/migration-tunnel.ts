@@ -1,13 +1,13 @@
 /**
- * Gives libvirt a memory stream as another libvirt does in `virsh migrate --tunnelled`. A VM with a `<genid>` arrives
- * this way, because libvirt changes that ID in each restore. The stream passes through libvirt's daemon, so all other
- * VMs take the shorter way of restore-pipe.ts.
+ * Gives libvirt a memory stream as another libvirt does in `virsh migrate --tunnelled`. The stream passes
+ * through libvirt's daemon, so VMs take the shorter way of restore-pipe.ts where that works.
  */
 
 import { randomUUID } from "node:crypto";
 import type { Writable } from "node:stream";
 import { listenToDomain } from "./domain-events.ts";
-import type { Libvirt } from "./libvirt.ts";
+import { hasGenid } from "./generation-id.ts";
+import type { Libvirt, Version } from "./libvirt.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
 import * as xdr from "./xdr.ts";
 import { parseXml, textAt, treeOf, writeXml } from "./xml.ts";
@@ -26,6 +26,14 @@ export type Tunnel = {
 };
 
 type Machine = { uuid: string; name: string };
+
+/**
+ * A restore changes a VM's `<genid>`. And libvirt 12.8 reads the pipe through a helper program, which holds the header
+ * back until more follows, so the restore never begins. 11.3 is the newest version that is known to read it directly.
+ */
+export function needsTunnel(xml: string, { major, minor }: Version): boolean {
+  return hasGenid(xml) || major > 11 || (major === 11 && minor > 3);
+}
 
 /** libvirt ends a half-received guest by itself if this process dies. */
 export async function openTunnel(libvirt: Libvirt, uuid: string, xml: string): Promise<Tunnel> {
