@@ -58,7 +58,10 @@ async function untried(parts: ApiDeps, domains: readonly DomainRow[], tried: Tri
 function waitingNames(parts: ApiDeps): Set<string> {
   const names = new Set<string>();
   for (const id of parts.guards.domains) {
-    const { name = id, memoryBytes = 0 } = parts.placements.view(id)?.claim ?? {};
+    const claim = parts.placements.view(id)?.claim;
+    // A lost VM that was restored or given up waits for nothing.
+    if (claim === undefined) continue;
+    const { name, memoryBytes } = claim;
     const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown" });
     if (restart?.state === "waits") names.add(name);
   }
