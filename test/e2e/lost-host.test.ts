@@ -163,3 +163,26 @@ test("a host whose journal is older than its VM restores that VM, also under the
   for (const host of [beta, gamma]) await untilNamed(host, "docs", [domain!]);
   await gamma.call("start", { domain: "docs" });
 }, 90_000);
+
+test("a host that was down learns of the backups, and two restores of one backup do not both run", async () => {
+  await beta.stop();
+  const { domain, point } = await backUp(gamma, "docs");
+  await createDomain(gamma, "mail", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  await backUp(gamma, "mail");
+  await gamma.stop();
+  await beta.start();
+  const second = await sojournJson<Restored>(beta, ...restoring("mail"));
+  await gamma.start();
+  await until(
+    "beta knows both",
+    async () => (await beta.call("list", {})).filter(({ name }) => name === "mail")[1],
+  );
+  await expect(beta.call("start", { domain: second.domain! })).rejects.toMatchObject({
+    code: "DOMAIN_REPLACED",
+  });
+  await until("beta has the record without being asked for it", async () =>
+    (await beta.call("backup-records", {})).find(
+      (record) => record.domain === domain && record.last?.point === point,
+    ),
+  );
+}, 90_000);

@@ -86,7 +86,7 @@ export function statusOf(facts: StatusFacts): Status {
   const counts = {
     hosts: listed.length,
     hostsAlive: listed.filter(({ state }) => state === "alive" || state === "suspect").length,
-    domains: domains.length,
+    domains: domains.filter(({ state }) => state !== "gone").length,
     domainsRunning: domains.filter(({ state, host }) => state === "running" && !lost.has(host)).length,
     migrations: migrations.filter(({ state }) => state === "running").length,
   };

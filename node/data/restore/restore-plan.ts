@@ -138,10 +138,12 @@ async function planNew(
   const { self, metadata, domains, clock } = deps;
   const original = isPoint ? await metadata.domains.get(state.domain) : undefined;
   const { hypervisor, memoryBytes, config: saved } = original ?? state.settings;
-  domains.hypervisor(hypervisor);
+  const resting = domains.hypervisor(hypervisor).manager?.resting;
+  // The original may have been released, and still be a VM of this host's libvirt.
+  const isBesideOriginal = isClone || (await resting?.namesakeOf(saved)) !== undefined;
   const { config, notes } = restoredSettings(
     { hypervisor, config: saved },
-    { name, present: undefined, isClone, isSuccessor },
+    { name, present: undefined, isClone: isBesideOriginal, isSuccessor },
   );
   const record: DomainRecord = {
     id: isSuccessor ? successorId(state.domain, randomUUID()) : randomUUID(),
@@ -155,7 +157,7 @@ async function planNew(
     state: "stopped",
     createdAt: clock.wallMs(),
   };
-  const other = await domains.hypervisor(hypervisor).manager?.resting.namesakeOf(config);
+  const other = await resting?.namesakeOf(config);
   if (other !== undefined)
     refuse(
       name,

@@ -84,14 +84,14 @@ it("the metrics have the memory that a host lacks, the untried copies, and other
     await metadata.domains.put(domainRecord({ id, name: id, owner: "alpha", hypervisor }), { sync: false });
   const guard = { voters: ["alpha", "beta", "gamma"], patience: 1 };
   const claim = { guard, owner: "gamma", copies: ["beta"], wish: "on" };
-  const silentMs: Record<string, number | undefined> = { lost: 120_000, heard: undefined };
+  const silentMs: Record<string, number | undefined> = { lost: 120_000, restored: 120_000, heard: undefined };
   const deps = {
     self: "alpha",
     hostName: "alpha",
     metadata,
     membership: { statusOf: () => "dead" },
     peers: { views: () => [], nameOf: (host: string) => host },
-    placements: { view: (id: string) => ({ claim: { name: `${id}-shop` } }) },
+    placements: { view: (id: string) => (id === "restored" ? undefined : { claim: { name: `${id}-shop` } }) },
     guards: {
       domains: Object.keys(silentMs),
       look: (id: string) => ({ role: "watcher", claim, silentMs: silentMs[id], freeInMs: 0 }),

@@ -284,6 +284,11 @@ describe("when a user asks for the status", () => {
     expect(statusOf({ ...fine, members: [burnt], domains: alone, isPutAway: () => true }).wants).toEqual([]);
   });
 
+  test("the replica of a VM that was removed or replaced does not count as a VM", () => {
+    const domains = [domainRow, { ...domainRow, id: "old", state: "gone" as const }];
+    expect(statusOf({ ...fine, domains }).counts.domains).toBe(1);
+  });
+
   test("a host that this daemon has never heard counts as silent after a minute", () => {
     const unheard: MemberRow = { ...beta, state: "unknown", stateSeconds: 59 };
     const domains = [{ ...domainRow, host: beta.host }];
