@@ -87,11 +87,14 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
   const { metadata, paths } = deps;
   const { id, vbds } = record;
   const left: string[] = [];
-  for (const { name, path } of await metadata.vbds.list(id)) {
-    if (vbds.some((vbd) => vbd.name === name)) continue;
-    if (isOwnFile(deps, { domain: id, name, path }))
+  const copies = await metadata.vbds.list(id);
+  const present = copies.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
+  for (const { name, path } of copies.filter((copy) => !present.includes(copy))) {
+    // If the user has deleted the file, a present disk may have got its path since.
+    const isUnused = present.every((disk) => disk.path !== path);
+    if (isUnused && isOwnFile(deps, { domain: id, name, path }))
       await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
-    else if (existsSync(path)) left.push(path);
+    else if (isUnused && existsSync(path)) left.push(path);
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });
   }

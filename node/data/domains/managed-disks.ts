@@ -60,6 +60,9 @@ export class ManagedDisks {
    */
   async follow(known: DomainRecord, { isHurried = false } = {}): Promise<DomainRecord> {
     if (this.#deps.isMoving(known.id)) return known;
+    const hypervisor = hypervisorOf(this.#deps, known.hypervisor);
+    // The callers have their own words for a manager that does not answer.
+    if (hypervisor.manager === undefined || (await hypervisor.status(known.id)).isSilent) return known;
     const { other, former } = await this.#difference(known);
     if (isHurried && other.some(({ path, isQcow2 }) => isQcow2 && headerOf(path)?.backing !== undefined))
       return known;

@@ -10,7 +10,9 @@ import { dirname, join } from "node:path";
 import { afterAll, expect, test } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { besideKept, forgetNotes, restoreKept } from "../../../../node/data/domains/kept-copies.ts";
+import { removeLeftOver } from "../../../../node/data/domains/left-over.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { recordOf } from "../layers/layer-host.ts";
 
 const dataDir = mkdtempSync(join(tmpdir(), "sj-kept-"));
 const paths = hostPaths(dataDir);
@@ -55,4 +57,26 @@ test("a host that only the aborted migration named does not count as one that ha
   }
   await forgetNotes(metadata, { domain: "d", self: "self", sinceMs: 7 });
   expect((await metadata.replicas.list("d")).map(({ host }) => host).sort()).toEqual(["B", "self"]);
+});
+
+test("purge deletes the next file of an interrupted change, unless a disk has its path by now", async () => {
+  const metadata = new MemoryMetadata();
+  const vbds = ["root", "root~next", "data~next"].map((name) => {
+    return {
+      domain: "e",
+      name,
+      path: paths.vbdFile("e", name.slice(0, 4)),
+      sizeBytes: 4096,
+      exportToken: "t",
+    };
+  });
+  mkdirSync(paths.domainFolder("e"), { recursive: true });
+  for (const { path } of vbds) writeFileSync(path, "data");
+  await metadata.journal.commit({
+    domain: recordOf({ id: "e", name: "web", hypervisor: "qemu", config: "" }),
+    vbds,
+  });
+  await removeLeftOver({ metadata, paths, hypervisors: new Map(), self: "beta" }, "e");
+  expect(await metadata.vbds.list("e")).toEqual([vbds[0]]);
+  expect(vbds.map(({ path }) => existsSync(path))).toEqual([true, true, false]);
 });
