@@ -324,6 +324,23 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
+    it.each([0, 1])(
+      "is saved with a checkpoint in file %i of its chain, and moves when that is deleted",
+      async (depth) => {
+        await create(`checkpoint-${depth}`, "qcow2");
+        if (depth > 0) await snapshot("lower");
+        await virsh(`checkpoint-create-as ${vm} monday`);
+        await write();
+        await snapshot("upper");
+        await point();
+        expect(await expectBackup(alpha)).toContain("checkpoint-delete");
+        await alpha.call("unprotect", { domain: vm });
+        await virsh(`checkpoint-delete ${vm} monday`);
+        expect(await expectBackup(alpha)).toBe("");
+        expect(await move()).toBeLessThan(DISK_BYTES / 4);
+      },
+    );
+
     it("keeps its older points, and can be adopted while the first point with other disks arrives", async () => {
       await create("adopted");
       await point({ keep: 5 });

@@ -115,9 +115,11 @@ export class ManagedDisks {
     const vbds = machines === undefined ? [] : await this.#host.vbds.vbdsOf(record);
     const disks = await machines?.disksOf(this.#host.vbds.spec(record, vbds));
     if (disks === undefined) return { other: [], former: [] };
+    const fits = (disk: ManagedDisk, vbd: VbdRecord): boolean =>
+      isRecordOf(disk, vbd, record) && !this.#host.layers.hasRewrittenBitmaps(record, vbd);
     return {
-      other: disks.filter((disk) => !vbds.some((vbd) => isRecordOf(disk, vbd, record))),
-      former: vbds.filter((vbd) => !disks.some((disk) => isRecordOf(disk, vbd, record))),
+      other: disks.filter((disk) => !vbds.some((vbd) => fits(disk, vbd))),
+      former: vbds.filter((vbd) => !disks.some((disk) => fits(disk, vbd))),
     };
   }
 

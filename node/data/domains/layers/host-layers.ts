@@ -123,6 +123,7 @@ export class HostLayers {
         throw new NodeError("FILE_UNUSABLE", { path: source.path, reason: "it has just changed", remedy });
       }
       const before = await this.#overlays.takeOver(image, lowers[0]!);
+      await this.#overlays.noteBitmaps(image, lowers);
       if (before !== undefined)
         note(
           `${image.path} now names its backing file ${before} as ${chain[0]!.path}; \`release\` undoes that`,
@@ -152,6 +153,14 @@ export class HostLayers {
   }
 
   // The next methods check layers before they are used.
+
+  /**
+   * True if a file below the disk had persistent bitmaps, and was written to since. `virsh checkpoint-delete` does that to
+   * the file below an external snapshot, and changes nothing that the guest reads. The disk then needs new layers.
+   */
+  hasRewrittenBitmaps(domain: LayeredDomain, { name, path }: DiskFile): boolean {
+    return diskLayersOf(domain, name).length > 0 && this.#overlays.hasRewrittenBitmaps(path);
+  }
 
   /**
    * Returns the settings of a VM of this host without the layers of disks that no longer have a backing file, as after

@@ -22,6 +22,8 @@ const Notes = z.object({
    * no longer name. The value tells whether the layer is a base image.
    */
   claims: z.record(z.string(), z.record(z.string(), z.boolean())),
+  /** By the path of a user's image: the identities of those files below it that have bitmaps, by their paths. */
+  bitmapped: z.record(z.string(), z.record(z.string(), z.string())).optional(),
   /** The layers that released VMs use. They are never deleted. */
   released: z.array(z.string()),
 });

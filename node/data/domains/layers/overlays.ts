@@ -14,13 +14,13 @@ import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { type DiskLayer, layerName } from "../../../../protocol/layers.ts";
 import { layerIn, withLayerIn } from "../../../../storage/blocks/qcow2-backing.ts";
-import { readHead } from "../../../../storage/blocks/qcow2-layout.ts";
+import { readHead, readLayout } from "../../../../storage/blocks/qcow2-layout.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import { type ProgramFailed, qemuImg } from "../../../system/run.ts";
 import { refuseOpenElsewhere } from "../vbd-users.ts";
-import { type LayerSource, syncPath } from "./layer-file.ts";
+import { identityOf, type LayerSource, syncPath } from "./layer-file.ts";
 import type { LayerNotes } from "./layer-notes.ts";
 import type { LayerStore } from "./layer-store.ts";
 
@@ -79,10 +79,40 @@ export class Overlays {
     const { name } = backingOf(image.path)!;
     // Note the old name first, so that no crash loses it.
     await this.#notes.change(({ headers }) => {
-      headers[image.path] = { name, format: top.layer.format, layer };
+      const before = headers[image.path];
+      // A layer that replaces another one stands for the same file of the user's.
+      headers[image.path] = {
+        name: before?.layer === name ? before.name : name,
+        format: top.layer.format,
+        layer,
+      };
     });
     await this.#name(image, { name: layer, format: top.layer.format });
     return name;
+  }
+
+  /** Notes the files below the image that have persistent bitmaps, for `hasRewrittenBitmaps`. */
+  async noteBitmaps({ path }: Image, lowers: readonly Lower[]): Promise<void> {
+    const files = lowers.flatMap(({ layer, source }) =>
+      layer.format === "qcow2" && readLayout(source.path)?.isWrittenAtOpen ? source.path : [],
+    );
+    await this.#notes.change((notes) => {
+      delete notes.bitmapped?.[path];
+      if (files.length === 0) return;
+      notes.bitmapped = {
+        ...notes.bitmapped,
+        [path]: Object.fromEntries(files.map((file) => [file, identityOf(file)!])),
+      };
+    });
+  }
+
+  /** See `HostLayers.hasRewrittenBitmaps`. A file that was replaced or deleted does not count. */
+  hasRewrittenBitmaps(image: string): boolean {
+    const inodeOf = (identity: string | undefined): string | undefined => identity?.split(" ")[0];
+    return Object.entries(this.#notes.now.bitmapped?.[image] ?? {}).some(([file, before]) => {
+      const now = identityOf(file);
+      return now !== before && inodeOf(now) === inodeOf(before);
+    });
   }
 
   /**
@@ -104,7 +134,10 @@ export class Overlays {
         line = `${path} still needs ${join(dirname(path), before.layer)} in place of ${before.name}: ${reason}`;
       }
     }
-    await this.#notes.change(({ headers }) => delete headers[path]);
+    await this.#notes.change(({ headers, bitmapped }) => {
+      delete headers[path];
+      delete bitmapped?.[path];
+    });
     return line;
   }
 
