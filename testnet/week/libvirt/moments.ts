@@ -135,6 +135,16 @@ const migration: Moment = {
     return async () => {
       await release();
       if ((await typed).code === 0) model.movedTo(to);
+      // A failed `migrate` returns before the destination has cleaned up. Until then, that host refuses a `protect`.
+      for (const host of model.up)
+        await eventually(async () => {
+          const { migration } = await operator.show(host);
+          operator.expect(
+            migration === undefined,
+            "hangs",
+            `on ${host}, the migration stays ${migration?.phase}`,
+          );
+        });
     };
   },
 };
