@@ -32,8 +32,8 @@ import { withTypedNames } from "./typed-names.ts";
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const own = { ...domainHandlers(deps), ...migrationHandlers(deps) };
   const travelling = travellingHandlers(deps, own);
-  const tried = new TriedCopies(deps);
   const health = new ClusterHealth(deps);
+  const tried = new TriedCopies(deps, () => health.refresh());
   const status = statusHandlers(deps, { tried, health });
   const withReplicas = toldReplicaHandlers(deps, health, { ...own, ...replicationHandlers(deps) });
   return withTypedNames(deps, {

@@ -54,6 +54,12 @@ export class ClusterHealth {
     this.#now = now;
   }
 
+  /** Makes the next caller ask again. Call this when a command of this host has changed another host's answer. */
+  refresh(): void {
+    for (const [host, { answer }] of this.#questions)
+      this.#questions.set(host, { atMs: 0, news: -1, answer });
+  }
+
   forStatus(): Promise<ToldHealth> {
     return this.#told(this.#witnesses(), WAIT_MS.status);
   }

@@ -43,9 +43,12 @@ export async function triedHere({ metadata, self, hostName }: ApiDeps): Promise<
 
 export class TriedCopies {
   readonly #deps: ApiDeps;
+  readonly #onForget: (() => void) | undefined;
   #far: { atMs: number; rows: Promise<TriedCopy[]> } | undefined;
 
-  constructor(deps: ApiDeps) {
+  /** `onForget` clears other caches of the same answers. */
+  constructor(deps: ApiDeps, onForget?: () => void) {
+    this.#onForget = onForget;
     this.#deps = deps;
   }
 
@@ -61,6 +64,7 @@ export class TriedCopies {
   /** Clears the cached answers of the other hosts. Call this when one of them may have changed. */
   forget(): void {
     this.#far = undefined;
+    this.#onForget?.();
   }
 
   async #ask(): Promise<TriedCopy[]> {
