@@ -1,0 +1,64 @@
+/** Types the commands of the README and of the libvirt guide, in their order, on hosts with a real libvirt. */
+
+import { readFileSync } from "node:fs";
+import { writeFile } from "node:fs/promises";
+import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { Cluster } from "../../testnet/cluster.ts";
+import { commandLine } from "../../testnet/executable.ts";
+import { IMAGES } from "../../testnet/libvirt/install.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+
+const LACK = libvirtLacks();
+const NAMES = ["alpha", "beta"];
+const WEB = `<domain type='qemu'><name>web</name><memory unit='MiB'>64</memory><os><type>hvm</type></os>
+<features><acpi/></features><devices>
+<disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='${IMAGES}/web.raw'/>
+<target dev='vda' bus='virtio'/></disk></devices></domain>`;
+
+describe.skipIf(LACK !== undefined)(`the manual${LACK ? ` (this machine lacks ${LACK})` : ""}`, () => {
+  let libvirt: LibvirtHosts;
+  let cluster: Cluster;
+
+  beforeAll(async () => {
+    libvirt = await LibvirtHosts.start(NAMES);
+    cluster = await Cluster.start({ names: NAMES, place: (name) => libvirt.place(name) });
+    await libvirt.run("alpha", "qemu-img", "create", `${IMAGES}/web.raw`, "8M");
+    await writeFile(libvirt.path("alpha", "/var/tmp/web.xml"), WEB);
+    await libvirt.virsh("alpha", "define /var/tmp/web.xml; start web");
+  });
+  afterAll(async () => {
+    await cluster?.stop();
+    await libvirt?.stop();
+  });
+
+  /** Types the page's first block that registers a VM. A line runs on alpha, unless its comment names other hosts. */
+  async function typeBlockOf(page: string): Promise<void> {
+    const text = readFileSync(new URL(`../../${page}`, import.meta.url), "utf8");
+    const block = [...text.matchAll(/```sh\n(.*?)\n```/gs)].find(([all]) =>
+      all.includes("--from-libvirt"),
+    )![1]!;
+    for (const line of block.split("\n")) {
+      const [command = "", comment = ""] = line.split("# ");
+      const [program, ...words] = command.trim().split(" ");
+      expect(program).toBe("sojourn");
+      // The test has no terminal in which to agree, and its guest has no system that could shut down.
+      if (words[0] === "restore") words.push("--yes", "--force");
+      const hosts = comment.includes("on each host") ? NAMES : [/^on (\w+):/.exec(comment)?.[1] ?? "alpha"];
+      for (const name of hosts) {
+        await libvirt.run(name, "env", `SOJOURN_DATA=${cluster.host(name).dataDir}`, ...commandLine(words));
+        // These hosts have no systemd, through which `setup` would do this.
+        if (words[0] === "setup") libvirt.reload(name);
+      }
+    }
+  }
+
+  test("the libvirt guide's first block moves a VM there and back", async () => {
+    await typeBlockOf("docs/guides/libvirt.md");
+    expect(await libvirt.virsh("alpha", "domstate", "web")).toBe("running");
+  });
+
+  test("the README's block ends with the VM running on beta", async () => {
+    await typeBlockOf("README.md");
+    expect(await libvirt.virsh("beta", "domstate", "web")).toBe("running");
+  });
+});
