@@ -55,12 +55,15 @@ test("the control process starts programs only in the places that close its desc
   );
   expect(starters.sort()).toEqual([
     "node/control/data-process.ts",
-    "node/control/networks/host/programs.ts",
-    "node/control/switch/taps.ts",
     "node/switch/switch-folder.ts",
-    "node/system/accounts.ts",
+    "node/system/run.ts",
   ]);
   // The data process closes them itself.
   for (const path of starters.slice(1))
     expect(files.get(path)!.text, path).toMatch(/withStandardStreamsOnly\(/);
+  const runners = [...loaded].filter((path) =>
+    /^import [^;]*\b(runProgram|qemuImg)\b[^;]*\/run\.ts"/m.test(files.get(path)!.text),
+  );
+  expect(runners.length).toBeGreaterThan(1);
+  for (const path of runners) expect(files.get(path)!.text, path).toContain("closesDescriptors: true");
 });

@@ -160,7 +160,9 @@ test("the plan names a replica's newer point if the disk's file is lost", async 
   expect(await lossesOf(older)).toBe("");
   rmSync(await rootPath());
   expect(await lossesOf(older)).toContain(`point 3.${number} on beta may be the only newer copy of root`);
-  expect(await lossesOf({ ...older, atMs })).toMatch(/^the present contents of root cannot be kept[^\n]*$/);
+  expect(await lossesOf({ ...older, atMs })).toMatch(
+    /^.* its guest uses a deleted file.*\nthe present contents of root cannot be kept[^\n]*$/,
+  );
 });
 
 test("an undo that was interrupted between two disks is finished", async () => {
