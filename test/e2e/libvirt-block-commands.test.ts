@@ -123,6 +123,27 @@ describe.skipIf(LACK !== undefined)(
       await expectWorking(vm);
     });
 
+    test("lists a forgotten guest as shut off, which Sojourn does not believe", async () => {
+      const vm = await newVm([RAW]);
+      await vm.write();
+      await stage.libvirt.killLibvirt("alpha");
+      await vm.run("truncate", "-s", "100", `/run/libvirt/qemu/${vm.name}.xml`);
+      await stage.libvirt.startLibvirt("alpha");
+      expect(await vm.virsh(`domstate ${vm.name}`)).toBe("shut off");
+      for (const words of [
+        ["migrate", vm.name, "beta"],
+        ["start", vm.name],
+        ["backup", vm.name, "--to", newPath()],
+      ])
+        await expect.soft(vm.sojourn(...words), words[0]).rejects.toThrow("but its QEMU runs");
+      const [, pid] = /kill\s+(\d+)/.exec(await vm.sojourn("show", vm.name))!;
+      expect(pid).toBe(await vm.run("cat", `/run/libvirt/qemu/${vm.name}.pid`));
+      process.kill(Number(pid));
+      await expect.poll(() => vm.sojourn("show", vm.name), POLL).not.toContain("its QEMU");
+      await vm.sojourn("start", vm.name);
+      await vm.expectWrites();
+    });
+
     test("cannot change the disks while the daemon is dead in the middle of a point", async () => {
       const vm = await newVm([RAW, IMAGE]);
       await inPoint(vm);

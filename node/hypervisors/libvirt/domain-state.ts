@@ -3,6 +3,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainStatus } from "../hypervisor.ts";
+import { qemuProcessOf } from "./guest-process.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isNoDomain } from "./libvirt-error.ts";
 
@@ -12,24 +13,41 @@ export const STATE = { running: 1, paused: 3, shutoff: 5, crashed: 6 } as const;
 export const SHUTOFF_REASON = { crashed: 3, saved: 5 } as const;
 /** From libvirt's `virDomainCrashedReason`. */
 const PANICKED = 1;
+const FORGOTTEN = "libvirt takes the VM for shut off, but its QEMU runs";
 
 /**
- * Asks libvirt for the VM's status. Never rejects: if libvirt does not answer, the status has `isSilent`, and the guest
- * may be running.
+ * Asks libvirt for the VM's status. Never rejects: if libvirt does not answer, or has forgotten a QEMU that
+ * still exists, the status has `isSilent`, and the guest may be running.
  */
 export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainStatus> {
   try {
-    return statusOf(await libvirt.state(uuid));
+    const first = await stateOf(libvirt, uuid);
+    const pid = first.state === STATE.shutoff ? qemuProcessOf(libvirt.socketFolder, uuid)?.pid : undefined;
+    if (pid === undefined) return statusOf(first);
+    // The guest may have started between the two looks. Otherwise libvirtd could not load its state at a restart.
+    const second = await stateOf(libvirt, uuid);
+    if (second.state !== STATE.shutoff || qemuProcessOf(libvirt.socketFolder, uuid)?.pid !== pid)
+      return statusOf(second);
+    const detail = `${FORGOTTEN}; shut the guest down from within, type \`kill ${pid}\`, and start the VM again`;
+    return { state: "crashed", isSilent: true, detail };
   } catch (error) {
-    if (isNoDomain(error)) return { state: "shutoff" };
     return { state: "crashed", isSilent: true, detail: messageOf(error) };
   }
+}
+
+function stateOf(libvirt: Libvirt, uuid: string): ReturnType<Libvirt["state"]> {
+  return libvirt.state(uuid).catch((error: unknown) => {
+    if (!isNoDomain(error)) throw error;
+    return { state: STATE.shutoff, reason: 0 };
+  });
 }
 
 /** Returns the status. Throws HYPERVISOR_PROCESS_FAILED if libvirt has not answered. */
 export function answered(status: DomainStatus): DomainStatus {
   if (!status.isSilent) return status;
-  const reason = "libvirt does not answer, so the guest may be running; try again when `virsh list` works";
+  const reason = status.detail?.startsWith(FORGOTTEN)
+    ? status.detail
+    : "libvirt does not answer, so the guest may be running; try again when `virsh list` works";
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: status.detail });
 }
 

@@ -42,9 +42,11 @@ export type Version = { major: number; minor: number; micro: number };
 export type PoolRef = { name: string; uuid: string };
 
 export class Libvirt {
+  readonly socketFolder: string;
   readonly #rpc: RpcPool;
 
   constructor(socketFolder = SOCKET_FOLDER) {
+    this.socketFolder = socketFolder;
     this.#rpc = new RpcPool(socketFolder);
   }
 
