@@ -130,12 +130,9 @@ describe.skipIf(LACK !== undefined)(
       await vm.run("truncate", "-s", "100", `/run/libvirt/qemu/${vm.name}.xml`);
       await stage.libvirt.startLibvirt("alpha");
       expect(await vm.virsh(`domstate ${vm.name}`)).toBe("shut off");
-      for (const words of [
-        ["migrate", vm.name, "beta"],
-        ["start", vm.name],
-        ["backup", vm.name, "--to", newPath()],
-      ])
-        await expect.soft(vm.sojourn(...words), words[0]).rejects.toThrow("but its QEMU runs");
+      await expect(vm.sojourn("migrate", vm.name, "beta")).rejects.toThrow("sojourn start");
+      await expect(vm.sojourn("start", vm.name)).rejects.toThrow("but its QEMU runs");
+      await expect(vm.sojourn("backup", vm.name, "--to", newPath())).rejects.toThrow("but its QEMU runs");
       const [, pid] = /kill\s+(\d+)/.exec(await vm.sojourn("show", vm.name))!;
       expect(pid).toBe(await vm.run("cat", `/run/libvirt/qemu/${vm.name}.pid`));
       process.kill(Number(pid));

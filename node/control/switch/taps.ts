@@ -17,7 +17,6 @@ const TAP_FLAGS = 0x0002 | 0x1000 | 0x4000;
 const OFFLOADS = 1 | 2 | 4;
 const IFREQ_BYTES = 40;
 const IFREQ_FLAGS_OFFSET = 16;
-/** A daemon that was not started by systemd may lack the folders of `ip` and `bridge` in its PATH. */
 
 /** The part of `ip -json -details link show` that is used here. */
 type Shown = { mtu: number; linkinfo?: { info_kind?: string; info_data?: { vlan_filtering?: number } } };

@@ -283,7 +283,10 @@ export class HostDomains {
     try {
       return await this.survey(record);
     } catch (obstacle) {
-      const { manager } = this.hypervisor(record.hypervisor);
+      const hypervisor = this.hypervisor(record.hypervisor);
+      const { manager } = hypervisor;
+      // Only the manager reaches the guest, which may write to its files meanwhile.
+      if (manager !== undefined && (await hypervisor.status(record.id)).isSilent) throw obstacle;
       const spec = this.vbds.spec(record, await this.vbds.vbdsOf(record));
       const config = await manager?.machines.settingsToSave(spec).catch((error: unknown) => {
         // The survey has better words for a manager that does not answer.

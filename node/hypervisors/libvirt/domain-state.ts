@@ -45,10 +45,14 @@ function stateOf(libvirt: Libvirt, uuid: string): ReturnType<Libvirt["state"]> {
 /** Returns the status. Throws HYPERVISOR_PROCESS_FAILED if libvirt has not answered. */
 export function answered(status: DomainStatus): DomainStatus {
   if (!status.isSilent) return status;
-  const reason = status.detail?.startsWith(FORGOTTEN)
-    ? status.detail
-    : "libvirt does not answer, so the guest may be running; try again when `virsh list` works";
+  refuseForgotten(status);
+  const reason = "libvirt does not answer, so the guest may be running; try again when `virsh list` works";
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: status.detail });
+}
+
+/** Throws HYPERVISOR_PROCESS_FAILED if libvirt has forgotten the running guest. */
+export function refuseForgotten({ detail: reason }: DomainStatus): void {
+  if (reason?.startsWith(FORGOTTEN)) throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
 }
 
 /** `detail` has the words of `virsh domstate --reason`. */
