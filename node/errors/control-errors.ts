@@ -18,28 +18,31 @@ export type ApiErrorBody = {
 };
 
 export type ControlErrorDetail =
-  /** No daemon answers on the socket. */
   | { code: "CONTROL_NO_DAEMON"; socketPath: string; reason: string }
-  /** The socket belongs to another user. */
   | { code: "CONTROL_NOT_PERMITTED"; socketPath: string }
-  /** The path is not valid for a unix socket, or another file is there. */
   | { code: "CONTROL_BAD_SOCKET_PATH"; socketPath: string; reason: string }
-  /** This daemon cannot open its socket: another daemon answers there. */
   | { code: "CONTROL_SOCKET_IN_USE"; socketPath: string }
-  /** The daemon ended before it answered; it may have done what was asked. */
   | { code: "CONTROL_CONNECTION_LOST"; method: string }
-  /** The client cannot read the daemon's answer. */
   | { code: "CONTROL_BAD_RESPONSE"; reason: string }
-  /** The server cannot read the request; it closes the connection. */
   | { code: "CONTROL_BAD_REQUEST"; reason: string }
-  /** This daemon has no such method. */
   | { code: "CONTROL_UNKNOWN_METHOD"; method: string }
-  /** The method's parameters are not valid. */
   | { code: "CONTROL_BAD_PARAMS"; method: string; reason: string }
-  /** The connection has too many unanswered requests. */
   | { code: "CONTROL_TOO_MANY_REQUESTS"; requestsMax: number }
-  /** The daemon is stopping and answers no more requests. */
   | { code: "CONTROL_STOPPING"; method: string };
+
+export const CONTROL_MEANINGS: Record<ControlErrorDetail["code"], string> = {
+  CONTROL_NO_DAEMON: "No daemon answers on the socket.",
+  CONTROL_NOT_PERMITTED: "The socket belongs to another user.",
+  CONTROL_BAD_SOCKET_PATH: "The path is not valid for a unix socket, or another file is there.",
+  CONTROL_SOCKET_IN_USE: "This daemon cannot open its socket: another daemon answers there.",
+  CONTROL_CONNECTION_LOST: "The daemon ended before it answered; it may have done what was asked.",
+  CONTROL_BAD_RESPONSE: "The client cannot read the daemon's answer.",
+  CONTROL_BAD_REQUEST: "The server cannot read the request; it closes the connection.",
+  CONTROL_UNKNOWN_METHOD: "This daemon has no such method.",
+  CONTROL_BAD_PARAMS: "The method's parameters are not valid.",
+  CONTROL_TOO_MANY_REQUESTS: "The connection has too many unanswered requests.",
+  CONTROL_STOPPING: "The daemon is stopping and answers no more requests.",
+};
 
 export class ApiError extends Error {
   readonly code: string;

@@ -1,6 +1,6 @@
 /**
- * `npm run docs`: writes `commands.md`, `configuration.md` and the manual page `sojourn.1` from the definitions of
- * the commands and the schema of the configuration.
+ * `npm run docs`: writes `commands.md`, `configuration.md`, `errors.md` and the manual page `sojourn.1` from the
+ * definitions of the commands and errors, and the schema of the configuration.
  */
 
 import { writeFileSync } from "node:fs";
@@ -12,6 +12,9 @@ import { GROUPS } from "../../cli/overview.ts";
 import { NodeConfigSchema } from "../../config/config.ts";
 import { type ConfigOption, optionsOf } from "../../config/config-flags.ts";
 import { defaultDataDir } from "../../config/socket-path.ts";
+import { CONTROL_MEANINGS } from "../../errors/control-errors.ts";
+import { EXIT_CODES } from "../../errors/error-entry.ts";
+import { NODE_ERRORS } from "../../errors/errors.ts";
 import { QemuConfig } from "../../hypervisors/qemu/config.ts";
 import { XenConfig } from "../../hypervisors/xen/config.ts";
 import { GuestConfig } from "../../test-guest/config.ts";
@@ -20,11 +23,14 @@ import { wrapped } from "./wrap.ts";
 
 const HEAD = "<!-- Written by `npm run docs`. -->";
 
-export async function pages(): Promise<Record<"commands.md" | "configuration.md" | "sojourn.1", string>> {
+export async function pages(): Promise<
+  Record<"commands.md" | "configuration.md" | "errors.md" | "sojourn.1", string>
+> {
   const program = await buildProgram();
   return {
     "commands.md": commandsPage(program),
     "configuration.md": configurationPage(),
+    "errors.md": errorsPage(),
     "sojourn.1": manualPage(program),
   };
 }
@@ -126,6 +132,29 @@ function defaultOf({ path, defaultValue, reason = "" }: ConfigOption): string | 
   if (defaultValue === undefined) return undefined;
   const isOfThisMachine = path.length === 1 && ["name", "dataDir"].includes(path[0]!);
   return isOfThisMachine ? reason : `\`${JSON.stringify(defaultValue)}\` (${reason})`;
+}
+
+function errorsPage(): string {
+  const errors = Object.entries(NODE_ERRORS).map(([code, { meaning, exitCode }]) =>
+    item(code, exitCode === 1 ? meaning : `${meaning} Exit code ${exitCode}.`),
+  );
+  const itemsOf = (meanings: Readonly<Record<string, string>>): string =>
+    Object.entries(meanings)
+      .map(([code, meaning]) => item(code, meaning))
+      .join("\n");
+  return page("Error codes", [
+    wrapped(
+      "A command that fails prints a message, a code, and mostly a remedy. With `--json` they are `error.message`, " +
+        "`error.code` and `error.remedy`, on stderr. Let scripts look at the code: messages may change.",
+    ),
+    "## Exit codes",
+    itemsOf(EXIT_CODES),
+    "## Errors of commands",
+    "The exit code is 1, unless an entry names another.",
+    errors.sort().join("\n"),
+    "## Errors of the daemon's socket",
+    itemsOf(CONTROL_MEANINGS),
+  ]);
 }
 
 function page(title: string, blocks: readonly string[]): string {
