@@ -136,7 +136,7 @@ describe.skipIf(LACK !== undefined)(
       const [, pid] = /kill\s+(\d+)/.exec(await vm.sojourn("show", vm.name))!;
       expect(pid).toBe(await vm.run("cat", `/run/libvirt/qemu/${vm.name}.pid`));
       process.kill(Number(pid));
-      await expect.poll(() => vm.sojourn("show", vm.name), POLL).not.toContain("its QEMU");
+      await expect.poll(() => vm.sojourn("show", vm.name), POLL).toContain("it is shutoff here");
       await vm.sojourn("start", vm.name);
       await vm.expectWrites();
     });

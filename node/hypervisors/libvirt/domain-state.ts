@@ -1,5 +1,6 @@
 /** Asks libvirt whether a VM runs. */
 
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainStatus } from "../hypervisor.ts";
@@ -28,7 +29,7 @@ export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainS
     const second = await stateOf(libvirt, uuid);
     if (second.state !== STATE.shutoff || qemuProcessOf(libvirt.socketFolder, uuid)?.pid !== pid)
       return statusOf(second);
-    const detail = `${FORGOTTEN}; shut the guest down from within, type \`kill ${pid}\`, and start the VM again`;
+    const detail = `${FORGOTTEN}; shut the guest down from within, type ${toType`kill ${String(pid)}`}, and start the VM again`;
     return { state: "crashed", isSilent: true, detail };
   } catch (error) {
     return { state: "crashed", isSilent: true, detail: messageOf(error) };
@@ -45,14 +46,15 @@ function stateOf(libvirt: Libvirt, uuid: string): ReturnType<Libvirt["state"]> {
 /** Returns the status. Throws HYPERVISOR_PROCESS_FAILED if libvirt has not answered. */
 export function answered(status: DomainStatus): DomainStatus {
   if (!status.isSilent) return status;
-  refuseForgotten(status);
-  const reason = "libvirt does not answer, so the guest may be running; try again when `virsh list` works";
+  const reason =
+    forgottenGuest(status)?.join("; ") ??
+    "libvirt does not answer, so the guest may be running; try again when `virsh list` works";
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: status.detail });
 }
 
-/** Throws HYPERVISOR_PROCESS_FAILED if libvirt has forgotten the running guest. */
-export function refuseForgotten({ detail: reason }: DomainStatus): void {
-  if (reason?.startsWith(FORGOTTEN)) throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+/** If libvirt has forgotten the running guest, returns that fact and its remedy. */
+export function forgottenGuest({ detail }: DomainStatus): [reason: string, remedy: string] | undefined {
+  return detail?.startsWith(FORGOTTEN) ? [FORGOTTEN, detail.slice(`${FORGOTTEN}; `.length)] : undefined;
 }
 
 /** `detail` has the words of `virsh domstate --reason`. */

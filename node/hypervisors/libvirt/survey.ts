@@ -5,7 +5,7 @@ import { badSpec, HypervisorError } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { qcow2Of, refuseOtherFormats } from "./disks.ts";
-import { refuseForgotten } from "./domain-state.ts";
+import { forgottenGuest } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import { hasHook } from "./elsewhere.ts";
@@ -50,7 +50,8 @@ export function checkHere(
  * move.
  */
 export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: DomainStatus): Promise<string> {
-  refuseForgotten(status);
+  const forgotten = forgottenGuest(status);
+  if (forgotten !== undefined) throw immovable(...forgotten);
   if (status.isSilent) throw immovable("libvirt does not say whether it runs", "start libvirt");
   try {
     return JSON.stringify(await settingsOf(deps, spec, status));
