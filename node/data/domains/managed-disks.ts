@@ -106,7 +106,10 @@ export class ManagedDisks {
 
   /** Throws if the VM's disks are no longer those of `record`. Call this when a snapshot of them has been taken. */
   async refuseChanged(record: DomainRecord): Promise<void> {
-    const disk = changedDisk(record, await this.#difference(record));
+    const difference = await this.#difference(record);
+    // A disk that was attached between `follow` and the survey counts as unsaved, but the next attempt can save it.
+    const missed = this.#leftOut.has(record.id) ? undefined : difference.other[0]?.name;
+    const disk = changedDisk(record, difference) ?? missed;
     if (disk !== undefined) throw new Error(`${record.hypervisor} has just changed the disk ${disk}`);
   }
 
