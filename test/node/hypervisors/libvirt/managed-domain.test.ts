@@ -445,3 +445,16 @@ test("memory in huge pages is told apart, because the host's free memory does no
   const bytes = [xml, huge].map((it) => hypervisor.hugePageBytesOf(JSON.stringify({ uuid: UUID, xml: it })));
   expect(bytes).toEqual([0, 256 << 20]);
 });
+
+test("a disk that is attached between `fit` and the survey fails the snapshot, and the next one has it", async () => {
+  const onlyFirst = (element: string): string => (element.includes(disk) ? element : "");
+  host.change("dumpxml--inactive", (xml) => xml.replace(/<disk .*?<\/disk>/gs, onlyFirst));
+  const fitted = await domains.fit(record);
+  const path = host.put("images/second.raw", Buffer.alloc(VBD.sizeBytes));
+  const source = `<driver name='qemu' type='raw'/><source file='${path}'/>`;
+  const second = `<disk type='file' device='disk'>${source}<target dev='vdz' bus='virtio'/></disk>`;
+  host.change("dumpxml--inactive", (xml) => xml.replace("</devices>", `${second}</devices>`));
+  const surveyed = await domains.surveyToSave(fitted);
+  await expect(domains.disks.refuseChanged(surveyed)).rejects.toThrow("has just changed the disk vdz");
+  expect((await domains.fit(surveyed)).vbds.map(({ name }) => name)).toEqual(["vda", "vdz"]);
+});
