@@ -1,4 +1,4 @@
-/** What the daemon needs to keep up with a VM that another program, such as libvirt, may change at any time. */
+/** Lets the daemon keep up with a VM that another program, such as libvirt, may change at any time. */
 
 /** A disk as the VM's manager has it now. */
 export type ManagedDisk = {

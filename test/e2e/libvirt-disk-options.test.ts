@@ -49,7 +49,7 @@ function disksOf(format: string): Disk[] {
   return [...DISKS, threaded, ...(format === "qcow2" ? images : [])].map((disk) => ({ ...disk, format }));
 }
 
-/** What QEMU says about each device and the node that it uses, without names of files. */
+/** QEMU's description of each device and the node that it uses, without names of files. */
 async function settingsOf(vm: Vm): Promise<unknown[]> {
   const devices = await vm.query<{ qdev: string; inserted: Record<string, unknown> }>("query-block");
   return devices.map(({ qdev, inserted: { drv, cache, detect_zeroes, iops, group, ro } }) => {

@@ -75,7 +75,7 @@ function* ordinaryDays(
   }
 }
 
-/** What no command can do: makes room on full disks, and turns hosts on. */
+/** Makes room on full disks, and turns hosts on. No command can do that. */
 function* repairs(model: Model): Generator<Step> {
   for (const disk of [...model.full])
     yield disk === BACKUP_DISK ? step(OWNER, `free ${disk}`) : step(disk, "free disk");

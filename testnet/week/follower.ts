@@ -9,7 +9,7 @@ import { type Remedy, remediesIn } from "./remedies.ts";
 import { command, lineOf, optionOf, type Step } from "./steps.ts";
 import type { Output } from "./terminal.ts";
 
-/** What the follower needs of a cluster. It reads each field anew, because a command may change it. */
+/** The follower's view of a cluster. The follower reads each field anew, because a command may change it. */
 export type Desk = {
   /** The VM's name. */
   readonly name: string;
@@ -71,7 +71,7 @@ export async function followRemedies(desk: Desk): Promise<void> {
 
 class Follower {
   readonly #desk: Desk;
-  /** What was typed and printed since the last look at the hosts began. */
+  /** The commands and their output since the last look at the hosts began. */
   #screen: string[] = [];
 
   constructor(desk: Desk) {

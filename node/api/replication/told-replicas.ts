@@ -26,7 +26,7 @@ export function toldReplicaHandlers(deps: ApiDeps, health: ClusterHealth, plain:
       const told = there && (await health.replicated(there.host)).get(there.id);
       return (await plain.points(params, call)).map((held) => {
         const copy = told?.protection.find(({ host }) => host === held.host);
-        // What the VM's host has said of an earlier point is out of date.
+        // The report of the VM's host is out of date if it is about an earlier point.
         return copy?.point?.name === held.point?.name ? { ...copy, ...held } : held;
       });
     },

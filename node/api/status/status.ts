@@ -64,7 +64,7 @@ export type StatusFacts = {
   networks?: readonly NetworkRow[];
   /** This host's id. */
   self?: string;
-  /** What other hosts say of their VMs. */
+  /** Other hosts' reports on their VMs. */
   told?: ToldHealth;
 };
 

@@ -64,7 +64,7 @@ export const Want = z.strictObject({
 });
 export type Want = z.infer<typeof Want>;
 
-/** What only one host knows of the health of its VMs, and of the replicas on it. */
+/** A host's report on the health of its VMs, and of the replicas that it keeps. */
 export const Health = z.strictObject({
   wants: z
     .array(Want.extend({ code: z.string().describe("a later version may have more codes") }))

@@ -65,7 +65,7 @@ function finish(connection: RpcConnection, machine: Machine, isLoaded: boolean):
   return connection.call("DOMAIN_MIGRATE_FINISH3", ...values);
 }
 
-/** What the source's libvirt would say of itself. libvirt only checks that it is another host. */
+/** Stands in for the identity of the source's libvirt. libvirt only checks that it is another host. */
 function cookieOf(machine: Machine): Buffer {
   const hostuuid = randomUUID();
   const fields = Object.entries({ ...machine, hostname: `sojourn-${hostuuid}`, hostuuid });

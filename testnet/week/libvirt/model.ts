@@ -1,4 +1,4 @@
-/** What the operator of a libvirt VM may believe after each step. */
+/** The expected state of a libvirt VM after each step. */
 
 import { randomUUID } from "node:crypto";
 import type { Contents } from "../contents.ts";
