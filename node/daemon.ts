@@ -85,7 +85,7 @@ type Host = {
   visitors: Visitors;
   events: EventFile;
   past: readonly Happening[];
-  putAway: SingleCopyDomains;
+  singleCopy: SingleCopyDomains;
   allowed: AllowedHosts;
   shutdown: HostShutdown;
   /** A promise that resolves when the daemon is asked to stop, and rejects when the daemon cannot go on. */
@@ -100,7 +100,7 @@ type DaemonDeps = {
   links: HostLinks;
   data: DataProcess;
   recovery: Recovery;
-  guards: Failover;
+  failover: Failover;
   networks: HostNetworks;
   commands: CommandSender;
   reader: FarReader;
@@ -141,10 +141,10 @@ async function openHost(config: NodeConfig): Promise<Host> {
   const file = new TokenFile(tokenFile(dataDir), log);
   const visitors = new Visitors({ file, clock: systemClock });
   const events = new EventFile(paths.events, log);
-  const [past, putAway] = [await events.load(), new SingleCopyDomains(paths.putAway, log)];
+  const [past, singleCopy] = [await events.load(), new SingleCopyDomains(paths.singleCopy, log)];
   const stopped = Promise.withResolvers<void>();
   const allowed = new AllowedHosts(allowedHostsFile(dataDir), log);
-  const kept = { clock, events, past, putAway, allowed, shutdown: new HostShutdown() };
+  const kept = { clock, events, past, singleCopy, allowed, shutdown: new HostShutdown() };
   return { config, names, paths, log, identity, metadata, cluster, audit, visitors, ...kept, stopped };
 }
 
@@ -197,7 +197,7 @@ function buildDeps(host: Host): DaemonDeps {
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
       isPointLost: (domain, asked) => recovery.isPointLost(domain, asked),
-      lendLease: (domain, destination) => guards.lendLease(domain, destination),
+      lendLease: (domain, destination) => failover.lendLease(domain, destination),
       restartBusy: async (request) => (await restarts.promise).restart(request),
     },
     {
@@ -205,7 +205,7 @@ function buildDeps(host: Host): DaemonDeps {
       onChanged: (domain) => {
         placements.update(domain).catch((error) => log.error("placement", { domain, error }));
         moves.changed(domain).catch((error) => log.error("audit of a move", { domain, error }));
-        guards.changed(domain);
+        failover.changed(domain);
         links.changed(domain);
         networks.changed();
         void membership.announce();
@@ -220,7 +220,7 @@ function buildDeps(host: Host): DaemonDeps {
     },
   );
   placements.measureWith(async (domain, generations) => data.service().status.lacking(domain, generations));
-  const { recovery, guards } = buildOwnership(host, { gossip, data });
+  const { recovery, failover } = buildOwnership(host, { gossip, data });
   const nameOf = (member: string): string => peers.nameOf(member);
   const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
   const reader = new FarReader({ links: gossip.links, nameOf });
@@ -240,25 +240,25 @@ function buildDeps(host: Host): DaemonDeps {
     config,
   );
   const counts = { freeBytes, domainCount };
-  const far = { commands, reader, restarts, recovery, guards, networks };
+  const far = { commands, reader, restarts, recovery, failover, networks };
   return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
 /**
- * Builds the two components that take over a lost host's VMs: `recovery` on an operator's command, and `guards` by
+ * Builds the two components that take over a lost host's VMs: `recovery` on an operator's command, and `failover` by
  * automatic failover.
  */
 function buildOwnership(
   { config, names, identity, metadata, clock, log, shutdown }: Host,
   { gossip, data }: Pick<DaemonDeps, "gossip" | "data">,
-): Pick<DaemonDeps, "recovery" | "guards"> {
+): Pick<DaemonDeps, "recovery" | "failover"> {
   const local = { ...names, identity, metadata, log, data: () => data.service() };
-  const recovery = Recovery.over(gossip, { ...local, clock, guards: () => guards });
+  const recovery = Recovery.over(gossip, { ...local, clock, failover: () => failover });
   const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases() };
-  const guards: Failover = new Failover(
+  const failover: Failover = new Failover(
     failoverDeps(gossip, { ...local, ...leasing, shutdown, mayRun: (id) => recovery.mayRun(id) }),
   );
-  return { recovery, guards };
+  return { recovery, failover };
 }
 
 function openPorts({ config, log }: Host, onChange: () => void): OpenPorts | undefined {
@@ -284,10 +284,10 @@ type Api = Part & { serve(): Promise<void> };
 
 /** Builds the servers that carry out commands: the control socket's, HTTP, and the one for other hosts. */
 function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known): Api {
-  const { config, names, log, identity, clock, metadata, cluster, visitors, putAway, allowed, stopped } =
+  const { config, names, log, identity, clock, metadata, cluster, visitors, singleCopy, allowed, stopped } =
     host;
   const { network, gossip, data, recovery, commands, reader, watchers, migrations, eventLog } = built;
-  const { freeBytes, domainCount, guards } = built;
+  const { freeBytes, domainCount, failover } = built;
   const { peers, placements, membership } = gossip;
   const { hostId } = identity;
   const { hostName } = names;
@@ -321,7 +321,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     addresses: () => reachableAt(network.addresses(), hostId),
     freeBytes,
     domainCount,
-    guards,
+    failover,
     networks: built.networks,
     shutdown: host.shutdown,
     audit: host.audit,
@@ -329,7 +329,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     hypervisors: usableKinds,
     onProgress: (domain, listener) => watchers.add(domain, listener),
     visitors,
-    putAway,
+    singleCopy,
     httpUrl: () => http.url,
     httpTaken: () => http.takenAddress,
     dataRestarts: () => data.restarts,
@@ -419,7 +419,7 @@ function buildAnswers(
 /** Lists the daemon's components in the order of their start: each can already answer when a later one calls it. */
 function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
   const { log, identity, clock, metadata, cluster, audit } = host;
-  const { network, gossip, data, recovery, guards } = deps;
+  const { network, gossip, data, recovery, failover } = deps;
   return [
     {
       start: async () => {
@@ -443,7 +443,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
       start: async () => {
         await gossip.serve();
         await recovery.serve(network);
-        await guards.serve(network);
+        await failover.serve(network);
         await api.serve();
         await cluster.attach({ network, peers: gossip.peers, data, reach: gossip.reach });
       },
@@ -461,7 +461,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
       },
       stop: () => gossip.stop(),
     },
-    { start: () => guards.start(), stop: () => guards.stop() },
+    { start: () => failover.start(), stop: () => failover.stop() },
     { start: () => recovery.start(), stop: () => recovery.stop() },
     ...(deps.ports === undefined ? [] : [deps.ports]),
     {

@@ -23,9 +23,10 @@ const HOST_INTERFACES = ["node/hypervisors/qmp/", "node/hypervisors/kernel/"];
 
 /** For each folder of `node/`, the folders that it must never import: see docs/internals/architecture.md. */
 const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
-  api: ["data", "cli"],
-  control: ["api", "data", "cli"],
-  data: ["api", "control", "cli"],
+  api: ["archive", "data", "cli"],
+  archive: ["api", "control", "network", "cli"],
+  control: ["api", "archive", "data", "cli"],
+  data: ["api", "archive", "control", "cli"],
   hypervisors: ["api", "control", "data", "cli", "test-guest"],
   "test-guest": ["api", "control", "data", "network", "cli"],
   fencing: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
@@ -98,12 +99,12 @@ export const CLI_MAY_IMPORT = [
   "node/hypervisors/kinds.ts",
   // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
   "node/data/export/file-link.ts",
-  "node/data/export/file/file-reader.ts",
-  "node/data/export/file/file-writer.ts",
+  "node/archive/export/file-reader.ts",
+  "node/archive/export/file-writer.ts",
   // For `backup --to`, which writes to a folder that the daemon never sees.
-  "node/data/backup/backup-folder.ts",
+  "node/archive/backup/backup-folder.ts",
   // For `restore --from`, which reads such a folder.
-  "node/data/restore/folder-source.ts",
+  "node/archive/backup/folder-source.ts",
   "node/system/closing.ts",
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",

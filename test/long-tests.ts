@@ -34,7 +34,7 @@ export const LONG_TESTS = [
   "test/node/network/{keyed-admission,libp2p-network,gossip,native-tls,strangers}.test.ts",
   "test/node/api/http/feed.test.ts",
   "test/node/api/scale.test.ts",
-  "test/node/data/export/file.test.ts",
+  "test/node/archive/export/file.test.ts",
   "test/simulation/guard/guard.test.ts",
   "test/storage/logs/dirty-log.test.ts",
   "test/protocol/simulation.test.ts",

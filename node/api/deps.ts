@@ -59,7 +59,7 @@ export type ApiDeps = {
     | "knowPlacements"
     | "refuseOutdatedDisks"
   >;
-  guards: Failover;
+  failover: Failover;
   networks: HostNetworks;
   shutdown: HostShutdown;
   audit: Pick<AuditLog, "read">;
@@ -72,7 +72,7 @@ export type ApiDeps = {
   migrations: MigrationBook;
   eventLog: EventLog;
   visitors: Visitors;
-  putAway: SingleCopyDomains;
+  singleCopy: SingleCopyDomains;
   /** The address of this host's HTTP interface; undefined if it has none. */
   httpUrl(): string | undefined;
   /** The configured address of the HTTP interface, while another program has its port. */

@@ -4,6 +4,9 @@
  */
 
 import type { ApiHandlers } from "../contract/api.ts";
+import { backupHandlers } from "./backups/backup-methods.ts";
+import { lastBackupHandlers } from "./backups/last-backups.ts";
+import { restoreHandlers } from "./backups/restore-methods.ts";
 import { accessHandlers } from "./cluster/access-methods.ts";
 import { allowHandlers } from "./cluster/allow-methods.ts";
 import { clusterHandlers } from "./cluster/cluster-methods.ts";
@@ -12,19 +15,17 @@ import { memberHandlers } from "./cluster/member-methods.ts";
 import { operatorHandlers } from "./cluster/operator-methods.ts";
 import type { ApiDeps } from "./deps.ts";
 import { domainHandlers } from "./domains/domain-methods.ts";
-import { failoverHandlers } from "./domains/failover-methods.ts";
+import { rowOf } from "./domains/domain-rows.ts";
 import { readingHandlers } from "./domains/reading-methods.ts";
 import { travellingHandlers } from "./domains/travelling-methods.ts";
 import { exportHandlers } from "./export/export-methods.ts";
+import { failoverHandlers } from "./failover/failover-methods.ts";
 import { ClusterHealth } from "./health/cluster-health.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
 import { toldReplicaHandlers } from "./replication/told-replicas.ts";
 import { statusHandlers } from "./status/status-methods.ts";
-import { backupHandlers } from "./trials/backup-methods.ts";
-import { lastBackupHandlers } from "./trials/last-backups.ts";
-import { restoreHandlers } from "./trials/restore-methods.ts";
 import { trialHandlers } from "./trials/trial-methods.ts";
 import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
@@ -47,7 +48,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...replicationHandlers(deps),
     ...networkHandlers(deps),
     ...exportHandlers(deps),
-    ...failoverHandlers(deps),
+    ...failoverHandlers(deps, rowOf),
     ...allowHandlers(deps),
     ...backupHandlers(deps),
     ...restoreHandlers(deps, replicationHandlers(deps)),

@@ -141,7 +141,7 @@ async function toFolder(
   request: Wish,
   options: BackupOptions & { folder: string },
 ): Promise<Backup> {
-  const { BackupFolder } = await import("../data/backup/backup-folder.ts");
+  const { BackupFolder } = await import("../archive/backup/backup-folder.ts");
   const folder = await BackupFolder.open(options.folder);
   try {
     let readBytes = 0;

@@ -6,10 +6,10 @@
 import { resolve } from "node:path";
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
+import { FileReader } from "../archive/export/file-reader.ts";
+import { FileWriter } from "../archive/export/file-writer.ts";
 import type { Api, Imported } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { FileReader } from "../data/export/file/file-reader.ts";
-import { FileWriter } from "../data/export/file/file-writer.ts";
 import { type ExportTarget, type ImportSource, offerFile } from "../data/export/file-link.ts";
 import { formatSize } from "../system/sizes.ts";
 import { sizeWithUnit } from "./arguments.ts";

@@ -76,7 +76,7 @@ type Restore = { params: Api["restore"]["params"]; options: RestoreOptions; late
 
 async function restore(client: ControlClient, { params, options, later }: Restore): Promise<void> {
   const { offerFile } = await import("../data/export/file-link.ts");
-  const { openFolder } = await import("../data/restore/folder-source.ts");
+  const { openFolder } = await import("../archive/backup/folder-source.ts");
   const { dataDir } = await client.call("info", {});
   const folder = params.from === undefined ? undefined : await openFolder(params.from, later, dataDir);
   const line = new ProgressLine(`restore of ${params.domain}`);

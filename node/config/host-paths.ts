@@ -35,7 +35,7 @@ export type HostPaths = {
   /** The file with the events of the cluster that this host has noticed. */
   readonly events: string;
   /** The file that lists the VMs which are meant to have no replica. */
-  readonly putAway: string;
+  readonly singleCopy: string;
   /** The failovers and failed migrations that an operator has acknowledged. */
   readonly acknowledged: string;
   /** The folder with the records of the cluster's networks, and the scripts that undo this host's part in them. */
@@ -78,7 +78,7 @@ export function hostPaths(dataDir: string): HostPaths {
     restarts: join(dataDir, "restarts.json"),
     audit: join(dataDir, "audit"),
     events: join(dataDir, "events.jsonl"),
-    putAway: join(dataDir, "put-away.json"),
+    singleCopy: join(dataDir, "put-away.json"),
     acknowledged: join(dataDir, "acknowledged.json"),
     networks: join(dataDir, "networks"),
     vbds,

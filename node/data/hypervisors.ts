@@ -38,7 +38,7 @@ import { NbdAttachment } from "./attachment/nbd-attachment.ts";
 import { guardedHolding } from "./attachment/qmp/guarded-holding.ts";
 import { libvirtHolding } from "./attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "./attachment/qmp/qmp-attachment.ts";
-import type { HostVbdsDeps } from "./domains/host-vbds.ts";
+import type { HostVbdsDeps } from "./domains/disks/host-vbds.ts";
 
 type Attach = HostVbdsDeps["attach"];
 

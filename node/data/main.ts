@@ -34,13 +34,13 @@ import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
-import { claiming } from "./domains/claiming-hypervisor.ts";
-import { noteEnd, watchGuestEnds } from "./domains/guest-end.ts";
-import { GuestStarts } from "./domains/guest-start.ts";
-import { refuseGuestsLeftBehind } from "./domains/guests-left-behind.ts";
+import { KeptMemory } from "./domains/copies/kept-memory.ts";
+import { watchSizes } from "./domains/disks/size-watch.ts";
+import { claiming } from "./domains/guests/claiming-hypervisor.ts";
+import { noteEnd, watchGuestEnds } from "./domains/guests/guest-end.ts";
+import { GuestStarts } from "./domains/guests/guest-start.ts";
+import { refuseGuestsLeftBehind } from "./domains/guests/guests-left-behind.ts";
 import { HostDomains, type HostDomainsDeps } from "./domains/host-domains.ts";
-import { KeptMemory } from "./domains/kept-memory.ts";
-import { watchSizes } from "./domains/size-watch.ts";
 import { Seeding } from "./export/seeding.ts";
 import { Forecasts } from "./forecast/forecasts.ts";
 import { answerMeasurements, measureLink } from "./forecast/link-measurement.ts";
@@ -110,12 +110,12 @@ type DomainDeps = {
   domains: HostDomains;
   migrations: Migrations;
   /**
-   * `protections` sends recovery points of this host's VMs to other hosts; `points` receives those of other hosts' VMs.
+   * `replication` sends recovery points of this host's VMs to other hosts; `points` receives those of other hosts' VMs.
    */
-  protections: Replication;
+  replication: Replication;
   points: IncomingPoints;
   leases: Leases;
-  courier: Seeding;
+  seeding: Seeding;
   readers: Readers;
   restores: Restores;
   starts: GuestStarts;
@@ -258,10 +258,10 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   };
   const marks = new BackupMarks(host);
   const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
-  const protections = new Replication(shared);
-  const courier = new Seeding({ ...shared, points, protections, refuseBusy });
+  const replication = new Replication(shared);
+  const seeding = new Seeding({ ...shared, points, replication, refuseBusy });
   const withoutPoints = <T>(domain: string, work: () => Promise<T>): Promise<T> =>
-    courier.without(domain, () => protections.without(domain, work));
+    seeding.without(domain, () => replication.without(domain, work));
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
@@ -269,10 +269,10 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     restartBusy: (request) => control.restartBusy(request),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),
     withoutPoints,
-    protections,
+    replication,
     points,
   });
-  watchers.push((domain) => void Promise.all([protections.changed(domain), points.changed(domain)]));
+  watchers.push((domain) => void Promise.all([replication.changed(domain), points.changed(domain)]));
   const starts = new GuestStarts({ ...host, hypervisors, domains, migrations });
   watchers.push((domain) => starts.changed(domain));
   return {
@@ -283,15 +283,15 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     domains,
     migrations,
     leases,
-    protections,
+    replication,
     points,
-    courier,
+    seeding,
     restores: new Restores({ ...shared, hypervisors, points, refuseBusy, withoutPoints }),
     readers: new Readers({
       ...shared,
       exports,
       marks,
-      protections,
+      replication,
       points,
       libvirt: config.libvirt,
       xl: config.xen.xl,
@@ -304,7 +304,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
  * started, and disks that have grown.
  */
 function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide {
-  const { domains, migrations, protections, points, network, exported, keptMemory } = deps;
+  const { domains, migrations, replication, points, network, exported, keptMemory } = deps;
   const stopMakingRoom = keptMemory.watch(HARVEST_EVERY_MS);
   const stopLooking = [watchGuestEnds(deps), () => deps.starts.stop()];
   const stopMeasuring = watchSizes(deps, HARVEST_EVERY_MS);
@@ -318,7 +318,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
     replication: new ReplicationService(deps),
     recovery: new DomainRecovery(deps),
     status: new StatusService({ ...deps, ended: (domain) => void noteEnd(domain, deps) }),
-    courier: deps.courier,
+    seeding: deps.seeding,
     ...deps.readers.served,
     restores: deps.restores,
     dialBack: (address, nonce) => network.dialBack(address, nonce),
@@ -328,10 +328,10 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
       for (const stop of stopLooking) stop();
       stopMeasuring();
       stopMakingRoom();
-      await deps.courier.stop();
+      await deps.seeding.stop();
       await deps.restores.stop();
       await deps.readers.stop();
-      await protections.stop();
+      await replication.stop();
       await points.stop();
       await migrations.stop();
       deps.leases.stop();
@@ -348,7 +348,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
  * guests wait for their exports, restored migrations need the network, and other hosts wait for both.
  */
 async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migration"]): Promise<void> {
-  const { network, domains, migrations, protections, points, keptMemory } = deps;
+  const { network, domains, migrations, replication, points, keptMemory } = deps;
   await keptMemory.shrink();
   await refuseGuestsLeftBehind(deps);
   await migrations.serve();
@@ -361,7 +361,7 @@ async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migra
   await migrations.start();
   deps.leases.vbdsAreOpen();
   deps.starts.start();
-  await protections.start();
+  await replication.start();
   await deps.readers.start();
 }
 

@@ -3,6 +3,7 @@
  * the VM, host or file, and the remedy.
  */
 import { toType } from "../../protocol/command-text.ts";
+import { BACKUP_ERRORS } from "./backup-errors.ts";
 import { ApiError } from "./control-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
 import { FAILOVER_ERRORS } from "./failover-errors.ts";
@@ -428,6 +429,7 @@ export const NODE_ERRORS = {
   ...NETWORK_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
+  ...BACKUP_ERRORS,
   ...TRIAL_ERRORS,
   ...LEASE_ERRORS,
   ...LAYER_ERRORS,

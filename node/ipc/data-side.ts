@@ -393,7 +393,7 @@ export type DataSide = {
   replication: ReplicationSide;
   recovery: RecoverySide;
   status: StatusSide;
-  readonly courier: SeedingSide;
+  readonly seeding: SeedingSide;
   backups: BackupSide;
   restores: RestoreSide;
   trials: TrialSide;

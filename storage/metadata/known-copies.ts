@@ -16,9 +16,9 @@ export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt">
 /** Returns one entry for each host with a complete copy, the newest copy first. All records must be of one VM. */
 export function copiesOf(
   replicas: readonly ReplicaRecord[],
-  protections: readonly ReplicationRecord[],
+  replications: readonly ReplicationRecord[],
 ): KnownCopy[] {
-  const points = protections.flatMap(({ host, point }): KnownCopy[] =>
+  const points = replications.flatMap(({ host, point }): KnownCopy[] =>
     point === undefined ? [] : [{ host, generation: point.generation, updatedAt: point.atMs, isPoint: true }],
   );
   return [...points, ...replicas]

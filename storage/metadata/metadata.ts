@@ -54,7 +54,7 @@ export class StoredMetadata {
   readonly waiting: WaitingRepository;
   readonly forecasts: ForecastRepository;
   readonly failures: FailureRepository;
-  readonly protections: ReplicationRepository;
+  readonly replications: ReplicationRepository;
   readonly points: PointRepository;
   readonly trials: PerDomainRepository<TrialRecord>;
   readonly keptPoints: PerDomainRepository<KeptPointsRecord>;
@@ -80,7 +80,7 @@ export class StoredMetadata {
     this.exports = new ExportRepository(store);
     this.forecasts = new ForecastRepository(store);
     this.failures = new FailureRepository(store);
-    this.protections = new ReplicationRepository(store);
+    this.replications = new ReplicationRepository(store);
   }
 
   /** Reads all records and returns those that cannot be read. */
@@ -100,7 +100,14 @@ export class StoredMetadata {
       this.guards,
       this.trials,
     ];
-    const repositories = [...all, this.waiting, this.forecasts, this.failures, this.protections, this.points];
+    const repositories = [
+      ...all,
+      this.waiting,
+      this.forecasts,
+      this.failures,
+      this.replications,
+      this.points,
+    ];
     return (
       await Promise.all([...repositories, this.exports].map((repository) => repository.invalid()))
     ).flat();

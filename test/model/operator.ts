@@ -4,7 +4,7 @@
  * and carries out only its own part.
  */
 
-import { closeGeneration, storedEntries } from "../../node/data/domains/stored-log.ts";
+import { closeGeneration, storedEntries } from "../../node/data/domains/disks/stored-log.ts";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import type { CertificateKind } from "../../protocol/custody.ts";
 import { GenerationLog } from "../../protocol/generation-log.ts";

@@ -14,7 +14,7 @@ import { Command, Option } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
-import { copyImage } from "../../node/data/domains/vbd-image.ts";
+import { copyImage } from "../../node/data/domains/changes/vbd-image.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";

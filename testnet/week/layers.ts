@@ -7,7 +7,7 @@ import { execFileSync } from "node:child_process";
 import { hash } from "node:crypto";
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
-import { SET_ASIDE_PREFIX } from "../../node/data/domains/undo-files.ts";
+import { SET_ASIDE_PREFIX } from "../../node/data/domains/copies/undo-files.ts";
 import { formatOfLayerName } from "../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { readQcow2Header } from "../../storage/blocks/qcow2-header.ts";

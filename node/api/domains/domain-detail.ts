@@ -23,7 +23,7 @@ export async function showDomain(deps: ApiDeps, query: string): Promise<DomainDe
   const detail = withRevocation(deps, told!);
   return {
     ...detail,
-    ...(deps.putAway.has(detail.id) && { isCopyPutAway: true }),
+    ...(deps.singleCopy.has(detail.id) && { isCopyPutAway: true }),
     advice: revocationAdvice(deps, detail) ?? detail.advice,
   };
 }

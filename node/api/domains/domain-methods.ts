@@ -54,7 +54,7 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       const unheard = await deps.recovery.mayRun(id);
       refuseRunningRelative(deps, id);
       const replaced = await replacedDisks(deps, id);
-      await deps.guards.beforeStart(id);
+      await deps.failover.beforeStart(id);
       // Look the VM up again: it may have moved to another host meanwhile.
       const started = done(
         await deps.data().domains.start(await domainHere(deps, domain, generation)),

@@ -39,9 +39,9 @@ export async function reportsOf(
   const { metadata, placements, self } = deps;
   const [only] = records.length === 1 ? records : [];
   const replicas = Map.groupBy(await metadata.replicas.list(only?.id), ({ domain }) => domain);
-  const protections = Map.groupBy(await metadata.protections.list(only?.id), ({ domain }) => domain);
+  const replications = Map.groupBy(await metadata.replications.list(only?.id), ({ domain }) => domain);
   const known = records.map(({ id, owner }) =>
-    copiesOf(replicas.get(id) ?? [], protections.get(id) ?? []).filter(({ host }) => host !== owner),
+    copiesOf(replicas.get(id) ?? [], replications.get(id) ?? []).filter(({ host }) => host !== owner),
   );
   const withPoints = new Set((await metadata.points.list()).map(({ domain }) => domain));
   const asked = records.map((record, index) => {

@@ -15,7 +15,7 @@ import {
 import type { ApiDeps } from "../deps.ts";
 import { withRestart } from "../failover/failover-rows.ts";
 import { hostNameOf } from "../names.ts";
-import { protections } from "../replication/replication-rows.ts";
+import { replicationRows } from "../replication/replication-rows.ts";
 import { reportsOf, type SeenDomain } from "./domain-reports.ts";
 import { olderRow } from "./older-rows.ts";
 
@@ -117,7 +117,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     replicas: isPlaced
       ? withOwnPoint(placedReplicas(deps, placement), copies, self)
       : copies.map(({ summary }) => summary),
-    ...(isMine && seen?.protection && { protection: protections(deps, seen.protection) }),
+    ...(isMine && seen?.protection && { protection: replicationRows(deps, seen.protection) }),
     ...(migration !== undefined && { migration }),
     ...(seen?.restarting && { restarting: true }),
     ...(seen?.waitsForDisk && { waitsForDisk: true }),
@@ -173,4 +173,9 @@ function stateOfText(text: string): DomainRowState {
     default:
       return "unknown";
   }
+}
+
+export async function rowOf(deps: ApiDeps, record: DomainRecord): Promise<DomainRow> {
+  const [seen] = await reportsOf(deps, [record]);
+  return domainRow(deps, seen!);
 }

@@ -8,6 +8,6 @@ export async function knownCopies(
   { metadata, self }: Pick<ApiDeps, "metadata" | "self">,
   domain: string,
 ): Promise<KnownCopy[]> {
-  const copies = copiesOf(await metadata.replicas.list(domain), await metadata.protections.list(domain));
+  const copies = copiesOf(await metadata.replicas.list(domain), await metadata.replications.list(domain));
   return copies.filter(({ host }) => host !== self);
 }

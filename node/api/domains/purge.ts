@@ -26,7 +26,7 @@ export type PurgeDeps = {
   membership: Pick<HostMembership, "statusOf" | "isMember">;
   placements: Pick<HostPlacements, "view" | "find" | "giveUp">;
   recovery: Pick<Recovery, "unfenced">;
-  guards: Pick<Failover, "end" | "look">;
+  failover: Pick<Failover, "end" | "look">;
   data(): Pick<DataSide, "domains">;
 };
 
@@ -47,7 +47,7 @@ export async function purge(
   if (record.owner === self) await refuseStray(deps, record);
   const replicas = await replicasOf(deps, record);
   // Turn automatic failover off only if the VM is off: the purge of a running VM is refused below.
-  if (record.owner === self && isOffState(record.state)) await deps.guards.end(id);
+  if (record.owner === self && isOffState(record.state)) await deps.failover.end(id);
   const left = await deps.data().domains.purge(id);
   return { domain: id, name, left, replicas };
 }
@@ -75,7 +75,7 @@ function giveUpLost({ placements, membership, peers, self }: PurgeDeps, query: s
 export async function release(deps: PurgeDeps, id: string): Promise<Released> {
   const record = await deps.metadata.domains.get(id);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
-  if (deps.guards.look(id) !== undefined) {
+  if (deps.failover.look(id) !== undefined) {
     const remedy = `${toType`sojourn protect ${record.name} --no-restart`} ends that; then release it`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,

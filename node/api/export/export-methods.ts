@@ -12,16 +12,16 @@ export function exportHandlers(deps: ApiDeps): Pick<ApiHandlers, "export" | "imp
     export: async ({ domain: query, quiesce = false }, { emit }) => {
       const domain = await domainHere(deps, query);
       await deps.recovery.refuseOutdatedDisks(domain);
-      const { courier } = deps.data();
-      const socket = await courier.listen();
+      const { seeding } = deps.data();
+      const socket = await seeding.listen();
       emit({ socket });
-      return courier.export(socket, { domain, cluster: deps.cluster.id, quiesce });
+      return seeding.export(socket, { domain, cluster: deps.cluster.id, quiesce });
     },
     import: async ({ file }, { emit }) => {
-      const { courier } = deps.data();
-      const socket = await courier.listen();
+      const { seeding } = deps.data();
+      const socket = await seeding.listen();
       emit({ socket });
-      return courier.import(socket, { file, cluster: deps.cluster.id });
+      return seeding.import(socket, { file, cluster: deps.cluster.id });
     },
   };
 }

@@ -10,17 +10,17 @@ import { hostNameOf } from "../names.ts";
 import { withRestart } from "./failover-rows.ts";
 
 /** Tells the voters that the VM was shut down. Returns a warning if no majority has heard that. */
-export async function toldOff({ guards }: ApiDeps, id: string): Promise<{ notes?: string[] }> {
-  if (await guards.told(id)) return {};
+export async function toldOff({ failover }: ApiDeps, id: string): Promise<{ notes?: string[] }> {
+  if (await failover.told(id)) return {};
   return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
 }
 
 /** Tells the voters that the VM was started. Returns a warning if no majority has heard that. */
 export async function toldOn(
-  { guards }: ApiDeps,
+  { failover }: ApiDeps,
   { id, name }: { id: string; name: string },
 ): Promise<string[]> {
-  if (await guards.told(id)) return [];
+  if (await failover.told(id)) return [];
   const show = toType`sojourn show ${name}`;
   return [`failover is not on again until a majority of its voters answers; ${show} names the silent ones`];
 }
@@ -33,9 +33,9 @@ export async function refuseLeaseless(
   id: string,
   { host, hostName }: { host: string; hostName: string },
 ): Promise<void> {
-  const record = deps.guards.look(id) && (await deps.metadata.domains.get(id));
+  const record = deps.failover.look(id) && (await deps.metadata.domains.get(id));
   if (record === undefined || host === deps.self) return;
-  const { obstacle } = await deps.guards.fitness(host, record);
+  const { obstacle } = await deps.failover.fitness(host, record);
   if (obstacle === undefined) return;
   const other = `${toType`sojourn protect ${record.name} --no-restart`} lets it go there without a lease`;
   throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
@@ -45,8 +45,8 @@ export async function refuseLeaseless(
  * Throws DOMAIN_GUARDED if a guest here needs a lease: once the daemon has left, the lease expires and the fencing
  * process ends the guest.
  */
-export async function refuseLeaving({ guards, metadata, self }: ApiDeps): Promise<void> {
-  for (const id of guards.domains) {
+export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Promise<void> {
+  for (const id of failover.domains) {
     const record = await metadata.domains.get(id);
     if (record?.owner !== self || isOffState(record.state)) continue;
     const remedy = "`sojourn drain` moves it away first";
@@ -60,9 +60,9 @@ export async function refuseLeaving({ guards, metadata, self }: ApiDeps): Promis
 
 /** Throws DOMAIN_GUARDED if a VM would have no majority of living voters without the host. */
 export function refuseLastVoter(deps: ApiDeps, host: string): void {
-  const { guards, membership, placements, self } = deps;
-  for (const id of guards.domains) {
-    const { guard } = guards.look(id)!.claim;
+  const { failover, membership, placements, self } = deps;
+  for (const id of failover.domains) {
+    const { guard } = failover.look(id)!.claim;
     const isLeft = (voter: string): boolean =>
       voter !== host && (voter === self || membership.active().includes(voter));
     if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
@@ -80,7 +80,7 @@ export function refuseLastVoter(deps: ApiDeps, host: string): void {
 /** Runs `recover` without `--adopt`. If it cannot decide, the advice says whether the voters will fail the VM over. */
 export async function recoverGuarded(deps: ApiDeps, query: string): Promise<RecoverReport> {
   const record = await deps.metadata.domains.find(query);
-  const look = record && deps.guards.look(record.id);
+  const look = record && deps.failover.look(record.id);
   const isHeld = look?.role === "holder" && look.isHeld;
   // A guest that was suspended for lack of a lease may only be resumed by a new lease, not by `recover`.
   const report: RecoverReport =

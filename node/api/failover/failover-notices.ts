@@ -14,7 +14,7 @@ import type { ApiDeps } from "../deps.ts";
 import { type Failover, failoverOf, failoverText } from "./failovers.ts";
 import { ToldFailovers } from "./told-failovers.ts";
 
-type Deps = Pick<ApiDeps, "self" | "guards" | "placements" | "membership" | "recovery" | "reader">;
+type Deps = Pick<ApiDeps, "self" | "failover" | "placements" | "membership" | "recovery" | "reader">;
 
 /** `status` is asked often, and must not wait long for other hosts. */
 const ANSWER_MS = 2_000;
@@ -41,7 +41,7 @@ export class FailoverNotices {
 
   /** Like `open`, for all VMs of the cluster. */
   async ofCluster(): Promise<Failover[]> {
-    const { claims } = this.#deps.guards;
+    const { claims } = this.#deps.failover;
     const [own, told] = await Promise.all([this.open(), this.#told.open((domain) => claims.has(domain))]);
     const open = await this.#unacknowledged(told);
     return [...own, ...open.map((failover): Failover => ({ ...failover, isTold: true }))];
@@ -51,7 +51,7 @@ export class FailoverNotices {
   async open(): Promise<Failover[]> {
     // Skip VMs that cannot have failed over: only an election raises the term, and only a later failover group resets
     // it.
-    const claims = [...this.#deps.guards.claims].filter(
+    const claims = [...this.#deps.failover.claims].filter(
       ([, { term, guard }]) => term > 1 || guard.number > 1,
     );
     if (claims.length === 0) return [];

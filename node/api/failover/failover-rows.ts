@@ -10,7 +10,7 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { named, roughly } from "../words.ts";
 
-type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "guards" | "membership" | "placements">;
+type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "failover" | "membership" | "placements">;
 type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
 type About = { row: Row; claim: Claim; nameOf(host: string): string };
@@ -26,7 +26,7 @@ const PAUSED: Told = {
  * replica has this information.
  */
 export function withRestart<R extends Row>(deps: Deps, row: R): R & Pick<DomainRow, "restart"> {
-  const look = deps.guards.look(row.id);
+  const look = deps.failover.look(row.id);
   if (look === undefined || row.state === "gone") return row;
   const { claim } = look;
   const about = { row, claim, nameOf: (host: string) => hostNameOf(deps, host) };

@@ -52,11 +52,11 @@ function isLost(member: MemberRow): boolean {
 export function lostHosts({
   members,
   domains,
-  isPutAway,
+  isSingleCopy,
 }: {
   members: readonly MemberRow[];
   domains: readonly DomainRow[];
-  isPutAway(domain: string): boolean;
+  isSingleCopy(domain: string): boolean;
 }): Want[] {
   const there = Map.groupBy(
     domains.filter(({ state }) => state !== "gone"),
@@ -66,7 +66,7 @@ export function lostHosts({
     const all = there.get(member.host) ?? [];
     if (isSilent(member)) return [silent(member, all)];
     // The host was revoked or has left. Do not report its VMs that have no copy and are meant to have none.
-    const lost = all.filter(({ id, replicas }) => replicas.length > 0 || !isPutAway(id));
+    const lost = all.filter(({ id, replicas }) => replicas.length > 0 || !isSingleCopy(id));
     return lost.length === 0 ? [] : [shutOut(member, lost)];
   });
   return wants.toSorted((a, b) => Number(b.isUrgent) - Number(a.isUrgent));

@@ -12,7 +12,7 @@ const ANSWER_MS = 2_000;
 
 /** Returns the failover summaries of the VMs of `owner`, as far as this host is in their failover groups. */
 export function restartsOf(deps: ApiDeps, owner: string): Api["restarts"]["result"] {
-  return deps.guards.domains.flatMap((id) => {
+  return deps.failover.domains.flatMap((id) => {
     const placement = deps.placements.view(id)?.claim;
     if (placement?.host !== owner) return [];
     const { name, memoryBytes } = placement;

@@ -57,7 +57,7 @@ async function untried(parts: ApiDeps, domains: readonly DomainRow[], tried: Tri
 /** Returns the names of the VMs that wait for a silent host. That host cannot report them itself. */
 function waitingNames(parts: ApiDeps): Set<string> {
   const names = new Set<string>();
-  for (const id of parts.guards.domains) {
+  for (const id of parts.failover.domains) {
     const claim = parts.placements.view(id)?.claim;
     // A lost VM that was restored or given up waits for nothing.
     if (claim === undefined) continue;

@@ -17,7 +17,7 @@ export async function likelyFirst(
   { id, bytesNeeded }: { id: string; bytesNeeded: number },
 ): Promise<PeerView[]> {
   const members = new Map(membership.views().map((view) => [view.host, view]));
-  const known = copiesOf(await metadata.replicas.list(id), await metadata.protections.list(id));
+  const known = copiesOf(await metadata.replicas.list(id), await metadata.replications.list(id));
   const copies = new Map(known.map(({ host, generation }) => [host, generation]));
   const ranked = peers.views().map((peer) => {
     const { status, freeBytes = 0 } = members.get(peer.host) ?? {};

@@ -73,14 +73,14 @@ export async function plan(
     ),
   };
   const differencesAt = await differencesOf(deps, id);
-  const protections = await metadata.protections.list(id);
+  const replications = await metadata.replications.list(id);
   const answers = await askInTurn(deps, { candidate, nearest }, async (peer) => {
     const asked = deps.peers.ask(peer.host);
     const [answer, differences] = await Promise.all([
       ask(deps, { ...peer, asked }, { candidate, state }),
       differencesAt(peer.host, asked),
     ]);
-    return { ...(await withPoints(answer, { asked, protections })), differences };
+    return { ...(await withPoints(answer, { asked, replications })), differences };
   });
   const plans = await deps.data().plans.plan(
     id,
@@ -97,7 +97,7 @@ export async function plan(
     }),
     busy,
   );
-  const fresh = protections.length === 0 ? [] : await protectionOf(deps, id);
+  const fresh = replications.length === 0 ? [] : await protectionOf(deps, id);
   const outlooks = await Promise.all(
     answers.map(({ host, probe }) => ("copies" in probe ? networkOutlook(deps, candidate.domain, host) : [])),
   );
@@ -131,17 +131,20 @@ export async function plan(
  */
 async function withPoints(
   answer: Answer,
-  { asked, protections }: { asked: Promise<HostAsker>; protections: readonly ReplicationRecord[] },
+  { asked, replications }: { asked: Promise<HostAsker>; replications: readonly ReplicationRecord[] },
 ): Promise<Answer> {
   const { host, probe } = answer;
-  if (protections[0] === undefined || !("copies" in probe)) return answer;
+  if (replications[0] === undefined || !("copies" in probe)) return answer;
   try {
-    const { exact: point } = await (await asked).points(protections[0].domain, AbortSignal.timeout(ASKED_MS));
+    const { exact: point } = await (await asked).points(
+      replications[0].domain,
+      AbortSignal.timeout(ASKED_MS),
+    );
     const isThere = probe.copies.every(({ kind }) => kind !== "none");
     return point && isThere ? { ...answer, probe: { ...probe, exact: { host, point } } } : answer;
   } catch (error) {
     // Hosts of earlier versions lack this RPC method.
-    return error instanceof HostRefusal && protections.some(({ everyMs }) => everyMs !== undefined)
+    return error instanceof HostRefusal && replications.some(({ everyMs }) => everyMs !== undefined)
       ? { ...answer, protectionLost: true }
       : answer;
   }

@@ -13,7 +13,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
-import { pointOf, protections, ratesText } from "./replication-rows.ts";
+import { pointOf, ratesText, replicationRows } from "./replication-rows.ts";
 
 /** How long `points` waits for a host's answer. */
 const ASKED_MS = 5_000;
@@ -26,7 +26,7 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       const { name } = (await deps.metadata.domains.get(domain))!;
       const one = host === undefined ? undefined : await keeperCalled(deps, domain, host);
       // If all replication ends, turn automatic failover off: without a replica, a lost lease would only stop the VM.
-      if (one === undefined) await deps.guards.end(domain);
+      if (one === undefined) await deps.failover.end(domain);
       const ended = await deps.data().replication.unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
         throw new NodeError("USAGE", { reason: `${one.hostName} gets no points of ${name}` });
@@ -44,7 +44,7 @@ async function keeperCalled(
   domain: string,
   query: string,
 ): Promise<{ host: string; hostName: string }> {
-  const keepers = (await deps.metadata.protections.list(domain)).flatMap(({ host, everyMs }) =>
+  const keepers = (await deps.metadata.replications.list(domain)).flatMap(({ host, everyMs }) =>
     everyMs === undefined ? [] : [{ host, hostName: deps.peers.nameOf(host) }],
   );
   try {
@@ -82,7 +82,7 @@ async function protect(
 
 /** A new machine with the name of a revoked host takes its place. Otherwise that name would mean two replicas. */
 async function endFormerNamesakes(deps: ApiDeps, domain: string, hostName: string): Promise<void> {
-  for (const { host, everyMs } of await deps.metadata.protections.list(domain))
+  for (const { host, everyMs } of await deps.metadata.replications.list(domain))
     if (everyMs !== undefined && deps.peers.nameOf(host) === hostName && !deps.membership.isMember(host))
       await deps.data().replication.unprotect(domain, host);
 }
@@ -177,5 +177,5 @@ export async function protectionOf(deps: ApiDeps, domain: string): Promise<reado
   const record = await deps.metadata.domains.get(domain);
   if (record === undefined) return [];
   const [look] = await deps.data().status.reportAll([{ record, generations: [] }]);
-  return protections(deps, look?.protection);
+  return replicationRows(deps, look?.protection);
 }

@@ -9,7 +9,7 @@ import { hostNameOf, type Names } from "../names.ts";
 /** A replica whose next point fails is late when that point is overdue by this long, however long its interval is. */
 const FAILING_PATIENCE_MS = 60_000;
 
-export function protections(names: Names, looks: readonly ReplicaStatus[] = []): readonly Protection[] {
+export function replicationRows(names: Names, looks: readonly ReplicaStatus[] = []): readonly Protection[] {
   return looks.map((look) => {
     const {
       host,

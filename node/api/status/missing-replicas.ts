@@ -9,10 +9,10 @@ import { named } from "../words.ts";
 type Facts = {
   members: readonly MemberRow[];
   domains: readonly DomainRow[];
-  isPutAway(domain: string): boolean;
+  isSingleCopy(domain: string): boolean;
 };
 
-export function missingReplicas({ members, domains, isPutAway }: Facts): Want[] {
+export function missingReplicas({ members, domains, isSingleCopy }: Facts): Want[] {
   const lost = lostAmong(members);
   const former = formerNames(members);
   const watched = domains.filter(({ host, state }) => state !== "gone" && !lost.has(host));
@@ -21,7 +21,7 @@ export function missingReplicas({ members, domains, isPutAway }: Facts): Want[] 
       restart?.takesOver === undefined &&
       replicas.every(({ hostName }) => former.has(hostName)) &&
       protection.length === 0 &&
-      !isPutAway(id),
+      !isSingleCopy(id),
   );
   return withoutCopy(alone);
 }
@@ -37,7 +37,7 @@ function withoutCopy(domains: readonly DomainRow[]): Want[] {
   const [first] = domains;
   if (first === undefined) return [];
   const isOnly = domains.length === 1;
-  const putAway = toType`sojourn status --put-away ${isOnly ? first.name : "DOMAIN"}`;
+  const mute = toType`sojourn status --put-away ${isOnly ? first.name : "DOMAIN"}`;
   return [
     {
       code: "COPY_MISSING",
@@ -45,7 +45,7 @@ function withoutCopy(domains: readonly DomainRow[]): Want[] {
       ...(isOnly && { domain: first.name }),
       domains: domains.slice(0, NAMED_MAX).map(({ name }) => name),
       says: `${named(domains.map(({ name }) => name))} ${isOnly ? "has" : "have"} no copy on a second host`,
-      remedy: `${protectAdvice(first)}; if one copy is enough, ${putAway}`,
+      remedy: `${protectAdvice(first)}; if one copy is enough, ${mute}`,
     },
   ];
 }

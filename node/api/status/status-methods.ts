@@ -53,7 +53,7 @@ export function statusHandlers(
     status: () => status(deps, sources),
     health: () => healthHere(deps, notices),
     "weak-ways": () => ownWeakWays(deps),
-    "put-away": (params) => putAway(deps, params),
+    "put-away": (params) => setSingleCopy(deps, params),
     acknowledge: ({ domain }) => acknowledge(deps, sources, domain),
     acknowledged: async () =>
       [...(await acknowledgements.all())].flatMap(([domain, { failover }]) =>
@@ -116,7 +116,7 @@ async function localFacts(
     members,
     domains,
     migrations: await unacknowledgedMigrations(deps, notices, domains),
-    isPutAway: (domain) => deps.putAway.has(domain),
+    isSingleCopy: (domain) => deps.singleCopy.has(domain),
     http: { url: deps.httpUrl(), takenAddress: deps.httpTaken() },
     disk: { freeBytes: bavail * bsize, sizeBytes: blocks * bsize },
     clock: clockFacts(deps),
@@ -176,12 +176,12 @@ function clockFacts({ clock, peers }: ApiDeps): ClockFacts {
   return { isSet: clock.isSet, ahead };
 }
 
-async function putAway(
+async function setSingleCopy(
   deps: ApiDeps,
   { domain: query, back = false }: Api["put-away"]["params"],
 ): Promise<Api["put-away"]["result"]> {
   const found = rowCalled(await domainRows(deps), query, deps.self);
-  await deps.putAway.set(found.id, !back);
+  await deps.singleCopy.set(found.id, !back);
   return { domain: found.id, name: found.name, isPutAway: !back };
 }
 

@@ -43,7 +43,7 @@ export type StatusFacts = {
   /** How many seconds the VM has been in its present state, as far as this daemon knows. */
   stateSeconds(domain: string): number;
   /** True if the user has said that the VM is meant to have a single copy. */
-  isPutAway(domain: string): boolean;
+  isSingleCopy(domain: string): boolean;
   /** This host's HTTP interface. `takenAddress`: its configured address, while another program has that port. */
   http?: { url: string | undefined; takenAddress: string | undefined };
   /** Free space and size of the file system that holds this host's virtual disks. */

@@ -10,9 +10,9 @@ import { methodOf } from "../../contract/methods.ts";
 import { TrialNews as News } from "../../contract/schemas/trials.ts";
 import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { endingWith } from "../backups/backup-methods.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostCalled } from "../names.ts";
-import { endingWith } from "./backup-methods.ts";
 import { type TriedCopies, triedHere } from "./tried-copies.ts";
 
 type Far = "try" | "end-try" | "try-every";

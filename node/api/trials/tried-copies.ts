@@ -75,7 +75,7 @@ export class TriedCopies {
       ),
     );
     const keepers = new Set(
-      (await metadata.protections.list()).flatMap(({ domain, host }) => (own.has(domain) ? [host] : [])),
+      (await metadata.replications.list()).flatMap(({ domain, host }) => (own.has(domain) ? [host] : [])),
     );
     const asked = peers
       .views()

@@ -7,12 +7,12 @@ import { hostNameOf } from "../names.ts";
 import { named } from "../words.ts";
 import type { WayDeps } from "./way-rows.ts";
 
-type Deps = WayDeps & Pick<ApiDeps, "guards">;
+type Deps = WayDeps & Pick<ApiDeps, "failover">;
 
 /** Returns the names of such relays for each of these VMs. Only a VM with failover on this host can have any. */
 export async function singleRelays(deps: Deps, domains: readonly string[]): Promise<Map<string, string[]>> {
   const guards = domains.flatMap((domain) => {
-    const look = deps.guards.look(domain);
+    const look = deps.failover.look(domain);
     return look?.role === "holder" ? [{ domain, guard: look.claim.guard }] : [];
   });
   const voters = [...new Set(guards.flatMap(({ guard }) => guard.voters))];

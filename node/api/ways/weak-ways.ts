@@ -22,7 +22,7 @@ const ASKED_MAX = 64;
 
 /** Returns what this host knows of its own ways. */
 export async function ownWeakWays(deps: ApiDeps): Promise<WeakWays> {
-  const { guards, membership, placements } = deps;
+  const { failover, membership, placements } = deps;
   // Many hosts may share a relay. Ask it only once.
   const asked = new Map<string, Promise<boolean>>();
   const refusesData = (relay: string): Promise<boolean> => {
@@ -35,7 +35,7 @@ export async function ownWeakWays(deps: ApiDeps): Promise<WeakWays> {
   };
   const [missing, relays] = await Promise.all([
     Promise.all(membership.active().map((host) => missingWay(deps, host, refusesData))),
-    singleRelays(deps, guards.domains),
+    singleRelays(deps, failover.domains),
   ]);
   const pairs = [...relays].flatMap(([domain, names]) =>
     names.map((relayName) => ({ relayName, name: placements.view(domain)?.claim.name ?? domain })),

@@ -30,7 +30,7 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
   // Read the migrations first: if one ends between the two reads, the VM's record already shows its result.
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
   const record = await metadata.domains.get(domain);
-  const protections = record?.owner === self ? await metadata.protections.list(domain) : [];
+  const replications = record?.owner === self ? await metadata.replications.list(domain) : [];
   const [leavingFor] = entries.flatMap(({ role, record: entry }) =>
     role === "source" && (entry.phase === "begun" || entry.phase === "handed-over")
       ? [entry.destination]
@@ -40,9 +40,9 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
   const sources = entries.flatMap(({ role, record: entry }) =>
     role === "destination" && entry.phase === "owner" ? [entry.source] : [],
   );
-  const { schedules = [] } = (protections.length > 1 ? await metadata.terms.get(domain) : undefined) ?? {};
+  const { schedules = [] } = (replications.length > 1 ? await metadata.terms.get(domain) : undefined) ?? {};
   const archives = schedules.filter(({ keep = 1 }) => keep > 1).map(({ host }) => host);
-  const copies = [...new Set([...sources, ...bestFirst(protections, archives)])].filter(
+  const copies = [...new Set([...sources, ...bestFirst(replications, archives)])].filter(
     (host) => host !== self,
   );
   return {
@@ -50,7 +50,7 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
     leavingFor,
     copies: copies.slice(0, COPIES_MAX),
     isStopped: record?.state === "stopped",
-    pointsOf: new Map(protections.map(({ host, point }) => [host, point?.generation])),
+    pointsOf: new Map(replications.map(({ host, point }) => [host, point?.generation])),
     journal: record && { owner: record.owner, generation: record.generation },
   };
 }
@@ -61,9 +61,9 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
  * The order ignores which host has the newest point, because every change of the order costs a synced write on all
  * voters. `OwnCopies` compares the points when the owner is lost.
  */
-export function bestFirst(protections: readonly ReplicationRecord[], archives: readonly string[]): string[] {
-  const newestMs = Math.max(0, ...protections.map(({ point }) => point?.atMs ?? 0));
-  const ranked = protections.flatMap(({ host, everyMs, point }) => {
+export function bestFirst(replications: readonly ReplicationRecord[], archives: readonly string[]): string[] {
+  const newestMs = Math.max(0, ...replications.map(({ point }) => point?.atMs ?? 0));
+  const ranked = replications.flatMap(({ host, everyMs, point }) => {
     if (everyMs === undefined) return [];
     return [
       {

@@ -42,7 +42,7 @@ import { StrandedPlacements } from "./stranded.ts";
 export type HostPlacementsDeps = {
   self: string;
   hostName: string;
-  metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "protections">;
+  metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications">;
   membership: Pick<HostMembership, "active" | "isMember" | "isTwice" | "onChange">;
   network: KeyedNetwork;
   links: Links;

@@ -17,7 +17,7 @@ export type MeasureReplicas = (
 
 export type OwnRecords = Pick<OwnPlacementDeps, "record" | "replicas">;
 
-type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "protections">;
+type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "replications">;
 
 /**
  * The time of a replica's newest recovery point is rounded down to this unit. Otherwise every point would be gossiped
@@ -27,12 +27,12 @@ const FRESH_UNIT_MS = 10 * 60_000;
 
 /** Reads what this host's journal has on a VM. */
 export async function ownRecords(journal: Journal, domain: string): Promise<OwnRecords> {
-  const { domains, replicas, protections } = journal;
+  const { domains, replicas, replications } = journal;
   const record = await domains.get(domain);
   if (record === undefined) return { record, replicas: [] };
   return {
     record: await asPublished(journal, record),
-    replicas: copiesOf(await replicas.list(domain), rounded(await protections.list(domain))),
+    replicas: copiesOf(await replicas.list(domain), rounded(await replications.list(domain))),
   };
 }
 
@@ -43,11 +43,11 @@ export async function ownRecords(journal: Journal, domain: string): Promise<OwnR
 export async function allOwnRecords(
   journal: Journal,
 ): Promise<{ ids: readonly string[]; of(id: string): OwnRecords }> {
-  const { domains, replicas, protections } = journal;
+  const { domains, replicas, replications } = journal;
   const records = new Map<string, DomainRecord>();
   for (const record of await domains.list()) records.set(record.id, await asPublished(journal, record));
   const copies = Map.groupBy(await replicas.list(), ({ domain }) => domain);
-  const kept = Map.groupBy(await protections.list(), ({ domain }) => domain);
+  const kept = Map.groupBy(await replications.list(), ({ domain }) => domain);
   return {
     ids: [...records.keys()],
     of: (id) => {
@@ -64,8 +64,8 @@ async function asPublished(journal: Journal, record: DomainRecord): Promise<Doma
   return { ...record, vbds };
 }
 
-function rounded(protections: readonly ReplicationRecord[]): ReplicationRecord[] {
-  return protections.map(({ point, ...record }) => ({
+function rounded(replications: readonly ReplicationRecord[]): ReplicationRecord[] {
+  return replications.map(({ point, ...record }) => ({
     ...record,
     ...(point && { point: { ...point, atMs: Math.floor(point.atMs / FRESH_UNIT_MS) * FRESH_UNIT_MS } }),
   }));

@@ -22,7 +22,7 @@ export type RecoveryDeps = AdoptionDeps & {
   log: Log;
   data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
   /** Automatic failover, which may refuse an adoption: see `Failover`. Absent if no VM can fail over here. */
-  guards?(): {
+  failover?(): {
     beforeAdoption(id: string): Promise<number>;
     adopting<T>(id: string, adopt: () => Promise<T>): Promise<T>;
   };
@@ -43,7 +43,7 @@ export type RecoveryDeps = AdoptionDeps & {
 };
 
 /** The daemon components that `Recovery` depends on, besides the connections with other hosts. */
-export type LocalDeps = Pick<RecoveryDeps, "hostName" | "metadata" | "clock" | "log" | "guards"> & {
+export type LocalDeps = Pick<RecoveryDeps, "hostName" | "metadata" | "clock" | "log" | "failover"> & {
   identity: Identity;
   data(): Pick<DataSide, "replication" | "recovery" | "status">;
 };

@@ -453,8 +453,8 @@ export class Recovery {
   ): Promise<{ found: string[]; did: string } | undefined> {
     const { nameOf, hostName } = this.#deps;
     const { peer, mine, theirs, decision } = ends;
-    const guards = this.#deps.guards?.();
-    const heard = Math.max(ends.heard, (await guards?.beforeAdoption(id)) ?? 0);
+    const failover = this.#deps.failover?.();
+    const heard = Math.max(ends.heard, (await failover?.beforeAdoption(id)) ?? 0);
     const rival = theirs?.testimony;
     const isNeeded = adoptionOf({ mine, theirs: rival ?? "unreachable", heard }) !== undefined;
     // `--adopt` cannot take the VM away from a host that has proved its ownership.
@@ -471,7 +471,7 @@ export class Recovery {
     const known = Math.max(heard, mine.had ?? 0);
     const choice = (althoughOlder || word.point !== undefined) && { isChosen: true };
     const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, ...choice, heard: known, rival });
-    const { did } = await (guards?.adopting(id, adopt) ?? adopt());
+    const { did } = await (failover?.adopting(id, adopt) ?? adopt());
     return { found, did: `${hostName} ${did}` };
   }
 

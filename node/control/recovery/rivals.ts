@@ -384,7 +384,7 @@ export class Rivals {
   async #stays(of: string | undefined): Promise<{ domain: string; host: string }[]> {
     const { metadata } = this.#deps;
     const holders = (await metadata.replicas.list(of)).map(({ domain, host }) => ({ domain, host }));
-    const fresh = (await metadata.protections.list(of)).map(({ domain, host }) => ({ domain, host }));
+    const fresh = (await metadata.replications.list(of)).map(({ domain, host }) => ({ domain, host }));
     // Any member may have imported an exported file, so all members count as hosts that may have a copy.
     const carried = (await metadata.exports.list(of)).flatMap(({ domain }) =>
       this.#deps.members().map((host) => ({ domain, host })),

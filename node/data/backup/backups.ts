@@ -20,15 +20,15 @@ import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { BackupRequest, BackupSide, ServedPoint } from "../../ipc/reader-side.ts";
-import { writtenExtents } from "../domains/generation-contexts.ts";
+import { writtenExtents } from "../domains/disks/generation-contexts.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { withFormats } from "../domains/qcow2-vbds.ts";
 import { warningText } from "../domains/save-warnings.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
 import type { DiskSnapshot } from "./disk-snapshot.ts";
-import { cutInstant, type OwnSnapshotDeps, restingInstant } from "./own-snapshot.ts";
+import { type OwnSnapshotDeps, snapshotRunning, snapshotStopped } from "./own-snapshot.ts";
 import { Reading, Readings } from "./reading.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "./replica-snapshot.ts";
 import { openLayers } from "./served-layers.ts";
@@ -157,8 +157,8 @@ export class Backups implements BackupSide {
     });
     const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
     if (isOff(state) && !isSilent)
-      return { instant: await restingInstant(this.#deps, present), source: "off" };
-    const instant = await cutInstant(this.#deps, present, { since, onEnd }).catch((error: unknown) =>
+      return { instant: await snapshotStopped(this.#deps, present), source: "off" };
+    const instant = await snapshotRunning(this.#deps, present, { since, onEnd }).catch((error: unknown) =>
       refuse(messageOf(error), "try again when that is over"),
     );
     return { instant, source: "running" };

@@ -12,14 +12,14 @@ import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
 export type OwnSnapshotDeps = SnapshotDeps & {
   domains: StoppedDeps;
-  protections: Pick<Replication, "lend">;
+  replication: Pick<Replication, "lend">;
 };
 
 /** Per running VM: the writes since each of its last `MARKS_MAX` backups, by the backup's name, the oldest first. */
 const marks = new WeakMap<Disks, Map<string, WriteTracker>>();
 
 /** Takes a snapshot of the running VM. Its recovery points and other backups go on meanwhile. */
-export function cutInstant(
+export function snapshotRunning(
   deps: OwnSnapshotDeps,
   domain: DomainRecord,
   request: SnapshotRequest,
@@ -30,7 +30,7 @@ export function cutInstant(
     closing.resolve();
     return returned;
   };
-  const lent = deps.protections.lend(domain.id, ({ disks, signal }) =>
+  const lent = deps.replication.lend(domain.id, ({ disks, signal }) =>
     disks.hold(async () => {
       const marked: Pick<DiskSnapshot, "name" | "changed"> = { name: "" };
       const snapshot = await takeSnapshot(deps, disks, {
@@ -57,7 +57,7 @@ export function cutInstant(
 }
 
 /** Opens the files of a stopped VM. Reads fail once the VM or another program has written to them. */
-export async function restingInstant(deps: OwnSnapshotDeps, domain: DomainRecord): Promise<DiskSnapshot> {
+export async function snapshotStopped(deps: OwnSnapshotDeps, domain: DomainRecord): Promise<DiskSnapshot> {
   const disks = await stoppedDisks(deps.domains, domain, { checksEachRead: true });
   const snapshot = await takeSnapshot(deps, disks, { domain });
   return { ...contentsOf(snapshot, domain), name: nameAt(snapshot.atMs), close: () => disks.close() };

@@ -4,7 +4,7 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
-import { withFormats } from "../domains/qcow2-vbds.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { PinnedPoint } from "../replication/point-pins.ts";
 import { type BackupMarks, type BasePoint, isBase } from "./backup-marks.ts";

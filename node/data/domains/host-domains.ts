@@ -22,22 +22,22 @@ import type { CreateParams } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import { type Hypervisor, hasEnded, isOff } from "../../hypervisors/hypervisor.ts";
-import { boot, isTheirs, takeOver } from "./boot.ts";
-import { DrainNotes } from "./drain-notes.ts";
-import { refuseFullDisks, unlessFull } from "./full-disks.ts";
+import { ManagedDisks } from "./changes/managed-disks.ts";
+import { imagesAmong, newVbds, qcow2Among } from "./changes/new-vbd.ts";
+import { sparingConfig } from "./changes/sparing-config.ts";
+import { refuseUnlessOff, removeDomain } from "./copies/purge.ts";
+import { refuseFullDisks, unlessFull } from "./disks/full-disks.ts";
+import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./disks/host-vbds.ts";
+import { refuseOpenElsewhere, refuseOtherDomains } from "./disks/vbd-users.ts";
+import { boot, isTheirs, takeOver } from "./guests/boot.ts";
+import { DrainNotes } from "./guests/drain-notes.ts";
+import { fitToGuest } from "./guests/present-guest.ts";
+import { StartUpChecks } from "./guests/start-up-checks.ts";
+import { sharedFiles, twinsOf } from "./guests/twins.ts";
 import { HostLocks } from "./host-locks.ts";
-import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./host-vbds.ts";
 import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
-import { ManagedDisks } from "./managed-disks.ts";
-import { imagesAmong, newVbds, qcow2Among } from "./new-vbd.ts";
-import { fitToGuest } from "./present-guest.ts";
-import { refuseUnlessOff, removeDomain } from "./purge.ts";
 import { type SaveWarning, saveWarningOf } from "./save-warnings.ts";
 import { type Shutdown, Shutdowns } from "./shutdowns.ts";
-import { sparingConfig } from "./sparing-config.ts";
-import { StartUpChecks } from "./start-up-checks.ts";
-import { sharedFiles, twinsOf } from "./twins.ts";
-import { refuseOpenElsewhere, refuseOtherDomains } from "./vbd-users.ts";
 
 export type HostDomainsDeps = HostVbdsDeps &
   Pick<HostLayersDeps, "room"> & {

@@ -22,9 +22,9 @@ import {
 } from "../snapshot/take.ts";
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
 import type { Blocks } from "../transfer/copy.ts";
-import { blockDigests, layersInFile, type PieceHead } from "./file/format.ts";
 import { layerPieces } from "./file-layers.ts";
 import type { ExportTarget } from "./file-link.ts";
+import { blockDigests, layersInFile, type PieceHead } from "./format.ts";
 
 export type ExportDeps = SnapshotDeps & {
   faults: Pick<FaultPoints, "point">;

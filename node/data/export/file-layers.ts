@@ -7,12 +7,12 @@ import { layerName, useOf } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { isZero } from "../../../storage/blocks/digests.ts";
+import { piecesOf, WrongLayer } from "../../../storage/blocks/layer-file.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HostLayers } from "../domains/layers/host-layers.ts";
-import { piecesOf, WrongLayer } from "../domains/layers/layer-file.ts";
 import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
-import { layersInFile, PIECE_BYTES_MAX, type Piece, type PieceHead } from "./file/format.ts";
 import type { ImportSource, Trailer } from "./file-link.ts";
+import { layersInFile, PIECE_BYTES_MAX, type Piece, type PieceHead } from "./format.ts";
 
 /**
  * Returns the pieces of the VM's layers; one without data stands for zeroes that the file leaves out. `kept`: by a piece's

@@ -9,7 +9,7 @@ import { connect, type Socket } from "node:net";
 import { deserialize, serialize } from "node:v8";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { Rpc, type RpcPort } from "../../system/rpc.ts";
-import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
+import type { Contents, Ending, Piece, PieceHead } from "./format.ts";
 
 /** The command's methods for an export, in the order of their calls. All throw COURIER_FILE. */
 export type ExportTarget = {

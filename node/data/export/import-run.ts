@@ -20,9 +20,9 @@ import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointTalk } from "../replication/point-talk.ts";
 import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";
 import { Several } from "../transfer/several.ts";
-import type { Contents, Ending, Piece, PieceHead } from "./file/format.ts";
 import { PieceCursor } from "./file-layers.ts";
 import type { ImportSource } from "./file-link.ts";
+import type { Contents, Ending, Piece, PieceHead } from "./format.ts";
 
 /** `isWhole`: the copy now equals the file's recovery point. `writtenBytes`: the data that the copy lacked. */
 export type Imported = { isWhole: boolean; writtenBytes: number };

@@ -15,9 +15,9 @@ import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
+import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
-import { changeOf } from "../domains/vbd-identity.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
@@ -25,10 +25,10 @@ import type { Replication } from "../replication/replication.ts";
 import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ExportDeps, ExportRun } from "./export-run.ts";
-import { Contents, Ending } from "./file/format.ts";
 import { importLayers, type PieceCursor } from "./file-layers.ts";
 import type { ExportTarget, ImportSource } from "./file-link.ts";
 import { FileSocket } from "./file-socket.ts";
+import { Contents, Ending } from "./format.ts";
 import { importFile } from "./import-run.ts";
 
 export type SeedingDeps = ExportDeps & {
@@ -41,7 +41,7 @@ export type SeedingDeps = ExportDeps & {
       "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
     >;
   points: Pick<IncomingPoints, "receiveFromFile">;
-  protections: Pick<Replication, "nextNumber">;
+  replication: Pick<Replication, "nextNumber">;
   freezer: Pick<Freezer, "refuseWithout">;
   room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
   /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
@@ -148,7 +148,7 @@ export class Seeding implements SeedingSide {
       let number = 0;
       // The number is taken with the snapshot, so that recovery points that are taken later have higher ones.
       const before = async (): Promise<void> => {
-        number = await this.#deps.protections.nextNumber(id);
+        number = await this.#deps.replication.nextNumber(id);
       };
       const disks = isRunning ? runningDisks(attachment!) : await stoppedDisks(domains, domain);
       const { atMs, notFrozen, ...snapshot } = await run

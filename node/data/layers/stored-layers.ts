@@ -1,8 +1,8 @@
 /** Stores layers that come from a backup folder or an export file, and not over a connection. */
 
 import { dirname } from "node:path";
+import type { LayerWriter } from "../../../storage/blocks/layer-file.ts";
 import type { HostLayers } from "../domains/layers/host-layers.ts";
-import type { LayerWriter } from "../domains/layers/layer-file.ts";
 import type { Placed } from "../domains/layers/layer-store.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 

@@ -14,8 +14,8 @@ import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from 
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Network } from "../../network/network.ts";
-import type { CopiesDeps } from "../domains/copies.ts";
-import { readGenerationLog } from "../domains/stored-log.ts";
+import type { CopiesDeps } from "../domains/copies/copies.ts";
+import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";

@@ -9,18 +9,18 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { PlanVbd } from "../../contract/api.ts";
 import type { PlannedProbe } from "../../ipc/data-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Replication } from "../replication/replication.ts";
 
 export type VbdPlansDeps = {
   domains: HostDomains;
   metadata: Metadata;
-  protections: Pick<Replication, "since">;
+  replication: Pick<Replication, "since">;
 };
 
 export async function planVbds(
-  { domains, metadata, protections }: VbdPlansDeps,
+  { domains, metadata, replication }: VbdPlansDeps,
   query: string,
   probes: readonly PlannedProbe[],
 ): Promise<(readonly PlanVbd[])[]> {
@@ -62,7 +62,7 @@ export async function planVbds(
     const rows: PlanVbd[] = [];
     if ("copies" in probe) {
       const { exact } = probe;
-      const since = exact && (await protections.since(record, exact.host, exact.point));
+      const since = exact && (await replication.since(record, exact.host, exact.point));
       for (const [vbd, copy] of probe.copies.entries())
         rows.push(
           await planVbd(copy, vbd, exact && since && { name: nameOfPoint(exact.point), since: since[vbd]! }),

@@ -10,7 +10,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
-import { newFileOf } from "../domains/arriving-places.ts";
+import { newFileOf } from "../domains/copies/arriving-places.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
 export type AsideDeps = {

@@ -15,7 +15,7 @@ import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
-import { yieldsToTwin } from "../domains/twins.ts";
+import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replication/copy-state.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -29,7 +29,7 @@ export type DomainRecoveryDeps = TestimonyDeps & {
   hostName: string;
   migrations: Migrations;
   points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
-  protections: Pick<Replication, "without" | "ownEnd">;
+  replication: Pick<Replication, "without" | "ownEnd">;
   clock: Clock;
   log: Log;
   sign: HostSigner;
@@ -136,8 +136,8 @@ export class DomainRecovery {
 
   /** Runs `work` with the VM's lock, while no recovery point of the VM is sent. */
   #alone<T>(id: string, work: () => Promise<T>): Promise<T> {
-    const { domains, protections } = this.#deps;
-    return protections.without(id, () => domains.exclusive(id, work));
+    const { domains, replication } = this.#deps;
+    return replication.without(id, () => domains.exclusive(id, work));
   }
 
   /** Takes the copy back to the point that the operator has named, if any. Returns the copy's state. */
@@ -413,9 +413,9 @@ export class DomainRecovery {
     record: DomainRecord,
     history: (figures: object) => HistoryRecord,
   ): Promise<string | undefined> {
-    const { metadata, domains, protections, log } = this.#deps;
+    const { metadata, domains, replication, log } = this.#deps;
     const { id } = known;
-    const end = await protections.ownEnd(known, record.owner).catch((error: unknown) => {
+    const end = await replication.ownEnd(known, record.owner).catch((error: unknown) => {
       log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
     });
     // `ownEnd` may have opened the disks as their owner, which lets libvirt start the VM again.

@@ -20,9 +20,9 @@ import { traitsOf } from "../../hypervisors/kinds.ts";
 import { certify } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import type { Clock } from "../../system/clock.ts";
+import { refuseOtherFile, withFormats } from "../domains/disks/qcow2-vbds.ts";
+import { closeGeneration, readGenerationLog, storedEntries } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { refuseOtherFile, withFormats } from "../domains/qcow2-vbds.ts";
-import { closeGeneration, readGenerationLog, storedEntries } from "../domains/stored-log.ts";
 
 export type OwnershipDeps = {
   self: string;

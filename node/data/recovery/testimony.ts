@@ -14,8 +14,8 @@ import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { yieldsToTwin } from "../domains/twins.ts";
 
 export type TestimonyDeps = { self: string; metadata: Metadata; domains: HostDomains; paths: HostPaths };
 

@@ -8,9 +8,9 @@ import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
-import { createCopy, placeOf } from "../domains/arriving-places.ts";
+import { enlarge } from "../domains/changes/resize-vbd.ts";
+import { createCopy, placeOf } from "../domains/copies/arriving-places.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { enlarge } from "../domains/resize-vbd.ts";
 
 type Vbds = Pick<DomainDescription, "vbds">;
 

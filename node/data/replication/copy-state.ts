@@ -23,8 +23,8 @@ import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
+import { changeOf, seemsUnchanged } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { changeOf, seemsUnchanged } from "../domains/vbd-identity.ts";
 
 export type CopyStateDeps = {
   self: string;

@@ -5,7 +5,7 @@ import { nameOfState } from "../../../protocol/points/kept.ts";
 import type { HeldState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { seemsUnchanged, wasWritten } from "../domains/vbd-identity.ts";
+import { seemsUnchanged, wasWritten } from "../domains/disks/vbd-identity.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 
 /**

@@ -22,8 +22,8 @@ import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
-import { withFormats } from "../domains/qcow2-vbds.ts";
-import { OpenUndoLogs, removeUndoLogs, unlessDamaged } from "../domains/undo-files.ts";
+import { OpenUndoLogs, removeUndoLogs, unlessDamaged } from "../domains/copies/undo-files.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import {
   type CopyStateDeps,
   exactState,

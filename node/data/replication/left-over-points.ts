@@ -8,9 +8,9 @@ import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
-import { removeCopy } from "../domains/arriving-places.ts";
+import { removeCopy } from "../domains/copies/arriving-places.ts";
+import { isOwnFile } from "../domains/copies/purge.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { isOwnFile } from "../domains/purge.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
 

@@ -23,8 +23,8 @@ import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
+import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { readGenerationLog } from "../domains/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { copySnapshot, type SnapshotDeps } from "../snapshot/take.ts";
 import { differingDigests } from "../transfer/block-reader.ts";

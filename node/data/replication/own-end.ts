@@ -32,21 +32,21 @@ export async function ownEndOf(
 ): Promise<{ changes: Commit; point: PointName } | undefined> {
   const { metadata, self, clock } = deps;
   const { id, generation } = known;
-  const protections = await metadata.protections.list(id);
-  if (known.owner !== self || protections.every(({ everyMs }) => everyMs === undefined)) return undefined;
+  const replications = await metadata.replications.list(id);
+  if (known.owner !== self || replications.every(({ everyMs }) => everyMs === undefined)) return undefined;
   const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
   // Until a migration to this host is over, blocks may be missing.
   if (entries.some(({ role, record }) => role === "destination" && record.phase === "owner"))
     return undefined;
 
-  const last = protections.find(({ host }) => host === owner)?.point;
+  const last = replications.find(({ host }) => host === owner)?.point;
   const written = await stopWrites(deps.domains, known);
   const since = last?.generation === generation ? last : undefined;
   const tight = since && (await sources.since(known, owner, since));
   const ownBlocks = since && written && encoded(since, tight ?? written, { isTight: tight !== undefined });
 
   const paths = (await deps.domains.vbds.vbdsOf(known)).map(({ path }) => path);
-  const number = Math.max(0, ...protections.map(({ point }) => point?.number ?? 0)) + 1;
+  const number = Math.max(0, ...replications.map(({ point }) => point?.number ?? 0)) + 1;
   const point = { generation, number, atMs: Math.round(Math.min(clock.wallMs(), lastWriteMs(paths))) };
   const whole = { generation: generation - 1, point };
   const newest = { ...whole, atMs: point.atMs, ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS };

@@ -11,7 +11,7 @@ import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
-import type { OpenUndoLogs, SharedLog } from "../domains/undo-files.ts";
+import type { OpenUndoLogs, SharedLog } from "../domains/copies/undo-files.ts";
 
 export type PinnedVbd = {
   name: string;

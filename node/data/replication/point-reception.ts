@@ -28,10 +28,10 @@ import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
-import { type CopiesDeps, examineCopies } from "../domains/copies.ts";
+import { type CopiesDeps, examineCopies } from "../domains/copies/copies.ts";
+import { unlessDamaged } from "../domains/copies/undo-files.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { withFormats } from "../domains/qcow2-vbds.ts";
-import { unlessDamaged } from "../domains/undo-files.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { hasOtherBase, hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {

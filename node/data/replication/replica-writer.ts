@@ -17,7 +17,7 @@ import type { UndoStore } from "../../../storage/logs/undo-store.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { BulkData } from "../attachment/bulk-data.ts";
 import { type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
-import { type OpenUndoLogs, type SharedLog, unlessDamaged } from "../domains/undo-files.ts";
+import { type OpenUndoLogs, type SharedLog, unlessDamaged } from "../domains/copies/undo-files.ts";
 import { type Blocks, partsOf, writeBlocks } from "../transfer/copy.ts";
 import { FlushBehind } from "../transfer/flush-behind.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";

@@ -87,9 +87,9 @@ export class Replication {
 
   /** Resumes the schedules that this host has stored, or has received with a VM. */
   async start(): Promise<void> {
-    const { protections, terms } = this.#deps.metadata;
+    const { replications, terms } = this.#deps.metadata;
     this.#isStarted = true;
-    const records = [...(await protections.list()), ...(await terms.list())];
+    const records = [...(await replications.list()), ...(await terms.list())];
     for (const domain of new Set(records.map((record) => record.domain))) await this.#load(domain);
   }
 
@@ -141,7 +141,7 @@ export class Replication {
         schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
       };
     });
-    const { point, state } = (await metadata.protections.list(id)).find((each) => each.host === host) ?? {};
+    const { point, state } = (await metadata.replications.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {
       domain: id,
       host,
@@ -151,7 +151,7 @@ export class Replication {
       ...(bandwidth && bandwidth.length > 0 && { bandwidth: [...bandwidth] }),
     };
     // No await between these two lines: a point that ended in between would store the old schedule again.
-    const stored = metadata.protections.put(record, { sync: true });
+    const stored = metadata.replications.put(record, { sync: true });
     const schedule = this.#schedule(record, more);
     // A point from before an adoption cannot take over, so do not wait for the end of its interval.
     if (isOffState(domain.state) || (point !== undefined && point.generation < domain.generation)) {
@@ -170,10 +170,10 @@ export class Replication {
     const { id } = domain;
     await this.#load(id);
     return this.#without(id, host ?? EVERY_HOST, async () => {
-      const all = (await metadata.protections.list(id)).filter(isScheduled);
+      const all = (await metadata.replications.list(id)).filter(isScheduled);
       const ended = all.filter((each) => host === undefined || each.host === host);
       for (const { everyMs: _everyMs, ...record } of ended) {
-        await metadata.protections.put(record, { sync: true });
+        await metadata.replications.put(record, { sync: true });
         this.#schedules.get(id)?.delete(record.host);
       }
       const hosts = ended.map((record) => record.host);
@@ -322,7 +322,7 @@ export class Replication {
       if (this.#loaded.get(id) !== domain.generation) {
         await takeOverTerms(this.#deps, domain);
         const told = await schedulesOf(this.#deps, id);
-        const records = (await metadata.protections.list(id)).filter(isScheduled);
+        const records = (await metadata.replications.list(id)).filter(isScheduled);
         this.#schedules.delete(id);
         for (const record of records) {
           const { keep, quiesce } = told.find(({ host }) => host === record.host) ?? {};
@@ -495,7 +495,7 @@ export class Replication {
     if (!isLost) return true;
     const { point: _point, state: _state, ...record } = schedule.record;
     schedule.record = record;
-    await this.#deps.metadata.protections.put(record, { sync: false });
+    await this.#deps.metadata.replications.put(record, { sync: false });
     return false;
   }
 
@@ -523,7 +523,7 @@ export class Replication {
     schedule.record = { ...schedule.record, ...sent };
     schedule.sentBytesPerSecond = point.bytesPerSecond;
     schedule.notFrozen = point.notFrozen;
-    await metadata.protections.put(schedule.record, { sync: false });
+    await metadata.replications.put(schedule.record, { sync: false });
     if (isFirst) changed(domain.id);
     // Ignore the error: the point is complete, also if this host's file system is full.
     await noteAccepted(this.#deps, domain, protection.host).catch(() => undefined);

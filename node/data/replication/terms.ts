@@ -9,7 +9,7 @@ import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-type TermsDeps = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "protections" | "terms"> };
+type TermsDeps = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "replications" | "terms"> };
 
 /** The schedules that a VM's owner has sent. */
 export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
@@ -17,7 +17,7 @@ export type Told = { domain: string; owner: string; generation: number; schedule
 /** Returns the schedules of a VM of this host, also those that have ended: their hosts still have replicas. */
 export async function schedulesOf({ metadata, self }: TermsDeps, domain: string): Promise<Schedule[]> {
   const terms = await metadata.terms.get(domain);
-  return (await metadata.protections.list(domain)).map(({ domain: _domain, state: _state, ...schedule }) => {
+  return (await metadata.replications.list(domain)).map(({ domain: _domain, state: _state, ...schedule }) => {
     const more =
       terms?.owner === self ? terms.schedules.find(({ host }) => host === schedule.host) : undefined;
     return { ...schedule, ...(more?.keep && { keep: more.keep }), ...(more?.quiesce && { quiesce: true }) };
@@ -44,7 +44,7 @@ export async function keepTerms({ metadata, self }: TermsDeps, told: Told): Prom
   const terms = { ...told, schedules: [...told.schedules] };
   const isNeeded = known !== undefined || terms.schedules.length > 0;
   // Store an empty list too if this host once replicated the VM, or those schedules would resume when it returns.
-  if (!isNeeded && (await metadata.protections.list(told.domain)).length === 0) return;
+  if (!isNeeded && (await metadata.replications.list(told.domain)).length === 0) return;
   if (known === undefined || gistOf(known) !== gistOf(terms)) await metadata.journal.commit({ terms });
 }
 
@@ -75,11 +75,11 @@ export async function takeOverTerms(
   const others = terms.schedules.filter(({ host }) => host !== self && host !== terms.owner);
   const { point: _point, ...own } = terms.schedules.find(({ host }) => host === self) ?? {};
   const schedules: Schedule[] = "everyMs" in own ? [...others, { ...own, host: terms.owner }] : others;
-  for (const { host } of await metadata.protections.list(id))
+  for (const { host } of await metadata.replications.list(id))
     if (schedules.every((each) => each.host !== host))
-      await metadata.protections.put({ domain: id, host }, { sync: true });
+      await metadata.replications.put({ domain: id, host }, { sync: true });
   for (const { keep: _keep, quiesce: _quiesce, ...schedule } of schedules)
-    await metadata.protections.put({ domain: id, ...schedule }, { sync: true });
+    await metadata.replications.put({ domain: id, ...schedule }, { sync: true });
   await metadata.journal.commit({ terms: { ...terms, owner: self, generation, schedules } });
   return true;
 }

@@ -3,14 +3,14 @@
 import { truncate } from "node:fs/promises";
 import { layerName } from "../../../protocol/layers.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { WrongLayer } from "../../../storage/blocks/layer-file.ts";
 import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
 import { type Reserve, SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { contentsOf, createImage, type TakeSpace, writeSparse } from "../backup/image-blocks.ts";
-import { WrongLayer } from "../domains/layers/layer-file.ts";
-import { qcow2SizeOf } from "../domains/qcow2-vbds.ts";
+import { qcow2SizeOf } from "../domains/disks/qcow2-vbds.ts";
 import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
 import type { Plan, PlannedDisk } from "./restore-plan.ts";
 import {

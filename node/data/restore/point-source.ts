@@ -18,7 +18,7 @@ import type { Channel, Network } from "../../network/network.ts";
 import type { Clock } from "../../system/clock.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
-import { withFormats } from "../domains/qcow2-vbds.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";

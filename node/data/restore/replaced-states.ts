@@ -22,8 +22,8 @@ import type { HostPaths } from "../../config/host-paths.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
 import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
-import { isOwnFile, type PurgeDeps } from "../domains/purge.ts";
-import { withFormats } from "../domains/qcow2-vbds.ts";
+import { isOwnFile, type PurgeDeps } from "../domains/copies/purge.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { meterAt } from "./fetch-disks.ts";
 import type { Plan, PlannedDisk } from "./restore-plan.ts";
 

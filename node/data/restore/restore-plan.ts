@@ -18,11 +18,11 @@ import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState, RestorePlan, RestoreTarget } from "../../ipc/restore-side.ts";
 import type { Clock } from "../../system/clock.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { newFileOf } from "../domains/arriving-places.ts";
-import { isTheirs } from "../domains/boot.ts";
-import { isVbdName } from "../domains/copies.ts";
+import { newFileOf } from "../domains/copies/arriving-places.ts";
+import { isVbdName } from "../domains/copies/copies.ts";
+import { freePath } from "../domains/copies/kept-copies.ts";
+import { isTheirs } from "../domains/guests/boot.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { freePath } from "../domains/kept-copies.ts";
 import { obstacleOf } from "../domains/save-warnings.ts";
 import { restoredSettings } from "./restored-settings.ts";
 
@@ -254,7 +254,7 @@ async function lossesOfMissingDisks(
   const losses = [
     `the present contents of ${missing.join(", ")} cannot be kept, because no file has them here`,
   ];
-  for (const { host, point } of await metadata.protections.list(record.id)) {
+  for (const { host, point } of await metadata.replications.list(record.id)) {
     if (point !== undefined && point.atMs <= state.atMs) continue;
     const what = point === undefined ? "the replica" : `point ${nameOfPoint(point)}`;
     const hostName = await nameOf(host);

@@ -7,12 +7,12 @@ import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.t
 import { NodeError } from "../../errors/errors.ts";
 import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
 import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
-import { changeDomain } from "../domains/change-domain.ts";
+import { changeDomain } from "../domains/changes/change-domain.ts";
+import { releaseDomain } from "../domains/changes/release.ts";
+import { resizeVbd } from "../domains/changes/resize-vbd.ts";
+import { leftOverOf, removeLeftOver } from "../domains/copies/left-over.ts";
+import type { PurgeDeps } from "../domains/copies/purge.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { leftOverOf, removeLeftOver } from "../domains/left-over.ts";
-import type { PurgeDeps } from "../domains/purge.ts";
-import { releaseDomain } from "../domains/release.ts";
-import { resizeVbd } from "../domains/resize-vbd.ts";
 import type { Seeding } from "../export/seeding.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -24,9 +24,9 @@ export type DomainServiceDeps = PurgeDeps & {
   metadata: Metadata;
   domains: HostDomains;
   migrations: Migrations;
-  protections: Replication;
+  replication: Replication;
   points: IncomingPoints;
-  courier: Seeding;
+  seeding: Seeding;
   qemuExecutable: string;
 };
 
@@ -71,7 +71,7 @@ export class DomainService implements DomainSide {
     const record = await this.#withoutPoints(id, () => this.#deps.domains.stop(query, options));
     await this.#deps.migrations.recheck(record.id);
     // This host may shut down next, so give the VM's copies some time to get their last point.
-    const last = options.isDrain ? this.#deps.protections.catchUp(id) : Promise.resolve();
+    const last = options.isDrain ? this.#deps.replication.catchUp(id) : Promise.resolve();
     await untilAborted(last, AbortSignal.timeout(LAST_POINTS_MS)).catch(() => undefined);
     return record;
   }
@@ -93,7 +93,7 @@ export class DomainService implements DomainSide {
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const purge = async (): Promise<readonly string[]> => domains.purge(await this.#settled(id));
     return this.#withoutPoints(id, () =>
-      points.without(id, () => this.#deps.protections.removing(id, () => domains.promptly(record, purge))),
+      points.without(id, () => this.#deps.replication.removing(id, () => domains.promptly(record, purge))),
     );
   }
 
@@ -105,7 +105,7 @@ export class DomainService implements DomainSide {
       return releaseDomain(this.#deps, await this.#settled(id));
     };
     return this.#withoutPoints(id, () =>
-      this.#deps.protections.removing(id, () => domains.promptly(record, release)),
+      this.#deps.replication.removing(id, () => domains.promptly(record, release)),
     );
   }
 
@@ -217,7 +217,7 @@ export class DomainService implements DomainSide {
 
   /** Stops the recovery point or export of the VM that is in progress, and starts no new one until `work` has ended. */
   #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
-    return this.#deps.courier.without(id, () => this.#deps.protections.without(id, work));
+    return this.#deps.seeding.without(id, () => this.#deps.replication.without(id, work));
   }
 
   /** Returns the VM's record. Throws MIGRATION_BUSY if a migration of the VM has begun. */

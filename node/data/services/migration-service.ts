@@ -5,7 +5,7 @@ import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Candidate, HostDifference, MigrationSide, Needy, Probe } from "../../ipc/data-side.ts";
-import { type CopiesDeps, examineCopies } from "../domains/copies.ts";
+import { type CopiesDeps, examineCopies } from "../domains/copies/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";

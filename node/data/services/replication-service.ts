@@ -9,7 +9,7 @@ import type { Replication } from "../replication/replication.ts";
 export type ReplicationServiceDeps = {
   domains: HostDomains;
   forecasts: Forecasts;
-  protections: Replication;
+  replication: Replication;
   points: IncomingPoints;
 };
 
@@ -21,7 +21,7 @@ export class ReplicationService implements ReplicationSide {
   }
 
   protect(query: string, request: ReplicationRequest): Promise<DomainRecord> {
-    return this.#deps.protections.protect(query, request);
+    return this.#deps.replication.protect(query, request);
   }
 
   async outrun(query: string, request: ReplicationRequest): Promise<Outrun | undefined> {
@@ -29,7 +29,7 @@ export class ReplicationService implements ReplicationSide {
   }
 
   unprotect(query: string, host?: string): Promise<readonly string[]> {
-    return this.#deps.protections.unprotect(query, host);
+    return this.#deps.replication.unprotect(query, host);
   }
 
   heldPoints(id: string): Promise<HeldPoints> {

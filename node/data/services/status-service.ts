@@ -5,9 +5,9 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { DomainReport, FullDomainReport, ReportRequest, StatusSide } from "../../ipc/data-side.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
-import { fullDisksOf, fullPathsOf } from "../domains/full-disks.ts";
+import { fullDisksOf, fullPathsOf } from "../domains/disks/full-disks.ts";
+import { LackingBlocks } from "../domains/disks/lacking-blocks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { LackingBlocks } from "../domains/lacking-blocks.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { Replication } from "../replication/replication.ts";
 
@@ -15,7 +15,7 @@ export type StatusServiceDeps = {
   metadata: Metadata;
   domains: HostDomains;
   migrations: Migrations;
-  protections: Replication;
+  replication: Replication;
   /** Called when a guest has ended and its record does not say so yet. */
   ended(domain: string): void;
 };
@@ -54,9 +54,9 @@ export class StatusService implements StatusSide {
 
   /** Returns what this process knows of a VM: the state of its guest, full file systems, migrations and exports. */
   async #lookAt(record: DomainRecord, options: { guest: boolean }): Promise<DomainReport> {
-    const { domains, migrations, protections } = this.#deps;
+    const { domains, migrations, replication } = this.#deps;
     const { id } = record;
-    const protection = protections.look(id);
+    const protection = replication.look(id);
     const hypervisor = domains.hypervisor(record.hypervisor);
     const status = await hypervisor.status(id);
     const fullDisks = await fullDisksOf(record, { domains, status });
@@ -76,7 +76,7 @@ export class StatusService implements StatusSide {
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
     const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
     const replaced = hasGuest ? domains.vbds.displacement(id) : undefined;
-    const saveWarnings = [domains.saveWarnings.get(id) ?? [], protections.warnings(record)].flat();
+    const saveWarnings = [domains.saveWarnings.get(id) ?? [], replication.warnings(record)].flat();
     const isAsked = options.guest && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
     return {

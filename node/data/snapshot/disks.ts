@@ -11,8 +11,8 @@ import { Turns } from "../../../storage/turns.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import { changeOf, identified } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { changeOf, identified } from "../domains/vbd-identity.ts";
 import { WriteTracking } from "./write-tracking.ts";
 
 /** A snapshot of all disks. See `DomainCut`. */

@@ -17,7 +17,7 @@ import { StorageError } from "../../../storage/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Clock } from "../../system/clock.ts";
-import type { ManagedDisks } from "../domains/managed-disks.ts";
+import type { ManagedDisks } from "../domains/changes/managed-disks.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { type CopySource, type CopyTarget, copyBlocks } from "../transfer/copy.ts";

@@ -9,7 +9,7 @@ import {
   lastBackupOf,
   merged,
   withoutReplaced,
-} from "../../../node/api/trials/backup-records.ts";
+} from "../../../node/api/backups/backup-records.ts";
 import type { BackupRecord } from "../../../node/contract/api.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 

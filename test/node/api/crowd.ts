@@ -93,7 +93,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     addresses: () => [],
     domainCount: async () => 0,
     freeBytes: async () => 0,
-    putAway: { has: () => false },
+    singleCopy: { has: () => false },
     hypervisors: async () => [],
     doubts: async () => [],
     httpUrl: () => undefined,
@@ -108,6 +108,6 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
   };
   return apiHandlers({
     ...deps,
-    guards: { look: () => undefined, domains: [], claims: new Map() },
+    failover: { look: () => undefined, domains: [], claims: new Map() },
   } as unknown as ApiDeps);
 }

@@ -47,7 +47,7 @@ async function stage(published: object = {}, status = "alive") {
           asked.map(() => ({ hypervisorState: "shutoff", lacking: [] })),
       },
     }),
-    guards: { look: () => undefined },
+    failover: { look: () => undefined },
   } as unknown as ApiDeps;
   const moving = async () =>
     (await domainRows(deps)).flatMap(({ name, migration }) => (migration === undefined ? [] : [name]));

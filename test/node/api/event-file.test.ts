@@ -102,8 +102,12 @@ test("events that could not be written to the disk are written together with the
 
 test("`status --put-away` still hides a domain's reminder after a restart, unless its file is damaged", async () => {
   const file = join(folder, "put-away.json");
-  const putAway = new SingleCopyDomains(file, log);
-  await Promise.all([putAway.set("id-1", true), putAway.set("id-2", true), putAway.set("id-1", false)]);
+  const singleCopy = new SingleCopyDomains(file, log);
+  await Promise.all([
+    singleCopy.set("id-1", true),
+    singleCopy.set("id-2", true),
+    singleCopy.set("id-1", false),
+  ]);
   const again = new SingleCopyDomains(file, log);
   expect([again.has("id-1"), again.has("id-2")]).toEqual([false, true]);
   expect(warnings).toEqual([]);

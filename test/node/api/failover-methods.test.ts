@@ -2,7 +2,8 @@
 
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
-import { failoverHandlers } from "../../../node/api/domains/failover-methods.ts";
+import { rowOf } from "../../../node/api/domains/domain-rows.ts";
+import { failoverHandlers } from "../../../node/api/failover/failover-methods.ts";
 import { withRestart } from "../../../node/api/failover/failover-rows.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { formatRestarting } from "../../../node/cli/failover.ts";
@@ -33,7 +34,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
       replication: { protect: async (_: string, { host }: { host: string }) => void copies.push(host) },
       status: { reportAll: async () => [{ hypervisorState: "running", lacking: [] }] },
     }),
-    guards: {
+    failover: {
       fitness: async (host: string) => fitness.get(host) ?? {},
       whyNoVoter: async () => undefined,
       begin: async (_: string, wish: FailoverRequest) => void (guard = wish),
@@ -53,7 +54,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
 async function guardWeb(alpha: ApiDeps): Promise<Restarting> {
   const caller = { kind: "user", name: "anna" } as const;
   const call = { emit: () => undefined, signal: new AbortController().signal, caller };
-  return failoverHandlers(alpha).guard({ domain: "web" }, call);
+  return failoverHandlers(alpha, rowOf).guard({ domain: "web" }, call);
 }
 
 test.each([

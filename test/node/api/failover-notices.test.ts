@@ -70,7 +70,7 @@ test("`status` advises `recover` only for the VMs of a silent host that do not r
   const members = [{ ...hostRows[0]!, self: false, state: "dead" as const }];
   const web = { ...domainRow, restart: { ...readyRestart, state: "electing" as const } };
   const remedyFor = (...others: (typeof domainRow)[]): string | undefined =>
-    lostHosts({ members, domains: [web, ...others], isPutAway: () => false })[0]?.remedy;
+    lostHosts({ members, domains: [web, ...others], isSingleCopy: () => false })[0]?.remedy;
   expect(remedyFor()).toMatch(/who misses it\. web restarts by itself on beta$/);
   expect(remedyFor({ ...domainRow, name: "db" })).toMatch(/on beta\. If alpha is lost, `sojourn recover db`/);
 });

@@ -92,7 +92,7 @@ it("the metrics have the memory that a host lacks, the untried copies, and other
     membership: { statusOf: () => "dead" },
     peers: { views: () => [], nameOf: (host: string) => host },
     placements: { view: (id: string) => (id === "restored" ? undefined : { claim: { name: `${id}-shop` } }) },
-    guards: {
+    failover: {
       domains: Object.keys(silentMs),
       look: (id: string) => ({ role: "watcher", claim, silentMs: silentMs[id], freeInMs: 0 }),
     },

@@ -75,7 +75,7 @@ async function partsOf({
     networks: { all: () => [] },
     recovery: { knowCustody: async () => undefined },
     onProgress: () => () => undefined,
-    guards: { look: () => undefined },
+    failover: { look: () => undefined },
   } as unknown as ApiDeps;
 }
 

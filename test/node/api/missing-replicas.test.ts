@@ -11,7 +11,7 @@ const PROTECT = expect.stringContaining("`sojourn protect web --on HOST` on alph
 const toBeta = { host: beta.host, hostName: "beta" };
 
 function wantsOf(state: MemberRow["state"], row: DomainRow): unknown {
-  const facts = { members: [alpha, { ...beta, state }], domains: [row], isPutAway: () => false };
+  const facts = { members: [alpha, { ...beta, state }], domains: [row], isSingleCopy: () => false };
   return [...lateCopies(facts), ...missingReplicas(facts)];
 }
 

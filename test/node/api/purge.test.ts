@@ -33,7 +33,7 @@ async function stage(record: DomainRecord, deps: Partial<PurgeDeps>) {
     membership: { statusOf: () => "alive" },
     placements: { view: () => undefined },
     recovery: { unfenced: async () => undefined },
-    guards: { end: async () => undefined },
+    failover: { end: async () => undefined },
     data: () => ({
       domains: {
         purge: async (id: string) => {

@@ -1,8 +1,8 @@
 /** Tests when the newest recovery point of a replica is too old for a backup. */
 
 import { expect, test } from "vitest";
+import { replicaAge } from "../../../node/api/backups/replica-age.ts";
 import type { ApiDeps } from "../../../node/api/deps.ts";
-import { replicaAge } from "../../../node/api/trials/replica-age.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
 const MINUTE_MS = 60_000;

@@ -1,7 +1,7 @@
 /** Tests what people are told about fresh copies: how far one is behind, and why. */
 
 import { afterAll, beforeAll, expect, test, vi } from "vitest";
-import { protections } from "../../../node/api/replication/replication-rows.ts";
+import { replicationRows } from "../../../node/api/replication/replication-rows.ts";
 import { formatReplica } from "../../../node/cli/list.ts";
 import { formatFreshness, formatPoints, formatProtection } from "../../../node/cli/points.ts";
 import type { Known } from "../../../node/data/forecast/known-figures.ts";
@@ -17,7 +17,7 @@ afterAll(() => void vi.useRealTimers());
 function rowOf(ageSeconds: number, look: Partial<ReplicaStatus> = {}) {
   const point = { generation: 7, number: 412, atMs: Date.now() - ageSeconds * 1000 };
   const names = { self: "A", hostName: "alpha", peers: { nameOf: () => "beta" } };
-  return protections(names, [{ host: "B", everyMs: 60_000, point, ...look }])[0]!;
+  return replicationRows(names, [{ host: "B", everyMs: 60_000, point, ...look }])[0]!;
 }
 
 test("a copy that falls behind says by how much, and names both rates", () => {

@@ -73,7 +73,7 @@ test.each(["own", "away"])(
         );
         // This protection has ended, and its copy remains.
         const point = { generation: 1, number: 4, atMs: 1 };
-        await metadata.protections.put({ domain: id, host: "delta", point }, { sync: false });
+        await metadata.replications.put({ domain: id, host: "delta", point }, { sync: false });
       }
       const data = {
         status: {
@@ -89,7 +89,7 @@ test.each(["own", "away"])(
         data: () => counted("data", data),
         peers: { nameOf: (host: string) => host },
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
-        guards: { look: () => undefined, claims: new Map() },
+        failover: { look: () => undefined, claims: new Map() },
       } as unknown as ApiDeps;
       const rows = await domainRows(deps);
       expect(rows).toHaveLength(count);
@@ -120,11 +120,11 @@ test.each(["web", "db"])(
         hostName: "alpha",
         dataDir: ".",
         metadata,
-        putAway: new Set(),
+        singleCopy: new Set(),
         peers: { nameOf: (host: string) => host },
         cluster: { list: () => undefined },
         placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
-        guards: { look: () => undefined, claims: new Map() },
+        failover: { look: () => undefined, claims: new Map() },
         recovery: { cameFrom: async () => undefined },
         data: () => ({ status: { reportAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
       } as unknown as ApiDeps;
@@ -198,7 +198,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
           forecast: async (_: string, ways: readonly object[]) => ways.map(() => ({})),
         },
       }),
-      guards: { look: () => undefined, claims: new Map() },
+      failover: { look: () => undefined, claims: new Map() },
     } as unknown as ApiDeps;
     await metadata.domains.put(domainRecord({ id: "web", name: "web", owner: "alpha" }), { sync: false });
     const rows = await plan(deps, "web", { nearest });
@@ -232,7 +232,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
     const views = Array.from({ length: 59 }, (_, number) => ({ host: `host-${number}`, freeBytes: number }));
     const metadata = new MemoryMetadata();
     const point = { generation: 1, number: 4, atMs: 1 };
-    await metadata.protections.put({ domain: "web", host: "host-0", point }, { sync: false });
+    await metadata.replications.put({ domain: "web", host: "host-0", point }, { sync: false });
     const deps = { metadata, membership: { views: () => views }, peers: { views: () => views } };
     const [first] = await likelyFirst(deps as unknown as ApiDeps, { id: "web", bytesNeeded: 1 });
     expect(first!.host).toBe("host-0");
@@ -244,7 +244,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
       metadata: new MemoryMetadata(),
       membership: { views: () => views },
       peers: { views: () => views },
-      guards: { look: () => undefined, claims: new Map() },
+      failover: { look: () => undefined, claims: new Map() },
     } as unknown as ApiDeps;
     const first = await Promise.all(
       Array.from({ length: 200 }, async (_, number) => {

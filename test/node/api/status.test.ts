@@ -24,7 +24,7 @@ const fine: StatusFacts = {
   domains: [domainRow, shutoff],
   migrations: [],
   stateSeconds: () => 0,
-  isPutAway: () => false,
+  isSingleCopy: () => false,
   disk: { freeBytes: 50, sizeBytes: 100 },
 };
 
@@ -281,7 +281,9 @@ describe("when a user asks for the status", () => {
     expect(statusOf({ ...fine, members: [lost], domains: alone }).wants[0]!.remedy).toContain(
       "`sojourn restore web --from FOLDER`",
     );
-    expect(statusOf({ ...fine, members: [burnt], domains: alone, isPutAway: () => true }).wants).toEqual([]);
+    expect(statusOf({ ...fine, members: [burnt], domains: alone, isSingleCopy: () => true }).wants).toEqual(
+      [],
+    );
   });
 
   test("the replica of a VM that was removed or replaced does not count as a VM", () => {
@@ -309,8 +311,8 @@ describe("when a user asks for the status", () => {
     expect(statusOf({ ...fine, domains }).wants).toMatchObject([
       { code: "COPY_MISSING", says: "web and db have no copy on a second host", domains: ["web", "db"] },
     ]);
-    const isPutAway = (id: string): boolean => id === domainRow.id;
-    expect(statusOf({ ...fine, domains, isPutAway }).wants).toMatchObject([
+    const isSingleCopy = (id: string): boolean => id === domainRow.id;
+    expect(statusOf({ ...fine, domains, isSingleCopy }).wants).toMatchObject([
       { code: "COPY_MISSING", domain: "db", domains: ["db"] },
     ]);
   });

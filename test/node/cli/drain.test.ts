@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { DomainRow } from "../../../node/contract/api.ts";
-import { DrainNotes } from "../../../node/data/domains/drain-notes.ts";
+import { DrainNotes } from "../../../node/data/domains/guests/drain-notes.ts";
 import { controlError } from "../../../node/errors/control-errors.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";

@@ -78,7 +78,7 @@ export class Host {
   metadata!: MemoryMetadata;
   domains!: HostDomains;
   points!: IncomingPoints;
-  protections!: Replication;
+  replication!: Replication;
   recovery!: DomainRecovery;
   readonly #world: Surroundings;
   readonly #network: MemoryNetwork;
@@ -110,7 +110,7 @@ export class Host {
       this.#world.note(`  ${name}: ${text} ${JSON.stringify(facts)}`);
     const log: Log = { ...NO_LOG, info: say, warn: say, error: say };
     const changed = (id: string): void =>
-      void this.#told.push(this.protections.changed(id), this.points.changed(id));
+      void this.#told.push(this.replication.changed(id), this.points.changed(id));
     const basics = {
       self: name,
       hostName: name,
@@ -145,7 +145,7 @@ export class Host {
       nameOf: async (host: string) => host,
       pointsOf: async (host: string) => this.#world.held(host),
     };
-    const [points, protections] = [new IncomingPoints(deps), new Replication(deps)];
+    const [points, replication] = [new IncomingPoints(deps), new Replication(deps)];
     // No migration runs in this world.
     const migrations = {
       forsake: async () => undefined,
@@ -154,21 +154,21 @@ export class Host {
     const recovery = new DomainRecovery({
       ...deps,
       points,
-      protections,
+      replication,
       migrations,
       sign: () => new Uint8Array(64),
     });
-    Object.assign(this, { points, protections, recovery });
+    Object.assign(this, { points, replication, recovery });
     await points.serve({ handle: async (_protocol, handler) => void (this.#handler = handler) });
     await this.domains.openOwned();
-    await protections.start();
+    await replication.start();
   }
 
   /** Ends the daemon without letting it write anything more. */
   async kill(): Promise<void> {
     this.machine.isDead = true;
     this.cutLinks();
-    await this.protections.stop();
+    await this.replication.stop();
     await this.points.without(ID, async () => undefined);
     await this.domains.vbds.stopAll().catch(() => undefined);
     await this.rested();

@@ -9,8 +9,8 @@
 import { statSync } from "node:fs";
 import { makeDomainFolder } from "../../../node/config/host-paths.ts";
 import type { Attachment } from "../../../node/data/attachment/attachment.ts";
-import { resizeVbd } from "../../../node/data/domains/resize-vbd.ts";
-import { identified } from "../../../node/data/domains/vbd-identity.ts";
+import { resizeVbd } from "../../../node/data/domains/changes/resize-vbd.ts";
+import { identified } from "../../../node/data/domains/disks/vbd-identity.ts";
 import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
 import { runningDisks } from "../../../node/data/snapshot/disks.ts";
 import type { HeldPoint } from "../../../node/ipc/held-points.ts";
@@ -107,7 +107,7 @@ export class World {
       await host.start();
       host.machine.onStep = () => this.#readPin(host);
     }
-    const { domains, metadata, paths, protections } = this.#owner;
+    const { domains, metadata, paths, replication } = this.#owner;
     makeDomainFolder(paths, ID);
     const vbds = [];
     for (const name of VBDS) {
@@ -132,7 +132,7 @@ export class World {
     await domains.start(ID);
     await this.#noteDisks(this.#owner);
     for (const { name } of this.#hosts.slice(1))
-      await protections.protect(ID, {
+      await replication.protect(ID, {
         host: name,
         name,
         everyMs: EVERY_MS,
@@ -185,11 +185,11 @@ export class World {
     this.lines.push("points are due");
     this.#nowMs += EVERY_MS;
     for (const host of this.#hosts) {
-      const before = host.protections.look(ID);
-      await host.protections.catchUp(ID);
+      const before = host.replication.look(ID);
+      await host.replication.catchUp(ID);
       // A session whose link was cut ends a moment later on the other host.
       for (const other of this.#hosts) await other.points.stop();
-      for (const { host: name, point } of host.protections.look(ID)) {
+      for (const { host: name, point } of host.replication.look(ID)) {
         const keeper = this.#hosts.find((each) => each.name === name)!;
         if (point === undefined || before.find((each) => each.host === name)?.point === point) continue;
         this.counts.points += 1;
@@ -296,7 +296,7 @@ export class World {
     const host = this.#owner;
     const isOn = host.guest === "running";
     this.lines.push(`the domain ${isOn ? "stops" : "starts"} on ${host.name}`);
-    await host.protections.without(ID, () => (isOn ? host.domains.stop(ID) : host.domains.start(ID)));
+    await host.replication.without(ID, () => (isOn ? host.domains.stop(ID) : host.domains.start(ID)));
     await host.rested();
   }
 
@@ -311,7 +311,7 @@ export class World {
   async #resize(request: { vbd: string; sizeBytes: number }): Promise<void> {
     const host = this.#owner;
     this.lines.push(`${request.vbd} grows`);
-    await host.protections.without(ID, async () => resizeVbd(host, await host.domains.mine(ID), request));
+    await host.replication.without(ID, async () => resizeVbd(host, await host.domains.mine(ID), request));
     await host.rested();
     await this.#noteDisks(host);
   }
@@ -368,7 +368,7 @@ export class World {
     disks: Buffer[],
   ): Promise<void> {
     const owner = this.#owner;
-    const since = await owner.protections.since(await owner.domains.mine(ID), host.name, point);
+    const since = await owner.replication.since(await owner.domains.mine(ID), host.name, point);
     if (since === undefined) return;
     this.counts.bases += 1;
     for (const [vbd, disk] of owner.disks().entries())
@@ -412,7 +412,7 @@ export class World {
     await this.#sendPoints();
     await this.#check();
     for (const host of this.#hosts.filter((each) => each !== this.#owner)) {
-      const problem = this.#owner.protections.look(ID).find((copy) => copy.host === host.name)?.problem;
+      const problem = this.#owner.replication.look(ID).find((copy) => copy.host === host.name)?.problem;
       demand(problem === undefined, `${host.name} gets no points: ${problem}`);
       const [newest] = await host.points.list(ID);
       demand(

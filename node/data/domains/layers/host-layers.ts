@@ -19,6 +19,7 @@ import {
   withoutFileLayers,
 } from "../../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
+import { partOf } from "../../../../storage/blocks/layer-file.ts";
 import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
@@ -30,11 +31,10 @@ import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
 import type { Log } from "../../../system/log.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
-import { newFileOf } from "../arriving-places.ts";
-import { isVbdName } from "../copies.ts";
-import { identified } from "../vbd-identity.ts";
-import { hasWholeSectors } from "../vbd-size.ts";
-import { partOf } from "./layer-file.ts";
+import { newFileOf } from "../copies/arriving-places.ts";
+import { isVbdName } from "../copies/copies.ts";
+import { identified } from "../disks/vbd-identity.ts";
+import { hasWholeSectors } from "../disks/vbd-size.ts";
 import { LayerNotes } from "./layer-notes.ts";
 import { LayerStore, type Placed } from "./layer-store.ts";
 import { type Image, type Lower, Overlays } from "./overlays.ts";

@@ -7,13 +7,6 @@ import { existsSync, realpathSync, statSync } from "node:fs";
 import { link, mkdir, rm, symlink } from "node:fs/promises";
 import { basename, dirname } from "node:path";
 import { formatOfLayerName, type Layer, maskedHash, withHashes } from "../../../../protocol/layers.ts";
-import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
-import { otherFileOf } from "../../../../storage/blocks/qcow2-layout.ts";
-import { errnoOf, storageErrorOf } from "../../../../storage/errors.ts";
-import { occupiedBytes } from "../../../../storage/files/path-size.ts";
-import { KeyedLock } from "../../../../storage/turns.ts";
-import { NodeError } from "../../../errors/errors.ts";
-import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import {
   hashOf,
   identityOf,
@@ -22,7 +15,14 @@ import {
   piecesOf,
   syncPath,
   WrongLayer,
-} from "./layer-file.ts";
+} from "../../../../storage/blocks/layer-file.ts";
+import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
+import { otherFileOf } from "../../../../storage/blocks/qcow2-layout.ts";
+import { errnoOf, storageErrorOf } from "../../../../storage/errors.ts";
+import { occupiedBytes } from "../../../../storage/files/path-size.ts";
+import { KeyedLock } from "../../../../storage/turns.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { LayerNotes } from "./layer-notes.ts";
 
 /** A layer, and where this host needs it. `below`: the name of the next layer in its disk's chain. */

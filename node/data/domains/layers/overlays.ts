@@ -13,14 +13,14 @@ import { dirname, join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { type DiskLayer, layerName } from "../../../../protocol/layers.ts";
+import { identityOf, type LayerSource, syncPath } from "../../../../storage/blocks/layer-file.ts";
 import { layerIn, withLayerIn } from "../../../../storage/blocks/qcow2-backing.ts";
 import { readHead, readLayout } from "../../../../storage/blocks/qcow2-layout.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import { type ProgramFailed, qemuImg } from "../../../system/run.ts";
-import { refuseOpenElsewhere } from "../vbd-users.ts";
-import { identityOf, type LayerSource, syncPath } from "./layer-file.ts";
+import { refuseOpenElsewhere } from "../disks/vbd-users.ts";
 import type { LayerNotes } from "./layer-notes.ts";
 import type { LayerStore } from "./layer-store.ts";
 

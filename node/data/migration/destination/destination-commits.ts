@@ -11,7 +11,7 @@ import { blockCountOf, type Generation } from "../../../../protocol/units.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, ReplicaRecord } from "../../../../storage/metadata/records.ts";
-import { closeGeneration, storedEntries } from "../../domains/stored-log.ts";
+import { closeGeneration, storedEntries } from "../../domains/disks/stored-log.ts";
 import type { PreparedState } from "./destination-deps.ts";
 
 export type DestinationFacts = {

@@ -14,7 +14,7 @@ import { NodeError } from "../../../errors/errors.ts";
 import { refusalOf } from "../../../errors/peer-words.ts";
 import type { Channel } from "../../../network/network.ts";
 import type { Log } from "../../../system/log.ts";
-import { type CopiesDeps, type ExaminedCopies, examineCopies } from "../../domains/copies.ts";
+import { type CopiesDeps, type ExaminedCopies, examineCopies } from "../../domains/copies/copies.ts";
 import type { IncomingPoints } from "../../replication/incoming-points.ts";
 import { keepTerms } from "../../replication/terms.ts";
 import { codec } from "../../transfer/codec.ts";

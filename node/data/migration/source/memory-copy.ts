@@ -11,7 +11,7 @@ import { unpacked } from "../../../../protocol/travelling-state.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { MemoryFile } from "../../domains/kept-memory.ts";
+import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
 import { isSlow, paceFrom } from "../../transfer/slow-link.ts";

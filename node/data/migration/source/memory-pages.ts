@@ -8,7 +8,7 @@ import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
-import type { MemoryFile } from "../../domains/kept-memory.ts";
+import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
 import { DigestTable } from "../digest-table.ts";
 import { SentPages, type StreamPage } from "./sent-pages.ts";
 

@@ -3,7 +3,7 @@
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
-import { refuseOpenElsewhere } from "../../domains/vbd-users.ts";
+import { refuseOpenElsewhere } from "../../domains/disks/vbd-users.ts";
 import type { OutgoingDeps } from "./outgoing-deps.ts";
 
 /** Journal phases in which a guest may be frozen by its migration. */

@@ -14,8 +14,8 @@ import type { Network } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
 import type { Log } from "../../../system/log.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
+import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
-import type { KeptMemory } from "../../domains/kept-memory.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { Replication } from "../../replication/replication.ts";
@@ -46,7 +46,7 @@ export type OutgoingDeps = {
   >;
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
-  protections: Pick<Replication, "schedules" | "since">;
+  replication: Pick<Replication, "schedules" | "since">;
   keptMemory: KeptMemory;
   forecasts: Forecasts;
   /** Signs this host's ownership certificates, which prove which host had the VM in which generation. */

@@ -19,8 +19,8 @@ import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import { FencedAttachment } from "../../attachment/fenced-attachment.ts";
-import { openingBlocks } from "../../domains/qcow2-vbds.ts";
-import { openResting } from "../../domains/resting-domain.ts";
+import { openingBlocks } from "../../domains/disks/qcow2-vbds.ts";
+import { openResting } from "../../domains/disks/resting-domain.ts";
 import { ForetoldMove } from "../../forecast/foretold-move.ts";
 import type { HookFacts } from "../../hooks/hooks.ts";
 import { RateLimiter } from "../../transfer/rate-limiter.ts";
@@ -213,11 +213,11 @@ export class OutgoingMigration {
   }
 
   #protection(): ReplicationAccess {
-    const { protections } = this.#deps;
+    const { replication } = this.#deps;
     return {
       mayDropPoints: this.mayDropPoints,
-      schedules: () => protections.schedules(this.#domain.id),
-      since: (point) => protections.since(this.#domain, this.context.destination, point),
+      schedules: () => replication.schedules(this.#domain.id),
+      since: (point) => replication.since(this.#domain, this.context.destination, point),
     };
   }
 

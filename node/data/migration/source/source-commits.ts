@@ -8,7 +8,7 @@ import type { SourceContext, SourceRecord } from "../../../../protocol/source.ts
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import { closeGeneration, storedEntries } from "../../domains/stored-log.ts";
+import { closeGeneration, storedEntries } from "../../domains/disks/stored-log.ts";
 
 export type SourceFacts = {
   self: string;

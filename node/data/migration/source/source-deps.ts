@@ -19,7 +19,7 @@ import type { Clock } from "../../../system/clock.ts";
 import type { Log } from "../../../system/log.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
-import type { KeptMemory } from "../../domains/kept-memory.ts";
+import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { MachineDriver } from "../machine-driver.ts";

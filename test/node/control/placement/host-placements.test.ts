@@ -60,7 +60,7 @@ it("every host learns where a domain is, and after a handover the new host repla
 it("a copy at a point of an earlier generation is published, with a rounded time", async () => {
   const [alpha, beta] = (await met(2)) as [GossipHost, GossipHost];
   const point = { generation: 1, number: 4, atMs: 601_000 };
-  await alpha.metadata.protections.put({ domain: "web", host: beta.id, point }, { sync: false });
+  await alpha.metadata.replications.put({ domain: "web", host: beta.id, point }, { sync: false });
   await has(alpha, "web", 2);
   await hears(beta, "web", alpha, 2);
   expect(beta.placements.view("web")?.claim.replicas).toEqual([

@@ -168,7 +168,7 @@ test("a host that got points of the domain has a copy: it is asked, and its adop
   adoptedBy(C, 3);
   const claim = { host: C, generation: 3 };
   expect(await rivals.doubt("d", claim)).toContain("never had the domain");
-  await metadata.protections.put({ domain: "d", host: C }, SYNC);
+  await metadata.replications.put({ domain: "d", host: C }, SYNC);
   expect(await rivals.doubt("d", claim)).toBeUndefined();
   expect(await rivals.refuse("d")).toEqual([]);
   expect(given).toEqual([C]);

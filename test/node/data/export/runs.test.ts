@@ -3,9 +3,9 @@
 import { readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { FileReader } from "../../../../node/archive/export/file-reader.ts";
+import { FileWriter } from "../../../../node/archive/export/file-writer.ts";
 import { type ExportDeps, ExportRun } from "../../../../node/data/export/export-run.ts";
-import { FileReader } from "../../../../node/data/export/file/file-reader.ts";
-import { FileWriter } from "../../../../node/data/export/file/file-writer.ts";
 import type { ImportSource } from "../../../../node/data/export/file-link.ts";
 import { importFile } from "../../../../node/data/export/import-run.ts";
 import { KeptPoints } from "../../../../node/data/replication/kept-points.ts";

@@ -14,8 +14,8 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { setAsideFolders } from "../../../../node/data/domains/undo-files.ts";
-import { identified } from "../../../../node/data/domains/vbd-identity.ts";
+import { setAsideFolders } from "../../../../node/data/domains/copies/undo-files.ts";
+import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
 import { tellSchedules } from "../../../../node/data/replication/keeper-requests.ts";
 import type { PinnedPoint } from "../../../../node/data/replication/point-pins.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";

@@ -2,13 +2,13 @@
 
 import { rmSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, onTestFinished, test } from "vitest";
-import { cutInstant } from "../../../../node/data/backup/own-snapshot.ts";
+import { snapshotRunning } from "../../../../node/data/backup/own-snapshot.ts";
 import { Replication } from "../../../../node/data/replication/replication.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { ID, TwoHosts } from "./two-hosts.ts";
 
 let hosts: TwoHosts;
-let protections: Replication;
+let replication: Replication;
 let isMoving = false;
 let aheadMs = 0;
 const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + aheadMs };
@@ -17,14 +17,14 @@ beforeEach(async () => {
   isMoving = false;
   hosts = new TwoHosts();
   await hosts.start();
-  protections = newProtections();
+  replication = newReplication();
 });
 afterEach(async () => {
-  await protections.stop();
+  await replication.stop();
   await hosts.stop();
 });
 
-function newProtections(): Replication {
+function newReplication(): Replication {
   return new Replication({
     ...hosts.alpha.parts,
     isMoving: () => isMoving,
@@ -35,11 +35,11 @@ function newProtections(): Replication {
 }
 
 function protect(everyMs: number) {
-  return protections.protect("web", { host: "beta", name: "beta", everyMs });
+  return replication.protect("web", { host: "beta", name: "beta", everyMs });
 }
 
 function look() {
-  return protections.look(ID)[0];
+  return replication.look(ID)[0];
 }
 
 /** Turns the domain off, protects it, and waits for its last point. */
@@ -58,7 +58,7 @@ async function protectOff(): Promise<void> {
 test("a disk that was replaced while the domain is off overwrites the copy only after another `protect`", async () => {
   await protectOff();
   const before = hosts.beta.disks();
-  await protections.without(ID, async () =>
+  await replication.without(ID, async () =>
     writeFileSync(hosts.alpha.paths.vbdFile(ID, "root"), Buffer.alloc(before[0]!.length, 7)),
   );
   await expect.poll(() => look()?.problem).toContain("`sojourn protect web --on beta`");
@@ -72,11 +72,11 @@ test.each(["an hour", "`protect`"])(
   "a lost copy of a domain that is off is made again after %s",
   async (when) => {
     await protectOff();
-    await protections.without(ID, () => hosts.points.stop());
+    await replication.without(ID, () => hosts.points.stop());
     await protect(20);
-    await protections.catchUp(ID);
+    await replication.catchUp(ID);
     expect(look()).toMatchObject({ isLast: true, point: { number: 1 } });
-    await protections.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
+    await replication.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
     if (when === "an hour") aheadMs += 3_600_000;
     else await protect(20);
     await expect.poll(look).toMatchObject({ isLast: true, point: { number: 2 } });
@@ -87,10 +87,10 @@ test.each(["an hour", "`protect`"])(
 test("points follow one another, also after a restart of the daemon", async () => {
   await protect(20);
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(2);
-  await protections.stop();
+  await replication.stop();
   const { number } = look()!.point!;
-  protections = newProtections();
-  await protections.start();
+  replication = newReplication();
+  await replication.start();
   expect(look()).toMatchObject({ host: "beta", everyMs: 20, point: { generation: 3, number } });
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(number);
 });
@@ -99,7 +99,7 @@ test("no point is taken while the domain's disks are needed for something else",
   await protect(20);
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
   let began = 0;
-  await protections.without(ID, async () => {
+  await replication.without(ID, async () => {
     // Waits until the last session has ended on beta, too.
     await hosts.points.stop();
     hosts.beta.steps.on = () => {
@@ -120,15 +120,15 @@ test("a point that is being sent ends when the domain's disks are needed, and th
     if (step === "source-point-sending") sending.resolve();
     return undefined;
   };
-  await protections.protect("web", {
+  await replication.protect("web", {
     host: "beta",
     name: "beta",
     everyMs: 60_000,
     bandwidth: [{ bytesPerSecond: 1 }],
   });
   await sending.promise;
-  await protections.without(ID, async () => expect(look()?.point).toBeUndefined());
-  await protections.protect("web", { host: "beta", name: "beta", everyMs: 20, bandwidth: [] });
+  await replication.without(ID, async () => expect(look()?.point).toBeUndefined());
+  await replication.protect("web", { host: "beta", name: "beta", everyMs: 20, bandwidth: [] });
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
 });
 
@@ -145,24 +145,24 @@ test("while the domain migrates there are no points, and `show` says why", async
 test("after `--off` no more points come, also after a restart", async () => {
   await protect(20);
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
-  expect(await protections.unprotect("web", undefined)).toEqual(["beta"]);
-  expect(protections.look(ID)).toEqual([]);
-  await protections.stop();
-  protections = newProtections();
-  await protections.start();
-  expect(protections.look(ID)).toEqual([]);
+  expect(await replication.unprotect("web", undefined)).toEqual(["beta"]);
+  expect(replication.look(ID)).toEqual([]);
+  await replication.stop();
+  replication = newReplication();
+  await replication.start();
+  expect(replication.look(ID)).toEqual([]);
   // Beta still has its copy, so alpha has to ask it before the domain runs here after a failure.
-  expect(await hosts.alpha.metadata.protections.list()).toMatchObject([{ host: "beta" }]);
+  expect(await hosts.alpha.metadata.replications.list()).toMatchObject([{ host: "beta" }]);
 });
 
 test("a host with an earlier version is refused by name, and so is the domain's own", async () => {
   await hosts.startOldBeta();
-  protections = newProtections();
+  replication = newReplication();
   const error = await protect(20).catch((thrown: unknown) => thrown);
   expect(error).toMatchObject({ code: "PROTECTION_REFUSED" });
   expect(`${error}`).toContain("beta cannot keep a fresh copy of web: it runs an earlier version of Sojourn");
-  expect(protections.look(ID)).toEqual([]);
-  await expect(protections.protect("web", { host: "alpha", name: "alpha", everyMs: 20 })).rejects.toThrow(
+  expect(replication.look(ID)).toEqual([]);
+  await expect(replication.protect("web", { host: "alpha", name: "alpha", everyMs: 20 })).rejects.toThrow(
     "name another host",
   );
 });
@@ -170,20 +170,20 @@ test("a host with an earlier version is refused by name, and so is the domain's 
 test("a domain that was purged gets no more points", async () => {
   await protect(20);
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
-  await protections.without(ID, () => hosts.alpha.metadata.domains.remove(ID, { sync: true }));
-  await expect.poll(() => protections.look(ID)).toEqual([]);
-  expect(await hosts.alpha.metadata.protections.list()).toEqual([]);
+  await replication.without(ID, () => hosts.alpha.metadata.domains.remove(ID, { sync: true }));
+  await expect.poll(() => replication.look(ID)).toEqual([]);
+  expect(await hosts.alpha.metadata.replications.list()).toEqual([]);
 });
 
 test.each(["--off", "a release"])(
   "after %s, the copy's host offers its older points to `purge`",
   async (how) => {
-    await protections.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 2 });
+    await replication.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 2 });
     await expect.poll(() => look()?.point?.number).toBeGreaterThan(1);
     expect(await hosts.points.leftOver()).toEqual([]);
     const remove = () => hosts.alpha.metadata.domains.remove(ID, { sync: true });
-    if (how === "--off") await protections.unprotect("web", "beta");
-    else await protections.without(ID, () => protections.removing(ID, remove));
+    if (how === "--off") await replication.unprotect("web", "beta");
+    else await replication.without(ID, () => replication.removing(ID, remove));
     // A point that was being sent at that moment is offered, too.
     const older = async () =>
       (await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("cut short"));
@@ -199,11 +199,11 @@ test("a replica behind a slow link holds up neither another replica's points nor
   onTestFinished(() => points.stop());
   await hosts.write(0, 1, 1);
   const bandwidth = [{ bytesPerSecond: 1 }];
-  await protections.protect("web", { host: "gamma", name: "gamma", everyMs: 3_600_000, bandwidth });
+  await replication.protect("web", { host: "gamma", name: "gamma", everyMs: 3_600_000, bandwidth });
   await expect.poll(() => look()?.leftBytes).toBe(4096);
   await protect(20);
-  await expect.poll(() => protections.look(ID)[1]?.point?.number).toBeGreaterThan(3);
-  await protections.unprotect("web", "beta");
+  await expect.poll(() => replication.look(ID)[1]?.point?.number).toBeGreaterThan(3);
+  await replication.unprotect("web", "beta");
   // Neither `protect` nor `--off` for beta has interrupted gamma's first copy.
   expect(look()).toEqual({ host: "gamma", everyMs: 3_600_000, leftBytes: 4096 });
 });
@@ -216,7 +216,7 @@ test("points go on during backups, each backup keeps its instant, and all end wh
       ends.push(reason);
       await snapshot.close();
     };
-    const snapshot = await cutInstant({ ...hosts.alpha.parts, protections }, domain, { since, onEnd });
+    const snapshot = await snapshotRunning({ ...hosts.alpha.parts, replication }, domain, { since, onEnd });
     return snapshot;
   };
   await hosts.write(0, 1, 1);
@@ -228,10 +228,10 @@ test("points go on during backups, each backup keeps its instant, and all end wh
   expect(second.changed?.map((blocks) => [...blocks])).toEqual([[1], []]);
   await hosts.write(0, 1, 3);
   await expect.poll(() => hosts.beta.disks()[0]![4096]).toBe(3);
-  await protections.unprotect("web", undefined);
+  await replication.unprotect("web", undefined);
   const bytes = Buffer.alloc(2);
   for (const [at, { vbds }] of [first, second].entries())
     await vbds[0]!.store.read(4096, bytes.subarray(at, at + 1));
   expect([...bytes, ...ends]).toEqual([1, 2]);
-  await protections.without(ID, async () => expect(ends).toHaveLength(2));
+  await replication.without(ID, async () => expect(ends).toHaveLength(2));
 });

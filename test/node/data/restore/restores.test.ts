@@ -151,7 +151,7 @@ test("the plan names a replica's newer point if the disk's file is lost", async 
   await hosts.write(0, 0, 2);
   await replication.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 1000 });
   const { metadata, parts } = hosts.alpha;
-  const newest = async () => (await metadata.protections.list(ID))[0]?.point;
+  const newest = async () => (await metadata.replications.list(ID))[0]?.point;
   await expect.poll(async () => (await newest())?.atMs).toBeGreaterThan(older.atMs);
   await replication.stop();
   const { number, atMs } = (await newest())!;

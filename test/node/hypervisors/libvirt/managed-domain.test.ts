@@ -8,10 +8,10 @@ import { parseConfig } from "../../../../node/config/config.ts";
 import { type HostPaths, hostPaths } from "../../../../node/config/host-paths.ts";
 import { disown } from "../../../../node/control/recovery/repair.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
-import { noteEnd } from "../../../../node/data/domains/guest-end.ts";
+import { releaseDomain } from "../../../../node/data/domains/changes/release.ts";
+import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/copies/left-over.ts";
+import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
-import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/left-over.ts";
-import { releaseDomain } from "../../../../node/data/domains/release.ts";
 import { fencingFolder } from "../../../../node/data/leases/fencing-launch.ts";
 import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../node/data/leases/leases.ts";
@@ -422,14 +422,14 @@ test("libvirt refuses a domain that no host owns from the daemon's start until i
 
 test("libvirt refuses and forgets a protected domain that is off, when another host has adopted it", async () => {
   // `ownEnd` reads the writes of a protected domain that is off.
-  const protections = {
+  const replication = {
     without: (_id: string, work: () => unknown) => work(),
     ownEnd: async (known: DomainRecord) => void (await domains.writesNow(known)),
   };
   const recovery = new DomainRecovery({
     ...deps(),
     migrations,
-    protections,
+    replication,
   } as unknown as DomainRecoveryDeps);
   const mine = await recovery.testify(ID);
   const theirs = { ...mine, host: "B", claim: { owner: "B", generation: 4 }, guest: "running" } as const;

@@ -1,0 +1,378 @@
+/**
+ * Keeps a backup of a VM in a folder: one image for each disk, and `backup.json`, which names their recovery point.
+ * This runs in the command's process, which reads the disks as any NBD client does.
+ *
+ * The folder has one complete backup at every moment, whatever fails:
+ *
+ * 1. The new data goes to temporary files beside the images, which stay as they are.
+ * 2. `backup.json` gets the field `next`. From now on, the images and the temporary files together are the new backup.
+ * 3. The space that the changes need in the images is allocated. If it does not suffice, step 2 is undone.
+ * 4. The images are replaced or patched, and `backup.json` describes them again.
+ *
+ * After an interruption, the next backup repeats steps 3 and 4, and a restore reads through the temporary files.
+ */
+
+import { accessSync, constants, existsSync, lstatSync } from "node:fs";
+import { mkdir, rename, rm, writeFile } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import { baseNameOf } from "../../../protocol/layers.ts";
+import { isSameLineage } from "../../../protocol/lineage.ts";
+import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
+import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
+import type { Backup } from "../../contract/api.ts";
+import {
+  type BackupList,
+  formatOf,
+  LIST,
+  listText,
+  lockFolder,
+  type NextBackup,
+  readList,
+  stampOf,
+  writeList,
+} from "../../data/backup/backup-list.ts";
+import type { TakeSpace } from "../../data/backup/image-blocks.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { FolderImage, lostFileOf, temporaryFilesOf } from "./folder-image.ts";
+import { dropLayers, keepLayer } from "./folder-layers.ts";
+
+/** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
+const BALLAST = `${LIST}.room`;
+const BALLAST_EXTRA_BYTES = 64 << 10;
+
+const OTHER_FOLDER = "name another folder, one for each VM; nothing was changed";
+
+/** By the system's error code: the reason and the remedy. */
+const SYSTEM_ERRORS: Readonly<Record<string, readonly [string, string]>> = {
+  EROFS: ["its disk is mounted read-only", "mount it for writing, or name another folder"],
+  EACCES: ["this user may not write there", "check the permissions of the folder and its files"],
+  EPERM: ["this user may not write there", "check the permissions of the folder and its files"],
+  ENOTDIR: ["a file has its name, or that of a folder above it", "name another folder"],
+  EIO: ["its disk reports an input/output error", "check the disk and its cable, or name another folder"],
+};
+
+export class BackupFolder {
+  readonly path: string;
+  readonly #unlock: () => void;
+  #list: BackupList | undefined;
+  /** The images of the backup in progress, by file name. */
+  readonly #images = new Map<string, FolderImage>();
+
+  private constructor(path: string, unlock: () => void) {
+    this.path = path;
+    this.#unlock = unlock;
+  }
+
+  /**
+   * Creates the folder if it is missing, and finishes a backup that was interrupted. No other backup can use the folder
+   * until `close`. Throws BACKUP_FOLDER.
+   */
+  static async open(path: string): Promise<BackupFolder> {
+    try {
+      // Check first: a recursive `mkdir` reports a read-only file system as a missing folder.
+      accessSync(nearestExisting(path), constants.W_OK);
+      await mkdir(path, { recursive: true, mode: 0o700 });
+    } catch (error) {
+      const [reason, remedy] = systemErrorOf(error) ?? [`it cannot be created (${messageOf(error)})`];
+      refuse(path, reason, remedy);
+    }
+    const unlock =
+      (await lockFolder(path)) ?? refuse(path, "another backup or a restore uses it now", "wait for that");
+    const folder = new BackupFolder(path, unlock);
+    try {
+      await folder.#load();
+      return folder;
+    } catch (error) {
+      unlock();
+      throw folder.explained(error);
+    }
+  }
+
+  async #load(): Promise<void> {
+    const list = await readList(this.path);
+    if (list === "damaged") refuse(this.path, `its ${LIST} is not Sojourn's, or is damaged`);
+    this.#list = list;
+    if (list?.next === undefined) return;
+    for (const { file, ...image } of list.next.vbds) {
+      const shape = { ...image, layer: baseNameOf(list.next, image.name) };
+      this.#images.set(file, new FolderImage(this.#pathOf(file), shape, () => undefined));
+    }
+    if (lostFileOf(this.path, list.next) !== undefined) return this.#giveUp(list);
+    for (const image of this.#images.values()) await image.reserve();
+    await this.#finish(list.next);
+  }
+
+  /** Forgets a backup that cannot be finished. The list then names no point, so the whole disks are read again. */
+  async #giveUp({ next: _next, ...list }: BackupList): Promise<void> {
+    await this.#write(list);
+    await this.#removeTemporary();
+    this.#images.clear();
+  }
+
+  /** The recovery point that the images hold; undefined if there are no images, or another program has changed them. */
+  get base(): Pick<Backup, "point" | "takenAt"> | undefined {
+    const { point, takenAt, vbds = [] } = this.#list ?? {};
+    if (point === undefined || takenAt === undefined) return undefined;
+    return vbds.every((image) => this.#isIntact(image)) ? { point, takenAt } : undefined;
+  }
+
+  /** Throws BACKUP_FOLDER if the folder has a later state of the VM than `backup`. */
+  refuseOlder({ domain, point, takenAt, generation, isCurrent }: Backup): void {
+    const list = this.#list;
+    if (list?.takenAt === undefined || !isSameLineage(list.domain, domain)) return;
+    // Generations need no clock, so they decide first. A restored VM counts them anew.
+    const ahead =
+      list.domain !== domain || generation === undefined || list.generation === undefined
+        ? 0
+        : list.generation - generation;
+    const isLater = isCurrent !== true && Date.parse(list.takenAt) > Date.parse(takenAt);
+    if (ahead > 0 || (ahead === 0 && isLater))
+      refuse(
+        this.path,
+        `it has point ${list.point} of ${list.takenAt}, which is newer than point ${point} of ${takenAt}`,
+        "name another folder; or --replace-newer replaces that backup. Nothing was changed",
+      );
+  }
+
+  /** Reads new layers, and then the disks, or only their changes, into temporary files. Returns the number of bytes read. */
+  async read(backup: Backup): Promise<number> {
+    const take = this.#meter(backup);
+    await this.#claim(backup);
+    const { socketPath, layers = [], settings } = backup;
+    let bytes = 0;
+    for (const layer of layers) bytes += await keepLayer(this.path, layer, { socketPath, take });
+    for (const { name: exportName, file, sizeBytes } of imagesOf(backup)) {
+      const layer = baseNameOf(settings, exportName);
+      const image = new FolderImage(this.#pathOf(file), { sizeBytes, layer }, take);
+      this.#images.set(file, image);
+      const isIncremental = backup.since !== undefined;
+      bytes += await image.read({ socketPath, exportName, isIncremental });
+    }
+    return bytes;
+  }
+
+  /**
+   * Updates the images from the temporary files. Call this when the daemon has confirmed that the data read is valid.
+   * Returns notes for the user.
+   */
+  async commit(backup: Backup): Promise<string[]> {
+    const { domain, name, point, takenAt, generation, settings } = backup;
+    const former = this.#list!;
+    const images = [...this.#images.values()];
+    for (const image of images) await image.patchClone();
+    const vbds = imagesOf(backup).map(({ name, file, sizeBytes }) => {
+      const { how } = this.#images.get(file)!;
+      const [newFile] = temporaryFilesOf(this.#pathOf(file));
+      const baseBytes = lstatSync(how === "new" ? newFile : this.#pathOf(file)).size;
+      return { name, file, sizeBytes, how, baseBytes, ...(how === "new" && { asWritten: stampOf(newFile) }) };
+    });
+    const next: NextBackup = {
+      point,
+      takenAt,
+      generation,
+      ...settings,
+      vbds,
+      retired: this.#retired(former),
+    };
+    // Earlier versions ignore `next`. Without a recovery point, they read the whole disks again.
+    const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next };
+    const intact = former.vbds.filter((image) => this.#isIntact(image));
+    await this.#holdSpace(listText(pending).length + listText(former).length);
+    await this.#write(pending);
+    try {
+      for (const image of images) await image.reserve();
+    } catch (error) {
+      for (const image of images) await image.release();
+      await rm(this.#pathOf(BALLAST), { force: true });
+      const stamped = former.vbds.map((image) =>
+        intact.includes(image) ? { ...image, asWritten: stampOf(this.#pathOf(image.file)) } : image,
+      );
+      await this.#write({ ...former, vbds: stamped });
+      throw error;
+    }
+    await this.#finish(next);
+    await dropLayers(this.path, { former: { config: former.config ?? "" }, present: settings });
+    const isFirst = former.point === undefined;
+    const isBesideGuests = spaceAt(this.path, backup.reserves ?? []).reserveBytes > 0;
+    return [
+      ...next.retired.map(
+        ({ from, to }) =>
+          `${name} no longer has the disk of ${from}; its last backup stays in ${this.#pathOf(to)} until you delete it`,
+      ),
+      ...(isFirst && isBesideGuests
+        ? [
+            `${this.path} is on a file system that this host's VMs use; if another disk was meant, it is not mounted`,
+          ]
+        : []),
+    ];
+  }
+
+  /** Turns a system error of `read` or `commit` into a message for the user. Returns other errors unchanged. */
+  explained(error: unknown): unknown {
+    const [reason, remedy] = systemErrorOf(error) ?? [];
+    if (reason === undefined || remedy === undefined) return error;
+    return new NodeError("BACKUP_FOLDER", { folder: this.path, reason: reason + this.#contents(), remedy });
+  }
+
+  /** Deletes the temporary files, unless they are a part of the folder's backup, and unlocks the folder. */
+  async close(): Promise<void> {
+    try {
+      // Read the list again: a write that has failed may still have replaced it.
+      const list = await readList(this.path);
+      if (list === undefined || list === "damaged" || list.next !== undefined || this.#images.size === 0)
+        return;
+      await this.#removeTemporary();
+      if (!list.vbds.some(({ file }) => existsSync(this.#pathOf(file))) && list.point === undefined)
+        await rm(this.#pathOf(LIST));
+    } catch {
+      // The next backup deletes what is left. The error that has ended this one is more useful.
+    } finally {
+      this.#unlock();
+    }
+  }
+
+  async #finish({ vbds, retired, ...described }: NextBackup): Promise<void> {
+    const { domain, name } = this.#list!;
+    for (const image of this.#images.values()) await image.finish();
+    for (const { from, to } of retired)
+      if (existsSync(this.#pathOf(from))) await rename(this.#pathOf(from), this.#pathOf(to));
+    await rm(this.#pathOf(BALLAST), { force: true });
+    // The new names have to be durable before the list relies on them.
+    syncDirectoryOf(this.#pathOf(LIST));
+    const images = vbds.map(({ name, file }) => ({ name, file, asWritten: stampOf(this.#pathOf(file)) }));
+    await this.#write({ domain, name, ...described, vbds: images });
+    await this.#removeTemporary();
+    this.#images.clear();
+  }
+
+  async #removeTemporary(): Promise<void> {
+    for (const image of this.#images.values()) await image.removeTemporary();
+    await rm(this.#pathOf(BALLAST), { force: true });
+  }
+
+  /** Chooses new names for the images of disks that the VM no longer has: each may be the last copy of its disk. */
+  #retired({ vbds, takenAt = new Date().toISOString() }: BackupList): NextBackup["retired"] {
+    const time = takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
+    return vbds
+      .filter(({ file }) => !this.#images.has(file) && existsSync(this.#pathOf(file)))
+      .map(({ file: from }) => {
+        const nameOf = (suffix: string): string =>
+          from.replace(/\w+$/, `removed-${time}${suffix}.${formatOf(from)}`);
+        let to = nameOf("");
+        for (let number = 2; existsSync(this.#pathOf(to)); number++) to = nameOf(`-${number}`);
+        return { from, to };
+      });
+  }
+
+  /** Adds the images to `backup.json`. Throws if the folder is another VM's, or a foreign file has an image's name. */
+  async #claim(backup: Backup): Promise<void> {
+    const { domain, name } = backup;
+    const list = this.#list ?? { domain, name, vbds: [] };
+    if (!isSameLineage(list.domain, domain)) {
+      const own = join(dirname(this.path), `${name}-${domain.slice(0, 8)}`);
+      refuse(
+        this.path,
+        `it has the backup of another VM, ${list.name} (${list.domain})`,
+        `each VM needs its own folder, as in ${toType`sojourn backup ${name} --to ${own}`}; nothing was changed`,
+      );
+    }
+    const images = imagesOf(backup);
+    const added = images.filter(({ file }) => !list.vbds.some((known) => known.file === file));
+    const addedPaths = added.map(({ file }) => this.#pathOf(file));
+    for (const path of [...addedPaths, ...addedPaths.flatMap(temporaryFilesOf)])
+      if (lstatSync(path, { throwIfNoEntry: false }))
+        refuse(this.path, `${path} is there already, and is no backup`);
+    for (const path of images.map(({ file }) => this.#pathOf(file))) {
+      const found = lstatSync(path, { throwIfNoEntry: false });
+      if (found === undefined || found.isFile()) continue;
+      const what = found.isSymbolicLink() ? "a symbolic link" : "not a regular file";
+      refuse(this.path, `${path} is ${what}`, "remove it, or name another folder; nothing was changed");
+    }
+    if (this.#list === undefined || added.length > 0)
+      await this.#write({ ...list, vbds: [...list.vbds, ...added.map(({ file }) => ({ file }))] });
+  }
+
+  /**
+   * Keeps the backup from filling a file system that guests write to, as it would if the backup disk is not mounted.
+   */
+  #meter({ reserves = [] }: Backup): TakeSpace {
+    const { reserveBytes } = spaceAt(this.path, reserves);
+    const meter = new SpaceMeter(() => spaceAt(this.path, reserves).spareBytes);
+    return (bytes) => {
+      if (reserveBytes === 0 || meter.take(bytes)) return;
+      throw new FolderFailure(
+        `it would fill the file system that this host's guests write to, where ${formatSize(reserveBytes)} stay free`,
+        "check that the backup's disk is mounted, or make room",
+      );
+    };
+  }
+
+  async #holdSpace(listBytes: number): Promise<void> {
+    const path = this.#pathOf(BALLAST);
+    await rm(path, { force: true });
+    await writeFile(path, Buffer.alloc(listBytes + BALLAST_EXTRA_BYTES, 1), { flag: "wx", mode: 0o600 });
+  }
+
+  /** Returns a text for the user that says which backup the folder has. */
+  #contents(): string {
+    const { point, takenAt, next } = this.#list ?? {};
+    if (next !== undefined)
+      return `; the backup of ${next.takenAt} is whole there, but until the next backup has merged it into the images, only \`sojourn restore\` can read it`;
+    return point === undefined ? "" : `; the backup of ${takenAt} is still whole there`;
+  }
+
+  #isIntact({ file, asWritten }: BackupList["vbds"][number]): boolean {
+    return asWritten === stampOf(this.#pathOf(file));
+  }
+
+  async #write(list: BackupList): Promise<void> {
+    await writeList(this.path, list);
+    this.#list = list;
+  }
+
+  #pathOf(file: string): string {
+    return join(this.path, file);
+  }
+}
+
+function nearestExisting(path: string): string {
+  return existsSync(path) ? path : nearestExisting(dirname(path));
+}
+
+function imagesOf({ vbds }: Backup): (Backup["vbds"][number] & { file: string })[] {
+  return vbds.map((vbd) => ({ ...vbd, file: `${vbd.name}.${vbd.format}` }));
+}
+
+/** Returns the reason and the remedy for an error of the folder's file system; undefined for other errors. */
+function systemErrorOf(error: unknown): readonly [reason: string, remedy: string] | undefined {
+  if (error instanceof FolderFailure) return [error.message, error.remedy];
+  if (spaceLimitOf(error) === "EFBIG")
+    return ["its file system takes no file as large as the image, as FAT does", "use exFAT, ext4 or XFS"];
+  if (isDiskFull(error))
+    return [
+      "its disk is full",
+      "make room there for twice what has changed, or the first time for the disks' data",
+    ];
+  // Errors of the NBD connection have no such code: the daemon reports why it has ended the backup.
+  const known = SYSTEM_ERRORS[errnoOf(error) ?? ""];
+  return (
+    known ?? (error instanceof Error && error.cause !== undefined ? systemErrorOf(error.cause) : undefined)
+  );
+}
+
+class FolderFailure extends Error {
+  readonly remedy: string;
+
+  constructor(reason: string, remedy: string) {
+    super(reason);
+    this.remedy = remedy;
+  }
+}
+
+function refuse(folder: string, reason: string, remedy = OTHER_FOLDER): never {
+  throw new NodeError("BACKUP_FOLDER", { folder, reason, remedy });
+}

@@ -1,0 +1,259 @@
+/**
+ * One disk's image in a backup folder, and the two ways to update it. A new file, `FILE.new`, replaces it in one step.
+ * Or the image is patched from `FILE.changes`, which needs less space. An image is patched only if no other path leads
+ * to it: not through a symbolic link, not if it has another hard link, and not if it belongs to another user.
+ */
+
+import { closeSync, constants, existsSync, fstatSync, ftruncateSync, lstatSync } from "node:fs";
+import { rename, rm } from "node:fs/promises";
+import { join } from "node:path";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
+import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
+import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
+import { openFile } from "../../../storage/files/byte-file.ts";
+import { NbdClient } from "../../../storage/nbd/client.ts";
+import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
+import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { copyToFile, isCloned } from "../../data/attachment/copy-file.ts";
+import { formatOf, type NextBackup, stampOf } from "../../data/backup/backup-list.ts";
+import {
+  contentsOf,
+  createImage,
+  dataPieces,
+  differingParts,
+  type ImageShape,
+  PIECE_BYTES,
+  piecesOf,
+  readImage,
+  type TakeSpace,
+  writeSparse,
+} from "../../data/backup/image-blocks.ts";
+import { type CloseLater, closing } from "../../system/closing.ts";
+import { Changes, ChangesWriter } from "./changes-file.ts";
+
+/** NBD asks for the status of less than 4 GiB at a time. */
+const WINDOW_BYTES = 1 << 30;
+
+/**
+ * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
+ */
+export type ServedDisk = { socketPath: string; exportName: string; isIncremental: boolean };
+
+export class FolderImage {
+  readonly #path: string;
+  readonly #newPath: string;
+  readonly #changesPath: string;
+  readonly #shape: ImageShape;
+  readonly #take: TakeSpace;
+  /** Where the next backup of this disk is until `finish`. */
+  how: "new" | "changes";
+  /** The space that `reserve` has added to the image: the holes that it has filled, and the size before. */
+  #reserved: { holes: ByteRange[]; sizeBytes: number } | undefined;
+
+  constructor(
+    path: string,
+    { sizeBytes, layer, how = "new" }: Omit<ImageShape, "format"> & { how?: FolderImage["how"] },
+    take: TakeSpace,
+  ) {
+    this.#path = path;
+    [this.#newPath, this.#changesPath] = temporaryFilesOf(path);
+    this.#shape = { format: formatOf(path), sizeBytes, layer };
+    this.how = how;
+    this.#take = take;
+  }
+
+  /** Reads the disk, or only its changes, into a temporary file. Returns the number of bytes read. */
+  async read({ socketPath, exportName, isIncremental }: ServedDisk): Promise<number> {
+    await this.removeTemporary();
+    const found = lstatSync(this.#path, { throwIfNoEntry: false });
+    const whole = { offset: 0, length: this.#shape.sizeBytes };
+    const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT];
+    const disk = await NbdClient.connect({ unixPath: socketPath }, { exportName, contexts });
+    try {
+      if (found === undefined || found.size > whole.length) return await this.#readNew(disk, whole);
+      this.how = "changes";
+      const marks = isIncremental ? await statusOf(disk, CHANGED_CONTEXT, whole) : [{ ...whole, flags: 1 }];
+      const changed = marks.filter(({ flags }) => flags !== 0);
+      return await closing((later) => this.#readChanges(disk, changed, later));
+    } finally {
+      disk.destroy();
+    }
+  }
+
+  async #readNew(disk: NbdClient, whole: ByteRange): Promise<number> {
+    const image = await createImage(this.#newPath, this.#shape);
+    let bytes = 0;
+    try {
+      for (const part of await allocationOf(disk, whole)) {
+        for (const { offset, length } of part.isZero ? [] : piecesOf(part)) {
+          await writeSparse(image, { offset, contents: await disk.read(offset, length) }, this.#take);
+          bytes += length;
+        }
+      }
+      if (this.#shape.format === "qcow2") coverClusters(this.#newPath, this.#shape.sizeBytes);
+      await image.flush();
+    } finally {
+      await image.close();
+    }
+    return bytes;
+  }
+
+  /** Keeps only the blocks that differ from the image. So even reading a whole disk needs space only for those. */
+  async #readChanges(disk: NbdClient, ranges: readonly ByteRange[], later: CloseLater): Promise<number> {
+    const image = later(readImage(this.#path, this.#shape.sizeBytes));
+    const changes = later(new ChangesWriter(this.#changesPath, this.#take));
+    const keep = async (piece: ByteRange, contents: Uint8Array): Promise<void> => {
+      for (const { from, to } of differingParts(contents, await contentsOf(image, piece)))
+        changes.add(piece.offset + from, contents.subarray(from, to));
+    };
+    let bytes = 0;
+    for (const range of ranges) {
+      for (const part of await allocationOf(disk, range)) {
+        if (part.isZero)
+          for await (const piece of dataPieces(image, part)) await keep(piece, Buffer.alloc(piece.length));
+        else
+          for (const piece of piecesOf(part)) await keep(piece, await disk.read(piece.offset, piece.length));
+        if (!part.isZero) bytes += part.length;
+      }
+    }
+    await changes.finish();
+    return bytes;
+  }
+
+  /** If the file system can clone the image, as btrfs and XFS can, patches the clone: that never touches the image. */
+  async patchClone(): Promise<void> {
+    // A clone would inherit the permissions of another user's image.
+    if (this.how === "new" || !this.#isOursAlone({ nlink: 1, uid: lstatSync(this.#path).uid })) return;
+    if (!(await isCloned(this.#path, this.#newPath))) return;
+    await this.#patch(this.#newPath, (image, changes) => changes.applyTo(image));
+    this.how = "new";
+  }
+
+  /** Allocates the space that the changes need in the image. The image's contents stay the same. */
+  async reserve(): Promise<void> {
+    if (this.how === "new") return;
+    if (!this.#isOursAlone(lstatSync(this.#path))) await this.#replaceByCopy();
+    const reserved = { holes: [] as ByteRange[], sizeBytes: lstatSync(this.#path).size };
+    this.#reserved = reserved;
+    await this.#patch(this.#path, async (image, changes) => {
+      for (const { offset, length } of changes.dataRanges) {
+        for (const hole of (await image.extents(offset, length))?.filter(({ zero }) => zero) ?? []) {
+          this.#take(hole.length);
+          reserved.holes.push(hole);
+          await image.write(hole.offset, Buffer.alloc(hole.length));
+        }
+      }
+      await image.flush();
+    });
+  }
+
+  /** Undoes `reserve`. */
+  async release(): Promise<void> {
+    const reserved = this.#reserved;
+    if (reserved === undefined) return;
+    await this.#withFile(this.#path, async (fd, path, later) => {
+      ftruncateSync(fd, reserved.sizeBytes);
+      const image = later(FileBlockStore.open(path));
+      for (const { offset, length } of reserved.holes)
+        if (offset < image.sizeBytes) await image.trim(offset, Math.min(length, image.sizeBytes - offset));
+      await image.flush();
+    });
+  }
+
+  /** Updates the image to the next backup. Call `reserve` first. May be repeated after an interruption. */
+  async finish(): Promise<void> {
+    if (this.how === "changes") await this.#patch(this.#path, (image, changes) => changes.applyTo(image));
+    else if (existsSync(this.#newPath)) await rename(this.#newPath, this.#path);
+  }
+
+  async removeTemporary(): Promise<void> {
+    for (const path of [this.#newPath, this.#changesPath]) await rm(path, { force: true });
+  }
+
+  /**
+   * Whether the file is ours and has no other hard link. Some file systems give all files one owner, so compare with a
+   * file that this process has created there.
+   */
+  #isOursAlone({ nlink, uid }: { nlink: number; uid: number }): boolean {
+    return nlink === 1 && uid === lstatSync(this.#changesPath).uid;
+  }
+
+  /** Gives the image a file of its own. The other names keep the old file. */
+  async #replaceByCopy(): Promise<void> {
+    await rm(this.#newPath, { force: true });
+    await copyToFile(this.#path, this.#newPath, { mayClone: false, take: this.#take });
+    await rename(this.#newPath, this.#path);
+  }
+
+  #patch(file: string, work: (image: BlockStore, changes: Changes) => Promise<void>): Promise<void> {
+    const { format, sizeBytes, layer } = this.#shape;
+    return this.#withFile(file, async (fd, path, later) => {
+      const changes = later(new Changes(this.#changesPath));
+      if (format === "raw") ftruncateSync(fd, sizeBytes);
+      const image = later(
+        format === "raw"
+          ? FileBlockStore.open(path, { sizeBytes })
+          : Qcow2FileStore.open(path, { sizeBytes, layer }),
+      );
+      await work(image, changes);
+      if (format === "qcow2") coverClusters(path, sizeBytes);
+      await image.flush();
+    });
+  }
+
+  /** `work` gets a path that names the checked file itself, whatever happens to the folder meanwhile. */
+  async #withFile(
+    file: string,
+    work: (fd: number, path: string, later: CloseLater) => Promise<void>,
+  ): Promise<void> {
+    const fd = openFile(file, constants.O_RDWR | constants.O_NOFOLLOW | constants.O_NONBLOCK);
+    try {
+      if (!this.#isOursAlone(fstatSync(fd)))
+        throw new Error(`${file} was linked or replaced during the backup`);
+      await closing((later) => work(fd, `/proc/self/fd/${fd}`, later));
+    } finally {
+      closeSync(fd);
+    }
+  }
+}
+
+export function temporaryFilesOf(image: string): [newFile: string, changesFile: string] {
+  return [`${image}.new`, `${image}.changes`];
+}
+
+/** Returns a file that an unfinished backup needs, and that is missing or shorter than it was. */
+export function lostFileOf(folder: string, { vbds }: NextBackup): string | undefined {
+  for (const { file, how, asWritten, baseBytes = 0 } of vbds) {
+    const image = join(folder, file);
+    const [newFile, changesFile] = temporaryFilesOf(image);
+    if (how === "new" && asWritten !== undefined && asWritten === stampOf(image)) continue;
+    if (how === "changes" && !existsSync(changesFile)) return changesFile;
+    const base = how === "new" ? newFile : image;
+    if ((lstatSync(base, { throwIfNoEntry: false })?.size ?? -1) < baseBytes) return base;
+  }
+  return undefined;
+}
+
+async function statusOf(
+  disk: NbdClient,
+  context: string,
+  { offset, length }: ByteRange,
+): Promise<(ByteRange & { flags: number })[]> {
+  const parts: (ByteRange & { flags: number })[] = [];
+  for (let at = offset, end = offset + length; at < end; ) {
+    for (const extent of (await disk.blockStatus(at, Math.min(WINDOW_BYTES, end - at))).get(context)!) {
+      parts.push({ offset: at, length: extent.length, flags: extent.flags });
+      at += extent.length;
+    }
+  }
+  return parts;
+}
+
+/** Splits the range into data and zeroes. A short range counts as data: reading it costs less than asking. */
+async function allocationOf(disk: NbdClient, range: ByteRange): Promise<(ByteRange & { isZero: boolean })[]> {
+  if (range.length <= PIECE_BYTES) return [{ ...range, isZero: false }];
+  const parts = await statusOf(disk, BASE_ALLOCATION, range);
+  return parts.map(({ flags, ...part }) => ({ ...part, isZero: (flags & NBD_STATE_ZERO) !== 0 }));
+}

@@ -1,0 +1,145 @@
+/** The command's end of an import: reads a file from front to back, and checks each block that it hands out. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import type { ImportSource, Trailer } from "../../data/export/file-link.ts";
+import type { Contents, Ending, PieceHead } from "../../data/export/format.ts";
+import { badFile, toldOfFile } from "./file-errors.ts";
+import { PartedFile } from "./parted-file.ts";
+import { chained, type PlacedPiece, Records, type StoredRecord } from "./records.ts";
+
+export type ReaderOptions = {
+  passphrase(): Promise<string>;
+  /** Leaves out what is damaged or missing, instead of refusing the file. */
+  isSalvage: boolean;
+  /** Refuses a file that is not encrypted. Anybody can make such a file, so it may not be the one that was exported. */
+  mustBeEncrypted?: boolean;
+  /** Reports how much of the file has been read. */
+  onProgress?(readBytes: number, fileBytes: number): void;
+};
+
+export class FileReader implements ImportSource {
+  readonly #records: Records;
+  readonly #options: ReaderOptions;
+  readonly #end: Awaited<ReturnType<Records["last"]>>;
+  /** Where the next record begins; undefined at the end. */
+  #offset: number | undefined;
+  #pieces: readonly PlacedPiece[] = [];
+  #chain: string;
+  #isIntact: boolean;
+
+  private constructor(
+    { records, first }: { records: Records; first: StoredRecord },
+    end: Awaited<ReturnType<Records["last"]>>,
+    options: ReaderOptions,
+  ) {
+    this.#records = records;
+    this.#options = options;
+    this.#end = end;
+    this.#offset = first.end;
+    this.#chain = chained("", first.tag);
+    this.#isIntact = end !== undefined;
+  }
+
+  /** Throws COURIER_FILE, also for a file without its end, unless it is salvaged. */
+  static async open(path: string, options: ReaderOptions): Promise<FileReader> {
+    let file: PartedFile | undefined;
+    try {
+      file = await PartedFile.open(path);
+      const anew = /\.part\d+$/.test(path)
+        ? "name the first part, which has no number"
+        : "check the name; or copy the file again, or export the domain again";
+      const opened = await Records.open(file, { ...options, anew });
+      if (options.mustBeEncrypted && !opened.records.seal.isEncrypted)
+        throw badFile(
+          path,
+          "it is not encrypted; if the export was, this is another file",
+          "export the VM again; or leave out --encrypted, if you trust this file",
+        );
+      const end = await opened.records.last();
+      if (end !== undefined || options.isSalvage) return new FileReader(opened, end, options);
+      const reason = `its end is missing: the export was not finished, a copy of it was cut short, or ${file.nextPath} is missing`;
+      const finish = toType`sojourn export ${opened.records.contents.domain.name} ${path}`;
+      throw badFile(
+        path,
+        reason,
+        `bring all of it here (${finish} finishes an export); or ${salvageOf(path)}`,
+      );
+    } catch (error) {
+      await file?.close();
+      throw toldOfFile(path, error);
+    }
+  }
+
+  get file(): Pick<PartedFile, "paths" | "sizeBytes"> {
+    return this.#records.file;
+  }
+
+  get isEncrypted(): boolean {
+    return this.#records.seal.isEncrypted;
+  }
+
+  async describe(): Promise<{ contents: Contents; ending: Ending | undefined }> {
+    return { contents: this.#end?.contents ?? this.#records.contents, ending: this.#end?.ending };
+  }
+
+  next(): Promise<readonly PieceHead[] | Trailer> {
+    return this.#told(async () => {
+      while (this.#offset !== undefined) {
+        const offset = this.#offset;
+        const record = await this.#records.at(offset);
+        if (record?.head.type === "blocks") return this.#take(record);
+        this.#offset = undefined;
+        if (record?.head.type === "end" && record.head.chain === this.#chain) break;
+        if (record !== undefined) this.#damaged("its parts are from different exports");
+        else {
+          this.#damaged(`it is damaged at ${this.#records.file.placeOf(offset)}`);
+          this.#offset = await this.#records.after(offset);
+        }
+      }
+      return { isIntact: this.#isIntact };
+    });
+  }
+
+  #take({ pieces, tag, end }: StoredRecord): PieceHead[] {
+    this.#chain = chained(this.#chain, tag);
+    this.#offset = end;
+    this.#pieces = pieces;
+    this.#options.onProgress?.(end, this.file.sizeBytes);
+    return pieces.map(({ head }) => head);
+  }
+
+  data(index: number): Promise<Uint8Array | undefined> {
+    return this.#told(async () => {
+      const piece = this.#pieces[index]!;
+      const data = await this.#records.dataOf(piece);
+      if (data === undefined)
+        this.#damaged(`it is damaged within 1 MiB after ${this.#records.file.placeOf(piece.at)}`);
+      return data;
+    });
+  }
+
+  /** Reads and checks all blocks. Throws COURIER_FILE. */
+  async check(): Promise<void> {
+    for (let pieces = await this.next(); !("isIntact" in pieces); pieces = await this.next())
+      for (const index of pieces.keys()) await this.data(index);
+  }
+
+  close(): Promise<void> {
+    return this.#records.file.close();
+  }
+
+  #damaged(reason: string): void {
+    this.#isIntact = false;
+    const { path } = this.#records.file;
+    if (!this.#options.isSalvage)
+      throw badFile(path, reason, `copy the file again, or export the domain again; or ${salvageOf(path)}`);
+  }
+
+  #told<T>(step: () => Promise<T>): Promise<T> {
+    return step().catch((error: unknown) => Promise.reject(toldOfFile(this.#records.file.path, error)));
+  }
+}
+
+function salvageOf(path: string): string {
+  return `${toType`sojourn import ${path} --salvage`} takes what can be read, and the rest comes over the network`;
+}

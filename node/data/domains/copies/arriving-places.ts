@@ -1,0 +1,103 @@
+/**
+ * Chooses, creates and deletes the files and volumes that hold the copies of arriving disks. A raw disk gets a volume if
+ * the host's settings name a store for that; every other disk gets a file.
+ */
+
+import { existsSync } from "node:fs";
+import { rm } from "node:fs/promises";
+import type { DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
+import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
+import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
+import type { VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../../config/host-paths.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import type { VolumeStore } from "../../../hypervisors/volume-stores.ts";
+
+type Managed = Pick<Hypervisor, "manager">;
+type Host = { hypervisor: Managed; paths: Pick<HostPaths, "vbdFile"> };
+type Domain = Pick<DomainDescription, "id" | "config">;
+type Copy = Pick<VbdRecord, "domain" | "name" | "path">;
+
+/** Returns where this host creates the file of an arriving disk. */
+export function newFileOf({ hypervisor, paths }: Host, domain: Domain, vbd: string): string {
+  const format = qcow2Names(domain).includes(vbd) ? "qcow2" : "raw";
+  return hypervisor.manager?.arrivingFile(domain.id, vbd) ?? paths.vbdFile(domain.id, vbd, format);
+}
+
+/** Returns where this host has its copy of the disk, or would create it. `known`: the path in the disk's record. */
+export async function placeOf(
+  host: Host,
+  domain: Domain,
+  { name, sizeBytes, known }: VbdDescription & { known: string | undefined },
+): Promise<string> {
+  const { hypervisor } = host;
+  if (known !== undefined) {
+    // Only its operator can make a device again. A file in its place would lie in the host's memory.
+    const isLostDevice = /^\/dev\/(?!shm\/)/.test(known) && !existsSync(known);
+    if (!isLostDevice || storeOf([hypervisor], { domain: domain.id, name, path: known })) return known;
+  }
+  const file = newFileOf(host, domain, name);
+  const store = hypervisor.manager?.volumes;
+  if (store === undefined || qcow2Names(domain).includes(name) || existsSync(file)) return file;
+  const { unitBytes, names } = await store.state();
+  const volume = volumeNameOf(domain.id, name);
+  // The guest would see a volume that was rounded up. A volume without a record may hold a copy that was set aside.
+  return sizeBytes % unitBytes === 0 && !names.includes(volume) ? store.pathOf(volume) : file;
+}
+
+/** True if the copy is a volume that Sojourn creates and deletes. */
+export function isOwnVolume(hypervisors: Iterable<Managed>, copy: Copy): boolean {
+  return storeOf(hypervisors, copy) !== undefined;
+}
+
+/** Creates a copy that reads as zeroes. Store its record first: a volume without a record is never used or deleted. */
+export async function createCopy(hypervisor: Managed, copy: Copy & { sizeBytes: number }): Promise<void> {
+  const { domain, name, path, sizeBytes } = copy;
+  const store = storeOf([hypervisor], copy);
+  if (store === undefined) await FileBlockStore.create(path, { sizeBytes }).close();
+  else await store.create(volumeNameOf(domain, name), sizeBytes);
+}
+
+/** Deletes a file or a volume that Sojourn has created. Idempotent. */
+export async function removeCopy(hypervisors: Iterable<Managed>, copy: Copy): Promise<void> {
+  const store = storeOf(hypervisors, copy);
+  if (store === undefined) await rm(copy.path, { force: true });
+  else await store.remove(volumeNameOf(copy.domain, copy.name));
+}
+
+/**
+ * Throws DESTINATION_FULL if the volumes that are still to be created do not fit. `dataBytes`: the space that all disks
+ * take at the source. Returns the most space that the other disks can take in files.
+ */
+export async function refuseFullStore(
+  hypervisor: Managed,
+  copies: readonly (Copy & { sizeBytes: number })[],
+  { hostName, dataBytes }: { hostName: string; dataBytes: number },
+): Promise<number> {
+  const store = hypervisor.manager?.volumes;
+  const volumes = copies.filter((copy) => isOwnVolume([hypervisor], copy));
+  if (store === undefined || volumes.length === 0) return Infinity;
+  const sizeOf = (some: typeof copies): number => some.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
+  const newBytes = sizeOf(volumes.filter(({ path }) => !existsSync(path)));
+  if (newBytes > 0) {
+    const { freeBytes, isThin } = await store.state();
+    const neededBytes = isThin ? Math.min(newBytes, dataBytes) : newBytes;
+    if (neededBytes > freeBytes)
+      throw new NodeError("DESTINATION_FULL", {
+        host: `${store.title} of ${hostName}`,
+        neededBytes,
+        freeBytes,
+      });
+  }
+  return sizeOf(copies) - sizeOf(volumes);
+}
+
+function storeOf(hypervisors: Iterable<Managed>, { domain, name, path }: Copy): VolumeStore | undefined {
+  const stores = [...hypervisors].map(({ manager }) => manager?.volumes);
+  return stores.find((store) => store?.pathOf(volumeNameOf(domain, name)) === path);
+}
+
+function volumeNameOf(domain: string, vbd: string): string {
+  return `sojourn-${domain}-${vbd}`;
+}

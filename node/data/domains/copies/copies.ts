@@ -1,0 +1,246 @@
+/**
+ * Examines this host's copies of a VM that is about to migrate here, and decides whether they can be trusted, and
+ * whether the source may write to them. Changes nothing: an old copy may save work, but never prevents a migration
+ * (architecture.md rule 7).
+ */
+
+import { existsSync, statSync } from "node:fs";
+import { dirname } from "node:path";
+import { toType } from "../../../../protocol/command-text.ts";
+import type { CopyAtDestination, DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
+import { isPlainName } from "../../../../protocol/names.ts";
+import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
+import { NOBODY } from "../../../../protocol/recovery.ts";
+import type { Generation } from "../../../../protocol/units.ts";
+import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../../config/host-paths.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import type { Need, ReceptionRoom } from "../../transfer/reception-room.ts";
+import { changeOf } from "../disks/vbd-identity.ts";
+import { refuseOpenElsewhere, refuseOtherDomains } from "../disks/vbd-users.ts";
+import { type ArrivingNetworksDeps, refuseNetworks } from "./arriving-networks.ts";
+import { placeOf, refuseFullStore } from "./arriving-places.ts";
+import { KEPT_MAX } from "./kept-copies.ts";
+import { disksOfOtherForm } from "./other-forms.ts";
+
+export type CopiesDeps = ArrivingNetworksDeps & {
+  metadata: Metadata;
+  paths: HostPaths;
+  room: Pick<ReceptionRoom, "refuse">;
+};
+
+/**
+ * Which copy of each disk this host has. `need`: the space and memory that the VM takes here. `doubt`: why the source
+ * has not proved that it owns the VM. The VM then gets new files, and the copies that are here stay as they are.
+ */
+export type ExaminedCopies = { copies: CopyAtDestination[]; need: Need; doubt?: string };
+
+/** A disk of the arriving VM. `path`: where this host has its copy, if there is one, or would create it. */
+type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string };
+
+/**
+ * Returns which copy of each disk this host has. Throws if the VM cannot come: NETWORK_NOT_ALLOWED, NOT_OWNER,
+ * HYPERVISOR_BAD_SPEC, HYPERVISOR_PROCESS_FAILED, OWNERSHIP_UNPROVED, VBD_SIZE_MISMATCH, VBD_BUSY, DESTINATION_FULL,
+ * DESTINATION_MEMORY. `bytesNeeded`: the space that the disks take at the source, from which the space of copies that
+ * are here already is subtracted.
+ */
+export async function examineCopies(
+  deps: CopiesDeps,
+  {
+    domain,
+    generation,
+    source,
+    bytesNeeded,
+    isOff,
+    hypervisor,
+  }: {
+    domain: DomainDescription;
+    generation: Generation;
+    source: string;
+    bytesNeeded: number;
+    /** The VM is off and stays off, so it needs no memory here. */
+    isOff: boolean;
+    hypervisor: Hypervisor;
+  },
+): Promise<ExaminedCopies> {
+  const { metadata, paths, self, hostName, control, room } = deps;
+  const hugePageBytes = hypervisor.manager?.hugePageBytesOf(domain.config) ?? 0;
+  const memoryBytes = isOff ? 0 : Math.max(0, domain.memoryBytes - hugePageBytes);
+  refuseUnsafeNames(domain);
+  await refuseNetworks(deps, { domain, generation, source });
+  const known = await metadata.domains.get(domain.id);
+  // A generation (a VM's time on one host) has one owner. If this host knows the owner of this generation, only that
+  // owner may hand the VM over. A later generation may have any owner.
+  const isForeign =
+    known !== undefined && known.generation === generation && ![source, NOBODY].includes(known.owner);
+  if (known !== undefined && (isForeign || known.generation > generation || known.owner === self)) {
+    throw new NodeError("NOT_OWNER", {
+      domain: domain.name,
+      owner: known.owner === self ? hostName : known.owner,
+      generation: known.generation,
+      ...(known.owner === self && { isHere: true }),
+    });
+  }
+  await refuseNamesake(deps, domain, { isNew: known === undefined });
+  await hypervisor.compatibility?.tryOut(domain);
+  const replica = await metadata.replicas.get(domain.id, self);
+  const places: Place[] = [];
+  for (const vbd of domain.vbds) {
+    const record = await metadata.vbds.get(domain.id, vbd.name);
+    const path = await placeOf({ hypervisor, paths }, domain, { ...vbd, known: record?.path });
+    places.push({ vbd, record, path });
+  }
+  const folder = hypervisor.manager && dirname(hypervisor.manager.arrivingFile(domain.id, ""));
+  const fileBytesMax = await refuseFullStore(
+    hypervisor,
+    places.map(({ vbd, path }) => ({ ...vbd, domain: domain.id, path })),
+    { hostName, dataBytes: bytesNeeded },
+  );
+  const present = places.filter(({ path }) => existsSync(path));
+  // True if this host may have a complete copy of the disk. If the VM's first migration to this host was aborted, its
+  // copy was never complete, and any source may overwrite it without a proof.
+  const isWhole = ({ record }: Place): boolean =>
+    known !== undefined || record === undefined || replica === undefined || replica.generation > 0;
+  const doubt = present.some(isWhole)
+    ? await control.doubtOfArrival(domain.id, { owner: source, generation })
+    : undefined;
+  if (doubt !== undefined) {
+    refuseFixedPlaces(present, { domain, host: hostName, doubt });
+    const need = { diskBytes: Math.min(bytesNeeded, fileBytesMax), memoryBytes, folder };
+    await room.refuse(need, hypervisor);
+    return { copies: places.map(() => ({ kind: "none" })), need, doubt };
+  }
+  const copies: CopyAtDestination[] = [];
+  const replaced = await disksOfOtherForm({ metadata, paths, hypervisor }, domain);
+  for (const place of places) {
+    if (replaced.includes(place.vbd)) {
+      copies.push({ kind: "unknown", reason: "the disk has another format, base image or size now" });
+      continue;
+    }
+    if (place.record !== undefined) await refuseOtherDomains(metadata, [place.record]);
+    copies.push(await examineCopy(place, { domain, replica, hostName }));
+  }
+  const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
+  const need = { diskBytes: Math.min(bytesNeeded - presentBytes, fileBytesMax), memoryBytes, folder };
+  await room.refuse(need, hypervisor);
+  return { copies, need };
+}
+
+/**
+ * Throws DOMAIN_EXISTS if this host has another VM of this name. Exception: a VM that was here before may return if the
+ * other one is only an old copy.
+ */
+async function refuseNamesake(
+  { metadata, self, hostName }: CopiesDeps,
+  { id, name }: Pick<DomainDescription, "id" | "name">,
+  { isNew }: { isNew: boolean },
+): Promise<void> {
+  const namesakes = (await metadata.domains.list()).filter(
+    (record) => record.name === name && record.id !== id && record.state !== "gone",
+  );
+  const namesake = namesakes.find(({ owner }) => owner === self) ?? (isNew ? namesakes[0] : undefined);
+  if (namesake === undefined) return;
+  const isCopy = namesake.owner !== self;
+  throw new NodeError("DOMAIN_EXISTS", { name, domain: namesake.id, host: hostName, isCopy });
+}
+
+/**
+ * Throws OWNERSHIP_UNPROVED if a disk cannot get a new file while its old copy is kept, for example because the copy is
+ * a device.
+ */
+function refuseFixedPlaces(
+  present: readonly Place[],
+  { domain, host, doubt }: { domain: Pick<DomainDescription, "id" | "name">; host: string; doubt: string },
+): void {
+  const proof = `the source has not proved that it has the domain (${doubt})`;
+  const refuse = (reason: string, remedy: string): never => {
+    throw new NodeError("OWNERSHIP_UNPROVED", { domain: domain.name, host, reason, remedy });
+  };
+  const device = present.find(({ path }) => statSync(path).isBlockDevice());
+  if (device !== undefined) {
+    refuse(
+      `${proof}, and a device such as ${device.path} cannot be kept beside a new copy`,
+      `if nobody needs that copy, ${toType`sojourn destroy ${domain.id} --purge`} on ${host} forgets the device, or deletes it if Sojourn has made it; then migrate again`,
+    );
+  }
+  if (present.some(({ record }) => (record?.kept?.length ?? 0) >= KEPT_MAX)) {
+    refuse(
+      `${proof}, and ${KEPT_MAX} older copies are kept beside it already`,
+      `${toType`sojourn purge ${domain.id}`} on ${host} deletes those`,
+    );
+  }
+}
+
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
+const VBD_NAME = /^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$/;
+
+/** Ids and names become parts of paths, so a peer must not be able to choose any path. Throws PEER_MISBEHAVED. */
+export function refuseUnsafeNames({
+  id,
+  name: called,
+  vbds,
+}: Pick<DomainDescription, "id" | "name" | "vbds">): void {
+  if (!UUID.test(id)) throw new NodeError("PEER_MISBEHAVED", { reason: "a domain's id is not a UUID" });
+  if (!isPlainName(called))
+    throw new NodeError("PEER_MISBEHAVED", { reason: `"${called}" cannot be a domain's name` });
+  const bad = vbds.find(({ name }) => !isVbdName(name));
+  if (bad !== undefined)
+    throw new NodeError("PEER_MISBEHAVED", { reason: `"${bad.name}" cannot be a vbd's name` });
+}
+
+export function isVbdName(name: string): boolean {
+  return VBD_NAME.test(name) && !name.includes("..");
+}
+
+async function examineCopy(
+  { vbd, record, path }: Place,
+  {
+    domain,
+    replica,
+    hostName,
+  }: { domain: DomainDescription; replica: ReplicaRecord | undefined; hostName: string },
+): Promise<CopyAtDestination> {
+  if (!existsSync(path)) return { kind: "none" };
+  refuseOtherSize(path, { domain, vbd, hostName, knownBytes: record?.sizeBytes });
+  await refuseOpenElsewhere(path, {
+    vbd: `${domain.name}/${vbd.name} (${path} on ${hostName})`,
+    isNew: record === undefined,
+  });
+  if (record === undefined || replica === undefined) {
+    return { kind: "unknown", reason: "this host has no record of what the file is" };
+  }
+  if (replica.state !== "whole")
+    return { kind: "unknown", reason: replica.reason ?? `the replica is ${replica.state}` };
+  const change = await changeOf(record);
+  if (change !== undefined) return { kind: "unknown", reason: change };
+  return { kind: "replica", generation: replica.generation };
+}
+
+/**
+ * Throws VBD_SIZE_MISMATCH if the copy's size does not fit. A smaller file is fine if it has at least its recorded
+ * size, or is a qcow2 image: it is enlarged when it is opened. A device must be enlarged by the operator.
+ */
+function refuseOtherSize(
+  path: string,
+  {
+    domain,
+    vbd: { name, sizeBytes },
+    hostName,
+    knownBytes,
+  }: { domain: DomainDescription; vbd: VbdDescription; hostName: string; knownBytes: number | undefined },
+): void {
+  const foundBytes = sizeOfPath(path);
+  const isDevice = statSync(path).isBlockDevice();
+  const mayBeShort = foundBytes >= (knownBytes ?? Infinity) || qcow2Names(domain).includes(name);
+  const grows = !isDevice && mayBeShort && foundBytes < sizeBytes;
+  if (foundBytes === sizeBytes || grows) return;
+  const vbd = `${domain.name}/${name} (${path} on ${hostName})`;
+  const enlarge = `enlarge ${path} on ${hostName} (${toType`lvextend --size ${sizeBytes}b ${path}`}, if it is a logical volume)`;
+  const resize = `${toType`sojourn resize ${domain.name} ${name} ${foundBytes}`} makes the domain's own as large`;
+  const isSmaller = foundBytes < sizeBytes;
+  const remedy = isSmaller ? (isDevice ? enlarge : undefined) : resize;
+  throw new NodeError("VBD_SIZE_MISMATCH", { vbd, sizeBytes, foundBytes, ...(remedy && { remedy }) });
+}

@@ -1,0 +1,199 @@
+/**
+ * Keeps the memory of VMs that have left this host, in one file for each VM. When such a VM comes back over a slow
+ * link, its source sends only the pages that are not in the file. The files are never needed: each may be damaged or
+ * deleted at any time, and the source then sends more.
+ *
+ * A file has the guest's memory at the addresses that the hypervisor's `ExtentFinder` returns. The memory may contain
+ * passwords and keys, so only the daemon's user can read the files.
+ */
+
+import { existsSync } from "node:fs";
+import { type FileHandle, open, readdir, rm, stat, truncate } from "node:fs/promises";
+import { messageOf } from "../../../../protocol/errors.ts";
+import { spaceOfFile } from "../../../../storage/files/path-size.ts";
+import { type HostPaths, makeDomainFolder } from "../../../config/host-paths.ts";
+import type { ControlSide } from "../../../ipc/control-side.ts";
+import type { Log } from "../../../system/log.ts";
+
+/**
+ * A hypervisor may put a part of the guest's memory after a gap, as xen does for devices below 4 GiB, and adds memory
+ * of its own, such as that of the screen. So addresses may exceed the guest's memory by this much.
+ */
+const GAP_BYTES = 1 << 30;
+/**
+ * While more bytes than this wait for a slow local disk, further memory is dropped. The limit is well above the 16 MiB
+ * that the hypervisor sends at once at the start.
+ */
+const WAITING_BYTES_MAX = 48 << 20;
+/** At most this many pieces of memory are written with one call. */
+const PIECES_MAX = 256;
+
+export type KeptMemoryDeps = {
+  paths: HostPaths;
+  log: Log;
+  control: Pick<ControlSide, "doubtOfArrival">;
+  /** The files may take this much space together. If it is 0, no memory is kept. */
+  bytesMax: number;
+  /** Returns the disk space that this host does not need for anything else. */
+  spareBytes(): Promise<number>;
+  /** Whether the VM was removed, on this or another host. */
+  isRemoved(domain: string): Promise<boolean>;
+};
+
+export class KeptMemory {
+  readonly #deps: KeptMemoryDeps;
+
+  constructor(deps: KeptMemoryDeps) {
+    this.#deps = deps;
+  }
+
+  /**
+   * Returns a new file for the memory of a VM that is leaving. Deletes the oldest files of other VMs if the space is
+   * needed. Undefined if this host keeps no memory, or if the file system is too full.
+   */
+  async begin(domain: string, memoryBytes: number): Promise<MemoryFile | undefined> {
+    const { paths, log, bytesMax, spareBytes } = this.#deps;
+    const sizeBytes = Math.min(memoryBytes, bytesMax);
+    try {
+      await this.forget(domain);
+      await this.shrink(bytesMax - sizeBytes);
+      if (bytesMax === 0 || (await spareBytes()) < sizeBytes) return undefined;
+      makeDomainFolder(paths, domain);
+      const file = await open(paths.keptMemory(domain), "w", 0o600);
+      return new MemoryFile(file, { sizeMax: Math.min(memoryBytes + GAP_BYTES, bytesMax) });
+    } catch (error) {
+      log.warn("the memory of a domain is not kept", { domain, reason: messageOf(error) });
+      return undefined;
+    }
+  }
+
+  /**
+   * Returns the path of the file with the memory of a VM that comes back; undefined if there is none. The source is
+   * told digests of the pages in it, so it must have proved that it owns the VM.
+   */
+  async fileFor(source: { owner: string; generation: number }, domain: string): Promise<string | undefined> {
+    const path = this.#fileOf(domain);
+    if (path === undefined) return undefined;
+    const doubt = await this.#deps.control.doubtOfArrival(domain, source);
+    return doubt === undefined ? path : undefined;
+  }
+
+  /** Deletes the file with the VM's memory. Never rejects. */
+  async forget(domain: string): Promise<void> {
+    await this.#remove(this.#deps.paths.keptMemory(domain));
+  }
+
+  /**
+   * Deletes the oldest files until the others take no more than `bytesMax`. By default, deletes what exceeds the limit.
+   * Never rejects.
+   */
+  async shrink(bytesMax = this.#deps.bytesMax): Promise<void> {
+    const files: { path: string; bytes: number; keptAt: number }[] = [];
+    for (const path of (await this.#domains()).map((domain) => this.#deps.paths.keptMemory(domain))) {
+      const info = await stat(path).catch(() => undefined);
+      if (info !== undefined) files.push({ path, bytes: spaceOfFile(info), keptAt: info.mtimeMs });
+    }
+    let bytes = files.reduce((sum, file) => sum + file.bytes, 0);
+    for (const file of files.toSorted((a, b) => a.keptAt - b.keptAt)) {
+      if (bytes <= bytesMax) return;
+      await this.#remove(file.path);
+      bytes -= file.bytes;
+    }
+  }
+
+  /** Runs `giveWay` and `forgetRemoved` every `everyMs`. Returns a function that stops this. */
+  watch(everyMs: number): () => void {
+    const timer = setInterval(() => void this.giveWay().then(() => this.forgetRemoved()), everyMs);
+    timer.unref();
+    return () => clearInterval(timer);
+  }
+
+  /** Deletes all files if this host needs their space. Never rejects. */
+  async giveWay(): Promise<void> {
+    const spareBytes = await this.#deps.spareBytes().catch(() => 0);
+    if (spareBytes < 0) await this.shrink(0);
+  }
+
+  /** Deletes the memory of VMs that were removed since they left this host. Never rejects. */
+  async forgetRemoved(): Promise<void> {
+    for (const domain of await this.#domains()) {
+      if (this.#fileOf(domain) === undefined) continue;
+      if (await this.#deps.isRemoved(domain).catch(() => false)) await this.forget(domain);
+    }
+  }
+
+  async #domains(): Promise<string[]> {
+    return readdir(this.#deps.paths.vbds).catch(() => []);
+  }
+
+  async #remove(path: string): Promise<void> {
+    // Truncate first: this frees the space even if a migration still has the file open.
+    await truncate(path).catch(() => undefined);
+    await rm(path, { force: true }).catch((error: unknown) => {
+      this.#deps.log.warn("a file with the memory of a domain is not deleted", {
+        path,
+        reason: messageOf(error),
+      });
+    });
+  }
+
+  #fileOf(domain: string): string | undefined {
+    const path = this.#deps.paths.keptMemory(domain);
+    return existsSync(path) ? path : undefined;
+  }
+}
+
+/** Writes a VM's memory to its file while the VM leaves. The migration never waits for these writes. */
+export class MemoryFile {
+  readonly #file: FileHandle;
+  readonly #sizeMax: number;
+  readonly #waiting: { address: number; bytes: Uint8Array }[] = [];
+  #waitingBytes = 0;
+  #writing: Promise<void> | undefined;
+  #isClosed = false;
+
+  constructor(file: FileHandle, { sizeMax }: { sizeMax: number }) {
+    this.#file = file;
+    this.#sizeMax = sizeMax;
+  }
+
+  /** Writes this part of the memory soon. Does not copy `bytes`, so they must not change. */
+  write(address: number, bytes: Uint8Array): void {
+    const isTooMuch = this.#waitingBytes > WAITING_BYTES_MAX || address + bytes.length > this.#sizeMax;
+    if (this.#isClosed || isTooMuch) return;
+    this.#waiting.push({ address, bytes });
+    this.#waitingBytes += bytes.length;
+    // If a write fails, or if the file was deleted, the rest of the memory is not kept.
+    this.#writing ??= this.#write().catch(() => {
+      this.#isClosed = true;
+      this.#waiting.length = 0;
+    });
+  }
+
+  /** Resolves when all memory is written. Idempotent. */
+  async close(): Promise<void> {
+    this.#isClosed = true;
+    await this.#writing;
+    await this.#file.close().catch(() => undefined);
+  }
+
+  async #write(): Promise<void> {
+    while (this.#waiting.length > 0) {
+      const { address } = this.#waiting[0]!;
+      const pieces: Uint8Array[] = [];
+      let end = address;
+      // Write adjacent pieces with one call.
+      while (this.#waiting[0]?.address === end && pieces.length < PIECES_MAX) {
+        const { bytes } = this.#waiting.shift()!;
+        pieces.push(bytes);
+        end += bytes.length;
+      }
+      await this.#file.writev(pieces, address);
+      this.#waitingBytes -= end - address;
+      if ((await this.#file.stat()).nlink > 0) continue;
+      await this.#file.truncate();
+      throw new Error("the file was deleted");
+    }
+    this.#writing = undefined;
+  }
+}

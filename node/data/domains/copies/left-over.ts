@@ -1,0 +1,111 @@
+/**
+ * Lists and deletes files of VMs that this host keeps but does not use. There are three kinds: old copies kept because
+ * a source did not prove its ownership, files of an aborted first migration, and disks removed from their VM. While a
+ * VM migrates to this host, none of its files is listed or deleted, because the migration may go on with them.
+ */
+
+import { existsSync } from "node:fs";
+import { rm } from "node:fs/promises";
+import { dirname } from "node:path";
+import { occupiedBytes } from "../../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { LeftOver } from "../../../ipc/data-side.ts";
+import { removeCopy } from "./arriving-places.ts";
+import { isOwnFile, type PurgeDeps, removeDomain } from "./purge.ts";
+
+type LeftOverDeps = PurgeDeps & { self: string };
+
+/**
+ * True if Sojourn created the old copy's file. A file outside the VM's folder counts only if a disk record named it.
+ */
+function isOwnCopy(deps: PurgeDeps, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
+  const isRecorded = before !== undefined || dirname(path) === deps.paths.domainFolder(domain);
+  return isRecorded && isOwnFile(deps, { domain, name, path });
+}
+
+export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
+  const { metadata, self } = deps;
+  const arriving = await arrivingDomains(metadata);
+  const found: (Omit<LeftOver, "bytes"> & { isOwn: boolean })[] = [];
+  for (const vbd of await metadata.vbds.list()) {
+    const { domain, name, path, kept = [] } = vbd;
+    if (arriving.has(domain)) continue;
+    const isOwn = isOwnFile(deps, vbd);
+    for (const copy of kept) {
+      const { path: former, generation, reason } = copy;
+      found.push({
+        domain,
+        path: former,
+        isOwn: isOwnCopy(deps, vbd, copy),
+        generation,
+        reason: `kept, because a source did not prove that it had the domain: ${reason}`,
+      });
+    }
+    const record = await metadata.domains.get(domain);
+    if (record !== undefined) {
+      if (!record.vbds.some((each) => each.name === name))
+        found.push({ domain, path, isOwn, generation: 0, reason: `${record.name} has no vbd ${name}` });
+      continue;
+    }
+    const { reason = "a migration to this host was cut short" } =
+      (await metadata.replicas.get(domain, self)) ?? {};
+    found.push({ domain, path, isOwn, generation: 0, reason });
+  }
+  return found
+    .filter(({ path }) => existsSync(path))
+    .map(({ isOwn, ...each }) => ({
+      ...each,
+      bytes: occupiedBytes(each.path),
+      ...(!isOwn && { stays: true }),
+    }));
+}
+
+/**
+ * Deletes what `leftOverOf` lists of the VM, except for files and devices that Sojourn did not create. Returns the
+ * paths of those. The caller holds the VM's lock and `filesOf`.
+ */
+export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promise<string[]> {
+  const { metadata } = deps;
+  if ((await arrivingDomains(metadata)).has(domain)) return [];
+  const left: string[] = [];
+  for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
+    for (const copy of kept) {
+      const { path } = copy;
+      if (isOwnCopy(deps, vbd, copy)) await removeCopy(deps.hypervisors.values(), { ...vbd, path });
+      else if (existsSync(path)) left.push(path);
+    }
+    if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
+  }
+  const record = await metadata.domains.get(domain);
+  if (record !== undefined) return [...left, ...(await removeFormerVbds(deps, record))];
+  return [...left, ...(await removeDomain(deps, domain))];
+}
+
+/** Deletes this host's old copies of disks that the VM no longer has. */
+async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promise<string[]> {
+  const { metadata, paths } = deps;
+  const { id, vbds } = record;
+  const left: string[] = [];
+  const copies = await metadata.vbds.list(id);
+  const present = copies.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
+  for (const { name, path } of copies.filter((copy) => !present.includes(copy))) {
+    // If the user has deleted the file, a present disk may have got its path since.
+    const isUnused = present.every((disk) => disk.path !== path);
+    if (isUnused && isOwnFile(deps, { domain: id, name, path }))
+      await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
+    else if (isUnused && existsSync(path)) left.push(path);
+    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
+    await metadata.vbds.remove(id, name, { sync: true });
+  }
+  return left;
+}
+
+/** The VMs that are migrating to this host. */
+async function arrivingDomains(metadata: Metadata): Promise<Set<string>> {
+  const entries = await metadata.journal.list();
+  const arriving = entries.filter(({ role, record: { phase } }) => {
+    return role === "destination" && phase !== "aborted" && phase !== "synchronised";
+  });
+  return new Set(arriving.map(({ domain }) => domain));
+}

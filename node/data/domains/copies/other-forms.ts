@@ -1,0 +1,162 @@
+/**
+ * Gives a disk a new file when this host's copy has another form than the disk has now: another format, another base
+ * image or a larger size. That happens to a libvirt VM with each external snapshot, and with its commit.
+ *
+ *     before the snapshot   web.raw                      the copy is the start of the new layer
+ *     with the snapshot     layer ◀── overlay
+ *     after the commit      web.raw                      the layer is the start of the new copy
+ *
+ * Until the new file takes the copy's place, its record has the name `DISK~next`, so `purge` finds it after a crash.
+ */
+
+import { randomBytes } from "node:crypto";
+import { existsSync, statSync } from "node:fs";
+import { open, rm } from "node:fs/promises";
+import { basename, dirname, join } from "node:path";
+import { baseNameOf, diskLayersOf, formatOfLayerName, layerName } from "../../../../protocol/layers.ts";
+import type { DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
+import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
+import { isZero } from "../../../../storage/blocks/digests.ts";
+import { piecesOf } from "../../../../storage/blocks/layer-file.ts";
+import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../../config/host-paths.ts";
+import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+import type { ReceptionRoom } from "../../transfer/reception-room.ts";
+import { createCopy, newFileOf, removeCopy } from "./arriving-places.ts";
+import { freePath } from "./kept-copies.ts";
+import { isOwnFile } from "./purge.ts";
+
+type Host = { metadata: Metadata; paths: HostPaths; hypervisor: Hypervisor };
+
+/** Returns the disks of the arriving VM that cannot be written to the files that this host has for them. */
+export async function disksOfOtherForm(host: Host, domain: DomainDescription): Promise<VbdDescription[]> {
+  const { metadata, hypervisor } = host;
+  const known = hypervisor.manager && (await metadata.domains.get(domain.id));
+  if (known === undefined) return [];
+  const copies = await metadata.vbds.list(domain.id);
+  return domain.vbds.filter(({ name, sizeBytes }) => {
+    const copy = copies.find((each) => each.name === name);
+    // A disk that was detached on this host may have left its data there.
+    if (copy === undefined) return existsSync(newFileOf(host, domain, name));
+    const isOther = known.vbds.some((vbd) => vbd.name === name)
+      ? formOf(known, name) !== formOf(domain, name)
+      : !isOurs(host, copy) || (qcow2Names(domain).includes(name) && isDevice(copy.path));
+    return isOther || copy.sizeBytes > sizeBytes;
+  });
+}
+
+/**
+ * Returns the file of this host that has probably most blocks in common with a file of the disk's chain. `depth`: how
+ * many files lie below that one.
+ */
+export async function fileAtDepth(
+  metadata: Pick<Metadata, "vbds">,
+  known: DomainRecord,
+  { disk, depth, format }: { disk: string; depth: number; format: string },
+): Promise<string | undefined> {
+  const copy = await metadata.vbds.get(known.id, disk);
+  if (copy === undefined) return undefined;
+  const chain = [
+    { path: copy.path, format: formatOf(known, disk) },
+    ...diskLayersOf(known, disk).map((layer) => ({
+      ...layer,
+      path: join(dirname(copy.path), layerName(layer)),
+    })),
+  ];
+  const file = chain.toReversed()[depth];
+  return file?.format === format && existsSync(file.path) ? file.path : undefined;
+}
+
+/**
+ * Returns the disk's future record, with a new file or the one of an interrupted attempt. The present copy stays as it
+ * is. Throws DESTINATION_FULL.
+ */
+export async function nextCopy(
+  host: Host & { room: Pick<ReceptionRoom, "demand"> },
+  domain: DomainDescription,
+  { name, sizeBytes }: VbdDescription,
+): Promise<VbdRecord> {
+  const { metadata, hypervisor, room } = host;
+  const { id } = domain;
+  const begun = await metadata.vbds.get(id, `${name}~next`);
+  const { kept } = (await metadata.vbds.get(id, name)) ?? {};
+  const path = begun?.path ?? freePath(newFileOf(host, domain, name), 1);
+  const file = { domain: id, path, sizeBytes, exportToken: randomBytes(16).toString("hex") };
+  const next = { ...file, name, ...(kept && { kept }) };
+  const origin = formOf(domain, name);
+  if (begun?.origin === origin && existsSync(path) && sizeOfPath(path) === sizeBytes) return next;
+  await rm(path, { force: true });
+  const wanted = { disk: name, depth: diskLayersOf(domain, name).length, format: formatOf(domain, name) };
+  const similar = await fileAtDepth(metadata, (await metadata.domains.get(id))!, wanted);
+  const start = similar !== undefined && sizeOfPath(similar) <= sizeBytes ? similar : undefined;
+  if (start !== undefined) await room.demand(occupiedBytes(start), { folder: dirname(path) });
+  await metadata.vbds.put({ ...file, name: `${name}~next`, origin }, { sync: true });
+  await createCopy(hypervisor, next);
+  if (start !== undefined) await copyData(start, path);
+  return next;
+}
+
+/**
+ * Lets `commit` store the records that `nextCopy` has returned, together with `changes`. Then deletes the former copies.
+ * A file of the user's stays, and `purge` lists it.
+ */
+export async function replaceCopies(
+  host: Host,
+  next: readonly VbdRecord[],
+  commit: (changes: { vbds: VbdRecord[]; vbdsRemoved: VbdRecord[] }) => Promise<void>,
+): Promise<void> {
+  const { metadata, hypervisor } = host;
+  const former: VbdRecord[] = [];
+  for (const { domain, name, path } of next) {
+    const copy = await metadata.vbds.get(domain, name);
+    if (copy !== undefined && copy.path !== path) former.push(copy);
+  }
+  await commit({
+    vbds: former.map(({ kept: _kept, ...copy }) => ({ ...copy, name: formerName(host, copy) })),
+    vbdsRemoved: next.map((copy) => ({ ...copy, name: `${copy.name}~next` })),
+  });
+  for (const copy of former.filter((each) => isOurs(host, each))) {
+    await removeCopy([hypervisor], copy);
+    await metadata.vbds.remove(copy.domain, formerName(host, copy), { sync: true });
+  }
+}
+
+function formerName(host: Host, copy: VbdRecord): string {
+  return `${copy.name}~${isOurs(host, copy) ? "replaced" : "former"}`;
+}
+
+/** A commit on a host to which the VM has migrated makes a layer's file the disk. */
+function isOurs({ hypervisor, ...host }: Host, copy: VbdRecord): boolean {
+  const hypervisors = new Map([[hypervisor.kind, hypervisor]]);
+  return isOwnFile({ ...host, hypervisors }, copy) || formatOfLayerName(basename(copy.path)) !== undefined;
+}
+
+function isDevice(path: string): boolean {
+  return statSync(path, { throwIfNoEntry: false })?.isBlockDevice() ?? false;
+}
+
+function formatOf(domain: { config: string }, disk: string): string {
+  return qcow2Names(domain).includes(disk) ? "qcow2" : "raw";
+}
+
+function formOf(domain: { config: string }, disk: string): string {
+  return baseNameOf(domain, disk) ?? formatOf(domain, disk);
+}
+
+/** Copies into an empty file, and leaves holes for zeroes. */
+async function copyData(from: string, to: string): Promise<void> {
+  const file = await open(to, "r+");
+  try {
+    let offset = 0;
+    for await (const piece of piecesOf({ path: from })) {
+      // A short write does no harm: the source compares every block.
+      if (!isZero(piece)) await file.write(piece, 0, piece.length, offset);
+      offset += piece.length;
+    }
+    await file.datasync();
+  } finally {
+    await file.close();
+  }
+}

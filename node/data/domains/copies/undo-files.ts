@@ -1,0 +1,71 @@
+/** Opens and deletes undo logs: the files that keep the blocks which points have overwritten in this host's copies. */
+
+import { readdir, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { StorageError } from "../../../../storage/errors.ts";
+import { UndoLog } from "../../../../storage/logs/undo-log.ts";
+import type { HostPaths } from "../../../config/host-paths.ts";
+
+/** Deletes the undo logs of the VM's disks, except those with one of these names. */
+export async function removeUndoLogs(
+  paths: Pick<HostPaths, "domainFolder">,
+  domain: string,
+  except: readonly string[] = [],
+): Promise<void> {
+  const folder = paths.domainFolder(domain);
+  for (const name of await readdir(folder).catch(() => [])) {
+    const end = /\.undo-([0-9a-f-]+)$/.exec(name)?.[1];
+    if (end !== undefined && !except.includes(end)) await rm(join(folder, name), { force: true });
+  }
+}
+
+/** The name prefix of a folder with recovery points that were set aside (`replication/set-aside.ts`). */
+export const SET_ASIDE_PREFIX = "points-";
+
+/** Returns the VM's folders with recovery points that were set aside. */
+export async function setAsideFolders(
+  paths: Pick<HostPaths, "domainFolder">,
+  domain: string,
+): Promise<string[]> {
+  const folder = paths.domainFolder(domain);
+  // A disk's name may have the same prefix, but its files have a suffix.
+  const pattern = new RegExp(`^${SET_ASIDE_PREFIX}[0-9a-f-]{36}$`);
+  const names = await readdir(folder).catch(() => []);
+  return names.filter((name) => pattern.test(name)).map((name) => join(folder, name));
+}
+
+/** Rethrows all errors but that of a damaged undo log. */
+export function unlessDamaged(error: unknown): undefined {
+  if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;
+}
+
+/** An undo log that is open until all its users have released it. */
+export type SharedLog = { log: UndoLog; release(): Promise<void> };
+
+/** Opens each undo log once for all its users, so that a reader sees what a writer adds. */
+export class OpenUndoLogs {
+  readonly #open = new Map<string, { log: Promise<UndoLog>; users: number }>();
+
+  /** Creates the log if there is none. Throws STORAGE_CORRUPT. */
+  async open(path: string, sizeBytes: number): Promise<SharedLog> {
+    const entry = this.#open.get(path) ?? { log: UndoLog.open(path, { sizeBytes }), users: 0 };
+    this.#open.set(path, entry);
+    entry.users += 1;
+    const isLast = (): boolean => --entry.users === 0 && this.#open.delete(path);
+    const log = await entry.log.catch((error: unknown) => {
+      isLast();
+      throw error;
+    });
+    let released: Promise<void> | undefined;
+    return { log, release: () => (released ??= isLast() ? log.close() : Promise.resolve()) };
+  }
+
+  async with<T>(path: string, sizeBytes: number, work: (log: UndoLog) => Promise<T>): Promise<T> {
+    const { log, release } = await this.open(path, sizeBytes);
+    try {
+      return await work(log);
+    } finally {
+      await release();
+    }
+  }
+}

@@ -1,0 +1,195 @@
+/**
+ * Makes sure that this process uses the very files that a VM's guest uses. A path proves nothing (held-file.ts).
+ *
+ * A guest that Sojourn starts gets its files from this process, which holds them from then on. A guest that libvirt
+ * starts opens them itself, so its process is looked at. A note tells the next daemon which files these are.
+ */
+
+import { mkdirSync, readFileSync, realpathSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { dirname } from "node:path";
+import { z } from "zod";
+import { currentBootId } from "../../../../storage/files/boot-id.ts";
+import { fileIdOf, type HeldFile, holdAll } from "../../../../storage/files/held-file.ts";
+import { linksOf, linksOfAll, linkTo, nameOfLink } from "../../../../storage/files/process-files.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import type { NodeError } from "../../../errors/errors.ts";
+import { isAlive, type ProcessFile } from "../../../hypervisors/domain-folder.ts";
+import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
+import type { GuestBond } from "../../attachment/attachment.ts";
+import { displacedError } from "./displaced-disks.ts";
+
+export type FilesOfDomain = {
+  record: Pick<DomainRecord, "id" | "name" | "config">;
+  hypervisor: Hypervisor;
+  /** The paths of the VM's disks, in their order. */
+  paths: readonly string[];
+  notePath: string;
+};
+
+/** `ways`: per disk, a path that leads to the guest's file. `guest`: the process that a manager has started. */
+export type Located = { ways: readonly string[]; guest?: ProcessFile };
+
+/** `files`: by path, the id of the file that was held. `guest`: the process, if another program has started it. */
+const Note = z.object({
+  bootId: z.string(),
+  guest: z.object({ pid: z.int(), startTime: z.string() }).optional(),
+  files: z.record(z.string(), z.string().optional()),
+});
+type Note = z.infer<typeof Note>;
+
+/** The files of a VM whose disks are open. */
+export class GuestFiles implements GuestBond {
+  readonly held: readonly HeldFile[];
+  readonly #domain: FilesOfDomain;
+  #guest: ProcessFile | undefined;
+  #hasOtherFiles = false;
+
+  constructor(domain: FilesOfDomain, { ways, guest }: Located) {
+    this.#domain = domain;
+    this.#guest = guest;
+    this.held = holdAll(domain.paths.map((path, vbd) => ({ path, via: ways[vbd]! })));
+  }
+
+  get isOutdated(): boolean {
+    return this.#hasOtherFiles || (this.#guest !== undefined && !isAlive(this.#guest));
+  }
+
+  get isDisplaced(): boolean {
+    return this.held.some(({ isDisplaced }) => isDisplaced);
+  }
+
+  /** True if a file would be lost with the guest. */
+  get hasDeleted(): boolean {
+    return this.held.some(({ link }) => statSync(link, { throwIfNoEntry: false })?.nlink === 0);
+  }
+
+  /** False if the guest has closed a displaced file. Its QEMU has then opened the path anew. */
+  get keepsDisplaced(): boolean {
+    return this.held.every((file) => !file.isDisplaced || this.#guestsLinkTo(file) !== undefined);
+  }
+
+  admit(process?: ProcessFile): boolean {
+    if (this.#guest === undefined) {
+      const { hypervisor, record } = this.#domain;
+      if (process !== undefined) this.#refuseDeletedIn(process);
+      this.#guest = process ?? hypervisor.manager?.processOf(record.config);
+      this.#hasOtherFiles ||= !this.keepsDisplaced;
+      if (!this.#hasOtherFiles) this.note();
+    }
+    return !this.isOutdated;
+  }
+
+  /** Call this when Sojourn has started a guest on these files. It takes the place of a crashed one. */
+  started(): void {
+    if (!this.isOutdated) return;
+    this.#guest = undefined;
+    this.#hasOtherFiles = false;
+  }
+
+  /** Says which file is displaced, and what to do; undefined if none is. */
+  get displacement(): NodeError | undefined {
+    const file = this.held.find(({ isDisplaced }) => isDisplaced);
+    return file && displacedError(this.#domain, file.path, this.#guestsLinkTo(file) ?? file.link);
+  }
+
+  refuseDisplaced(): void {
+    const { displacement } = this;
+    if (displacement !== undefined) throw displacement;
+  }
+
+  /** Writes the note for the next daemon. It need not be durable, because no guest outlives a loss of power. */
+  note(): void {
+    const { notePath } = this.#domain;
+    const files = Object.fromEntries(this.held.map(({ path, link }) => [path, fileIdOf(link)]));
+    const note: Note = { bootId: currentBootId(), guest: this.#guest, files };
+    try {
+      mkdirSync(dirname(notePath), { recursive: true, mode: 0o700 });
+      writeFileSync(notePath, JSON.stringify(note));
+    } catch {
+      // The file system is full. The guest must get its disks all the same, and an empty note counts as none.
+    }
+  }
+
+  close(): void {
+    for (const file of this.held) file.close();
+  }
+
+  #refuseDeletedIn({ pid }: ProcessFile): void {
+    const links = linksOf(pid);
+    for (const { path, link } of this.held) {
+      if (deletedAs(path, links) !== undefined && linkTo(fileIdOf(link), links) === undefined)
+        throw displacedError(this.#domain, path);
+    }
+  }
+
+  #guestsLinkTo({ link }: HeldFile): string | undefined {
+    return this.#guest && linkTo(fileIdOf(link), linksOf(this.#guest.pid));
+  }
+}
+
+/** Finds the files that the VM's guest uses, or that its next guest will. Throws VBD_REPLACED if one cannot be found. */
+export async function locate(domain: FilesOfDomain, detached: readonly string[] = []): Promise<Located> {
+  const { record, hypervisor, paths, notePath } = domain;
+  const stored = readNote(notePath);
+  const note = stored?.guest === undefined || isAlive(stored.guest) ? stored : undefined;
+  const guest = hypervisor.manager?.processOf(record.config);
+  const mayDiffer = hypervisor.manager ? guest !== undefined : !paths.every((path) => isAsNoted(path, note));
+  if (!mayDiffer || hasEnded(await hypervisor.status(record.id))) return { ways: paths };
+  if (guest === undefined) return { ways: locateNoted(domain) };
+  const links = linksOf(guest.pid);
+  const noted = note?.guest?.pid === guest.pid ? note.files : {};
+  const ways = paths.map((path) => {
+    const link = linkTo(noted[path], links) ?? linkTo(fileIdOf(path), links) ?? deletedAs(path, links);
+    // The guest has closed the file of a disk that it no longer has.
+    if (link === undefined && detached.includes(path)) return path;
+    if (link === undefined) throw displacedError(domain, path);
+    return fileIdOf(link) === fileIdOf(path) ? path : link;
+  });
+  return { ways, guest };
+}
+
+/** Per disk: a path that leads to the file which the last daemon held. Throws VBD_REPLACED if there is none. */
+export function locateNoted(domain: FilesOfDomain): string[] {
+  const note = readNote(domain.notePath);
+  return domain.paths.map((path) => {
+    const way = isAsNoted(path, note) ? path : linkTo(note?.files[path], linksOfAll());
+    if (way === undefined) throw displacedError(domain, path);
+    return way;
+  });
+}
+
+/** True if the note has another file for this path than the one that is there now. */
+export function differsFromNote(notePath: string, path: string): boolean {
+  return !isAsNoted(path, readNote(notePath));
+}
+
+export function removeNote(notePath: string): void {
+  try {
+    rmSync(notePath);
+  } catch {
+    // There is no note, or the file system has become read-only.
+  }
+}
+
+function isAsNoted(path: string, note: Note | undefined): boolean {
+  const id = note?.files[path];
+  return id === undefined || id === fileIdOf(path);
+}
+
+/** Returns the link to a deleted file that had this path. */
+function deletedAs(path: string, links: readonly string[]): string | undefined {
+  const real = fileIdOf(path) === undefined ? path : realpathSync(path);
+  return links.find((link) => {
+    const { name, isDeleted } = nameOfLink(link);
+    return isDeleted && name === real;
+  });
+}
+
+function readNote(notePath: string): Note | undefined {
+  try {
+    const note = Note.parse(JSON.parse(readFileSync(notePath, "utf8")));
+    return note.bootId === currentBootId() ? note : undefined;
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,35 @@
+/** Opens the disks of a VM that is off, so that a migration can read them. */
+
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { isOff } from "../../../hypervisors/hypervisor.ts";
+import { CopyAttachment } from "../../attachment/copy-attachment.ts";
+import { RestingAttachment } from "../../attachment/resting-attachment.ts";
+import type { HostDomains } from "../host-domains.ts";
+import { withFormats } from "./qcow2-vbds.ts";
+import { changeOf, identified } from "./vbd-identity.ts";
+
+/** Opens the disks of a VM that is off, for reading. The caller holds the VM's lock. */
+export async function openResting(domains: HostDomains, record: DomainRecord): Promise<RestingAttachment> {
+  const { written, untrusted } = await domains.writesNow(record);
+  // The disks were just closed cleanly, so their records normally have the files' identity already.
+  const vbds = await Promise.all(
+    (await domains.vbds.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
+  );
+  domains.vbds.noteFiles(record, vbds);
+  return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
+    generation: record.generation,
+    writes: written.map((blocks, vbd) => {
+      const doubt = untrusted[vbd];
+      return doubt === undefined ? { written: blocks } : { written: blocks, untrusted: doubt };
+    }),
+    refuseChanged: async () => {
+      const { state } = await domains.hypervisor(record.hypervisor).status(record.id);
+      if (!isOff(state))
+        throw new Error("another program has started the domain while its disks were copied");
+      for (const vbd of vbds) {
+        const change = await changeOf(vbd);
+        if (change !== undefined) throw new Error(`vbd ${vbd.name} changed while it was copied: ${change}`);
+      }
+    },
+  });
+}

@@ -1,0 +1,72 @@
+/** Detects disks that were enlarged by hand or need more room, and updates records, guests and other hosts. */
+
+import { messageOf } from "../../../../protocol/errors.ts";
+import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
+import { roomOf } from "../../../../storage/blocks/qcow2-layout.ts";
+import { sizeOfPath } from "../../../../storage/files/path-size.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { Log } from "../../../system/log.ts";
+import type { HostDomains } from "../host-domains.ts";
+
+export type SizeWatchDeps = { self: string; metadata: Metadata; domains: HostDomains; log: Log };
+
+/** Checks the size of all disks every `everyMs`. Returns a function that stops the checks. */
+export function watchSizes(deps: SizeWatchDeps, everyMs: number): () => void {
+  /** The last error of each VM, so that each is logged once. */
+  const reported = new Map<string, string>();
+  let isLooking = false;
+  const timer = setInterval(() => {
+    if (isLooking) return;
+    isLooking = true;
+    void lookAtSizes(deps, reported).finally(() => {
+      isLooking = false;
+    });
+  }, everyMs);
+  timer.unref();
+  return () => clearInterval(timer);
+}
+
+/** Checks the size of all disks once, and records the new size of those that have grown. Never rejects. */
+async function lookAtSizes(
+  { self, metadata, domains, log }: SizeWatchDeps,
+  reported = new Map<string, string>(),
+): Promise<void> {
+  const resized = new Set<string>();
+  for (const vbd of await metadata.vbds.list().catch(() => [])) {
+    if (await isResized(vbd, { metadata, domains }).catch(() => false)) resized.add(vbd.domain);
+  }
+  for (const domain of reported.keys()) if (!resized.has(domain)) reported.delete(domain);
+  for (const id of resized) {
+    try {
+      await domains.exclusive(id, async () => {
+        const record = await metadata.domains.get(id);
+        // Only check VMs that this host owns. The disks of a replica are enlarged when the VM migrates here.
+        if (record?.owner === self) await domains.fit(record);
+      });
+    } catch (error) {
+      const reason = messageOf(error);
+      if (reported.get(id) !== reason)
+        log.error("a vbd's new size could not be taken over", { domain: id, reason });
+      reported.set(id, reason);
+    }
+  }
+}
+
+/** Rejects if the file is missing; its next use reports that. */
+async function isResized(
+  vbd: VbdRecord,
+  { metadata, domains }: Pick<SizeWatchDeps, "metadata" | "domains">,
+): Promise<boolean> {
+  const { domain, name, sizeBytes } = vbd;
+  const record = await metadata.domains.get(domain);
+  if (record === undefined) return false;
+  const path = domains.vbds.usedPathOf(vbd);
+  if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
+  // A running `sojourn export` fails if the disk grows. So during one, grow the disk only once the file has outgrown
+  // it.
+  if (domains.vbds.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
+  // The recorded size of a qcow2 image must grow before the file reaches it, because our export refuses writes beyond
+  // that size.
+  return (roomOf(path, sizeBytes) ?? sizeBytes) > sizeBytes;
+}

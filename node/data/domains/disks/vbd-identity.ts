@@ -1,0 +1,92 @@
+/**
+ * Detects whether the file or device of a disk has changed while it was closed. When the disk is closed cleanly, its
+ * identity is recorded: size, times and hashes of some blocks. Later the present identity is compared with the recorded
+ * one.
+ */
+
+import { randomBytes } from "node:crypto";
+import { open } from "node:fs/promises";
+import {
+  compareIdentity,
+  type FileIdentity,
+  fingerprint,
+  isUncountedAndAlike,
+} from "../../../../storage/files/file-identity.ts";
+import type { HeldFile } from "../../../../storage/files/held-file.ts";
+import type { VbdRecord } from "../../../../storage/metadata/records.ts";
+
+/**
+ * Returns the record with the file's identity. Call it when no process has the disk open. If the file cannot be read,
+ * the record has no identity, and the file is not trusted later.
+ */
+export async function identified({ identity: _identity, ...vbd }: VbdRecord): Promise<VbdRecord> {
+  try {
+    const identity = await fingerprint(vbd.path, { seed: randomBytes(8).toString("hex") });
+    return { ...vbd, identity: JSON.parse(JSON.stringify(identity)) as NonNullable<VbdRecord["identity"]> };
+  } catch {
+    return vbd;
+  }
+}
+
+/**
+ * Like `identified`, but first syncs the file's times. A flush syncs only data, so a power cut could set the times back,
+ * and that would look like another program's write.
+ */
+export async function identifiedDurably(vbd: VbdRecord): Promise<VbdRecord> {
+  // Ignore the errors: the file is missing, or at worst its identity differs later, and it is not trusted then.
+  const file = await open(vbd.path, "r").catch(() => undefined);
+  await file?.sync().catch(() => undefined);
+  await file?.close();
+  return identified(vbd);
+}
+
+/**
+ * Like `identifiedDurably`, for the file that this host has used. If another one has taken its place, the next
+ * comparison notices that.
+ */
+export async function identifiedAsHeld(vbd: VbdRecord, held: readonly HeldFile[]): Promise<VbdRecord> {
+  const { path } = vbd;
+  const link = held.find((file) => file.path === path)?.link ?? path;
+  return { ...(await identifiedDurably({ ...vbd, path: link })), path };
+}
+
+/** Why the file's data may have changed since it was closed; undefined if it has not. */
+export async function changeOf({ path, identity }: VbdRecord): Promise<string | undefined> {
+  if (identity === undefined) return "it was not closed in order";
+  const before = identity as unknown as FileIdentity;
+  const difference = compareIdentity(before, await asFarAs(before, path));
+  return difference === undefined ? undefined : `it was modified by someone else: ${difference}`;
+}
+
+/**
+ * Whether the disk shows no sign of a change. Unlike `changeOf`, also accepts a device whose writes the kernel has not
+ * counted all the time, as after a reboot.
+ */
+export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boolean> {
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const after = await asFarAs(before, path);
+  return compareIdentity(before, after) === undefined || isUncountedAndAlike(before, after);
+}
+
+/**
+ * Whether the disk's data has changed for certain. Unlike `seemsUnchanged`, ignores changes of the inode alone, such as
+ * those of `chown`, `ln` or `cp -a`.
+ */
+export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean> {
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const { ctimeNs, inode, device } = before;
+  const after = { ...(await asFarAs(before, path)), ctimeNs, inode, device };
+  return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
+}
+
+/**
+ * Returns the present identity of the file or device, to be compared with an earlier one. If a device was enlarged
+ * since then, only its earlier part counts. Enlarging a device needs no writes, so the kernel's count of writes to it
+ * still shows whether its data has changed.
+ */
+async function asFarAs({ seed, sizeBytes, taken }: FileIdentity, path: string): Promise<FileIdentity> {
+  const now = await fingerprint(path, { seed });
+  return taken !== undefined && now.sizeBytes > sizeBytes ? fingerprint(path, { seed, sizeBytes }) : now;
+}

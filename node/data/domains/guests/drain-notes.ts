@@ -1,0 +1,45 @@
+/**
+ * A file in the data folder that lists the VMs which `drain` ended, so that `undrain` starts them. Starting or ending a
+ * VM in any other way removes its note.
+ */
+
+import { messageOf } from "../../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { DrainedFile, type DrainNote } from "../../../config/drained-file.ts";
+import type { Log } from "../../../system/log.ts";
+
+export class DrainNotes {
+  readonly #path: string;
+  readonly #log: Log;
+  readonly #file: DrainedFile;
+
+  constructor(path: string, log: Log) {
+    this.#path = path;
+    this.#log = log;
+    this.#file = new DrainedFile(path);
+  }
+
+  /**
+   * Notes a VM that `drain` is about to end. If the daemon crashes before the VM has ended, the VM runs on, and its
+   * next start or stop removes the note.
+   */
+  async add({ id, name, generation }: DomainRecord): Promise<void> {
+    await this.#change(id, [{ domain: id, name, generation }]);
+  }
+
+  async remove(domain: string): Promise<void> {
+    await this.#change(domain, []);
+  }
+
+  /** Never rejects: a full disk must not prevent a VM from being started or ended. */
+  async #change(domain: string, added: readonly DrainNote[]): Promise<void> {
+    await this.#file.replace(domain, added).catch((error: unknown) => {
+      const reason = messageOf(error);
+      this.#log.warn("the list of domains for `undrain` could not be written", {
+        domain,
+        file: this.#path,
+        reason,
+      });
+    });
+  }
+}

@@ -1,0 +1,129 @@
+/** Records that a guest has ended (it powered off, panicked or lost its process), and announces it to other hosts. */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { messageOf } from "../../../../protocol/errors.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import { isOff } from "../../../hypervisors/hypervisor.ts";
+import type { Log } from "../../../system/log.ts";
+import type { HostDomains } from "../host-domains.ts";
+
+/** The part of this host's migrations that the end of a guest concerns. */
+type RunningMigrations = {
+  /** The ids of all VMs that are leaving or arriving. */
+  readonly moving: readonly string[];
+  outgoing(domain: string): { isOff: boolean; settled: Promise<unknown>; guestEnded(): void } | undefined;
+  incoming(domain: string): object | string | undefined;
+  recheck(domain: string): Promise<void>;
+};
+
+export type GuestEndDeps = {
+  self: string;
+  metadata: Metadata;
+  domains: HostDomains;
+  migrations: RunningMigrations;
+  changed(domain: string): void;
+  log: Log;
+};
+
+/**
+ * Guests that an earlier process of this daemon has started end without an event: they are checked at this interval.
+ */
+const POLL_EVERY_MS = 30_000;
+/**
+ * Migrating VMs are checked more often, unless their hypervisor reports ends itself. Until the end of its guest is
+ * recorded, such a VM can neither migrate nor be started.
+ */
+const POLL_MOVING_EVERY_MS = 3_000;
+/** A killed process still seems to exist for a moment, so check again after this delay. */
+const AGAIN_MS = 100;
+const TRIES_MAX = 10;
+
+/** Checks regularly for guests that ended without an event. Returns a function that stops the checks. */
+export function watchGuestEnds(deps: GuestEndDeps): () => void {
+  const looking = new Set<string>();
+  const look = (domain: string): void => {
+    if (looking.has(domain)) return;
+    looking.add(domain);
+    void noteEnd(domain, deps).finally(() => looking.delete(domain));
+  };
+  /** Rejects when the metadata has been closed, because the daemon stops. */
+  const lookAtMoving = async (): Promise<void> => {
+    for (const domain of deps.migrations.moving) {
+      const record = await deps.metadata.domains.get(domain);
+      if (record && deps.domains.hypervisor(record.hypervisor).tellsEnds !== true) look(domain);
+    }
+  };
+  const timers = [
+    setInterval(() => deps.domains.vbds.attached.forEach(look), POLL_EVERY_MS),
+    setInterval(() => void lookAtMoving().catch(() => undefined), POLL_MOVING_EVERY_MS),
+  ];
+  for (const timer of timers) timer.unref();
+  return () => timers.forEach(clearInterval);
+}
+
+/**
+ * Call this whenever a guest may have ended. Changes nothing if it still runs or was ended on purpose. Never rejects.
+ */
+export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void> {
+  try {
+    for (let left = TRIES_MAX; left > 0; left--) {
+      await endMigration(domain, deps);
+      if (await deps.domains.exclusive(domain, () => note(domain, deps))) {
+        return await deps.migrations.recheck(domain);
+      }
+      await pause(AGAIN_MS);
+    }
+  } catch (error) {
+    const reason = messageOf(error);
+    deps.log.warn("the end of a guest could not be recorded", { domain, reason });
+  }
+}
+
+/**
+ * Cancels the migration of a guest that has ended, because nothing is left to move. After the handover this changes
+ * nothing: the VM runs at the destination, and only the frozen guest that stayed behind has ended here.
+ */
+async function endMigration(id: string, { metadata, domains, migrations }: GuestEndDeps): Promise<void> {
+  const outgoing = migrations.outgoing(id);
+  const record = outgoing && (await metadata.domains.get(id));
+  if (outgoing === undefined || outgoing.isOff || record === undefined) return;
+  const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(id);
+  // The next guest may run already.
+  const hasEnded = domains.vbds.guestFiles(id)?.isOutdated || (!isSilent && isOff(state));
+  if (!hasEnded) return;
+  outgoing.guestEnded();
+  await outgoing.settled;
+}
+
+/**
+ * Notes the guest's end in the VM's record. Returns false if the caller has to try again: the hypervisor does not
+ * answer, or the VM migrates. In a migration, the handover writes the same record, with the new owner.
+ */
+async function note(
+  id: string,
+  { self, metadata, domains, migrations, changed, log }: GuestEndDeps,
+): Promise<boolean> {
+  const record = await metadata.domains.get(id);
+  if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;
+  const { state, isSilent, isRebooting } = await domains.hypervisor(record.hypervisor).status(id);
+  if (isSilent) return false;
+  if (!isOff(state)) return true;
+  if (migrations.outgoing(id) !== undefined) return false;
+  // Leave a VM whose disks are not open yet to the checks at the daemon's start, or to its migration.
+  const isEarly = !domains.startUp.haveBegun || migrations.incoming(id) !== undefined;
+  if (isEarly && domains.vbds.attachment(id) === undefined) return true;
+  if (isRebooting) {
+    if (migrations.incoming(id) !== undefined) return false;
+    log.warn("a guest's reboot has ended its process: the domain is booted again", { domain: id });
+    try {
+      await domains.boot(record);
+      return true;
+    } catch (error) {
+      log.error("the domain could not be booted again", { domain: id, reason: messageOf(error) });
+    }
+  }
+  const ended = state === "crashed" || isRebooting || domains.startUp.isPending(id) ? "crashed" : "stopped";
+  await metadata.journal.commit({ domain: { ...record, state: ended } });
+  changed(id);
+  return true;
+}

@@ -1,0 +1,113 @@
+/** Notices that another program, such as libvirt, has started a guest, and opens that guest's disks. */
+
+import { messageOf } from "../../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { type Hypervisor, isOff, type Manager } from "../../../hypervisors/hypervisor.ts";
+import { type GuestEndDeps, noteEnd } from "./guest-end.ts";
+import { isInLine } from "./present-guest.ts";
+
+export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
+  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
+  migrations: Pick<GuestEndDeps["migrations"], "outgoing" | "incoming">;
+};
+
+/**
+ * An event cannot be followed while its VM migrates, or while a file is displaced. So all VMs are also checked at this
+ * interval.
+ */
+const POLL_EVERY_MS = 30_000;
+
+export class GuestStarts {
+  readonly #deps: GuestStartDeps & GuestEndDeps;
+  readonly #watched = new Set<Manager>();
+  readonly #stopped = new AbortController();
+  /** The VMs that the regular check is looking at. */
+  readonly #polled = new Set<string>();
+  #timer: NodeJS.Timeout | undefined;
+
+  constructor(deps: GuestStartDeps & GuestEndDeps) {
+    this.#deps = deps;
+  }
+
+  /** Call this when the disks of the running guests are open, and the migrations go on. */
+  start(): void {
+    this.#timer = setInterval(() => void this.#poll(), POLL_EVERY_MS).unref();
+    void this.#own().then((records) => records.map((record) => this.#watch(record)));
+  }
+
+  stop(): void {
+    clearInterval(this.#timer);
+    this.#stopped.abort();
+  }
+
+  /** Call this when a VM's record has changed. A manager's events are only received once it has a VM of ours. */
+  changed(id: string): void {
+    const { hypervisors, metadata } = this.#deps;
+    const areWatched = [...hypervisors.values()].every(
+      ({ manager }) => !manager || this.#watched.has(manager),
+    );
+    if (this.#timer === undefined || areWatched) return;
+    metadata.domains.get(id).then(
+      (record) => record && this.#watch(record),
+      // The metadata has been closed, because the daemon stops.
+      () => undefined,
+    );
+  }
+
+  #watch({ hypervisor: kind }: DomainRecord): void {
+    const manager = this.#deps.hypervisors.get(kind)?.manager;
+    if (manager === undefined || this.#watched.has(manager)) return;
+    this.#watched.add(manager);
+    const changed = async (uuid?: string): Promise<void> => {
+      for (const { id, hypervisor, config } of await this.#own()) {
+        if (hypervisor === kind && (uuid === undefined || manager.uuidOf(config) === uuid))
+          void this.#look(id);
+      }
+    };
+    manager.watchGuests((uuid) => void changed(uuid).catch(() => undefined), this.#stopped.signal);
+  }
+
+  async #poll(): Promise<void> {
+    for (const record of await this.#own()) {
+      if (this.#polled.has(record.id) || isInLine(this.#deps.domains, record)) continue;
+      this.#polled.add(record.id);
+      await this.#look(record.id);
+      this.#polled.delete(record.id);
+    }
+  }
+
+  /** An event only says when to look: the guest may have ended or started again since. */
+  async #look(id: string): Promise<void> {
+    await noteEnd(id, this.#deps);
+    if (!this.#stopped.signal.aborted) await noteStart(id, this.#deps);
+  }
+
+  async #own(): Promise<DomainRecord[]> {
+    const { self, metadata, hypervisors } = this.#deps;
+    // Ignore the error: the metadata has been closed, because the daemon stops.
+    const records = await metadata.domains.list().catch(() => []);
+    return records.filter(
+      ({ owner, state, hypervisor }) => owner === self && state !== "gone" && hypervisors.has(hypervisor),
+    );
+  }
+}
+
+/** Opens the disks of a guest that has started, and closes those of one that has ended. Never rejects. */
+export async function noteStart(id: string, deps: GuestStartDeps): Promise<void> {
+  try {
+    await deps.domains.exclusive(id, () => note(id, deps));
+  } catch (error) {
+    const reason = messageOf(error);
+    deps.log.warn("the disks of a guest could not be opened", { domain: id, reason });
+  }
+}
+
+async function note(id: string, { self, metadata, domains, migrations }: GuestStartDeps): Promise<void> {
+  const record = await metadata.domains.get(id);
+  if (record?.owner !== self || isInLine(domains, record)) return;
+  // Skip a VM that migrates. The start makes its migration fail, and the next check then records the start.
+  if (migrations.outgoing(id) !== undefined || migrations.incoming(id) !== undefined) return;
+  // Do not measure the files of a VM that is off: another program may be replacing them.
+  if (isOff((await domains.hypervisor(record.hypervisor).status(id)).state)) await domains.closeLeft(record);
+  else await domains.fit(record);
+}

@@ -1,0 +1,74 @@
+/**
+ * Keeps a VM's open disks in line with the guest that it has now. Another program may have ended the guest, replaced its
+ * files, and started another guest, all between two looks.
+ */
+
+import { isOffState } from "../../../../protocol/travelling-state.ts";
+import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
+import type { HostVbds } from "../disks/host-vbds.ts";
+import { fitRecord, type GrowthDeps } from "../disks/vbd-growth.ts";
+
+/** The methods of `HostDomains` that this needs. */
+type Domains = {
+  vbds: HostVbds;
+  hypervisor(kind: string): Hypervisor;
+  mine(id: string): Promise<DomainRecord>;
+  store(changes: { domain: DomainRecord }): Promise<void>;
+  closeLeft(record: DomainRecord): Promise<void>;
+};
+
+/** See `HostDomains.fit`. */
+export async function fitToGuest(
+  domains: Domains,
+  deps: GrowthDeps,
+  known: DomainRecord,
+): Promise<DomainRecord> {
+  const { vbds } = domains;
+  const { id } = known;
+  if (deps.isMoving(id)) return known;
+  if (isInLine(domains, known) || (await lacksBlocks(deps.metadata, id)))
+    return fitRecord(domains, deps, known);
+  const hypervisor = domains.hypervisor(known.hypervisor);
+  const status = await hypervisor.status(id);
+  if (hasEnded(status)) await domains.closeLeft(known);
+  if (status.state !== "running" && status.state !== "suspended") return fitRecord(domains, deps, known);
+  const isManaged = hypervisor.manager !== undefined;
+  const isOfOther = isManaged ? isOfOtherGuest(vbds, known) : vbds.guestFiles(id)?.isOutdated;
+  if (isOfOther) await vbds.abandon(known, "its guest was restarted");
+  const isStarted = isManaged && isOffState(known.state);
+  try {
+    const record = await fitRecord(domains, deps, known);
+    // Opening the disks starts the tracking of the guest's writes.
+    await vbds.open(record);
+    // libvirt's QEMU cannot be moved to our exports and back without its files' names: see `guardedHolding`.
+    if (isManaged) vbds.guestFiles(id)?.refuseDisplaced();
+    return isStarted ? { ...record, state: "running" } : record;
+  } finally {
+    // Also if its disks cannot be opened: a replica of a running VM must not count as up to date.
+    if (isStarted) await domains.store({ domain: { ...(await domains.mine(id)), state: "running" } });
+  }
+}
+
+/** True if the VM's disks are certainly open or closed as they should be. Asks no hypervisor. */
+export function isInLine(domains: Pick<Domains, "vbds" | "hypervisor">, record: DomainRecord): boolean {
+  const { vbds } = domains;
+  const files = vbds.guestFiles(record.id);
+  if (vbds.displacement(record.id) !== undefined) return false;
+  if (domains.hypervisor(record.hypervisor).manager === undefined) return files?.isOutdated !== true;
+  return files !== undefined && !isOfOtherGuest(vbds, record);
+}
+
+/** True if the disks are open, but not as the running guest has them. */
+function isOfOtherGuest(vbds: HostVbds, { id, state }: DomainRecord): boolean {
+  const files = vbds.guestFiles(id);
+  if (files === undefined) return false;
+  const isNative = vbds.attachment(id)?.isNative === true;
+  return isOffState(state) || files.isOutdated || (isNative && !files.keepsDisplaced);
+}
+
+/** True for a VM that has arrived by a migration that is not finished. The migration opens its disks. */
+async function lacksBlocks({ journal }: Metadata, id: string): Promise<boolean> {
+  return (await journal.list()).some(({ domain, record }) => domain === id && record.phase === "owner");
+}

@@ -1,0 +1,120 @@
+/** Finds out, when the daemon starts, what has become of this host's guests while it was down. */
+
+import { setTimeout as pause } from "node:timers/promises";
+import { messageOf } from "../../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
+import type { HostVbds, HostVbdsDeps } from "../disks/host-vbds.ts";
+import { tellSizes } from "../disks/vbd-growth.ts";
+import { twinsOf } from "./twins.ts";
+
+type Deps = Pick<HostVbdsDeps, "self" | "metadata" | "hypervisors" | "log"> & {
+  isMoving(id: string): boolean;
+};
+
+/** The methods of `HostDomains` that the checks need. */
+type Domains = {
+  vbds: HostVbds;
+  hypervisor(kind: string): Hypervisor;
+  exclusive<T>(id: string, work: () => Promise<T>): Promise<T>;
+  mine(id: string): Promise<DomainRecord>;
+  fitIfPossible(record: DomainRecord): Promise<DomainRecord>;
+  store(changes: { domain: DomainRecord }): Promise<void>;
+};
+
+/** Delay before libvirt is asked again. After a power cut it may start later than the daemon. */
+const AGAIN_MS = 2_000;
+
+export class StartUpChecks {
+  /** True once `begin` has been called for all VMs. */
+  haveBegun = false;
+  readonly #domains: Domains;
+  readonly #deps: Deps;
+  readonly #pending = new Set<string>();
+
+  constructor(domains: Domains, deps: Deps) {
+    this.#domains = domains;
+    this.#deps = deps;
+  }
+
+  /**
+   * True until the VM's hypervisor has answered the start-up check. A guest found off meanwhile is recorded as crashed.
+   */
+  isPending(id: string): boolean {
+    return this.#pending.has(id);
+  }
+
+  /** Opens the disks of a guest that has run on, or records its end. Repeats that later if libvirt does not answer. */
+  async begin(record: DomainRecord): Promise<void> {
+    await this.#check(record);
+    // Ignore the error: the metadata has been closed, because the daemon stops.
+    if (this.isPending(record.id)) this.#repeat(record).catch(() => undefined);
+  }
+
+  /** Keeps libvirt from starting a VM that no host owns, as after a repair or with a new key. Never rejects. */
+  async keepAway(record: DomainRecord): Promise<void> {
+    const { self, metadata, hypervisors, log } = this.#deps;
+    const hypervisor = hypervisors.get(record.hypervisor);
+    if (hypervisor?.manager === undefined) return;
+    try {
+      if ((await twinsOf(metadata, hypervisor, record)).some(({ owner }) => owner === self)) return;
+      await hypervisor.manager.resting.staysAway(
+        this.#domains.vbds.spec(record, await metadata.vbds.list(record.id)),
+      );
+    } catch (error) {
+      const reason = messageOf(error);
+      log.error("libvirt may start a domain that no host owns", { domain: record.id, reason });
+    }
+  }
+
+  async #repeat({ id, generation }: DomainRecord): Promise<void> {
+    const { self, metadata, isMoving } = this.#deps;
+    while (this.isPending(id)) {
+      await pause(AGAIN_MS, undefined, { ref: false });
+      const known = await metadata.domains.get(id);
+      // Ask without the VM's lock: the request may take long.
+      if (known && (await this.#domains.hypervisor(known.hypervisor).status(id)).isSilent) continue;
+      await this.#domains.exclusive(id, async () => {
+        const record = await metadata.domains.get(id);
+        if (record?.owner !== self || record.generation !== generation) this.#pending.delete(id);
+        else if (!isMoving(id)) await this.#check(record);
+      });
+    }
+  }
+
+  /** Never rejects. */
+  async #check(record: DomainRecord): Promise<void> {
+    const domains = this.#domains;
+    const { id } = record;
+    try {
+      const hypervisor = domains.hypervisor(record.hypervisor);
+      // The last process may have died while it slowed the guest. Do not wait: libvirt may not answer yet.
+      hypervisor.cpuCap?.lift(id).catch((error: unknown) => {
+        this.#deps.log.warn("a guest may still be slowed", { domain: id, reason: messageOf(error) });
+      });
+      const status = await hypervisor.status(id);
+      if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
+      else this.#pending.delete(id);
+      if (status.state !== "shutoff") await this.#openLeft(record);
+      // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the
+      // record again: its disks may have grown.
+      if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
+        await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
+    } catch (error) {
+      this.#deps.log.error("a domain's vbds could not be exported", {
+        domain: id,
+        reason: messageOf(error),
+      });
+    }
+  }
+
+  /** Opens the disks of a VM that ran on while the daemon was down. The disks may have grown meanwhile. */
+  async #openLeft(record: DomainRecord): Promise<void> {
+    const domains = this.#domains;
+    const fitting = await domains.fitIfPossible(record);
+    await domains.vbds.open(fitting);
+    // The earlier process may have died before it told the guest a disk's new size, so tell it now. Ignore the error: a
+    // disk is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
+    await tellSizes(domains, fitting, await domains.vbds.vbdsOf(fitting)).catch(() => undefined);
+  }
+}

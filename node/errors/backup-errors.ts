@@ -1,0 +1,50 @@
+/** Errors of backups and restores. Only after RESTORE_UNFINISHED have the VM's disks changed. */
+
+import { toType } from "../../protocol/command-text.ts";
+import { entry } from "./error-entry.ts";
+
+export const BACKUP_ERRORS = {
+  BACKUP_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
+    1,
+    "The domain's disks cannot be read for a backup now.",
+    ({ domain, host, reason }) => `${domain} cannot be backed up on ${host}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  BACKUP_CUT_SHORT: entry<{ domain: string; reason: string }>(
+    1,
+    "A backup ended before it was complete.",
+    ({ domain, reason }) => `the backup of ${domain} was cut short: ${reason}; the domain is unharmed`,
+    () => "do not use what was read, and run the backup again",
+  ),
+  BACKUP_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(
+    1,
+    "The backup cannot be written to this folder.",
+    ({ folder, reason }) => `the backup cannot go to ${folder}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  RESTORE_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(
+    1,
+    "The folder has no backup that can be restored.",
+    ({ folder, reason }) => `nothing can be restored from ${folder}: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  RESTORE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
+    1,
+    "The VM cannot be restored as asked. Its disks are unchanged.",
+    ({ domain, reason }) => `${domain} is not restored: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
+  RESTORE_FAILED: entry<{ reason: string }>(
+    1,
+    "A restore ended before it changed any disk.",
+    ({ reason }) => `the restore failed: ${reason}; no disk was changed`,
+    () => "remove the cause, and run the same command again",
+  ),
+  RESTORE_UNFINISHED: entry<{ domain: string; reason: string }>(
+    1,
+    "The VM has its restored disks, but libvirt may still have its former definition and saved memory.",
+    ({ domain, reason }) => `${domain} has its restored disks, but its restore is not finished: ${reason}`,
+    ({ domain }) =>
+      `when \`virsh list\` works, ${toType`sojourn start ${domain}`} finishes it and boots the VM`,
+  ),
+} as const;

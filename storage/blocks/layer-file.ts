@@ -1,0 +1,168 @@
+/**
+ * Reads and writes the file of one layer. A layer is written under a temporary name. It gets its own name only when it
+ * is complete, checked and on disk, so no crash leaves half a layer under a layer's name.
+ */
+
+import { createHash, type Hash } from "node:crypto";
+import { constants, statSync } from "node:fs";
+import { type FileHandle, open, rename, rm } from "node:fs/promises";
+import { basename, dirname, join } from "node:path";
+import type { Layer } from "../../protocol/layers.ts";
+import { isZero } from "./digests.ts";
+import { otherFileOf } from "./qcow2-layout.ts";
+
+export const PIECE_BYTES = 1 << 20;
+/** Stretches of zeroes of this size become holes. */
+const HOLE_BYTES = 64 << 10;
+/** A layer that is written is synced after this much, so that little is lost with the power, and the last sync is short. */
+const SYNC_EVERY_BYTES = 128 << 20;
+/** A cloud-init CD holds passwords, so no other user may read a layer. libvirt gives it to its QEMU's user. */
+const READ_ONLY = 0o400;
+
+/** A file that is a layer if `head`, where given, takes the place of its first bytes. */
+export type LayerSource = { path: string; head?: Buffer | undefined };
+
+/** The bytes that were written are not the layer. The temporary file has been deleted. */
+export class WrongLayer extends Error {
+  override readonly name = "WrongLayer";
+}
+
+/** Returns the temporary name of the layer at `path`. */
+export function partOf(path: string): string {
+  return join(dirname(path), `.${basename(path)}.part`);
+}
+
+/**
+ * Returns a text that changes when the file is written to or replaced; undefined if there is no file. It leaves out the
+ * inode's change time, because a new link changes that, and so does libvirt when it labels the file.
+ */
+export function identityOf(path: string): string | undefined {
+  const facts = statSync(path, { bigint: true, throwIfNoEntry: false });
+  return facts && `${facts.ino} ${facts.size} ${facts.mtimeNs}`;
+}
+
+/** Reads the source from `offset` to its end. Each piece is a new buffer of at most `pieceBytes()`. */
+export async function* piecesOf(
+  { path, head }: LayerSource,
+  { offset = 0, pieceBytes = () => PIECE_BYTES }: { offset?: number; pieceBytes?: () => number } = {},
+): AsyncGenerator<Buffer> {
+  const file = await open(path, "r");
+  try {
+    for (let at = offset; ; ) {
+      const { buffer, bytesRead } = await file.read(Buffer.allocUnsafeSlow(pieceBytes()), { position: at });
+      if (bytesRead === 0) return;
+      const piece = buffer.subarray(0, bytesRead);
+      if (head !== undefined && at < head.length) head.copy(piece, 0, at);
+      yield piece;
+      at += bytesRead;
+    }
+  } finally {
+    await file.close();
+  }
+}
+
+export async function hashOf(source: LayerSource): Promise<Hash> {
+  const hash = createHash("sha256");
+  for await (const piece of piecesOf(source)) hash.update(piece);
+  return hash;
+}
+
+/** Writes a layer from its first byte to its last. Only one writer may have a path at a time. */
+export class LayerWriter {
+  /** How many bytes the temporary file has. A new writer goes on after those of an earlier one. */
+  offset: number;
+  readonly #path: string;
+  readonly #layer: Layer;
+  readonly #file: FileHandle;
+  readonly #hash: Hash;
+  #unsyncedBytes = 0;
+
+  private constructor(path: string, layer: Layer, part: { file: FileHandle; hash: Hash; offset: number }) {
+    this.#path = path;
+    this.#layer = layer;
+    this.#file = part.file;
+    this.#hash = part.hash;
+    this.offset = part.offset;
+  }
+
+  /** The caller calls `close`, whatever happens. */
+  static async open(path: string, layer: Layer): Promise<LayerWriter> {
+    const part = partOf(path);
+    if ((statSync(part, { throwIfNoEntry: false })?.size ?? 0) > layer.sizeBytes) await rm(part);
+    const file = await open(part, constants.O_RDWR | constants.O_CREAT | constants.O_NOFOLLOW, 0o600);
+    try {
+      const hash = await hashOf({ path: part });
+      return new LayerWriter(path, layer, { file, hash, offset: (await file.stat()).size });
+    } catch (error) {
+      await file.close();
+      throw error;
+    }
+  }
+
+  get isComplete(): boolean {
+    return this.offset >= this.#layer.sizeBytes;
+  }
+
+  /** Appends the bytes. After an error, only `close` may be called. */
+  async write(bytes: Uint8Array): Promise<void> {
+    if (this.offset + bytes.length > this.#layer.sizeBytes)
+      await this.#discard("it is longer than announced");
+    for (const { start, end } of dataIn(bytes)) {
+      for (let at = start; at < end; )
+        at += (await this.#file.write(bytes, at, end - at, this.offset + at)).bytesWritten;
+      this.#unsyncedBytes += end - start;
+    }
+    this.#hash.update(bytes);
+    this.offset += bytes.length;
+    if (this.#unsyncedBytes < SYNC_EVERY_BYTES) return;
+    this.#unsyncedBytes = 0;
+    await this.#file.datasync();
+  }
+
+  /**
+   * Checks the file, and gives it the layer's name. `below`: the only file that a qcow2 layer may name. Throws
+   * `WrongLayer`.
+   */
+  async finish(below: string | undefined): Promise<void> {
+    const { sha256, format } = this.#layer;
+    if (this.#hash.digest("hex") !== sha256) await this.#discard("its SHA-256 is another one");
+    // The file is still too short if it ends with a hole.
+    await this.#file.truncate(this.offset);
+    const other = format === "qcow2" ? otherFileOf(partOf(this.#path), below) : undefined;
+    if (other !== undefined) await this.#discard(`it names a ${other} that is none of the VM's layers`);
+    await this.#file.sync();
+    await rename(partOf(this.#path), this.#path);
+    // Only now: after a crash, a daemon that is not root could not open a read-only temporary file again.
+    // Ignore the error: a backup's disk may have a file system without modes, and the mode is 0600 so far.
+    await this.#file.chmod(READ_ONLY).catch(() => undefined);
+    await syncPath(dirname(this.#path));
+  }
+
+  close(): Promise<void> {
+    return this.#file.close();
+  }
+
+  async #discard(reason: string): Promise<never> {
+    await rm(partOf(this.#path), { force: true });
+    throw new WrongLayer(reason);
+  }
+}
+
+/** Returns the ranges of `bytes` between its stretches of zeroes. */
+function dataIn(bytes: Uint8Array): { start: number; end: number }[] {
+  const ranges: { start: number; end: number }[] = [];
+  for (let start = 0; start < bytes.length; start += HOLE_BYTES) {
+    const end = Math.min(bytes.length, start + HOLE_BYTES);
+    if (isZero(bytes.subarray(start, end))) continue;
+    const last = ranges.at(-1);
+    if (last?.end === start) last.end = end;
+    else ranges.push({ start, end });
+  }
+  return ranges;
+}
+
+/** Makes a file, or the names in a folder, durable. */
+export async function syncPath(path: string): Promise<void> {
+  const file = await open(path, "r");
+  await file.sync().finally(() => file.close());
+}

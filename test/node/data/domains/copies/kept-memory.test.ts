@@ -1,0 +1,120 @@
+/** Tests the files in which a host keeps the memory of domains that have left it. */
+
+import {
+  closeSync,
+  existsSync,
+  fstatSync,
+  mkdtempSync,
+  openSync,
+  readFileSync,
+  rmSync,
+  statSync,
+  utimesSync,
+} from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, test } from "vitest";
+import { hostPaths } from "../../../../../node/config/host-paths.ts";
+import { KeptMemory } from "../../../../../node/data/domains/copies/kept-memory.ts";
+import { NO_LOG } from "../../../../../node/system/log.ts";
+
+const MIB = 1 << 20;
+const SOURCE = { owner: "B", generation: 3 };
+let folder: string;
+let doubt: string | undefined;
+const removed = new Set<string>();
+beforeEach(() => {
+  folder = mkdtempSync(join(tmpdir(), "sojourn-kept-memory-"));
+  doubt = undefined;
+});
+afterEach(() => rmSync(folder, { recursive: true }));
+
+function keptWith({ bytesMax = 3 * MIB, spareBytes = 100 * MIB } = {}): KeptMemory {
+  return new KeptMemory({
+    paths: hostPaths(folder),
+    log: NO_LOG,
+    bytesMax,
+    control: { doubtOfArrival: async () => doubt },
+    spareBytes: async () => spareBytes,
+    isRemoved: async (domain) => removed.has(domain),
+  });
+}
+
+/** Keeps 1 MiB of memory for the domain, as if the domain had left `ageSeconds` ago. */
+async function keep(kept: KeptMemory, domain: string, ageSeconds = 0): Promise<string> {
+  const file = await kept.begin(domain, MIB);
+  file?.write(0, Buffer.alloc(MIB, 1));
+  await file?.close();
+  const path = hostPaths(folder).keptMemory(domain);
+  if (file !== undefined) utimesSync(path, Date.now() / 1000, Date.now() / 1000 - ageSeconds);
+  return path;
+}
+
+test("the file has the latest contents of each page, and only the daemon's user can read it", async () => {
+  const file = await keptWith().begin("web", 2 * MIB);
+  file?.write(4096, Buffer.alloc(8192, 1));
+  file?.write(8192, Buffer.alloc(4096, 2));
+  file?.write(2 ** 40, Buffer.alloc(4096, 3));
+  await file?.close();
+  const path = await keptWith().fileFor(SOURCE, "web");
+  const wanted = Buffer.concat([Buffer.alloc(4096), Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)]);
+  expect(readFileSync(path!).equals(wanted)).toBe(true);
+  expect(statSync(path!).mode & 0o777).toBe(0o600);
+});
+
+test("when the files take too much space, the oldest one is deleted", async () => {
+  const kept = keptWith();
+  const oldest = await keep(kept, "oldest", 300);
+  const older = await keep(kept, "older", 200);
+  const old = await keep(kept, "old", 100);
+  const latest = await keep(kept, "latest");
+  expect([oldest, older, old, latest].map((path) => existsSync(path))).toEqual([false, true, true, true]);
+  await kept.shrink(0);
+  expect(existsSync(latest)).toBe(false);
+});
+
+test("no memory is kept if the setting is 0, or on a full disk", async () => {
+  expect(existsSync(await keep(keptWith({ bytesMax: 0 }), "web"))).toBe(false);
+  expect(existsSync(await keep(keptWith({ spareBytes: 1000 }), "web"))).toBe(false);
+  const path = await keep(keptWith(), "web");
+  await keptWith({ bytesMax: 0 }).shrink();
+  expect(existsSync(path)).toBe(false);
+});
+
+test("all files are deleted when the disk gets full", async () => {
+  const path = await keep(keptWith(), "web");
+  await keptWith({ spareBytes: 0 }).giveWay();
+  expect(existsSync(path)).toBe(true);
+  await keptWith({ spareBytes: -1 }).giveWay();
+  expect(existsSync(path)).toBe(false);
+});
+
+test("a source that has not proved that the domain is its own cannot use the memory that was kept", async () => {
+  const kept = keptWith();
+  const path = await keep(kept, "web");
+  expect(await kept.fileFor(SOURCE, "web")).toBe(path);
+  doubt = "it shows no certificate";
+  expect(await kept.fileFor(SOURCE, "web")).toBeUndefined();
+});
+
+test("a file that is deleted while its domain leaves takes no space any more", async () => {
+  const kept = keptWith();
+  const file = await kept.begin("web", 2 * MIB);
+  const seen = openSync(hostPaths(folder).keptMemory("web"), "r");
+  file?.write(0, Buffer.alloc(MIB, 1));
+  await expect.poll(() => fstatSync(seen).size).toBe(MIB);
+  await kept.shrink(0);
+  expect(fstatSync(seen).size).toBe(0);
+  file?.write(MIB, Buffer.alloc(MIB, 1));
+  await file?.close();
+  expect(fstatSync(seen).size).toBe(0);
+  closeSync(seen);
+});
+
+test("the memory of a domain is deleted when the domain was removed on another host", async () => {
+  const kept = keptWith();
+  const [web, mail] = [await keep(kept, "web"), await keep(kept, "mail")];
+  removed.add("web");
+  await kept.forgetRemoved();
+  expect([web, mail].map((path) => existsSync(path))).toEqual([false, true]);
+});

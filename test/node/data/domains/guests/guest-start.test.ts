@@ -1,0 +1,118 @@
+import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { dirname, join } from "node:path";
+import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
+import { hostPaths } from "../../../../../node/config/host-paths.ts";
+import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
+import { noteEnd } from "../../../../../node/data/domains/guests/guest-end.ts";
+import {
+  type GuestStartDeps,
+  GuestStarts,
+  noteStart,
+} from "../../../../../node/data/domains/guests/guest-start.ts";
+import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
+import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
+import type { Manager } from "../../../../../node/hypervisors/hypervisor.ts";
+import { systemClock } from "../../../../../node/system/clock.ts";
+import { NO_LOG } from "../../../../../node/system/log.ts";
+import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
+import type { DomainRecord } from "../../../../../storage/metadata/records.ts";
+import { ExportRegistry } from "../../../../../storage/nbd/export-registry.ts";
+import { NbdServer } from "../../../../../storage/nbd/server.ts";
+import { until } from "../../../../../testnet/waiting.ts";
+import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
+
+/** Its domains are also started by others, as libvirt's are. Here the test does that. */
+class SharedHypervisor extends WasmHypervisor {
+  /** Resolves with the function that reports a start or an end. */
+  readonly watched = Promise.withResolvers<(uuid?: string) => void>();
+  override readonly manager = {
+    uuidOf: (_config) => "uuid",
+    processOf: (_config) => undefined,
+    watchGuests: (changed, _signal) => this.watched.resolve(changed),
+  } as Manager;
+}
+
+let folder: string;
+let nbd: NbdServer;
+let domains: HostDomains;
+let hypervisor: SharedHypervisor;
+let deps: GuestStartDeps & { migrations: Migrations };
+let web: DomainRecord;
+
+beforeEach(async () => {
+  folder = mkdtempSync(join(tmpdir(), "sj-start-"));
+  const paths = hostPaths(folder);
+  mkdirSync(dirname(paths.nbdSocket), { recursive: true });
+  const exports = new ExportRegistry();
+  nbd = new NbdServer({ exports, log: NO_LOG });
+  await nbd.listen({ unixPath: paths.nbdSocket });
+  hypervisor = new SharedHypervisor({ runDir: paths.runDir });
+  const hypervisors = new Map([["wasm", hypervisor]]);
+  const common = { self: "A", metadata: new MemoryMetadata(), log: NO_LOG, changed: () => {} };
+  domains = new HostDomains({
+    ...common,
+    hostName: "a",
+    paths,
+    exports,
+    clock: systemClock,
+    hypervisors,
+    isMoving: () => false,
+    refuseBusy: () => {},
+    attach: (_domain, options) => NbdAttachment.open(options),
+  });
+  const migrations = { outgoing: () => undefined, incoming: () => undefined, recheck: async () => undefined };
+  deps = { ...common, domains, hypervisors, migrations: migrations as unknown as Migrations };
+  web = await domains.create({
+    name: "web",
+    hypervisor: "wasm",
+    memoryBytes: 4 << 20,
+    config: "{}",
+    vbds: [{ name: "root", sizeBytes: 1 << 20 }],
+  });
+  await hypervisor.destroy(web.id);
+  await noteEnd(web.id, deps);
+});
+
+afterEach(async () => {
+  await domains.destroy(web.id);
+  await domains.vbds.stopAll();
+  await nbd.stop();
+  rmSync(folder, { recursive: true, force: true });
+});
+
+async function stateOf({ id }: DomainRecord): Promise<string | undefined> {
+  return (await deps.metadata.domains.get(id))?.state;
+}
+
+test("a domain that another program has started is recorded as running, and one that is off is not", async () => {
+  await noteStart(web.id, deps);
+  expect(await stateOf(web)).toBe("stopped");
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
+  await noteStart(web.id, deps);
+  expect(await stateOf(web)).toBe("running");
+  expect(domains.vbds.attached).toEqual([web.id]);
+});
+
+test("a start and an end are recorded on the manager's event, without the regular check", async () => {
+  const starts = new GuestStarts(deps);
+  vi.useFakeTimers({ toFake: ["setInterval"] });
+  starts.start();
+  vi.useRealTimers();
+  onTestFinished(() => starts.stop());
+  const report = await hypervisor.watched.promise;
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
+  report("uuid");
+  await until("the start is recorded", async () => (await stateOf(web)) === "running" || undefined);
+  await hypervisor.destroy(web.id);
+  report();
+  await until("the disks are closed", () => domains.vbds.attached.length === 0 || undefined);
+  expect(await stateOf(web)).toBe("stopped");
+});
+
+test("the start of a domain that migrates is recorded only when the migration has ended", async () => {
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
+  const outgoing = { isOff: true } as unknown as ReturnType<Migrations["outgoing"]>;
+  await noteStart(web.id, { ...deps, migrations: { outgoing: () => outgoing, incoming: () => undefined } });
+  expect(await stateOf(web)).toBe("stopped");
+});
