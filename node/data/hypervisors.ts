@@ -21,6 +21,7 @@ import { FirmwareStates } from "../hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../hypervisors/libvirt/sockets.ts";
+import { StatusFile } from "../hypervisors/libvirt/status-file.ts";
 import { processBehind } from "../hypervisors/qemu/adoption.ts";
 import { parseQemuConfig, theirNodes } from "../hypervisors/qemu/config.ts";
 import { QemuHypervisor } from "../hypervisors/qemu/qemu-hypervisor.ts";
@@ -188,6 +189,7 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
             vbds,
             generation,
             sockets: () => sockets.of(uuid),
+            nodeCounter: () => StatusFile.of(libvirt.socketFolder, uuid),
             formats: async () => formatOptionsIn(await libvirt.xml(uuid)),
           }),
         ),

@@ -1,6 +1,8 @@
 /** Each block command of `virsh` works rightly or fails cleanly while Sojourn copies a VM's disks, and the other way round. */
 
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vitest";
+import { LibvirtConnections } from "../../node/hypervisors/libvirt/connections.ts";
+import { Libvirt } from "../../node/hypervisors/libvirt/libvirt.ts";
 import { type Disk, LACK, type Stage, type Stall, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 const RAW: Disk = { name: "sda", bus: "scsi", format: "raw" };
@@ -121,6 +123,36 @@ describe.skipIf(LACK !== undefined)(
       for (const { name } of DISKS)
         await vm.virsh(`blockcopy ${vm.name} ${name} ${newPath()} --transient-job --wait --pivot`);
       await expectWorking(vm);
+    });
+
+    test("does not crash libvirtd with a refused backup while other commands reach QEMU", async () => {
+      const vm = await newVm([RAW]);
+      const point = await inPoint(vm);
+      const libvirt = new Libvirt(stage.libvirt.socketFolder("alpha"));
+      onTestFinished(() => libvirt.close());
+      const { client } = await new LibvirtConnections(libvirt).acquire(await vm.virsh(`domuuid ${vm.name}`));
+      let refusals = 0;
+      const ask = async () => {
+        while (refusals < 60) await client.execute("query-block");
+      };
+      const toRawFile = async () => {
+        const disk = `<disk name='sda' type='file'><driver type='raw'/><target file='${newPath()}'/></disk>`;
+        const path = await vm.file(`<domainbackup><disks>${disk}</disks></domainbackup>`);
+        return vm.virsh(`backup-begin ${vm.name} ${path}`);
+      };
+      const kinds = [() => beginBackup(vm, RAW), () => beginBackup(vm, RAW, newPath()), toRawFile];
+      const backUp = async () => {
+        for (; refusals < 60; refusals++) {
+          const error = await kinds[refusals % kinds.length]!().catch(String);
+          expect(error).toContain("Job ID 'create-libvirt-");
+          const next = `create-libvirt-${Number(/create-libvirt-(\d+)/.exec(error)![1]) + 1}-storage`;
+          await expect.poll(async () => JSON.stringify(await client.execute("query-jobs"))).toContain(next);
+        }
+      };
+      await Promise.all([ask(), ask(), backUp()]).finally(point.release);
+      await expectWorking(vm);
+      await beginBackup(vm, RAW, newPath());
+      await untilBackedUp(vm);
     });
 
     test("lists a forgotten guest as shut off, which Sojourn does not believe", async () => {

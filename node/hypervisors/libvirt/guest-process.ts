@@ -7,12 +7,22 @@ import type { ProcessFile } from "../domain-folder.ts";
 
 /** Returns undefined if the VM has no QEMU that can be seen. `runFolder`: the folder of libvirt's sockets. */
 export function qemuProcessOf(runFolder: string, uuid: string): ProcessFile | undefined {
+  return findQemu(runFolder, uuid)?.process;
+}
+
+/** Returns the file in which libvirt keeps the state of a running VM and of its jobs. */
+export function statusPathOf(runFolder: string, uuid: string): string | undefined {
+  return findQemu(runFolder, uuid)?.pidPath.replace(/pid$/, "xml");
+}
+
+function findQemu(runFolder: string, uuid: string): { process: ProcessFile; pidPath: string } | undefined {
   const folder = join(runFolder, "qemu");
   for (const name of quietly(() => readdirSync(folder)) ?? []) {
     if (!name.endsWith(".pid")) continue;
-    const pid = Number(quietly(() => readFileSync(join(folder, name), "latin1")));
+    const pidPath = join(folder, name);
+    const pid = Number(quietly(() => readFileSync(pidPath, "latin1")));
     const startTime = quietly(() => isQemuOf(pid, uuid)) ? startTimeOf(pid) : undefined;
-    if (startTime !== undefined) return { pid, startTime };
+    if (startTime !== undefined) return { process: { pid, startTime }, pidPath };
   }
   return undefined;
 }

@@ -15,6 +15,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, LibvirtError } from "./libvirt-error.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
 import { domainArgument } from "./rpc-protocol.ts";
+import { StatusFile } from "./status-file.ts";
 import * as xdr from "./xdr.ts";
 
 type Answer = { return?: unknown; error?: { class: string; desc: string } };
@@ -23,6 +24,7 @@ export class LibvirtMonitor extends Duplex {
   readonly #uuid: string;
   readonly #commands = new CommandOrder();
   #connection: RpcConnection | undefined;
+  #status: StatusFile | undefined;
 
   /** `ready` resolves when libvirt accepts commands for this VM. The monitor connects before that, to save time. */
   constructor(uuid: string, { libvirt, ready }: { libvirt: Libvirt; ready?: Promise<unknown> | undefined }) {
@@ -63,6 +65,7 @@ export class LibvirtMonitor extends Duplex {
     });
     await ready;
     isReady = true;
+    this.#status = StatusFile.of(libvirt.socketFolder, this.#uuid);
     const { return: version } = await this.#passOn({ execute: "query-version" });
     this.#send({ QMP: { version } });
   }
@@ -87,6 +90,7 @@ export class LibvirtMonitor extends Duplex {
   }
 
   async #passOn(request: Request): Promise<Answer> {
+    await this.#status?.untilNoBackupBegins();
     const values = [domainArgument(this.#uuid), xdr.string(JSON.stringify(request)), xdr.int(0)];
     return JSON.parse((await this.#connection!.call("DOMAIN_MONITOR_COMMAND", ...values)).string());
   }

@@ -42,7 +42,7 @@ export type ImageInfo = {
 };
 
 /** A job keeps its id in the status `concluded`, until it is dismissed. */
-export type JobInfo = { id: string; type: string; status: string };
+export type JobInfo = { id: string; type: string; status: string; error?: string };
 
 /**
  * A block device of the guest. `qdev`: the name of the device in QEMU. `inserted`: the block node that it uses.

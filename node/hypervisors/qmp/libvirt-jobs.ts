@@ -15,6 +15,7 @@ const COMMANDS: Readonly<Record<string, string>> = {
   backup: "backup-begin",
 };
 const POLL_MS = 20;
+const NO_NODE = "sojourn-lock";
 
 /**
  * Throws VBD_BUSY if a block job runs. Backups of the disks named in `backedUp` are allowed, unless they occupy QEMU's
@@ -51,27 +52,32 @@ export async function cancelJobs(qmp: QmpClient, disks: readonly LibvirtDisk[]):
   }
 }
 
-/**
- * Takes the id that libvirt would give this job, so that QEMU refuses to start it. Our job fails at once, because its
- * node does not exist, and QEMU keeps the id until `releaseJobIds`. Throws QMP_ERROR if libvirt's job runs already.
- */
-export async function reserveJobId(
+/** Takes the id that libvirt would give this job, so that QEMU refuses to start it. See `reserveId`. */
+export function reserveJobId(
   qmp: QmpClient,
   kind: "backup" | "pull",
   { name, format, node }: LibvirtDisk,
 ): Promise<void> {
-  const id = `${kind}-${name}-${(format ?? node)["node-name"]}`;
+  return reserveId(qmp, `${kind}-${name}-${(format ?? node)["node-name"]}`);
+}
+
+/**
+ * Starts a job that fails at once, because its node does not exist. QEMU keeps its id until `releaseJobIds`. Throws
+ * QMP_ERROR if libvirt has a job with this id.
+ */
+export async function reserveId(qmp: QmpClient, id: string): Promise<void> {
   try {
-    const options = { driver: "qcow2", file: "sojourn-lock", size: 0 };
+    const options = { driver: "qcow2", file: NO_NODE, size: 0 };
     await qmp.execute("blockdev-create", { "job-id": id, options });
   } catch (error) {
     if (!(await qmp.execute("query-jobs")).some((job) => job.id === id && isReservation(job))) throw error;
   }
 }
 
-export async function releaseJobIds(qmp: QmpClient): Promise<void> {
+/** Frees the chosen ids among those that we have taken, also in an earlier process. */
+export async function releaseJobIds(qmp: QmpClient, isChosen: (id: string) => boolean): Promise<void> {
   for (;;) {
-    const jobs = (await qmp.execute("query-jobs")).filter(isReservation);
+    const jobs = (await qmp.execute("query-jobs")).filter((job) => isReservation(job) && isChosen(job.id));
     const ended = jobs.filter(({ status }) => status === "concluded");
     for (const { id } of ended) await qmp.execute("job-dismiss", { id }).catch(ignoreRefusal);
     if (ended.length === jobs.length) return;
@@ -83,8 +89,9 @@ async function blockJobs(qmp: QmpClient): Promise<JobInfo[]> {
   return (await qmp.execute("query-jobs")).filter(({ type }) => type in COMMANDS);
 }
 
-function isReservation({ id, type }: JobInfo): boolean {
-  return type === "create" && /^(backup|pull)-/.test(id);
+/** libvirt has jobs named `create-…` too. Ours are known by their error. */
+function isReservation({ id, type, error = "" }: JobInfo): boolean {
+  return type === "create" && (/^(backup|pull)-/.test(id) || error.includes(NO_NODE));
 }
 
 function diskOf({ id }: JobInfo): string {

@@ -10,6 +10,7 @@
 import { closeSync, fchmodSync, lstatSync, openSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import type { BlockNodeInfo } from "./commands.ts";
+import { allowBackups, type BackupTargets, refuseBackups } from "./libvirt-backups.ts";
 import { isInactive, type LibvirtDisk, type NamedNode } from "./libvirt-disks.ts";
 import { releaseJobIds, reserveJobId } from "./libvirt-jobs.ts";
 import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
@@ -18,11 +19,14 @@ import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
 const PREFIX = "sojourn-lock-";
 const CLUSTER_BITS = 9;
 
-/** Locks the disks, as far as they are not locked yet. `folder`: where this VM's QEMU may open files. */
+/**
+ * Locks the disks, as far as they are not locked yet. `folder`: where this VM's QEMU may open files. `targets` is left
+ * out while an arriving guest is paused, to keep the pause short.
+ */
 export async function lockDisks(
   qmp: QmpClient,
   disks: readonly LibvirtDisk[],
-  { nodes, folder }: { nodes: readonly BlockNodeInfo[]; folder: string },
+  { nodes, folder, targets }: { nodes: readonly BlockNodeInfo[]; folder: string; targets?: BackupTargets },
 ): Promise<void> {
   const locked = lockedNodes(nodes);
   const unlocked = disks.flatMap(targetsOf).filter((node) => !locked.includes(node["node-name"]));
@@ -38,6 +42,8 @@ export async function lockDisks(
       ...(isInactive(node) && { active: false }),
     });
   }
+  if (targets !== undefined && disks.some(({ format }) => format === undefined))
+    await refuseBackups(qmp, targets);
   for (const disk of disks) {
     // libvirt's backup of a raw disk would not see the guest's writes. That of a qcow2 image does.
     if (disk.format === undefined) await reserveJobId(qmp, "backup", disk);
@@ -47,7 +53,9 @@ export async function lockDisks(
 
 /** Removes all locks, also those of an earlier process. The nodes go last, because they show that something is left. */
 export async function unlockDisks(qmp: QmpClient, nodes: readonly BlockNodeInfo[]): Promise<void> {
-  await releaseJobIds(qmp);
+  // In this order, a backup either fails at its first step or works.
+  await releaseJobIds(qmp, (id) => !id.startsWith("create-"));
+  await allowBackups(qmp);
   for (const name of lockedNodes(nodes))
     await qmp.execute("blockdev-del", { "node-name": lockOf(name) }).catch(ignoreRefusal);
 }

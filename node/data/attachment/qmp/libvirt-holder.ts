@@ -5,6 +5,12 @@
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import {
+  type BackupTargets,
+  type NodeCounter,
+  refuseBackups,
+  withoutBackups,
+} from "../../../hypervisors/qmp/libvirt-backups.ts";
+import {
   allDisksOf,
   type BlockGraph,
   changedDisk,
@@ -44,6 +50,8 @@ export type LibvirtHolderOptions = Pick<QmpHolderOptions, "vbds" | "generation">
   sockets(): Promise<{ folder: string; exports: string }>;
   /** Asks libvirt for the options of the running VM's disks. */
   formats(): Promise<FormatOptions>;
+  /** Returns undefined if libvirt's state of the running VM cannot be read. */
+  nodeCounter?(): NodeCounter | undefined;
 };
 
 export function libvirtHolding(options: LibvirtHolderOptions): Holding {
@@ -121,7 +129,11 @@ class LibvirtHolder implements VbdHolder {
 
   async #lock({ disks, nodes }: Pick<BlockGraph, "disks" | "nodes">): Promise<void> {
     const { folder } = await this.#options.sockets();
-    await lockDisks(this.#qmp, disks, { nodes, folder });
+    await lockDisks(this.#qmp, disks, { nodes, folder, targets: this.#backupTargets() });
+  }
+
+  #backupTargets(): BackupTargets {
+    return { counter: this.#options.nodeCounter?.(), diskCount: this.#options.vbds.length };
   }
 
   /** Gives each disk a new connection to its export. */
@@ -167,6 +179,7 @@ class LibvirtHolder implements VbdHolder {
 
   async excludeJobs(): Promise<void> {
     try {
+      await refuseBackups(this.#qmp, this.#backupTargets());
       for (const disk of await this.#disks()) await reserveJobId(this.#qmp, "backup", disk);
     } finally {
       await refuseJobs(this.#qmp);
@@ -253,11 +266,16 @@ class LibvirtHolder implements VbdHolder {
   }
 
   async written(tracker: string): Promise<readonly BlockBitmap[]> {
-    return withinVbds(await (await this.#tracker(tracker)).look(this.#qmp), this.#options.vbds);
+    const bitmaps = await this.#tracker(tracker);
+    const written = await withoutBackups(this.#qmp, this.#backupTargets(), () => bitmaps.look(this.#qmp));
+    return withinVbds(written, this.#options.vbds);
   }
 
   async harvest(tracker: string): Promise<Harvest> {
-    const { written, forget } = await (await this.#tracker(tracker)).harvest(this.#qmp);
+    const bitmaps = await this.#tracker(tracker);
+    const { written, forget } = await withoutBackups(this.#qmp, this.#backupTargets(), () =>
+      bitmaps.harvest(this.#qmp),
+    );
     return { written: withinVbds(written, this.#options.vbds), forget };
   }
 

@@ -12,13 +12,9 @@ import { type Action, ANY_MOMENT, type Operator, SAVING } from "../operator.ts";
 /** QEMU may make a socket in this folder of its host. */
 const SOCKET = "/var/tmp/backup.sock";
 
-async function begin(operator: Operator, xml: string): Promise<Output> {
+function begin(operator: Operator, xml: string): Promise<Output> {
   writeFileSync(operator.site.path("backup.xml"), xml);
-  const output = await operator.virsh("backup-begin", ["backup.xml"]);
-  // libvirt rolls a failed backup back without its lock on QEMU's monitor, and may crash. systemd would start it again.
-  if (output.stderr.includes("Disconnected from qemu:///system"))
-    await operator.site.hosts.startLibvirt(operator.model.owner);
-  return output;
+  return operator.virsh("backup-begin", ["backup.xml"]);
 }
 
 /** These backups have only the first disk. */
