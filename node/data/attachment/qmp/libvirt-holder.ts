@@ -271,11 +271,9 @@ class LibvirtHolder implements VbdHolder {
     return withinVbds(written, this.#options.vbds);
   }
 
+  /** Does not refuse backups: this runs every minute on disks without locks, and would refuse snapshots too. */
   async harvest(tracker: string): Promise<Harvest> {
-    const bitmaps = await this.#tracker(tracker);
-    const { written, forget } = await withoutBackups(this.#qmp, this.#backupTargets(), () =>
-      bitmaps.harvest(this.#qmp),
-    );
+    const { written, forget } = await (await this.#tracker(tracker)).harvest(this.#qmp);
     return { written: withinVbds(written, this.#options.vbds), forget };
   }
 
