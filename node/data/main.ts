@@ -11,7 +11,7 @@ import { NbdServer } from "../../storage/nbd/server.ts";
 import type { NodeConfig } from "../config/config.ts";
 import { keyFile } from "../config/data-folder.ts";
 import { hooksFolder } from "../config/hooks-folder.ts";
-import { type HostPaths, hostPaths } from "../config/host-paths.ts";
+import { hostPaths } from "../config/host-paths.ts";
 import { listenMultiaddrs } from "../config/listen.ts";
 import { FaultPoints } from "../errors/fault-points.ts";
 import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
@@ -25,7 +25,7 @@ import { type Identity, loadOrCreateIdentity } from "../network/identity.ts";
 import type { KeyRing } from "../network/key-ring.ts";
 import { Libp2pNetwork } from "../network/libp2p-network.ts";
 import type { MeetingPoint } from "../network/meeting/meeting-point.ts";
-import { type Clock, systemClock } from "../system/clock.ts";
+import { systemClock } from "../system/clock.ts";
 import { beginDaemonProcess } from "../system/daemon-process.ts";
 import { closeInheritedDescriptors } from "../system/inherited-descriptors.ts";
 import type { Log } from "../system/log.ts";
@@ -34,6 +34,7 @@ import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
+import type { DataDeps } from "./deps.ts";
 import { KeptMemory } from "./domains/copies/kept-memory.ts";
 import { watchSizes } from "./domains/disks/size-watch.ts";
 import { claiming } from "./domains/guests/claiming-hypervisor.ts";
@@ -81,19 +82,11 @@ const watchers: ((domain: string) => void)[] = [];
 const rpc = new Rpc(parentPort(), served);
 
 /** The parts of this process that are the same for all VMs. */
-type HostDeps = {
-  self: string;
-  hostName: string;
+type HostDeps = DataDeps & {
   networksAllowed?: readonly string[];
   templates?: readonly string[];
-  paths: HostPaths;
   control: ControlSide;
-  metadata: ControlSide["metadata"];
-  clock: Clock;
   cores: SpareCores;
-  log: Log;
-  faults: FaultPoints;
-  changed(domain: string): void;
   network: DialBackNetwork;
   meetings: MeetingPoint;
   sign: ReturnType<typeof hostSigner>;

@@ -12,9 +12,11 @@ import { z } from "zod";
 import { messageOf } from "../../protocol/errors.ts";
 import { DomainFolder } from "../hypervisors/domain-folder.ts";
 import { HypervisorError } from "../hypervisors/errors.ts";
+import type { VbdAttachment } from "../hypervisors/hypervisor.ts";
 import { type Json, type RequestContext, serveControl } from "./control-socket.ts";
 import { GuestDomain } from "./guest-domain.ts";
-import { connectVbd } from "./nbd-block-client.ts";
+import type { BlockClient } from "./guest-runner.ts";
+import { ReconnectingNbdClient } from "./reconnecting-client.ts";
 
 const READY_FD = 3;
 
@@ -130,3 +132,21 @@ async function main(path: string): Promise<void> {
 }
 
 await main(process.argv[2] ?? "");
+
+/** Connects a guest process to a virtual disk: our NBD export on a unix socket. Reconnects without a time limit. */
+function connectVbd({ name, sizeBytes, socketPath, exportName }: VbdAttachment): BlockClient {
+  let isReported = false;
+  return new ReconnectingNbdClient(
+    { unixPath: socketPath },
+    {
+      exportName,
+      sizeBytes,
+      onStateChange: ({ state, error }) => {
+        // Log only once per outage, which may last for days.
+        if (error && !isReported) console.error(`vbd ${name} ${state}: ${error.message}`);
+        if (state === "connected" && isReported) console.error(`vbd ${name} is connected again`);
+        isReported = error !== undefined;
+      },
+    },
+  );
+}

@@ -3,9 +3,13 @@
  * packages. Every call finds the VM through its folder.
  */
 
+import { setTimeout as pause } from "node:timers/promises";
+import { mergedSettings, settingsText } from "../hypervisors/changed-settings.ts";
 import { DomainFolder, isAlive, lifeOf, type ProcessFile } from "../hypervisors/domain-folder.ts";
 import { badSpec, HypervisorError } from "../hypervisors/errors.ts";
 import type {
+  ChangedSettings,
+  CpuCap,
   DomainSpec,
   DomainStatus,
   Hypervisor,
@@ -13,17 +17,21 @@ import type {
   Manager,
   OutgoingMemory,
   SelfCheck,
+  SettingsChange,
   VbdAttachment,
   VerifyResult,
 } from "../hypervisors/hypervisor.ts";
 import { KnownEnds } from "../hypervisors/known-ends.ts";
-import { changedGuestSettings } from "./changed-settings.ts";
 import { checkMemoryBytes, parseGuestConfig } from "./config.ts";
 import { ControlConnection, type Json } from "./control-socket.ts";
-import { wasmCpuCap } from "./cpu-cap.ts";
 import { type Launched, launchGuest } from "./guest-launch.ts";
 import { WasmIncomingMemory } from "./incoming-memory.ts";
+import { VBDS_MAX } from "./layout.ts";
 import { WasmOutgoingMemory } from "./outgoing-memory.ts";
+
+const MEASURE_MS = 300;
+/** A step takes about this long at most, and is never interrupted. */
+const STEP_MS = 0.25;
 
 export type WasmHypervisorOptions = {
   /** The folder that holds one folder per VM. */
@@ -248,4 +256,48 @@ function killQuietly({ pid }: ProcessFile): void {
 
 function aborted(signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => signal.addEventListener("abort", () => resolve(), { once: true }));
+}
+
+/** See `Hypervisor.changeSettings`. */
+export function changedGuestSettings(spec: DomainSpec, change: SettingsChange): ChangedSettings {
+  const { cpus, nics, removedNics, formerVbds } = change;
+  if (cpus !== undefined && cpus !== 1) throw badSpec("cpus", "the test guest has one processor");
+  if (nics.length + removedNics.length > 0) throw badSpec("nics", "the test guest has no network cards");
+  if (spec.vbds.length > VBDS_MAX) throw badSpec("vbds", `the test guest has at most ${VBDS_MAX}`);
+  checkMemoryBytes(spec.memoryBytes);
+  const settings = mergedSettings(spec.config, change);
+  const { imageVbds } = parseGuestConfig(JSON.stringify(settings));
+  if (imageVbds.length > 0) {
+    const kept = spec.vbds.filter(({ name }, index) => imageVbds.includes(formerVbds[index] ?? name));
+    settings.imageVbds = kept.map(({ name }) => name);
+  }
+  return { config: settingsText(settings, spec.config), notes: [] };
+}
+
+/** Slows a wasm guest by pauses between its steps. The guest's process ends them itself when the memory stream ends. */
+function wasmCpuCap(request: (id: string, request: Json) => Promise<Json>): CpuCap {
+  const capped = new Set<string>();
+  const steppedMs = async (id: string): Promise<number> => {
+    const reply = await request(id, { op: "cpu-time" }).catch((cause: unknown) => {
+      throw new Error("its process does not answer, or was started by an earlier version", { cause });
+    });
+    return Number(reply.steppedMs);
+  };
+  return {
+    async usedCores(id) {
+      const [beforeMs, sinceMs] = [await steppedMs(id), performance.now()];
+      await pause(MEASURE_MS);
+      return ((await steppedMs(id)) - beforeMs) / (performance.now() - sinceMs);
+    },
+    async set(id, { cores, gapMsMax }) {
+      const wish = { cores: Math.max(cores, STEP_MS / gapMsMax), gapMsMax };
+      capped.add(id);
+      await request(id, { op: "cap", wish });
+      return wish.cores;
+    },
+    async lift(id) {
+      // Ignore the error: the process has ended, and its cap with it.
+      if (capped.delete(id)) await request(id, { op: "cap" }).catch(() => undefined);
+    },
+  };
 }

@@ -2,22 +2,22 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { Api, ApiHandlers, DomainRowState } from "../../contract/api.ts";
+import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
+import type { Api, ApiHandlers, DomainRow, DomainRowState, ReplicaRow } from "../../contract/api.ts";
+import { guestSizesOf } from "../../control/placement/guest-sizes.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { toldOff, toldOn } from "../failover/failover-commands.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
-import { domainHere } from "../names.ts";
+import { domainHere, hostNameOf } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
-import { changeDomain } from "./change-domain.ts";
 import { showDomain } from "./domain-detail.ts";
+import { reportsOf } from "./domain-reports.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";
-import { withGuestSizes } from "./guest-size-rows.ts";
+import { knownCopies } from "./known-copies.ts";
 import { leftOver, removeLeftOver } from "./left-over.ts";
 import { settingsOfNew } from "./machines-elsewhere.ts";
 import { purge, release } from "./purge.ts";
-import { replacedDisks } from "./replaced-disks.ts";
-import { replicaRows } from "./replica-rows.ts";
 import { vbdMap } from "./vbd-map.ts";
 
 type Methods =
@@ -115,4 +115,101 @@ async function resize(
   const { name: vbd, sizeBytes } = await deps.data().domains.resize(domain, request);
   const record = await deps.metadata.domains.get(domain);
   return { domain, name: record?.name ?? query, vbd, sizeBytes };
+}
+
+/**
+ * Implements `set`: checks the new name and kernel, then has the data process change the VM. Throws DOMAIN_UNKNOWN,
+ * DOMAIN_ELSEWHERE, DOMAIN_EXISTS, KERNELS_UNGUARDED, and the errors of `DomainSide.change`.
+ */
+async function changeDomain(
+  deps: ApiDeps,
+  { domain: query, ...request }: Api["set"]["params"],
+): Promise<Api["set"]["result"]> {
+  const domain = await domainHere(deps, query);
+  const record = await deps.metadata.domains.get(domain);
+  if (request.name !== undefined && request.name !== record?.name)
+    await refuseNamesake(deps, domain, request.name);
+  if (record !== undefined && request.config !== undefined)
+    await deps.checkKernels({ hypervisor: record.hypervisor, config: request.config });
+  const { record: changed, notes } = await deps.data().domains.change({ domain, ...request });
+  return { domain, name: changed.name, notes };
+}
+
+/** Throws DOMAIN_EXISTS if another VM has this name, in the cluster or as an old copy on this host. */
+async function refuseNamesake(
+  { metadata, placements }: Pick<ApiDeps, "metadata" | "placements">,
+  domain: string,
+  name: string,
+): Promise<void> {
+  const here = (await metadata.domains.list()).filter(({ state }) => state !== "gone");
+  const others = placements.views().map(({ claim }) => ({ id: claim.domain, name: claim.name }));
+  const namesake = [...here, ...others].find((other) => other.name === name && other.id !== domain);
+  if (namesake !== undefined) throw new NodeError("DOMAIN_EXISTS", { name, domain: namesake.id });
+}
+
+/** Adds the size that the guest sees to the qcow2 disks of this host's VMs. Other hosts publish only that size. */
+async function withGuestSizes(
+  { metadata, self }: Pick<ApiDeps, "metadata" | "self">,
+  rows: readonly DomainRow[],
+): Promise<DomainRow[]> {
+  const own = new Map(
+    (await metadata.domains.list()).flatMap((each) => (each.owner === self ? [[each.id, each]] : [])),
+  );
+  const sized = async (row: DomainRow): Promise<DomainRow> => {
+    const record = own.get(row.id);
+    const sizes = record && (await guestSizesOf(metadata, record));
+    if (!sizes?.size) return row;
+    const vbds = row.vbds.map((vbd) =>
+      sizes.has(vbd.name) ? { ...vbd, guestBytes: sizes.get(vbd.name)! } : vbd,
+    );
+    return { ...row, vbds };
+  };
+  return Promise.all(rows.map(sized));
+}
+
+/**
+ * Returns a warning for each disk that another program replaced while the VM was off. Call it before the VM starts.
+ * The user may have restored the disk on purpose, but has to learn that another host has a newer copy.
+ */
+async function replacedDisks(
+  deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "metadata">,
+  domain: string,
+): Promise<string[]> {
+  const [newest] = await knownCopies(deps, domain);
+  if (newest === undefined) return [];
+  const at = new Date(newest.updatedAt).toISOString();
+  const notes: string[] = [];
+  for (const vbd of await deps.metadata.vbds.list(domain)) {
+    if (!(await isReplaced(vbd).catch(() => false))) continue;
+    notes.push(
+      `another program wrote the disk ${vbd.name} while the domain was off; if an older state came back, ${hostNameOf(deps, newest.host)} has a copy of generation ${newest.generation}, of ${at}`,
+    );
+  }
+  return notes;
+}
+
+/** Lists the replicas of VMs (older copies on other hosts), and how many writes each one lacks. */
+async function replicaRows(deps: ApiDeps, query: string | undefined): Promise<ReplicaRow[]> {
+  const { metadata, hostName } = deps;
+  const one = query === undefined ? undefined : await metadata.domains.find(query);
+  if (query !== undefined && one === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+  const records = one === undefined ? await metadata.domains.list() : [one];
+  const rows: ReplicaRow[] = [];
+  for (const { record, copies } of await reportsOf(deps, records)) {
+    for (const { host, summary } of copies) {
+      const { dirtyBlocks, ageSeconds = 0 } = summary;
+      rows.push({
+        domain: record.id,
+        name: record.name,
+        host,
+        hostName: summary.hostName,
+        generation: summary.generation,
+        ownerGeneration: record.generation,
+        ...(dirtyBlocks === undefined ? {} : { dirtyBlocks, dirtyBytes: dirtyBlocks * 4096 }),
+        seenBy: hostName,
+        ageSeconds,
+      });
+    }
+  }
+  return rows;
 }

@@ -3,14 +3,17 @@
  * would refuse.
  */
 
+import { createHash } from "node:crypto";
 import { existsSync } from "node:fs";
 import { messageOf } from "../../../protocol/errors.ts";
-import { diskLayersOf, layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
+import { diskLayersOf, layerName, layersOf, useOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
+import { blockCountOf } from "../../../protocol/units.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
-import type { PlanRow } from "../../contract/api.ts";
+import type { PlanRow, PlanVbd } from "../../contract/api.ts";
 import type { BusyOptions } from "../../contract/fields.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
@@ -25,8 +28,8 @@ import { networkOutlook } from "../networks/network-outlook.ts";
 import { protectionOf } from "../replication/replication-methods.ts";
 import { dataWayTo } from "../ways/way-rows.ts";
 import { differencesOf } from "./host-differences.ts";
-import { asWholeDisk, lackedLayers } from "./lacked-layers.ts";
-import { likelyFirst } from "./likely-hosts.ts";
+
+type PlanLayer = NonNullable<PlanRow["layers"]>[number];
 
 type Answer = {
   host: string;
@@ -257,4 +260,54 @@ function withReason(
   failure = "its link was never measured",
 ): Foretold & Pick<PlanRow, "noForecast"> {
   return foretold.forecast === undefined ? { ...foretold, noForecast: failure } : foretold;
+}
+
+/** Returns the layers of a VM with these settings that the probed host lacks, each once. */
+function lackedLayers(config: string, probe: Probe): PlanLayer[] {
+  const lacked = "copies" in probe ? new Set(probe.layers) : [];
+  return [...lacked].flatMap((sha256) => {
+    const layer = layersOf({ config }).find((each) => each.sha256 === sha256);
+    return layer === undefined ? [] : { name: layerName(layer), use: useOf(layer), bytes: layer.sizeBytes };
+  });
+}
+
+/** Describes a layer for the forecast: it takes as long as a disk of its size that is sent whole. */
+function asWholeDisk({ name, use, bytes }: PlanLayer): PlanVbd {
+  return { name, rung: "allocated", reason: use, blocks: blockCountOf(bytes), bytes };
+}
+
+/**
+ * Returns the hosts to which the VM could go, the likeliest first: those with a copy, the newest copy first; then those
+ * with room for it. Leaves out hosts that are dead or have left, unless there are no others.
+ */
+export async function likelyFirst(
+  { metadata, membership, peers }: Pick<ApiDeps, "metadata" | "membership" | "peers">,
+  { id, bytesNeeded }: { id: string; bytesNeeded: number },
+): Promise<PeerView[]> {
+  const members = new Map(membership.views().map((view) => [view.host, view]));
+  const known = copiesOf(await metadata.replicas.list(id), await metadata.replications.list(id));
+  const copies = new Map(known.map(({ host, generation }) => [host, generation]));
+  const ranked = peers.views().map((peer) => {
+    const { status, freeBytes = 0 } = members.get(peer.host) ?? {};
+    return {
+      peer,
+      isAway: status === "dead" || status === "left",
+      generation: copies.get(peer.host) ?? 0,
+      hasRoom: freeBytes >= bytesNeeded,
+      share: shareOf(peer.host, { id, freeBytes }),
+    };
+  });
+  const present = ranked.filter(({ isAway }) => !isAway);
+  return (present.length > 0 ? present : ranked)
+    .sort((a, b) => b.generation - a.generation || Number(b.hasRoom) - Number(a.hasRoom) || b.share - a.share)
+    .map(({ peer }) => peer);
+}
+
+/**
+ * A pseudo-random score for a host and a VM, weighted by the host's free space (rendezvous hashing). It spreads the VMs
+ * of a drained host over many hosts.
+ */
+function shareOf(host: string, { id, freeBytes }: { id: string; freeBytes: number }): number {
+  const drawn = createHash("sha256").update(`${id} ${host}`).digest().readUInt32BE();
+  return -freeBytes / Math.log((drawn + 1) / (2 ** 32 + 1));
 }

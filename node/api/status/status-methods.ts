@@ -4,6 +4,7 @@ import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
 import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
 import type { statusMethods } from "../../contract/methods/status.ts";
+import type { Health, WantCode } from "../../contract/schemas/status.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
@@ -24,8 +25,23 @@ import { laterStates } from "../replication/later-states.ts";
 import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
 import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
-import { ownHealth } from "./own-health.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
+
+/** Every other problem that names a VM is told to the hosts that ask. */
+const UNTOLD: ReadonlySet<WantCode> = new Set([
+  // Each host finds these in the placement records.
+  "DOMAIN_CONFLICT",
+  "DOMAIN_CRASHED",
+  "HOST_SILENT",
+  "COPY_MISSING",
+  // This reminder needs the answers of third hosts.
+  "COPY_NOT_TRIED",
+]);
+
+/** The most bytes of each list, so that the answer fits into one message. */
+const LIST_BYTES_MAX = 400 << 10;
+/** A longer text is cut, because the other host would drop its whole row. */
+const TEXT_LENGTH_MAX = 1500;
 
 type Methods = keyof typeof statusMethods | "migrations" | "rates";
 
@@ -228,4 +244,29 @@ class StateClock {
     if (claim === undefined || placedState(this.#deps, claim) !== state) return undefined;
     return Math.min(claim.timeMs, Date.now());
   }
+}
+
+/** Answers `health` with what other hosts cannot see of this host. `facts.domains` are this host's own VMs. */
+function ownHealth(facts: StatusFacts): Health {
+  const wants = statusOf(facts)
+    .wants.filter(({ code, domain, domains }) => !UNTOLD.has(code) && (domain ?? domains) !== undefined)
+    .map((want) => ({ ...want, says: want.says.slice(0, TEXT_LENGTH_MAX) }));
+  const replicated = facts.domains
+    .flatMap(({ id: domain, generation, protection }) =>
+      protection ? [{ domain, generation, protection }] : [],
+    )
+    .sort((a, b) => Number(isLate(b)) - Number(isLate(a)));
+  return { wants: fitting(wants), replicated: fitting(replicated) };
+}
+
+function isLate({ protection }: Health["replicated"][number]): boolean {
+  return protection.some(({ late }) => late !== undefined);
+}
+
+function fitting<Row>(rows: readonly Row[]): Row[] {
+  let bytes = 0;
+  return rows.filter((row) => {
+    bytes += Buffer.byteLength(JSON.stringify(row));
+    return bytes <= LIST_BYTES_MAX;
+  });
 }

@@ -4,9 +4,11 @@
  */
 
 import { createSocket } from "node:dgram";
+import { readdir, readFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { networkInterfaces } from "node:os";
-import { resolve } from "node:path";
+import { join, resolve } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
 import { type NodeConfig, parseConfig } from "../../config/config.ts";
 import { loadConfig } from "../../config/config-file.ts";
 import { configFile } from "../../config/data-folder.ts";
@@ -16,18 +18,28 @@ import { parseListen } from "../../config/listen.ts";
 import { doubtsOfPrograms } from "../../config/open-programs.ts";
 import { ControlClient } from "../../contract/client.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { examineCompletion } from "./completion.ts";
+import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
+import { enforcesSelinux, SELINUX_REASON, SELINUX_REMEDY } from "../../hypervisors/libvirt/selinux.ts";
+import { marksFolder } from "../../hypervisors/marks.ts";
 import { examineDom0 } from "./dom0.ts";
-import { examineFarLinks } from "./far-links.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run, run } from "./finding.ts";
 import { examineHypervisors, SYSTEM_PATHS } from "./hypervisors.ts";
 import { examineKeptMemory, examineLeftOver } from "./left-over.ts";
 import { examineLibvirt } from "./libvirt.ts";
 import { examineNetworks, networksAt } from "./networks.ts";
-import { examineSelinux } from "./selinux.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
-import { examineVirtualHost } from "./virtual-host.ts";
+
+/** Where `sojourn completion --help` tells users to write the script, and where the package does. */
+const FILES = ["etc/bash_completion.d/sojourn", "usr/share/bash-completion/completions/sojourn"];
+/** Earlier scripts contain this text. It makes bash expand names that other hosts have chosen. */
+const EXPANDS_NAMES = 'compgen -W "$(sojourn';
+
+/** Enough for 1 Gbit/s with a round trip of 100 ms, also before Linux 6.6, which uses only half of the setting. */
+const RECEIVED_AT_ONCE_MIN = 25_000_000;
+const SETTING = "net.ipv4.tcp_rmem";
+/** The minimum and the default are the kernel's own values; only the maximum matters here. */
+const WANTED = "4096 131072 33554432";
 
 const NODE_MAJOR = 24;
 const NODE_MAJOR_MIN = 20;
@@ -217,4 +229,74 @@ function multicastError(): Promise<string | undefined> {
       }
     });
   });
+}
+
+/** Checks a host with libvirt that enforces SELinux. `root` is the folder with the host's files. */
+export function examineSelinux(root: string): Finding[] {
+  if (!hasLibvirt(root) || !enforcesSelinux(root)) return [];
+  const costs = "`setup --libvirt` and `create --from-libvirt` refuse, so domains of libvirt cannot move";
+  return [{ what: "SELinux", state: "missing", found: SELINUX_REASON, costs, remedy: SELINUX_REMEDY }];
+}
+
+/**
+ * Checks whether TCP's receive buffer is large enough for fast links with a long round trip. `isFar`: whether this
+ * host belongs to a cluster of several sites. `root`: the folder in which `proc` is.
+ */
+export async function examineFarLinks({ isFar, root }: { isFar: boolean; root: string }): Promise<Finding[]> {
+  if (!isFar) return [];
+  const text = await readFile(join(root, "proc/sys/net/ipv4/tcp_rmem"), "latin1").catch(() => "");
+  const bytes = Number(text.trim().split(/\s+/)[2]);
+  if (!Number.isFinite(bytes)) return [];
+  const what = "far links";
+  const found = `TCP receives up to ${Math.round(bytes / (1 << 20))} MiB at once`;
+  if (bytes >= RECEIVED_AT_ONCE_MIN) return [{ what, state: "ok", found }];
+  return [
+    {
+      what,
+      state: "limited",
+      found,
+      costs: "a migration to this host from far away does not use a fast link",
+      remedy: `sysctl -w ${SETTING}="${WANTED}"; a file in /etc/sysctl.d keeps it`,
+    },
+  ];
+}
+
+/** Reports old completion scripts in which pressing Tab can run a command hidden in another host's name. */
+export async function examineCompletion(root = "/"): Promise<Finding[]> {
+  const texts = await Promise.all(FILES.map((file) => readFile(join(root, file), "utf8").catch(() => "")));
+  return FILES.filter((_, index) => texts[index]!.includes(EXPANDS_NAMES)).map((file) => {
+    const path = join(root, file);
+    return {
+      what: "completion",
+      state: "limited",
+      found: `${path} is of an earlier version`,
+      costs: "when you press Tab, bash runs commands that another host has put into its name",
+      remedy: toType`sojourn completion bash > ${path}`,
+    };
+  });
+}
+
+/**
+ * Warns if this host has VMs with automatic failover and is itself a VM: pausing it stops the clock of its leases.
+ * `root`: the folder in which `proc` is.
+ */
+export async function examineVirtualHost(
+  dataDir: string,
+  { run, root }: { run: Run; root: string },
+): Promise<Finding[]> {
+  const marks = await readdir(marksFolder(dataDir)).catch(() => []);
+  if (marks.length === 0) return [];
+  // The program fails on a physical machine.
+  const kind = (await run("systemd-detect-virt", ["--vm"]))?.trim();
+  const capabilities = await readFile(join(root, "proc/xen/capabilities"), "latin1").catch(() => "");
+  if (!kind || (kind === "xen" && capabilities.includes("control_d"))) return [];
+  return [
+    {
+      what: "restarts",
+      state: "limited",
+      found: `this host is a virtual machine (${kind}), and has domains that restart by themselves`,
+      costs: "after a pause of this host, such a domain can run twice until the host reaches a voter",
+      remedy: "`sojourn drain` before you pause or save this host; or run these domains on a physical one",
+    },
+  ];
 }

@@ -10,9 +10,8 @@ import { type AdmissionSnapshot, ClusterKeys } from "../../network/cluster-keys.
 import type { Identity } from "../../network/identity.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
 import { familiesHere } from "../../network/own-addresses.ts";
-import type { Clock } from "../../system/clock.ts";
-import type { Log } from "../../system/log.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
+import type { ControlDeps } from "../deps.ts";
 import type { Peers } from "../peers/peers.ts";
 import type { Reach } from "../reach/reach.ts";
 import { Cluster, type Described } from "./cluster.ts";
@@ -22,12 +21,9 @@ import { requestMembership, serveJoins } from "./join.ts";
 import { isLocal, isPrivate, reachable } from "./reachable.ts";
 import { formatToken, parseToken } from "./token.ts";
 
-export type HostClusterDeps = {
+export type HostClusterDeps = ControlDeps<"hostName" | "clock" | "log"> & {
   dataDir: string;
-  hostName: string;
   identity: Identity;
-  clock: Clock;
-  log: Log;
   audit: Pick<AuditLog, "add">;
 };
 

@@ -1,45 +1,42 @@
 /** The daemon components that automatic failover depends on. */
 
 import type { Published } from "../../../protocol/guard/trust.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
 import type { LeaseSide } from "../../ipc/lease-side.ts";
 import { type HostSigner, hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
-import type { Log } from "../../system/log.ts";
 import { uptimeMs } from "../../system/uptime.ts";
 import type { ClusterView } from "../cluster-view.ts";
+import type { ControlDeps } from "../deps.ts";
 import type { HostShutdown } from "../host-shutdown.ts";
 import type { Links } from "../peers/links.ts";
 import { type PointsDeps, pointsAsker } from "../recovery/copies.ts";
 import { RecoveryAsker } from "../recovery/requests.ts";
 import { PublishedOwners } from "./published-owners.ts";
 
-export type FailoverDeps = PointsDeps & {
-  self: string;
-  metadata: Metadata;
-  links: Pick<Links, "connect" | "revive" | "watch">;
-  log: Log;
-  sign: HostSigner;
-  /** The clock for leases: the time since this host booted. */
-  nowMs(): number;
-  /** This host takes over no VM until it has been up for this long. */
-  afterBootMs: number;
-  shutdown: Pick<HostShutdown, "obstacle">;
-  data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
-  leases(): LeaseSide;
-  nameOf(host: string): string;
-  /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
-  replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
-  /** The other members that are alive. */
-  living(): readonly string[];
-  /** Returns the hosts that announce to the cluster that they own the VM. */
-  claimants(domain: string): readonly { host: string; generation: number }[];
-  /** Returns the VM's host by the cluster's placement records; undefined if no host has published the VM. */
-  published(domain: string): Published | undefined;
-  /** Throws if another host has adopted the VM. */
-  mayRun(domain: string): Promise<unknown>;
-};
+export type FailoverDeps = PointsDeps &
+  ControlDeps<"self" | "metadata" | "log"> & {
+    links: Pick<Links, "connect" | "revive" | "watch">;
+    sign: HostSigner;
+    /** The clock for leases: the time since this host booted. */
+    nowMs(): number;
+    /** This host takes over no VM until it has been up for this long. */
+    afterBootMs: number;
+    shutdown: Pick<HostShutdown, "obstacle">;
+    data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
+    leases(): LeaseSide;
+    nameOf(host: string): string;
+    /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
+    replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
+    /** The other members that are alive. */
+    living(): readonly string[];
+    /** Returns the hosts that announce to the cluster that they own the VM. */
+    claimants(domain: string): readonly { host: string; generation: number }[];
+    /** Returns the VM's host by the cluster's placement records; undefined if no host has published the VM. */
+    published(domain: string): Published | undefined;
+    /** Throws if another host has adopted the VM. */
+    mayRun(domain: string): Promise<unknown>;
+  };
 
 type LocalDeps = Pick<
   FailoverDeps,

@@ -25,7 +25,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
-import type { Log } from "../../system/log.ts";
+import type { ControlDeps } from "../deps.ts";
 import type { GossipClock } from "../membership/cluster-clock.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 import type { Links } from "../peers/links.ts";
@@ -39,15 +39,12 @@ import { allOwnRecords, type MeasureReplicas, type OwnRecords, ownRecords } from
 import { StoredPlacements } from "./stored-placements.ts";
 import { StrandedPlacements } from "./stranded.ts";
 
-export type HostPlacementsDeps = {
-  self: string;
-  hostName: string;
+export type HostPlacementsDeps = ControlDeps<"self" | "hostName" | "log"> & {
   metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications">;
   membership: Pick<HostMembership, "active" | "isMember" | "isTwice" | "onChange">;
   network: KeyedNetwork;
   links: Links;
   clock: GossipClock;
-  log: Log;
   sign: HostSigner;
   verify: HostVerifier;
 };

@@ -14,20 +14,16 @@ import {
   verifyChain,
 } from "../../../protocol/custody.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { countersigned, custodyCrypto } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
-import type { Log } from "../../system/log.ts";
+import type { ControlDeps } from "../deps.ts";
 import type { RecoveryAsker } from "./requests.ts";
 import { SignatureChecks } from "./signature-checks.ts";
 
-export type CustodyKeeperDeps = {
-  self: string;
-  metadata: Metadata;
+export type CustodyKeeperDeps = ControlDeps<"self" | "metadata" | "log"> & {
   asker: Pick<RecoveryAsker, "chain" | "signed">;
   sign: HostSigner;
-  log: Log;
 };
 
 /** Another host's copy of a VM's signed ownership history. `crypto` knows which of its signatures are valid. */

@@ -4,16 +4,13 @@ import { merged, type SignedCertificate } from "../../../protocol/custody.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { CustodyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Log } from "../../system/log.ts";
+import type { ControlDeps } from "../deps.ts";
 import { reportOf } from "./chain-report.ts";
 import type { CustodyKeeper } from "./custody-keeper.ts";
 import type { RecoveryAsker } from "./requests.ts";
 import { cryptoFor } from "./signature-checks.ts";
 
-export type CustodyLookupDeps = {
-  self: string;
-  hostName: string;
-  log: Log;
+export type CustodyLookupDeps = ControlDeps<"self" | "hostName" | "log"> & {
   custody: Pick<CustodyKeeper, "chain">;
   asker: Pick<RecoveryAsker, "chain">;
   nameOf(host: string): string;

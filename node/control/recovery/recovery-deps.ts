@@ -1,11 +1,10 @@
 /** Wires `Recovery` to the components of a running daemon through which it asks other hosts. */
 
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DataSide, RecoverySide, StatusSide } from "../../ipc/data-side.ts";
 import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
-import type { Log } from "../../system/log.ts";
 import type { ClusterView } from "../cluster-view.ts";
+import type { ControlDeps } from "../deps.ts";
 import { FirstAnswers } from "../placement/first-answers.ts";
 import type { AdoptionDeps } from "./adoption-checks.ts";
 import { pointsAsker } from "./copies.ts";
@@ -13,34 +12,31 @@ import { CustodyKeeper } from "./custody-keeper.ts";
 import { RecoveryAsker } from "./requests.ts";
 import type { RivalsDeps } from "./rivals.ts";
 
-export type RecoveryDeps = AdoptionDeps & {
-  self: string;
-  hostName: string;
-  metadata: Metadata;
-  asker: RecoveryAsker;
-  custody: CustodyKeeper;
-  log: Log;
-  data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
-  /** Automatic failover, which may refuse an adoption: see `Failover`. Absent if no VM can fail over here. */
-  failover?(): {
-    beforeAdoption(id: string): Promise<number>;
-    adopting<T>(id: string, adopt: () => Promise<T>): Promise<T>;
+export type RecoveryDeps = AdoptionDeps &
+  ControlDeps<"self" | "hostName" | "metadata" | "log"> & {
+    asker: RecoveryAsker;
+    custody: CustodyKeeper;
+    data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
+    /** Automatic failover, which may refuse an adoption: see `Failover`. Absent if no VM can fail over here. */
+    failover?(): {
+      beforeAdoption(id: string): Promise<number>;
+      adopting<T>(id: string, adopt: () => Promise<T>): Promise<T>;
+    };
+    isMember(host: string): boolean;
+    isTwice(host: string): boolean;
+    /**
+     * Returns the hosts that say they own the VM. The one with the highest generation (a number that grows with each
+     * move) comes first.
+     */
+    claimants(domain: string): readonly { host: string; generation: number }[];
+    /** Returns the members' other VMs that stand for the same machine, because of a restore. */
+    relativesOf(domain: string): readonly { domain: string; hostName: string }[];
+    members: RivalsDeps["members"];
+    ownPast: RivalsDeps["ownPast"];
+    laterStay: RivalsDeps["laterStay"];
+    /** Returns the id and name of a VM if some host says that it has the VM. */
+    heardOf(query: string): { id: string; name: string } | undefined;
   };
-  isMember(host: string): boolean;
-  isTwice(host: string): boolean;
-  /**
-   * Returns the hosts that say they own the VM. The one with the highest generation (a number that grows with each
-   * move) comes first.
-   */
-  claimants(domain: string): readonly { host: string; generation: number }[];
-  /** Returns the members' other VMs that stand for the same machine, because of a restore. */
-  relativesOf(domain: string): readonly { domain: string; hostName: string }[];
-  members: RivalsDeps["members"];
-  ownPast: RivalsDeps["ownPast"];
-  laterStay: RivalsDeps["laterStay"];
-  /** Returns the id and name of a VM if some host says that it has the VM. */
-  heardOf(query: string): { id: string; name: string } | undefined;
-};
 
 /** The daemon components that `Recovery` depends on, besides the connections with other hosts. */
 export type LocalDeps = Pick<RecoveryDeps, "hostName" | "metadata" | "clock" | "log" | "failover"> & {

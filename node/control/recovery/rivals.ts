@@ -11,23 +11,17 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { doubtOf } from "../../../protocol/custody-claim.ts";
 import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Clock } from "../../system/clock.ts";
-import type { Log } from "../../system/log.ts";
+import type { ControlDeps } from "../deps.ts";
 import type { CustodyKeeper } from "./custody-keeper.ts";
 import { type OlderStateDeps, refuseOlderState } from "./older-state.ts";
 import type { RecoveryAsker } from "./requests.ts";
 import { vouchersOf } from "./vouchers.ts";
 
-export type RivalsDeps = {
-  self: string;
-  metadata: Metadata;
+export type RivalsDeps = ControlDeps<"self" | "metadata" | "clock" | "log"> & {
   asker: Pick<RecoveryAsker, "custody" | "claims">;
   custody: Pick<CustodyKeeper, "chain" | "shownBy">;
-  clock: Clock;
-  log: Log;
   nameOf(host: string): string;
   isMember(host: string): boolean;
   /** Returns the other members, also those that are down. */

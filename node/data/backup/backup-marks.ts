@@ -16,10 +16,8 @@ import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { unionOf } from "../../../storage/logs/point-view.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
-import type { Clock } from "../../system/clock.ts";
-import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
+import type { DataDeps } from "../deps.ts";
 import type { WholeState } from "../replication/copy-state.ts";
 
 /** At most this many backups of a VM are remembered. */
@@ -39,11 +37,8 @@ const MarksFile = z.object({
 });
 type MarksFile = z.infer<typeof MarksFile>;
 
-export type BackupMarksDeps = {
+export type BackupMarksDeps = DataDeps<"paths" | "clock" | "log"> & {
   metadata: Pick<Metadata, "domains">;
-  paths: HostPaths;
-  clock: Clock;
-  log: Log;
 };
 
 /**

@@ -7,7 +7,6 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Exported, Imported } from "../../contract/api.ts";
@@ -15,6 +14,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
+import type { DataDeps } from "../deps.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
@@ -31,24 +31,20 @@ import { FileSocket } from "./file-socket.ts";
 import { Contents, Ending } from "./format.ts";
 import { importFile } from "./import-run.ts";
 
-export type SeedingDeps = ExportDeps & {
-  self: string;
-  hostName: string;
-  metadata: Metadata;
-  domains: StoppedDeps &
-    Pick<
-      HostDomains,
-      "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
-    >;
-  points: Pick<IncomingPoints, "receiveFromFile">;
-  replication: Pick<Replication, "nextNumber">;
-  freezer: Pick<Freezer, "refuseWithout">;
-  room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
-  /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
-  refuseBusy(domain: DomainRecord): void;
-  /** Called when this host has got a copy of the VM. */
-  changed(domain: string): void;
-};
+export type SeedingDeps = ExportDeps &
+  DataDeps<"self" | "hostName" | "metadata" | "changed"> & {
+    domains: StoppedDeps &
+      Pick<
+        HostDomains,
+        "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
+      >;
+    points: Pick<IncomingPoints, "receiveFromFile">;
+    replication: Pick<Replication, "nextNumber">;
+    freezer: Pick<Freezer, "refuseWithout">;
+    room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
+    /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
+    refuseBusy(domain: DomainRecord): void;
+  };
 
 type ExportRequest = Parameters<SeedingSide["export"]>[1];
 type ImportRequest = Parameters<SeedingSide["import"]>[1];

@@ -21,21 +21,17 @@ import type { PlanVbd } from "../../contract/api.ts";
 import type { BusyOptions } from "../../contract/fields.ts";
 import type { MemoryUse } from "../../hypervisors/hypervisor.ts";
 import type { Foretold, Outrun, ReplicationRequest, Way } from "../../ipc/data-side.ts";
-import type { Clock } from "../../system/clock.ts";
-import type { Log } from "../../system/log.ts";
+import type { DataDeps } from "../deps.ts";
 import { accuracyFor, forecastOf } from "./forecast.ts";
-import { type EndedMove, guestFiguresOf, type Known } from "./known-figures.ts";
+import { type EndedMove, figuresOf, guestFiguresOf, type Journey, type Known } from "./known-figures.ts";
 import { MemorySamples, OUTDATED_MS } from "./memory-samples.ts";
-import { outrunOf } from "./outrun-points.ts";
 import type { Rules } from "./played-migration.ts";
 import { type MovedDomain, moveOfReport } from "./reported-moves.ts";
 import { WriteWatch } from "./write-watch.ts";
+import { writtenIn } from "./writes.ts";
 
-export type ForecastsDeps = {
-  self: string;
+export type ForecastsDeps = DataDeps<"self" | "clock" | "log"> & {
   metadata: Pick<Metadata, "forecasts" | "history">;
-  clock: Clock;
-  log: Log;
   limits: Rules & Partial<PauseSettings> & { readonly bandwidthMaxBytesPerSecond?: number };
   /** Sends data to a host for at most two seconds, to measure the link. */
   measure(host: string): Promise<Transfer>;
@@ -242,4 +238,28 @@ export class Forecasts {
 
 function bytesOf(vbds: readonly PlanVbd[]): number {
   return vbds.reduce((sum, { bytes }) => sum + bytes, 0);
+}
+
+/**
+ * Forecasts whether a VM writes more between two recovery points than the link carries in that time. Returns undefined
+ * if the link keeps up, or if its rate is not known. `bytesPerSecondMax`: the operator's limit.
+ */
+export function outrunOf(
+  known: Known,
+  journey: Journey,
+  { everyMs, bytesPerSecondMax }: { everyMs: number; bytesPerSecondMax: number },
+): Outrun | undefined {
+  const request = {
+    memorySizeBytes: 0,
+    isCompared: false,
+    roundTripMs: 0,
+    bytesPerMsMax: bytesPerSecondMax / 1000,
+  };
+  const conditions = figuresOf(known, journey, request)?.conditions;
+  if (conditions === undefined) return undefined;
+  const writtenBytesPerSecond = (writtenIn(conditions.diskWrites, everyMs) * 1000) / everyMs;
+  const sentBytesPerSecond = conditions.linkBytesPerMs * 1000;
+  return writtenBytesPerSecond > sentBytesPerSecond
+    ? { writtenBytesPerSecond, sentBytesPerSecond }
+    : undefined;
 }

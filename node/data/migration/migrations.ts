@@ -9,9 +9,10 @@ import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts";
 import * as source from "../../../protocol/source.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, WaitingRecord } from "../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Network } from "../../network/network.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
@@ -20,7 +21,6 @@ import type { Freezer } from "../quiesce/freezer.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
 import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
-import { noteFailure } from "./failures.ts";
 import type { MigrationPlace } from "./migration-place.ts";
 import { MigrationQueue } from "./migration-queue.ts";
 import { Restarting, type RestartingDeps } from "./restarting.ts";
@@ -475,4 +475,21 @@ export class Migrations {
 
 function sum(values: readonly number[]): number {
   return values.reduce((total, value) => total + value, 0);
+}
+
+/** Stores why a migration failed. Never rejects: if the file system is full, that must not be a further failure. */
+async function noteFailure(
+  { metadata, clock, log }: Pick<OutgoingDeps, "metadata" | "clock" | "log">,
+  { domain, migration, generation, destination }: Omit<WaitingRecord, "order" | "options">,
+  error: unknown,
+): Promise<void> {
+  const { code, message, remedy, exitCode } = nodeErrorOf(error);
+  // Store only final failures. With another exit code than 1, the VM may already be at its destination, and the
+  // migration goes on. MIGRATION_WAITS means that the migration is still in the queue, and begins after the restart.
+  if (exitCode !== 1 || code === "MIGRATION_WAITS") return;
+  const told = { code, message, ...(remedy !== undefined && { remedy }) };
+  const record = { domain, migration, generation, to: destination, endedAt: clock.wallMs(), ...told };
+  await metadata.failures.add(record, { sync: false }).catch((cause: unknown) => {
+    log.warn("a restart will forget why a migration failed", { migration, domain, reason: messageOf(cause) });
+  });
 }

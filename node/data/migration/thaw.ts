@@ -6,15 +6,11 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { Log } from "../../system/log.ts";
+import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type ThawDeps = {
-  self: string;
-  metadata: Metadata;
+export type ThawDeps = DataDeps<"self" | "metadata" | "log"> & {
   domains: HostDomains;
-  log: Log;
   /** Asks the other hosts whether the VM may run here. Rejects while one of them may own it. */
   mayRun(domain: string): Promise<unknown>;
 };

@@ -6,19 +6,13 @@
 import { existsSync, readdirSync, statSync } from "node:fs";
 import { rename } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
-import type { Clock } from "../../system/clock.ts";
+import type { DataDeps } from "../deps.ts";
 import { newFileOf } from "../domains/copies/arriving-places.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type AsideDeps = {
-  self: string;
-  metadata: Metadata;
+export type AsideDeps = DataDeps<"self" | "metadata" | "paths" | "clock"> & {
   domains: HostDomains;
-  paths: HostPaths;
-  clock: Clock;
 };
 
 /**

@@ -13,8 +13,7 @@ import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/reco
 import { NodeError } from "../../errors/errors.ts";
 import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
-import type { Clock } from "../../system/clock.ts";
-import type { Log } from "../../system/log.ts";
+import type { DataDeps } from "../deps.ts";
 import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replication/copy-state.ts";
@@ -25,16 +24,13 @@ import { setAside } from "./aside.ts";
 import { own } from "./ownership.ts";
 import { type TestimonyDeps, testimonyOf } from "./testimony.ts";
 
-export type DomainRecoveryDeps = TestimonyDeps & {
-  hostName: string;
-  migrations: Migrations;
-  points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
-  replication: Pick<Replication, "without" | "ownEnd">;
-  clock: Clock;
-  log: Log;
-  sign: HostSigner;
-  changed(domain: string): void;
-};
+export type DomainRecoveryDeps = TestimonyDeps &
+  DataDeps<"hostName" | "clock" | "log" | "changed"> & {
+    migrations: Migrations;
+    points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
+    replication: Pick<Replication, "without" | "ownEnd">;
+    sign: HostSigner;
+  };
 
 type Part<Kind extends Decision["do"]> = Extract<Decision, { do: Kind }>;
 

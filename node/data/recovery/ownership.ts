@@ -6,7 +6,6 @@ import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import type { Testimony } from "../../../protocol/recovery.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type {
   CustodyRecord,
@@ -14,24 +13,18 @@ import type {
   HistoryRecord,
   StoredLogEntry,
 } from "../../../storage/metadata/records.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
 import { certify } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
-import type { Clock } from "../../system/clock.ts";
+import type { DataDeps } from "../deps.ts";
 import { refuseOtherFile, withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type OwnershipDeps = {
-  self: string;
-  metadata: Metadata;
+export type OwnershipDeps = DataDeps<"self" | "metadata" | "paths" | "clock" | "changed"> & {
   domains: HostDomains;
-  paths: HostPaths;
-  clock: Clock;
   sign: HostSigner;
-  changed(domain: string): void;
 };
 
 export type Ownership = {

@@ -20,19 +20,12 @@ import type {
   VbdRecord,
 } from "../../../storage/metadata/records.ts";
 import { isBootable } from "../../../storage/metadata/replica-repository.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
-import type { Clock } from "../../system/clock.ts";
-import type { Log } from "../../system/log.ts";
+import type { DataDeps } from "../deps.ts";
 import { changeOf, seemsUnchanged } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
-export type CopyStateDeps = {
-  self: string;
-  metadata: Metadata;
+export type CopyStateDeps = DataDeps<"self" | "metadata" | "paths" | "clock" | "log"> & {
   domains: Pick<HostDomains, "exclusive" | "locks" | "vbds">;
-  paths: HostPaths;
-  clock: Clock;
-  log: Log;
 };
 
 type Vbds = Pick<DomainDescription, "id" | "vbds">;

@@ -11,13 +11,11 @@ import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { unsavedDisks, unsavedWarning, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState, RestorePlan, RestoreTarget } from "../../ipc/restore-side.ts";
-import type { Clock } from "../../system/clock.ts";
 import { formatSize } from "../../system/sizes.ts";
+import type { DataDeps } from "../deps.ts";
 import { newFileOf } from "../domains/copies/arriving-places.ts";
 import { isVbdName } from "../domains/copies/copies.ts";
 import { freePath } from "../domains/copies/kept-copies.ts";
@@ -26,12 +24,8 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { obstacleOf } from "../domains/save-warnings.ts";
 import { restoredSettings } from "./restored-settings.ts";
 
-export type PlanDeps = {
-  self: string;
-  metadata: Metadata;
+export type PlanDeps = DataDeps<"self" | "metadata" | "paths" | "clock"> & {
   domains: HostDomains;
-  paths: HostPaths;
-  clock: Clock;
   nameOf(host: string): Promise<string>;
 };
 

@@ -15,8 +15,7 @@ import type { BlockStore, Completion, Extent } from "../../../storage/blocks/blo
 import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { HostPaths } from "../../config/host-paths.ts";
-import type { Clock } from "../../system/clock.ts";
+import type { DataDeps } from "../deps.ts";
 import type { ManagedDisks } from "../domains/changes/managed-disks.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
@@ -25,10 +24,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { Disks, DisksView } from "./disks.ts";
 import { addTo, type WriteTracker } from "./write-tracking.ts";
 
-export type SnapshotDeps = {
-  hostName: string;
-  paths: HostPaths;
-  clock: Clock;
+export type SnapshotDeps = DataDeps<"hostName" | "paths" | "clock"> & {
   room: Pick<ReceptionRoom, "meter" | "spareBytes">;
   freezer: Pick<Freezer, "around">;
   managedDisks?: Pick<ManagedDisks, "refuseChanged">;

@@ -3,11 +3,18 @@
  * looked up while its memory still arrives, and Xen is called from this process.
  */
 
+import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
 import type { XenConfig } from "./config.ts";
-import { prepareXenCalls, unpauseDomain } from "./xen-calls.ts";
 import type { Xl } from "./xl.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import type { XenDomain } from "./xl-list.ts";
+
+type Koffi = typeof import("koffi");
+
+type Calls = { unpause(domid: number): unknown };
+
+let calls: Calls | undefined;
 
 export class Arrivals {
   readonly #xl: Pick<Xl, "list" | "unpause">;
@@ -48,4 +55,36 @@ export class Arrivals {
       return undefined;
     }
   }
+}
+
+/** Loads Xen's library ahead of the first call, because that takes a moment. */
+function prepareXenCalls(): void {
+  try {
+    calls ??= load();
+  } catch {
+    // Ignore the error: `unpauseDomain` tries again to load the library, and throws then.
+  }
+}
+
+/**
+ * Lets a paused PVH or PV VM run. Throws if Xen refuses, or if its library is not there. (An HVM VM also has a QEMU
+ * that is paused. Only libxl lets both run.)
+ */
+function unpauseDomain(domid: number): void {
+  calls ??= load();
+  const result = Number(calls.unpause(domid));
+  if (result !== 0) throw new Error(`xc_domain_unpause: ${result}`);
+}
+
+function load(): Calls {
+  const koffi = createRequire(import.meta.url)("koffi") as Koffi;
+  const [major, minor] = ["major", "minor"].map((part) =>
+    readFileSync(`/sys/hypervisor/version/${part}`, "utf8").trim(),
+  );
+  const library = koffi.load(`libxenctrl.so.${major}.${minor}`);
+  const open = library.func("void *xc_interface_open(void *log, void *builderLog, unsigned int flags)");
+  const unpause = library.func("int xc_domain_unpause(void *xen, uint32_t domid)");
+  const xen: unknown = open(null, null, 0);
+  if (xen === null) throw new Error("xc_interface_open failed");
+  return { unpause: (domid) => unpause(xen, domid) };
 }

@@ -7,9 +7,13 @@ import { existsSync } from "node:fs";
 import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+import { backOffMs } from "../../../protocol/back-off.ts";
+import { messageOf } from "../../../protocol/errors.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log as HostLog } from "../../system/log.ts";
+import { runProgram, SLOW_MS } from "../../system/run.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import type { GuardedCap } from "../guarded-cap.ts";
@@ -39,17 +43,18 @@ import { incomingXen } from "./incoming-memory.ts";
 import { hasQdisks, KnownDisks } from "./known-disks.ts";
 import { XenOutgoingMemory } from "./outgoing-memory.ts";
 import { ownConfig } from "./received-config.ts";
-import { reconnect } from "./reconnect.ts";
 import { releaseToXl } from "./release.ts";
 import { removeDomain } from "./remove-domain.ts";
-import { resumeSuspended } from "./resume-suspended.ts";
 import { ShutdownWatch } from "./shutdown-watch.ts";
 import { installVifScript } from "./vif-script.ts";
+import type { XenDisks } from "./xen-vbds.ts";
 import { hasItsXl, renameLogOfXl, Xl } from "./xl.ts";
 import { checkXenSpec, xlConfig } from "./xl-config.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { afterShutdown, endedAmong, REBOOTS, SHUTDOWN, statusOf, type XenDomain } from "./xl-list.ts";
 import { XlMigrate } from "./xl-migrate.ts";
+
+const AGAIN_MS = { min: 100, max: 2000 } as const;
 
 type Log = Pick<HostLog, "info" | "warn">;
 
@@ -567,4 +572,33 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   #folder(id: string): DomainFolder {
     return new DomainFolder({ runDir: this.#runDir, id });
   }
+}
+
+/** Resumes a suspended guest. Only xl 4.20 and later have a command for it, so this runs libxl-resume.ts. */
+async function resumeSuspended(domid: number): Promise<void> {
+  const extension = import.meta.url.endsWith(".ts") ? "ts" : "js";
+  const script = fileURLToPath(new URL(`./libxl-resume.${extension}`, import.meta.url));
+  try {
+    await runProgram(process.execPath, [script, String(domid)], { timeoutMs: SLOW_MS });
+  } catch (cause) {
+    const reason = `the suspended guest could not be resumed: ${messageOf(cause)}`;
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+  }
+}
+
+/**
+ * Reconnects a VM's disks after a restart of the daemon.
+ * Retries until the exports are there, and then resolves with true. Resolves with false if the disks are gone, or
+ * `isWanted` returns false.
+ */
+async function reconnect(disks: XenDisks, isWanted: () => boolean): Promise<boolean> {
+  for (let failures = 0; isWanted() && disks.areThere; failures++) {
+    const isDone = await disks.switchToExports().then(
+      () => true,
+      () => false,
+    );
+    if (isDone) return true;
+    await pause(backOffMs(failures, { firstMs: AGAIN_MS.min, maxMs: AGAIN_MS.max }));
+  }
+  return false;
 }

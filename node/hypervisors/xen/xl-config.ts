@@ -7,8 +7,9 @@ import { kernelFile } from "../settings.ts";
 import { BLOCK_SCRIPT } from "./block-script.ts";
 import { bootFile } from "./boot-files.ts";
 import { vdevOf, type XenConfig, type XenHostOptions } from "./config.ts";
-import { fitPinning } from "./pinning.ts";
 import { qdiskTarget, qmpArguments } from "./xen-qdisks.ts";
+
+type Options = XenConfig["options"];
 
 const MIB = 1 << 20;
 export const MEMORY_BYTES_MIN = 32 << 20;
@@ -199,4 +200,17 @@ function bootLines(
     ...(initrd === undefined ? [] : [`ramdisk = "${pathOf(initrd)}"`]),
     extra,
   ];
+}
+
+/** Leaves out a CPU pinning that names no processor of this host: xl would not start the VM. */
+function fitPinning(options: Options, processors: number | undefined): Options {
+  if (processors === undefined) return options;
+  const isHere = (range: string): boolean =>
+    range.split(",").some((part) => part === "all" || Number.parseInt(part, 10) < processors);
+  const { cpus, cpus_soft, ...others } = options;
+  return {
+    ...others,
+    ...(cpus !== undefined && [cpus].flat().every(isHere) && { cpus }),
+    ...(cpus_soft !== undefined && [cpus_soft].flat().every(isHere) && { cpus_soft }),
+  };
 }

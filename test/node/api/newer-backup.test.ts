@@ -1,7 +1,7 @@
 /** Tests that `recover` names a backup that is newer than the replicas. */
 
 import { expect, test } from "vitest";
-import { withNewerBackup } from "../../../node/api/backups/newer-backup.ts";
+import { withNewerBackup } from "../../../node/api/backups/last-backups.ts";
 import type { RecoverReport } from "../../../node/contract/api.ts";
 import type { Copy } from "../../../node/control/recovery/copies.ts";
 

@@ -4,8 +4,8 @@ import { afterAll, beforeAll, expect, test, vi } from "vitest";
 import { replicationRows } from "../../../node/api/replication/replication-rows.ts";
 import { formatReplica } from "../../../node/cli/list.ts";
 import { formatFreshness, formatPoints, formatProtection } from "../../../node/cli/points.ts";
+import { outrunOf } from "../../../node/data/forecast/forecasts.ts";
 import type { Known } from "../../../node/data/forecast/known-figures.ts";
-import { outrunOf } from "../../../node/data/forecast/outrun-points.ts";
 import type { ReplicaStatus } from "../../../node/ipc/data-side.ts";
 
 const MEGABIT = 125_000;

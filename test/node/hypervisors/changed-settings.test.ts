@@ -4,7 +4,7 @@ import { changedQemuSettings } from "../../../node/hypervisors/qemu/changed-sett
 import { changedXenSettings } from "../../../node/hypervisors/xen/changed-settings.ts";
 import { parseXenConfig } from "../../../node/hypervisors/xen/config.ts";
 import { xlConfig } from "../../../node/hypervisors/xen/xl-config.ts";
-import { changedGuestSettings } from "../../../node/test-guest/changed-settings.ts";
+import { changedGuestSettings } from "../../../node/test-guest/wasm-hypervisor.ts";
 
 const MIB = 2 ** 20;
 const MAC = "52:54:00:12:34:56";

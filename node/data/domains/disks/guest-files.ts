@@ -5,18 +5,20 @@
  * starts opens them itself, so its process is looked at. A note tells the next daemon which files these are.
  */
 
-import { mkdirSync, readFileSync, realpathSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { lstatSync, mkdirSync, readFileSync, realpathSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import { z } from "zod";
+import { toType } from "../../../../protocol/command-text.ts";
 import { currentBootId } from "../../../../storage/files/boot-id.ts";
 import { fileIdOf, type HeldFile, holdAll } from "../../../../storage/files/held-file.ts";
 import { linksOf, linksOfAll, linkTo, nameOfLink } from "../../../../storage/files/process-files.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import type { NodeError } from "../../../errors/errors.ts";
+import { NodeError } from "../../../errors/errors.ts";
 import { isAlive, type ProcessFile } from "../../../hypervisors/domain-folder.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { GuestBond } from "../../attachment/attachment.ts";
-import { displacedError } from "./displaced-disks.ts";
+
+type Domain = { record: { name: string }; hypervisor: Pick<Hypervisor, "manager"> };
 
 export type FilesOfDomain = {
   record: Pick<DomainRecord, "id" | "name" | "config">;
@@ -192,4 +194,43 @@ function readNote(notePath: string): Note | undefined {
   } catch {
     return undefined;
   }
+}
+
+/**
+ * Tells the user that a running guest's disk is no longer the file at its path, and how to keep either file. `link`
+ * leads to the guest's file; undefined if that was not found.
+ */
+function displacedError(domain: Domain, path: string, link?: string): NodeError {
+  const { name } = domain.record;
+  const { uses, keep } = fateOf(domain, path, link);
+  const remedy =
+    fileIdOf(path) === undefined ? keep : `${keep}; to boot from the new file instead, ${restartOf(name)}`;
+  return new NodeError("VBD_REPLACED", { domain: name, path, uses, remedy });
+}
+
+/** Returns what the guest uses, and how to keep that. */
+function fateOf(
+  { record: { name }, hypervisor }: Domain,
+  path: string,
+  link: string | undefined,
+): { uses: string; keep: string } {
+  if (link === undefined) return { uses: "another file", keep: `move the guest's file back to ${path}` };
+  const { name: now, isDeleted } = nameOfLink(link);
+  if (!isDeleted) {
+    const isLink =
+      lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink() ||
+      statSync(link, { throwIfNoEntry: false })?.isBlockDevice();
+    const back = isLink ? toType`ln -sfn ${now} ${path}` : toType`mv --backup=numbered ${now} ${path}`;
+    return { uses: now, keep: `${back} puts the guest's disk back` };
+  }
+  const copy = toType`cp --backup=numbered --sparse=always ${link} ${path}`;
+  const keep =
+    hypervisor.manager === undefined
+      ? `${toType`sojourn migrate ${name} HOST`} or ${toType`sojourn backup ${name} --to FOLDER`} saves the guest's disk`
+      : `to keep the guest's disk, ${toType`virsh suspend ${name}`}, ${copy}, ${restartOf(name)}`;
+  return { uses: "a deleted file, which is lost when the guest ends", keep };
+}
+
+function restartOf(name: string): string {
+  return `${toType`sojourn destroy ${name}`} and ${toType`sojourn start ${name}`}`;
 }

@@ -16,15 +16,12 @@ import { currentBootId } from "../../../../storage/files/boot-id.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { type HeldFile, usedPath } from "../../../../storage/files/held-file.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
-import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
-import { type HostPaths, makeDomainFolder } from "../../../config/host-paths.ts";
+import { makeDomainFolder } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { LowerFile } from "../../../hypervisors/backing-chain.ts";
 import { type DomainSpec, type Hypervisor, hasEnded, isOff } from "../../../hypervisors/hypervisor.ts";
-import type { Clock } from "../../../system/clock.ts";
-import type { Log } from "../../../system/log.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { CopyFile } from "../../attachment/copy-attachment.ts";
 import {
@@ -34,6 +31,7 @@ import {
   reserveExports,
 } from "../../attachment/nbd-attachment.ts";
 import { WritesSince } from "../../attachment/writes-since.ts";
+import type { DataDeps } from "../../deps.ts";
 import { generationContexts } from "./generation-contexts.ts";
 import {
   differsFromNote,
@@ -46,17 +44,11 @@ import {
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
 import { changeOf, identifiedAsHeld } from "./vbd-identity.ts";
 
-export type HostVbdsDeps = {
-  self: string;
-  hostName: string;
-  paths: HostPaths;
-  metadata: Metadata;
+export type HostVbdsDeps = DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log"> & {
   hypervisors: ReadonlyMap<string, Hypervisor>;
   exports: ExportRegistry;
   /** Opens a VM's disks with the attachment that suits its hypervisor. */
   attach(domain: DomainRecord, options: NbdAttachmentOptions): Promise<Attachment>;
-  clock: Clock;
-  log: Log;
 };
 
 type LateContexts = { contexts?: NonNullable<NbdAttachmentOptions["contexts"]> };

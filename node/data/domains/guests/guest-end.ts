@@ -2,9 +2,8 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
-import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
-import type { Log } from "../../../system/log.ts";
+import type { DataDeps } from "../../deps.ts";
 import type { HostDomains } from "../host-domains.ts";
 
 /** The part of this host's migrations that the end of a guest concerns. */
@@ -16,13 +15,9 @@ type RunningMigrations = {
   recheck(domain: string): Promise<void>;
 };
 
-export type GuestEndDeps = {
-  self: string;
-  metadata: Metadata;
+export type GuestEndDeps = DataDeps<"self" | "metadata" | "log" | "changed"> & {
   domains: HostDomains;
   migrations: RunningMigrations;
-  changed(domain: string): void;
-  log: Log;
 };
 
 /**

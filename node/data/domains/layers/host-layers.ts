@@ -24,12 +24,11 @@ import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
-import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
-import type { Log } from "../../../system/log.ts";
+import type { DataDeps } from "../../deps.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import { newFileOf } from "../copies/arriving-places.ts";
 import { isVbdName } from "../copies/copies.ts";
@@ -40,12 +39,9 @@ import { LayerStore, type Placed } from "./layer-store.ts";
 import { type Image, type Lower, Overlays } from "./overlays.ts";
 import { unnamedAmong } from "./unused-layers.ts";
 
-export type HostLayersDeps = {
-  self: string;
-  paths: HostPaths;
+export type HostLayersDeps = DataDeps<"self" | "paths" | "log"> & {
   metadata: Pick<Metadata, "domains" | "vbds">;
   hypervisors: ReadonlyMap<string, Hypervisor>;
-  log: Log;
   /** Without it, a local copy of a layer may use all free space. */
   room?: Pick<ReceptionRoom, "demand">;
 };

@@ -14,17 +14,14 @@ import type { Generation } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
-import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { Turns } from "../../../../storage/turns.ts";
-import { type HostPaths, makeDomainFolder } from "../../../config/host-paths.ts";
-import type { FaultPoints } from "../../../errors/fault-points.ts";
+import { makeDomainFolder } from "../../../config/host-paths.ts";
 import type { DomainSpec, DomainStatus, IncomingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Clock } from "../../../system/clock.ts";
-import type { Log } from "../../../system/log.ts";
 import type { Attachment, Copies } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
+import type { DataDeps } from "../../deps.ts";
 import { enlarge } from "../../domains/changes/resize-vbd.ts";
 import { createCopy, newFileOf, placeOf } from "../../domains/copies/arriving-places.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/copies/kept-copies.ts";
@@ -40,19 +37,13 @@ import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";
 import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
-export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> & {
-  self: string;
-  paths: HostPaths;
-  metadata: Metadata;
-  domains: HostDomains;
-  clock: Clock;
-  log: Log;
-  faults: FaultPoints;
-  hostName: string;
-  hooks: Hooks;
-  room: ReceptionRoom;
-  keptMemory: KeptMemory;
-};
+export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> &
+  DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log" | "faults"> & {
+    domains: HostDomains;
+    hooks: Hooks;
+    room: ReceptionRoom;
+    keptMemory: KeptMemory;
+  };
 
 export type IncomingDomain = {
   migration: MigrationId;

@@ -6,14 +6,11 @@
 import { randomUUID } from "node:crypto";
 import type { SourceContext } from "../../../../protocol/source.ts";
 import { travellingConfig } from "../../../../protocol/travelling-state.ts";
-import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import type { FaultPoints } from "../../../errors/fault-points.ts";
 import type { HostSigner } from "../../../network/host-signer.ts";
 import type { Network } from "../../../network/network.ts";
-import type { Clock } from "../../../system/clock.ts";
-import type { Log } from "../../../system/log.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
+import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
@@ -22,16 +19,12 @@ import type { Replication } from "../../replication/replication.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-deps.ts";
 
-export type OutgoingDeps = {
-  self: string;
-  hostName: string;
+export type OutgoingDeps = DataDeps<
+  "self" | "hostName" | "metadata" | "clock" | "log" | "faults" | "changed"
+> & {
   network: Network;
   domains: HostDomains;
-  metadata: Metadata;
-  clock: Clock;
   cores: SpareCores;
-  log: Log;
-  faults: FaultPoints;
   limits: Pick<
     SourceContext,
     | "inFlightBlocksMax"
@@ -55,7 +48,6 @@ export type OutgoingDeps = {
   addressOf(host: string): Promise<string>;
   /** The host's name for messages. */
   nameOf(host: string): Promise<string>;
-  changed(domain: string): void;
   /**
    * Gives the destination a lease if the VM needs one to run, because it has automatic failover. Otherwise does
    * nothing.

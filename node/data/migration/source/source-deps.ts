@@ -12,13 +12,11 @@ import type {
   SourceRecord,
   SourceState,
 } from "../../../../protocol/source.ts";
-import type { FaultPoints } from "../../../errors/fault-points.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { Network } from "../../../network/network.ts";
-import type { Clock } from "../../../system/clock.ts";
-import type { Log } from "../../../system/log.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
+import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
@@ -30,14 +28,11 @@ import type { ReplicationAccess } from "./travelling-replication.ts";
 /** `leaves` keeps other programs from starting the VM on this host. `stays` allows that again. */
 export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
 
-export type SourceDeps = {
+export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   network: Network;
   hypervisor: Hypervisor;
   attachment: Attachment;
-  clock: Clock;
-  log: Log;
   cores: SpareCores;
-  faults: FaultPoints;
   keptMemory: Pick<KeptMemory, "begin" | "forget" | "shrink">;
   /** Absent if the VM cannot be replicated. */
   protection?: ReplicationAccess;

@@ -10,9 +10,13 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { completionScript } from "../../../../node/cli/completion.ts";
-import { examineCompletion } from "../../../../node/cli/doctor/completion.ts";
 import type { Finding, Run } from "../../../../node/cli/doctor/finding.ts";
-import { examineClock, examineNode, examinePort } from "../../../../node/cli/doctor/host.ts";
+import {
+  examineClock,
+  examineCompletion,
+  examineNode,
+  examinePort,
+} from "../../../../node/cli/doctor/host.ts";
 import {
   examineKvm,
   examineQemu,

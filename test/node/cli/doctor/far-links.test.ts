@@ -2,7 +2,7 @@ import { mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, it } from "vitest";
-import { examineFarLinks } from "../../../../node/cli/doctor/far-links.ts";
+import { examineFarLinks } from "../../../../node/cli/doctor/host.ts";
 
 let root: string;
 beforeAll(async () => {

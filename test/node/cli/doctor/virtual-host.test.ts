@@ -2,7 +2,7 @@ import { mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
-import { examineVirtualHost } from "../../../../node/cli/doctor/virtual-host.ts";
+import { examineVirtualHost } from "../../../../node/cli/doctor/host.ts";
 import { writeMark } from "../../../../node/hypervisors/marks.ts";
 
 it.each([

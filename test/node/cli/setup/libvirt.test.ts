@@ -4,7 +4,7 @@ import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, wri
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { examineSelinux } from "../../../../node/cli/doctor/selinux.ts";
+import { examineSelinux } from "../../../../node/cli/doctor/host.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { settingsUnlessSelinux } from "../../../../node/hypervisors/libvirt/selinux.ts";
 import { MARK } from "../../../../node/system/marked-file.ts";
