@@ -45,6 +45,8 @@ export type StorageErrorDetail =
   | { code: "STORAGE_BUSY"; path: string; holder: string }
   /** The file's size differs from the disk's: it is not the disk's copy, or it was resized. */
   | { code: "STORAGE_SIZE_MISMATCH"; path: string; sizeBytes: number; expectedBytes: number }
+  /** Blocks that were read differ from their sums. `offset` is that of the first. */
+  | { code: "STORAGE_DAMAGED"; what: string; offset: number; blocks: number }
   /** A durable record is damaged, foreign, or of another version. */
   | { code: "STORAGE_CORRUPT"; what: string; reason: string };
 
@@ -89,6 +91,8 @@ function sentenceOf(detail: StorageErrorDetail): string {
       return `${detail.path} is in use by ${detail.holder}`;
     case "STORAGE_SIZE_MISMATCH":
       return `${detail.path} has ${detail.sizeBytes} bytes, and should have ${detail.expectedBytes}`;
+    case "STORAGE_DAMAGED":
+      return `${detail.what} is damaged: the data at byte ${detail.offset} differs from its checksum`;
     case "STORAGE_CORRUPT":
       return `${detail.what} is damaged: ${detail.reason}`;
   }

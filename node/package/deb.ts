@@ -69,7 +69,7 @@ function main(): void {
  * The packages that the program's files import. All other packages are already bundled into these files. See
  * `external` in rolldown.config.ts.
  */
-const IMPORTED = ["level", "koffi"];
+const IMPORTED = ["level", "koffi", "@node-rs/crc32"];
 
 /** Installs the packed program with npm, as users do, and removes files that the program does not need. */
 function installProgram(work: string, tree: string): void {

@@ -54,6 +54,8 @@ export interface LinuxCalls {
    * Returns where the first hole at or after `offset` begins; the end of a file counts as a hole. Runs on a thread.
    */
   seekHoleLater(fd: number, offset: number): Promise<number>;
+  /** Returns where the bytes lie in this process's memory. */
+  addressOf(bytes: Uint8Array): bigint;
   /** Returns the size of a file or device. */
   seekEnd(fd: number): number;
   /** Calls `ioctl` on a thread, and returns 0 or the number of the error. The kernel reads and changes `argument`. */
@@ -140,6 +142,7 @@ function load(): LinuxCalls | undefined {
     seekData: (fd, offset) => dataAt(seek(fd, offset, SEEK_DATA)),
     seekDataLater: async (fd, offset) => dataAt(await seekLater(fd, offset, SEEK_DATA)),
     seekHoleLater: async (fd, offset) => checked("lseek", await seekLater(fd, offset, SEEK_HOLE)),
+    addressOf: (bytes) => koffi.address(bytes),
     seekEnd: (fd) => checked("lseek", seek(fd, 0, SEEK_END)),
     ioctlLater: (fd, request, argument) =>
       new Promise((resolve) => {

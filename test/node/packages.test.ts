@@ -19,7 +19,7 @@ function read(name: string): Record<string, Record<string, string>> {
 }
 
 test("the bundle contains all packages except native code and the core parts of libp2p", () => {
-  const native = ["koffi", "level"];
+  const native = ["@node-rs/crc32", "koffi", "level"];
   const foundations = ["@chainsafe/libp2p-noise", "@libp2p/tcp", "it-pipe", "libp2p"];
   expect(Object.keys(dependencies!).sort()).toEqual([...native, ...foundations].sort());
 });

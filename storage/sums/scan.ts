@@ -1,0 +1,78 @@
+/** Checks a file or device against its sums. A `SummedStore` with the same `SumFile` may write to it meanwhile. */
+
+import { setImmediate } from "node:timers/promises";
+import { BlockBitmap } from "../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun } from "../../protocol/units.ts";
+import { runsIn } from "../blocks/replaced-blocks.ts";
+import { SUM_UNKNOWN, SUM_ZERO } from "./block-sum.ts";
+import type { SumFile } from "./sum-file.ts";
+import { type FoundSums, SumReader } from "./sum-reader.ts";
+
+export type ScanOptions = {
+  /** By default the whole disk. */
+  run?: BlockRun;
+  /** Gives blocks without a sum the one that was read. Nothing may write to the file meanwhile. */
+  fillsUnknown?: boolean;
+  /** Called after each piece. May wait, to limit the rate, or throw, to end the scan. */
+  onPiece?(found: FoundSums): void | Promise<void>;
+};
+
+export type Scanned = {
+  /** The blocks that differ from their sums, or cannot be read. */
+  damaged: BlockBitmap;
+  /** How many blocks had no sum. */
+  unknownBlocks: number;
+  readBytes: number;
+};
+
+/** Also brings `sums.damaged` up to date for the run. */
+export async function scan(path: string, sums: SumFile, options: ScanOptions = {}): Promise<Scanned> {
+  const { run = { start: 0, count: sums.blockCount }, fillsUnknown = false, onPiece } = options;
+  const result = { damaged: new BlockBitmap(sums.blockCount), unknownBlocks: 0, readBytes: 0 };
+  const reader = new SumReader(path, sums);
+  try {
+    for await (const found of reader.read(run)) {
+      await markDamaged(reader, sums, found);
+      for (const { start, count } of runsIn(sums.damaged, found)) result.damaged.addRange(start, count);
+      for (const unknown of runsIn(sums.unknown, found)) {
+        result.unknownBlocks += unknown.count;
+        if (fillsUnknown) fill(sums, unknown, found);
+      }
+      if (found.sums !== undefined) result.readBytes += found.count * BLOCK_SIZE_BYTES;
+      await onPiece?.(found);
+    }
+    return result;
+  } finally {
+    reader.close();
+  }
+}
+
+async function markDamaged(reader: SumReader, sums: SumFile, piece: FoundSums): Promise<void> {
+  const suspects = new BlockBitmap(sums.blockCount);
+  for (const { start, count } of runsIn(sums.damaged, piece)) suspects.addRange(start, count);
+  for (const { start, count } of piece.sums === undefined ? sums.storedIn(piece) : [piece])
+    for (const block of sums.mismatches(start, piece.sums ?? new Uint32Array(count).fill(SUM_ZERO)))
+      suspects.add(block);
+  for (const block of suspects) {
+    const sum = piece.sums?.[block - piece.start] === SUM_UNKNOWN ? SUM_UNKNOWN : reader.sumNow(block);
+    // The second read decides, because a write may have overtaken the first.
+    if (sums.mismatches(block, Uint32Array.of(sum)).length > 0) sums.damaged.add(block);
+    else sums.damaged.delete(block);
+    await setImmediate();
+  }
+  if (!piece.sums?.includes(SUM_UNKNOWN)) return;
+  for (const [index, sum] of piece.sums.entries())
+    if (sum === SUM_UNKNOWN) sums.damaged.add(piece.start + index);
+}
+
+/** Leaves out damaged blocks, whose contents must not become the right ones. */
+function fill(sums: SumFile, run: BlockRun, found: FoundSums): void {
+  const damaged = [...runsIn(sums.damaged, run)];
+  const at = run.start - found.start;
+  if (found.sums === undefined) sums.setZero(run);
+  else sums.set(run.start, found.sums.subarray(at, at + run.count));
+  for (const each of damaged) {
+    sums.forget(each);
+    sums.damaged.addRange(each.start, each.count);
+  }
+}

@@ -1,0 +1,33 @@
+/** A seal says which sums of a sum file are valid. It is stored apart from the file, after the file was synced. */
+
+import { z } from "zod";
+import { BlockBitmap } from "../../protocol/block-bitmap.ts";
+import { blockCountOf } from "../../protocol/units.ts";
+
+export const SumSeal = z.object({
+  version: z.literal(1),
+  function: z.literal("crc32"),
+  /** A random number that enters the CRC of each sector, so that another file's sectors are invalid. */
+  id: z.uint32(),
+  /** The size of the disk. */
+  sizeBytes: z.int().min(0),
+  /** An encoded bitmap: the pages that the file has. The known blocks of all other pages are zero. */
+  stored: z.base64(),
+  /** An encoded bitmap: the blocks that have no sum, whatever the file says. */
+  unknown: z.base64(),
+  /** An encoded bitmap: the blocks that were found damaged, and have not been written since. */
+  damaged: z.base64(),
+});
+export type SumSeal = z.infer<typeof SumSeal>;
+
+export function blocksOfSeal(seal: SumSeal, which: "unknown" | "damaged"): BlockBitmap {
+  return bitmapOfText(seal[which], blockCountOf(seal.sizeBytes));
+}
+
+export function bitmapOfText(text: string, count: number): BlockBitmap {
+  return BlockBitmap.decode(Buffer.from(text, "base64"), count);
+}
+
+export function textOfBitmap(bitmap: BlockBitmap): string {
+  return Buffer.from(bitmap.encode()).toString("base64");
+}
