@@ -171,7 +171,10 @@ describe.runIf(maySites())("the links of a network", () => {
       "net.ipv6.conf.all.disable_ipv6=1",
     ]);
     const probe = await UdpProbe.open(moved.namespace);
+    await web.probe.reach(db.ip);
     await lab.order("delta", { claims: [claimOf(web, 2)] });
+    // Delta's bridge has last heard the old copy. A real guest's first frame corrects that.
+    lab.sites.run("delta", ["bridge", "fdb", "replace", web.mac, "dev", moved.card, "master", "dynamic"]);
     const lanPort = (): string => lab.sites.run("router-home", ["bridge", "fdb", "show", "br", "lan"]);
     await expect.poll(lanPort).toContain(`${web.mac} dev port1`);
     await expect.poll(() => portOf("gamma", web.mac)).toMatch(/^sj-/);
