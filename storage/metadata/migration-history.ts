@@ -1,11 +1,17 @@
 /** The history of finished migrations, to show to users. Keeps the newest ones of each VM. */
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
-import { prefixOf } from "./keyspaces.ts";
+import { partsOf, prefixOf } from "./keyspaces.ts";
 import { type InvalidRecord, RecordSpace } from "./record-space.ts";
 import { HistoryRecord } from "./records.ts";
 
 /** At most this many records are kept per VM. This is about a year of migrations, and takes some 100 KiB. */
 export const HISTORY_PER_DOMAIN_MAX = 256;
+
+/** A file or device that this host set aside when another host took its VM over. */
+export type FencedDisk = { domain: string; path: string; generation: number };
+
+/** The `figures` of a record with the outcome `fenced`. `purged`: those of `files` that `sojourn purge` has handled. */
+type FencedFigures = { files?: string[]; purged?: string[]; point?: string };
 
 export class HistoryRepository {
   readonly #store: KeyValueStore;
@@ -29,7 +35,11 @@ export class HistoryRepository {
     const prefix = prefixOf("history", record.domain);
     const keys = await this.#store.keys({ prefix });
     const sequence = Number(keys.at(-1)?.slice(prefix.length) ?? 0) + 1;
-    const surplus = keys.slice(0, Math.max(0, keys.length + 1 - HISTORY_PER_DOMAIN_MAX));
+    const oldest = keys.slice(0, Math.max(0, keys.length + 1 - HISTORY_PER_DOMAIN_MAX));
+    // Keep the records that name disks which were set aside, or `purge` would not find those.
+    const fenced = oldest.length === 0 ? [] : await this.#fenced(record.domain);
+    const needed = fenced.filter((each) => unpurgedOf(each.record).length > 0).map(({ key }) => key);
+    const surplus = oldest.filter((key) => !needed.includes(key));
     return [
       this.#records.put([record.domain, sequence], record),
       ...surplus.map((key): WriteOperation => ({ type: "del", key })),
@@ -41,7 +51,47 @@ export class HistoryRepository {
     return (await (domain === undefined ? this.#records.list() : this.#records.list(domain))).reverse();
   }
 
+  /** Returns the disks that were set aside and not purged, of one VM or of all. */
+  async fencedDisks(domain?: string): Promise<FencedDisk[]> {
+    return (await this.#fenced(domain)).flatMap(({ record }) =>
+      unpurgedOf(record).map((path) => ({ domain: record.domain, path, generation: record.generation })),
+    );
+  }
+
+  async forgetFencedDisk({ domain, path }: FencedDisk): Promise<void> {
+    await this.#store.exclusive(async () => {
+      const naming = (await this.#fenced(domain)).filter(({ record }) => unpurgedOf(record).includes(path));
+      const operations = naming.map(({ key, record }) => {
+        const before = JSON.parse(record.figures) as FencedFigures;
+        const figures = JSON.stringify({ ...before, purged: [...(before.purged ?? []), path] });
+        return this.#records.put(partsOf(key), { ...record, figures });
+      });
+      await this.#store.write(operations, { sync: true });
+    });
+  }
+
+  /** Searches the records' bytes first, because decoding the whole history of a host takes long. */
+  async #fenced(domain?: string): Promise<{ key: string; record: HistoryRecord }[]> {
+    const prefix = domain === undefined ? prefixOf("history") : prefixOf("history", domain);
+    return (await this.#store.entries({ prefix }))
+      .filter(({ value }) => Buffer.from(value).includes('"outcome":"fenced"'))
+      .flatMap(({ key, value }) => {
+        try {
+          return [{ key, record: this.#records.decode(key, value) }];
+        } catch {
+          // A damaged record must not fail a migration's commit. `invalid` reports it.
+          return [];
+        }
+      });
+  }
+
   async invalid(): Promise<InvalidRecord[]> {
     return this.#records.invalid();
   }
+}
+
+function unpurgedOf({ figures }: HistoryRecord): string[] {
+  const { files = [], purged = [], point } = JSON.parse(figures) as FencedFigures;
+  // With a recovery point, the files have become a replica.
+  return point !== undefined ? [] : files.filter((path) => !purged.includes(path));
 }

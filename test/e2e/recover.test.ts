@@ -173,5 +173,9 @@ test("if its host is lost, a domain can be adopted from a copy, and the old host
   while (processesOf(beta.dataDir).length > 0) await new Promise((resolve) => setTimeout(resolve, 50));
   const [, aside] = /kept as (\S+)/.exec(fenced.advice)!;
   expect(existsSync(aside!)).toBe(true);
+  expect(await sojournJson(beta, "purge")).toMatchObject([{ name: "web", path: aside, generation: 2 }]);
+  expect((await sojourn(beta, "purge", "web")).stdout).toContain(`deleted ${aside}`);
+  expect(existsSync(aside!)).toBe(false);
+  expect((await beta.call("show", { domain: "web" })).advice).not.toContain("FENCED");
   await expectUnharmed(alpha, "web");
 }, 240_000);

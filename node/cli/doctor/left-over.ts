@@ -15,7 +15,9 @@ import { type Finding, RUN_TIMEOUT_MS } from "./finding.ts";
 export async function examineLeftOver(socketPath: string): Promise<Finding[]> {
   try {
     const client = await ControlClient.connect({ socketPath, signal: AbortSignal.timeout(RUN_TIMEOUT_MS) });
-    const files = await client.call("left-over", {}).finally(() => client.close());
+    const listed = await client.call("left-over", {}).finally(() => client.close());
+    // Kept memory is no problem: `examineKeptMemory` reports it.
+    const files = listed.filter(({ path }) => !path.endsWith("/memory.kept"));
     if (files.length === 0) return [];
     const bytes = files.reduce((sum, file) => sum + file.bytes, 0);
     const names = [...new Set(files.map(({ name }) => name))].join(", ");

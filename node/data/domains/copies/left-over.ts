@@ -1,7 +1,7 @@
 /**
- * Lists and deletes files of VMs that this host keeps but does not use. There are three kinds: old copies kept because
- * a source did not prove its ownership, files of an aborted first migration, and disks removed from their VM. While a
- * VM migrates to this host, none of its files is listed or deleted, because the migration may go on with them.
+ * Lists and deletes files of VMs that this host keeps but does not use: old copies kept because a source did not prove
+ * its ownership, files of an aborted first migration, disks removed from their VM, a fenced VM's disks, and kept
+ * memory. While a VM migrates to this host, none of its files is listed or deleted: the migration may use them.
  */
 
 import { existsSync } from "node:fs";
@@ -12,6 +12,7 @@ import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
 import { removeCopy } from "./arriving-places.ts";
+import { fencedDisks, removeFencedDisks } from "./fenced-disks.ts";
 import { isOwnFile, type PurgeDeps, removeDomain } from "./purge.ts";
 
 type LeftOverDeps = PurgeDeps & { self: string };
@@ -52,6 +53,15 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
       (await metadata.replicas.get(domain, self)) ?? {};
     found.push({ domain, path, isOwn, generation: 0, reason });
   }
+  for (const { domain, path, isOwn, generation } of await fencedDisks(deps)) {
+    const reason = "set aside when another host took the VM over; it may have writes that the VM lacks";
+    if (!arriving.has(domain)) found.push({ domain, path, isOwn, generation, reason });
+  }
+  for (const { id: domain, owner } of await metadata.domains.list()) {
+    const reason = "its memory when it left this host, which shortens a migration back";
+    if (owner !== self && !arriving.has(domain))
+      found.push({ domain, path: deps.paths.keptMemory(domain), isOwn: true, generation: 0, reason });
+  }
   return found
     .filter(({ path }) => existsSync(path))
     .map(({ isOwn, ...each }) => ({
@@ -68,7 +78,8 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
 export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promise<string[]> {
   const { metadata } = deps;
   if ((await arrivingDomains(metadata)).has(domain)) return [];
-  const left: string[] = [];
+  await rm(deps.paths.keptMemory(domain), { force: true });
+  const left = await removeFencedDisks(deps, domain);
   for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
     for (const copy of kept) {
       const { path } = copy;
@@ -79,7 +90,7 @@ export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promis
   }
   const record = await metadata.domains.get(domain);
   if (record !== undefined) return [...left, ...(await removeFormerVbds(deps, record))];
-  return [...left, ...(await removeDomain(deps, domain))];
+  return [...new Set([...left, ...(await removeDomain(deps, domain))])];
 }
 
 /** Deletes this host's old copies of disks that the VM no longer has. */

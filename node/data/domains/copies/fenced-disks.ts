@@ -1,0 +1,60 @@
+/**
+ * Lists and deletes the disks that this host set aside when another host took their VM over (`recovery/aside.ts`).
+ * The VM's history names them, also after `destroy --purge`.
+ */
+
+import { statSync } from "node:fs";
+import { basename } from "node:path";
+import { findOpenElsewhere, nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import type { FencedDisk } from "../../../../storage/metadata/migration-history.ts";
+import { unnamedAmong } from "../layers/unused-layers.ts";
+import { removeCopy } from "./arriving-places.ts";
+import { isOwnFile, type PurgeDeps } from "./purge.ts";
+
+/** `isOwn`: Sojourn has created the file or volume. `name`: the disk's name, if the path has it. */
+type FoundDisk = FencedDisk & { name: string; isOwn: boolean };
+
+const ASIDE_SUFFIX = /\.aside-(\d+)-\d+$/;
+
+/** Leaves out the files and devices that are gone, or are a disk of a VM again. */
+export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDisk[]> {
+  const { history, vbds } = deps.metadata;
+  const disks = (await history.fencedDisks(id)).filter(({ path }) => {
+    const info = statSync(path, { throwIfNoEntry: false });
+    // A file that was missing then was not renamed. Another file may have its path now.
+    return info !== undefined && (info.isBlockDevice() || ASIDE_SUFFIX.test(path));
+  });
+  if (disks.length === 0) return [];
+  const used = new Set((await vbds.list()).map(({ path }) => nodeOfPath(path)));
+  return disks
+    .filter(({ path }) => !used.has(nodeOfPath(path)))
+    .map((disk) => {
+      const path = disk.path.replace(ASIDE_SUFFIX, "");
+      const name = basename(path)
+        .replace(`sojourn-${disk.domain}-`, "")
+        .replace(/\.img(\.\d+)?$/, "");
+      // Prefer the generation in the file's name: the history's is higher if the new owner has skipped some.
+      const generation = Number(ASIDE_SUFFIX.exec(disk.path)?.[1] ?? disk.generation);
+      return { ...disk, name, generation, isOwn: isOwnFile(deps, { ...disk, name, path }) };
+    });
+}
+
+/** Returns the paths that stay: the user's own files and devices, which are forgotten, and those in use. */
+export async function removeFencedDisks(deps: PurgeDeps, id: string): Promise<string[]> {
+  const left: string[] = [];
+  for (const disk of await fencedDisks(deps, id)) {
+    const isBusy = disk.isOwn && (await isInUse(deps, disk.path));
+    if (disk.isOwn && !isBusy) await removeCopy(deps.hypervisors.values(), disk);
+    else left.push(disk.path);
+    if (!isBusy) await deps.metadata.history.forgetFencedDisk(disk);
+  }
+  return left;
+}
+
+/** To rescue its data, a user may have mounted the disk, or made it a libvirt VM's disk or a backing file. */
+async function isInUse({ hypervisors }: PurgeDeps, path: string): Promise<boolean> {
+  let unused = unnamedAmong([path]);
+  for (const { manager } of hypervisors.values())
+    unused = (await manager?.overlays.unusedAmong(unused)) ?? unused;
+  return unused.length === 0 || (await findOpenElsewhere(path)).length > 0;
+}
