@@ -7,7 +7,7 @@
 const UUID = /^[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}$/;
 const LINEAGE_DIGITS = 12;
 
-/** Returns a text that a VM shares with its predecessors and successors. */
+/** Returns the end of the id, which a restored VM shares with the VM that it replaces. */
 export function lineageOf(id: string): string {
   return UUID.test(id) ? id.slice(-LINEAGE_DIGITS) : id;
 }

@@ -32,7 +32,7 @@ const GOAL_MS = 1_000;
 const SHARE_OF_LIMIT = 0.8;
 /** A guest that has to be slowed anyway is slowed until its pause is well within the goal. */
 export const SLOWED_SHARE_OF_GOAL = 0.7;
-/** Passes that leave more than this share of what was left before them do not get anywhere. */
+/** A pass makes no progress if it leaves more than this share of the memory that was unsent before it. */
 export const STUCK_SHRINK = 0.9;
 /** Slowing ends after this many rounds that do not shrink although the guest has its lowest cap. */
 export const STUCK_ROUNDS_MAX = 3;
@@ -55,8 +55,8 @@ export function pauseRulesOf({
 }
 
 /**
- * Returns the factor for a slowed guest's CPU time after a round that left `shrink` times what was left before it. Each
- * round should halve the rest. A round that does not shrink hides how much too fast the guest is.
+ * Returns the factor for a slowed guest's CPU time, so that each round halves the unsent memory. `shrink`: the share that
+ * the last round left. A round that does not shrink it does not show how fast the guest writes.
  */
 export function slowingFactor(shrink: number): number {
   if (shrink > STUCK_SHRINK) return 0.25;

@@ -128,7 +128,7 @@ export class PlacementTable {
   claims(domain: string): readonly Placement[] {
     const claims: Placement[] = [];
     for (const { placement } of this.#domains.get(domain)?.values() ?? []) claims.push(placement);
-    // `status` asks this of every VM, and most have one claim.
+    // Fast path: `status` calls this for every VM, and most have one claim.
     if (claims.length < 2) return claims;
     return claims.sort((a, b) => b.generation - a.generation || (a.host < b.host ? -1 : 1));
   }

@@ -9,7 +9,7 @@ export function unsavedDisks({ config }: { config: string }): string[] {
   return NOTE.exec(xmlIn(config) ?? "")?.[1]?.split(" ") ?? [];
 }
 
-/** Returns settings without XML as they are. */
+/** Notes the unsaved disks in the settings' XML. Returns settings without XML unchanged. */
 export function withUnsavedDisks(config: string, names: readonly string[]): string {
   const xml = xmlIn(config);
   if (xml === undefined) return config;

@@ -9,9 +9,7 @@ import type { Log } from "../system/log.ts";
 
 const FORMAT = "sojourn-acknowledged-v1";
 
-/**
- * `failover`: the generation that began with it. `migration`: the id of the failed one. Only the last of each counts.
- */
+/** The acknowledged failover (by the generation that it began) and failed migration (by id). Only the last is kept. */
 const Acknowledged = z.object({ failover: z.exactOptional(z.int()), migration: z.exactOptional(z.string()) });
 type Acknowledged = z.infer<typeof Acknowledged>;
 

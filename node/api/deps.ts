@@ -40,7 +40,7 @@ export type ApiDeps = {
   cluster: Cluster;
   hostCluster: Pick<HostCluster, "invite" | "join" | "unaware">;
   peers: Peers;
-  /** The ways to hosts behind NAT, and what this host relays. */
+  /** Knows how to reach hosts behind NAT, and what this host relays. */
   reach: Reach;
   membership: HostMembership;
   /** Whether a member dials this host from an address that it does not announce, as from behind NAT. */

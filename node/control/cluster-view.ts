@@ -36,7 +36,7 @@ export type GossipDeps = {
    * from that request. It tells the other host which of its requests the connection answers.
    */
   dialBulk(address: string, nonce: string): Promise<void>;
-  /** The meetings of the data process. */
+  /** The data process's side of hole punching and relaying. */
   dataMeetings(): MeetingSide;
   dataAddresses(): readonly string[];
 };

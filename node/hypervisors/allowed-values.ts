@@ -6,7 +6,7 @@ import { settingMeant } from "../system/key-hints.ts";
 
 type Json = z.core.JSONSchema.JSONSchema;
 
-/** Returns text such as `"tablet", "mouse" or "keyboard"` or `0 to 99`; undefined if the schema does not say it. */
+/** Lists the allowed values, such as `"tablet" or "mouse"` or `0 to 99`; undefined if the schema has no list. */
 export function allowedValues(schema: z.ZodType): string | undefined {
   return wordsOf(jsonOf(schema));
 }

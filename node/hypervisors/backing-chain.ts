@@ -62,7 +62,7 @@ export function backingOf(path: string): Backing | undefined {
   return readQcow2Header(path)?.backing === undefined ? undefined : backingIn(readHead(path));
 }
 
-/** Does not shorten `..`, which means another folder after a symbolic link. */
+/** Resolves the backing file's path. Keeps `..`, which means another folder after a symbolic link. */
 function resolved(upper: string, name: string): string {
   return isAbsolute(name) ? name : `${dirname(upper)}/${name}`;
 }

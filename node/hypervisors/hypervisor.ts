@@ -82,7 +82,7 @@ export type DomainStatus = {
 export type PauseLimit = {
   /** The guest may be stopped only while no more of its memory than this is left. Changes with the link's rate. */
   restBytesMax(): number;
-  /** True if `freeze` has to stop the guest as soon as that holds, and must not wait for a smaller rest. */
+  /** True if `freeze` must stop the guest as soon as the remaining memory is within the limit, not wait for less. */
   isUrgent(): boolean;
   /** A guest that the hypervisor has stopped on its own runs on after this time at the latest. */
   readonly unaskedMsMax: number;
@@ -276,7 +276,7 @@ export interface Manager {
    * happened to any guest.
    */
   watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void;
-  /** Changes the VM generation ID in a definition that the manager still has, because `start` keeps that definition. */
+  /** Changes the VM generation ID in the manager's stored definition, which `start` would otherwise use unchanged. */
   renewGenerationId(config: string): Promise<void>;
   /** Returns the memory that these settings give a VM. The manager can change it. */
   memoryBytesOf(config: string): number | undefined;
@@ -380,7 +380,7 @@ export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration 
   readonly cpuCap: CpuCap | undefined;
   /** Watches a running guest for about a second. Never rejects. Undefined if only a migration shows these figures. */
   readonly measureMemory: ((id: string) => Promise<MemoryUse>) | undefined;
-  /** Undefined for real machines. */
+  /** The test guest's check of its own data. Undefined for real machines. */
   readonly selfCheck: SelfCheck | undefined;
   /**
    * Returns what a user needs to run the VM without Sojourn, on the files and devices that `spec` names. Undefined if

@@ -72,7 +72,7 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
     creation: "disks",
     kernelSettings: "xen",
     withoutSecrets: unchanged,
-    // xl makes a new one for each boot.
+    // xl makes a new generation ID for each boot.
     withNewGenerationId: unchanged,
     fencing: "xen",
     agent: undefined,

@@ -23,7 +23,7 @@ export type StoreState = {
 
 /** Each method throws HYPERVISOR_PROCESS_FAILED. */
 export interface VolumeStore {
-  /** Such as "the volume group vg0". */
+  /** The store's name in messages, such as "the volume group vg0". */
   readonly title: string;
   pathOf(name: string): string;
   state(): Promise<StoreState>;

@@ -269,7 +269,7 @@ export class Libp2pNetwork implements KeyedNetwork {
       throw new NetworkError({ code: "NETWORK_CLOSED", peer: this.self, what: "network" });
     }
     const address = target.toString();
-    // A probe for large packets could not dial the address of a meeting.
+    // Skip the probe for large packets on a socket from a meeting, whose address cannot be dialled.
     const ip = met === undefined ? ipOf(address) : undefined;
     const wasNarrow = this.#paths.isNarrow(ip);
     const timeout = AbortSignal.timeout(this.#dialTimeoutMs);

@@ -149,7 +149,7 @@ export function ranksOf(known: readonly Known[], { root }: { root: string }): Ra
     const family = isIPv4(address) ? 4 : 6;
     const flag = flags.get(octetsOf(address)) ?? 0;
     const metric = metrics.get(`${family} ${interfaceName}`);
-    // The address of a network's gateway moves between hosts, and a link to it would run inside itself.
+    // Skip a network's gateway address: it moves between hosts, and a link to it would be tunnelled through itself.
     const isUsable = (flag & UNUSABLE) === 0 && !isNetworkInterface(interfaceName, root);
     const way = isUsable ? wayOf(interfaceName, { isInternal, isDefault: metric !== undefined }) : WAY.none;
     const isExtra = (flag & SHORT_LIVED) !== 0 ? 2 : Number(isFurther);

@@ -1,4 +1,4 @@
-/** Records by which way each socket reaches its peer. */
+/** Records how each socket reaches its peer: directly, by hole punching, or through a relay. */
 
 import type { Socket } from "node:net";
 import type { Way } from "./network.ts";

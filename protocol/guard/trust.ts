@@ -40,7 +40,7 @@ export function mayTell(
     return true;
   const { invitation, published } = knows;
   const isInvited = invitation !== undefined && compareGuards(invitation.guard, claim.guard) === 0;
-  // A host with a replica polls if the owner is lost before its first request has reached this voter.
+  // Accept a poll from a replica's host: the owner may have been lost before its first request reached this voter.
   if (isInvited && (from === invitation.by || published?.replicas.includes(from) === true)) return true;
   return mayBeginGuard(state, from, knows);
 }

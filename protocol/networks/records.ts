@@ -53,7 +53,7 @@ export type Part = {
   readonly obstacle?: Obstacle;
   /** How many of the host's own VMs have a card on the network. */
   readonly domains: number;
-  /** The host has such a VM, or keeps recovery points of one. */
+  /** The host has a VM on the network, or keeps recovery points of one. */
   readonly wantsLinks: boolean;
   /** The hosts to which a link has been down for some time. */
   readonly down: readonly HostId[];
@@ -76,7 +76,7 @@ export type NetworkView = {
   readonly definition: NetworkDefinition;
   /** The hosts that are in the network; undefined if every member is. */
   readonly hosts: ReadonlySet<HostId> | undefined;
-  /** The parts of those hosts, ordered by the hosts' ids. */
+  /** Each host's state in the network, ordered by host id. */
   readonly parts: readonly HostPart[];
 };
 

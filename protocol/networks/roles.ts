@@ -25,7 +25,7 @@ export function needsLinks(part: Part): boolean {
 /** Returns the hosts with which `self` links, if it needs links. */
 export function peersOf({ parts }: NetworkView, self: HostId): HostId[] {
   const isSelfTied = parts.some((part) => part.host === self && isTied(part));
-  // The LAN joins two tied hosts already: a link between them would be a loop.
+  // Never link two hosts that are both tied to the LAN: that would make a loop.
   const isPeer = (part: HostPart): boolean =>
     part.host !== self && needsLinks(part) && !(isSelfTied && isTied(part));
   return parts.filter(isPeer).map(({ host }) => host);

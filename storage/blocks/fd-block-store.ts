@@ -66,7 +66,7 @@ export abstract class FdBlockStore implements BlockStore {
     return this.#sizeBytes;
   }
 
-  /** Leads to the store's file even if that is deleted, until the store is closed. */
+  /** A path that opens the store's file, even if that is deleted, until the store is closed. */
   get link(): string {
     return `/proc/self/fd/${this.openFd("link")}`;
   }

@@ -14,13 +14,13 @@ export class HeldFile {
   readonly path: string;
   #fd: number | undefined;
 
-  /** `via`: another way to the file, if it is displaced already. Throws STORAGE_NOT_FOUND. */
+  /** `via`: another path to the file, if it was deleted, renamed or replaced already. Throws STORAGE_NOT_FOUND. */
   constructor(path: string, via = path) {
     this.path = path;
     this.#fd = openFile(via, "r");
   }
 
-  /** Leads to the file even if it is deleted. After `close`, this is the plain path. */
+  /** A path that opens the file even if it is deleted. After `close`, this is the plain path. */
   get link(): string {
     return this.#fd === undefined ? this.path : `/proc/${process.pid}/fd/${this.#fd}`;
   }
@@ -30,7 +30,7 @@ export class HeldFile {
     return fileIdOf(this.path) !== fileIdOf(this.link);
   }
 
-  /** Idempotent. */
+  /** Closes the descriptor. Idempotent. */
   close(): void {
     if (this.#fd !== undefined) closeSync(this.#fd);
     this.#fd = undefined;
@@ -73,5 +73,5 @@ export function fileIdOf(path: string): string | undefined {
   }
 }
 
-/** Without the system call `statx`, Node reports the time of the last change instead, even for /proc, which has no birth. */
+/** Detects fake birth times: without `statx`, Node reports the change time instead, even for /proc, which has none. */
 const HAS_BIRTH_TIMES = statSync("/proc", { throwIfNoEntry: false })?.birthtimeMs === 0;

@@ -75,7 +75,7 @@ export class GuardRepository {
   readonly #invitations: RecordSpace<Invitation>;
   readonly #seal: GuardSeal | undefined;
 
-  /** Only a store in a folder has a `seal`. */
+  /** `seal` detects records that were restored from a backup. A store in memory has none. */
   constructor(store: KeyValueStore, seal?: GuardSeal) {
     this.#store = store;
     this.#seal = seal;

@@ -143,7 +143,7 @@ export class LevelStore implements KeyValueStore {
     this.writes += 1;
     await this.#writing;
     await this.#reserve.close();
-    // Seal while the database is still locked, so that no other process writes to it meanwhile.
+    // Record the logs' checksums while the database is still locked, so that no other process writes to them.
     if (this.#database.status === "open" && this.#failed === undefined) await sealLogs(this.#folder);
     await this.#database.close();
   }

@@ -35,7 +35,7 @@ export async function damagedLogBytes(folder: string): Promise<number> {
   const text = await readFile(join(folder, SEAL), "latin1").catch(() => "");
   let damaged = 0;
   for (const [, name, size, sum] of text.matchAll(LINE)) {
-    // An earlier version leaves the seal behind when its LevelDB replaces the log.
+    // Skip a log that is gone: an earlier version may have replaced it without updating the seal.
     const bytes = await readFile(join(folder, name!)).catch(() => undefined);
     if (bytes !== undefined && crc32(bytes.subarray(0, Number(size))) !== Number(sum))
       damaged += Number(size);

@@ -67,7 +67,7 @@ export function lastBackupHandlers(
     },
     recover: async (params, call) => {
       await backups.refuseSecondCopy(params.domain);
-      // Look before an adoption makes a replica the VM's disk.
+      // Look the backup up first: after an adoption, the VM no longer counts as lost.
       const saved = await backups.ofLostVm(params.domain);
       const report = await plain.recover(params, call);
       return saved === undefined ? report : withNewerBackup(report, saved);
@@ -101,7 +101,7 @@ class LastBackups {
   constructor(deps: ApiDeps) {
     this.#deps = deps;
     this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
-    // A witness catches up on the backups that were made while it was away, or before it joined.
+    // A host that keeps backup records (a witness) fetches those from while it was away, or before it joined.
     deps.membership.onChange(({ host, from, to }) => {
       if (to !== "alive" || from === to || !this.#witnesses().includes(deps.self)) return;
       void this.#catchUp(host).catch(() => undefined);
@@ -118,7 +118,7 @@ class LastBackups {
     return [...new Set([self, ...membership.active()])].sort().slice(0, WITNESSES_MAX);
   }
 
-  /** Never rejects: a host that does not answer, or runs an earlier version, asks later. */
+  /** Sends a backup's record to other hosts. Never rejects: a host that misses it fetches it later. */
   async #tell(record: BackupRecord): Promise<void> {
     const { self, reader } = this.#deps;
     const news = { method: "backup-news", params: { record: forMembers(record) } } as const;
@@ -204,7 +204,7 @@ class LastBackups {
       );
   }
 
-  /** Never rejects. */
+  /** Asks a host for its backup records. Never rejects. */
   #ask(host: string, keptMs: number): Promise<void> {
     const known = this.#asked.get(host);
     if (known !== undefined && performance.now() - known.atMs < keptMs) return known.answered;
@@ -236,7 +236,7 @@ class LastBackups {
   }
 }
 
-/** Leaves out this host's paths. */
+/** Returns the backup record for other hosts, without this host's paths. */
 function forMembers({ last, failure, ...record }: BackupRecord): BackupRecord {
   const open = failure && {
     failure: { ...failure, reason: failure.reason.replaceAll(/(?<![\w.])\/[^\s:;,]+/g, "…") },

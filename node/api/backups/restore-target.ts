@@ -13,7 +13,7 @@ import { domainHere, hostNameOf } from "../names.ts";
 /** `host`: its owner. It is absent if the VM is lost: no member owns it. */
 type KnownVm = { id: string; name: string; host?: string };
 
-/** `doubts`: warnings for the user. `losses`: the newer states of a lost VM that its successor lacks. */
+/** `doubts`: warnings for the user. `losses`: newer states of the lost VM that the restored VM lacks. */
 export type ChosenTarget = { target: RestoreTarget; name: string; doubts: string[]; losses?: string[] };
 
 /** Throws RESTORE_REFUSED, DOMAIN_EXISTS, DOMAIN_ELSEWHERE. */
@@ -69,7 +69,7 @@ export async function makeWayFor(deps: ApiDeps, name: string, state: RestoredSta
   }
   for (const { id } of lost) {
     await deps.data().recovery.retire(id);
-    // Hosts of earlier versions know no successors, and need this to free the name.
+    // Older hosts do not know that a restored VM replaces the lost one, so tell them that the name is free.
     deps.placements.giveUp(id);
   }
 }

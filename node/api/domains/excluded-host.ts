@@ -10,10 +10,10 @@ import type { ApiDeps } from "../deps.ts";
 
 const ASKED_MAX = 8;
 const ANSWER_MS = 3_000;
-/** A daemon that stops ends a connection too, but not several in a row. */
+/** Try several times: a member whose daemon is stopping also ends a connection, but only once. */
 const ATTEMPTS = 3;
 
-/** Throws HOST_EXCLUDED. Members that are merely silent refuse nothing, or no VM would start after a power cut. */
+/** Throws HOST_EXCLUDED. Silent members do not block the start, or no VM would start after a power cut. */
 export async function refuseIfExcluded(deps: ApiDeps, domain: string): Promise<void> {
   if (await isExcluded(deps)) throw new NodeError("HOST_EXCLUDED", { domain, dataDir: deps.dataDir });
 }
@@ -40,7 +40,7 @@ async function knock({ reader }: ApiDeps, host: string): Promise<"answers" | "re
   return "rejects";
 }
 
-/** A request fails with NETWORK_LOST if it has used the connection of another dial, just before its end. */
+/** NETWORK_LOST counts too: the request may have shared another dial's connection just as that was closed. */
 function isRejection(error: unknown): boolean {
   if (!(error instanceof NetworkError)) return false;
   const { detail } = error;

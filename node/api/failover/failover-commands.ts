@@ -67,7 +67,7 @@ export function refuseLastVoter(deps: ApiDeps, host: string): void {
       voter !== host && (voter === self || membership.active().includes(voter));
     if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
     const domain = placements.view(id)?.claim.name;
-    // The voters of a lost VM keep its group after a restore has replaced it.
+    // Skip a lost VM that a restore has replaced: its voters still keep its failover group.
     if (domain === undefined) continue;
     throw new NodeError("DOMAIN_GUARDED", {
       domain,

@@ -13,7 +13,7 @@ import { hostNameOf } from "../names.ts";
 
 export type ToldHealth = {
   wants: readonly Want[];
-  /** By the VM's id. */
+  /** The replication state of each VM, by VM id. */
   replicated: ReadonlyMap<string, Health["replicated"][number]>;
   /** The names of the live hosts with replicated VMs that have not answered. */
   unheard: readonly string[];
@@ -21,15 +21,15 @@ export type ToldHealth = {
 
 type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "placements" | "membership" | "reader">;
 
-/** Another host, and the VMs that it may tell about. `news` is the number of the newest placement record of these. */
+/** A host to ask, and the VMs that it may report on. `news`: the highest sequence number of their placement records. */
 type Witness = { host: string; claims: Placement[]; news: number };
 
 type Question = {
   atMs: number;
   news: number;
-  /** Set until the host has answered, or has failed to. Never rejects. */
+  /** The pending request, until the host answers or fails. Never rejects. */
   open?: Promise<void> | undefined;
-  /** While the question is open, this is the answer to the one before. */
+  /** The host's last answer. It stays while a new request is pending. */
   answer?: { health: Health; atMs: number } | undefined;
 };
 
@@ -40,7 +40,7 @@ const KEPT_MS_PER_HOST = 250;
 const KEPT_MS_MIN = 1_000;
 /** After that time, an answer still counts for this long while there is no newer one. */
 const GRACE_MS = 30_000;
-/** Callers wait until a question is this old. A later answer serves the next caller. */
+/** Callers wait this long for a request, from its start. A late answer is kept for the next caller. */
 const WAIT_MS = { status: 2_000, rows: 500 };
 const ANSWER_MS = 10_000;
 

@@ -21,7 +21,7 @@ export function lateCopies({ domains, members }: Facts): Want[] {
       const isExcused = late === undefined || (!isFailing && (point === undefined || state !== "running"));
       if (isExcused && !isCutOff) return [];
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
-      // A migration only pauses the points.
+      // Recovery points that pause during a migration are not urgent.
       const isUrgent = isFailing === true && restart !== undefined && migration === undefined;
       const risk =
         isUrgent && point !== undefined ? ", and a failover to it would lose all writes since" : "";

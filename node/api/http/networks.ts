@@ -1,11 +1,11 @@
-/** The routes that change the cluster's networks. The host that is asked is the one that is tied, or is the gateway. */
+/** The routes that change the cluster's networks. The host that gets the request joins the LAN, or is the gateway. */
 
 import { z } from "zod";
 import { METHODS } from "../../contract/methods.ts";
 import { NetworkRemoved, NetworkRow } from "../../contract/schemas/networks.ts";
 import { type Route, route } from "./route.ts";
 
-/** A change goes on after its client has gone. */
+/** Call options that let a change finish even if the client disconnects. */
 const DETACHED = { isDetached: true } as const;
 
 const Force = z.strictObject({

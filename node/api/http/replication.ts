@@ -11,7 +11,7 @@ import { TriedCopy } from "../../contract/schemas/trials.ts";
 import { listOf } from "./lists.ts";
 import { type Route, route } from "./route.ts";
 
-/** A change goes on after its client has gone. */
+/** Call options that let a change finish even if the client disconnects. */
 const DETACHED = { isDetached: true } as const;
 
 const Schedule = z.strictObject({

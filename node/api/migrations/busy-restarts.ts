@@ -37,7 +37,7 @@ const Question = z.strictObject({
 });
 /** The part of the result of `start` that the migration's caller has to know. */
 const Started = z.object({ notes: z.array(z.string()).exactOptional() });
-/** `later`: the VM still migrates, or a host does not answer. */
+/** The result of an attempt to boot. `later`: retry, because the VM still migrates or a host does not answer. */
 const Boot = Started.extend({
   outcome: z.enum(["done", "later", "failed"]),
   reason: z.string().max(4096).optional(),
@@ -53,7 +53,7 @@ export type BusyRestartsDeps = Pick<
 const USER = "migrate --if-busy restart";
 const ANSWER_MS = { expect: 10_000, boot: 120_000 };
 const RETRY_MS = { min: 100, max: 5_000 };
-/** The migration's caller waits this long for the boot. It is tried for as long as it takes. */
+/** The migration's caller waits this long for the boot. Attempts to boot go on afterwards. */
 const PATIENCE_MS = 60_000;
 /** A guest that still runs this long after its note was written has ignored its shutdown. */
 const SHUTDOWN_MS = 130_000;
@@ -319,7 +319,7 @@ class RestartNotes {
     return this.#file.change((notes) => [...notes.filter(({ domain }) => domain !== note.domain), note]);
   }
 
-  /** Leaves a later note of the same VM alone. */
+  /** Removes the note, unless a later restart of the same VM has replaced it. */
   remove({ domain, atMs }: RestartNote): Promise<void> {
     return this.#file.change((notes) => notes.filter((note) => note.domain !== domain || note.atMs !== atMs));
   }

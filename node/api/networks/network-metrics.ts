@@ -11,7 +11,7 @@ import { networkRows } from "./network-rows.ts";
 const DROPS = { late: "lateFrames", stale: "staleFrames", flood: "floodFrames" } as const;
 
 export function networkFamilies(deps: ApiDeps): MetricFamily[] {
-  // Leave out a namesake of this host's network: two series must not have the same labels.
+  // Skip another network with the same name as this host's: two series must not have the same labels.
   const ours = networkRows(deps).filter(({ id }) =>
     deps.networks.records.own().parts.some((part) => part.id === id),
   );

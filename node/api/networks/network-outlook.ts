@@ -91,7 +91,7 @@ function usedBy({ networks, self }: ApiDeps, domain: Domain): Used[] {
   const cards = ours.length === 0 ? [] : cardNetworksOf(domain);
   return ours.flatMap((network): Used[] => {
     const own = network.parts.find(({ host }) => host === self);
-    // The card is on a bridge of this host that only has the network's name.
+    // The card's bridge has the network's name, but does not belong to the network.
     if (own === undefined || own.obstacle !== undefined) return [];
     if (cardsOn(network.definition).some((card) => cards.includes(card)))
       return [{ network, isInLan: false }];

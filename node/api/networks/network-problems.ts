@@ -46,7 +46,7 @@ function cutOff(network: NetworkRow): Want[] {
   ];
 }
 
-/** A link between two hosts without VMs serves only a later failover, and a silent host is reported as such. */
+/** Ignore a link between hosts without VMs, which only a failover would use. Silent hosts are reported elsewhere. */
 function linksDown({ name, hosts, links }: NetworkRow): Want[] {
   const reported = new Set<string>();
   return hosts

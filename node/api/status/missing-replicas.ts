@@ -1,4 +1,4 @@
-/** Finds the VMs that the loss of their own host would take with it. A copy on a revoked host does not count. */
+/** Finds the VMs that would be lost with their host, for lack of a replica. One on a revoked host does not count. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";

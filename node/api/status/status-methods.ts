@@ -27,7 +27,7 @@ import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-
 import type { ClockFacts } from "./clock-problems.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
 
-/** Every other problem that names a VM is told to the hosts that ask. */
+/** The problems that are left out of answers to other hosts. All other problems that name a VM are included. */
 const UNTOLD: ReadonlySet<WantCode> = new Set([
   // Each host finds these in the placement records.
   "DOMAIN_CONFLICT",

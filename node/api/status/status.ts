@@ -53,7 +53,7 @@ export type StatusFacts = {
   narrowPaths?: readonly string[];
   /** Why the router does not open this host's ports, although it is asked to. */
   portsProblem?: string | undefined;
-  /** What this host, and the hosts behind NAT, know of missing ways and of single relays. */
+  /** Pairs of hosts that cannot reach each other, and relays without which a VM would lose its lease. */
   weakWays?: readonly WeakWaysOfHost[];
   /** Warnings about settings of this host that are probably mistakes. */
   doubts?: readonly Doubt[];

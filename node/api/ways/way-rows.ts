@@ -33,7 +33,7 @@ export async function dataWayTo(deps: WayDeps, host: string): Promise<Way | unde
   const terms = await Promise.all(relays.map((relay) => reach.termsOf(relay)));
   const index = terms.findIndex((each) => each?.carriesData);
   if (index >= 0) return relayedBy(hostNameOf(deps, relays[index]!), terms[index]!.bytesPerSecondMax);
-  // A relay that has not answered may carry data.
+  // Assume that a relay which has not answered allows disk and memory data.
   if (terms.includes(undefined)) return wayTo(deps, host);
   const names = named(relays.map((relay) => hostNameOf(deps, relay)));
   return {

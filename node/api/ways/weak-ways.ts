@@ -13,14 +13,14 @@ import { dataWayTo } from "./way-rows.ts";
 export type WeakWays = Api["weak-ways"]["result"];
 export type WeakWaysOfHost = WeakWays & { hostName: string };
 
-/** A host that has just died or returned has no way for some seconds, and is alive as far as this one knows. */
+/** Report a missing route only after this long: a host that has just died or returned lacks one for some seconds. */
 const PATIENCE_MS = 15_000;
 /** `status` is asked often, and must not wait long for other hosts. */
 const ANSWER_MS = 2_000;
 const KEPT_MS = 5_000;
 const ASKED_MAX = 64;
 
-/** Returns what this host knows of its own ways. */
+/** Returns the hosts that this one cannot reach, and the relays on which its guests depend. */
 export async function ownWeakWays(deps: ApiDeps): Promise<WeakWays> {
   const { failover, membership, placements } = deps;
   // Many hosts may share a relay. Ask it only once.
@@ -68,7 +68,7 @@ async function missingWay(
   return [{ hostName, obstacle: "not-carried", reason: data.says.replace(/^none: /, "") }];
 }
 
-/** Returns a function that collects the weak ways of the cluster. Within 5 s it returns the same answers of others. */
+/** Returns a function that collects the cluster's missing routes and critical relays. Caches answers for 5 s. */
 export function clusterWeakWays(deps: ApiDeps): () => Promise<WeakWaysOfHost[]> {
   let kept: { answers: Promise<WeakWaysOfHost[]>; untilMs: number } | undefined;
   return async () => {

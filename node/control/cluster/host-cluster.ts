@@ -60,7 +60,7 @@ export class HostCluster {
   readonly #deps: HostClusterDeps;
   #attached: Attached | undefined;
   #gossip: ClusterGossip | undefined;
-  /** The ids of the invitations that the relays were last told. */
+  /** The ids of the open invitations, as last sent to the relays. */
   #seated = "";
   #renewal: NodeJS.Timeout | undefined;
 

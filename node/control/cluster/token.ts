@@ -27,7 +27,7 @@ export type Token = {
   readonly expiresAtMs: number;
   /** The inviter's addresses: multiaddrs without its id. */
   readonly addresses: readonly string[];
-  /** If the inviter cannot be dialled: the addresses of the members at which it has left a seat for the joiner. */
+  /** If the inviter cannot be dialled: the addresses of the relays through which the joiner can reach it. */
   readonly relays?: readonly string[];
   readonly secret: Uint8Array;
 };

@@ -138,7 +138,7 @@ export class Failover {
   /** Call this when the VM's record has changed. */
   changed(domain: string): void {
     const known = this.#domains.get(domain);
-    // The next tick reports a failure.
+    // Ignore an error here: the next tick retries and reports it.
     if (known?.isActive && this.#isRunning) known.act().catch(() => undefined);
   }
 
@@ -268,7 +268,7 @@ export class Failover {
     }
   }
 
-  /** Asks the claim's parties what they are about to do. Leaves out those that do not answer. */
+  /** Asks the hosts of the VM's failover group what they are about to do. Omits those that do not answer. */
   async #outlooks(id: string, claim: Claim): Promise<(Outlook & { host: string })[]> {
     const { self, link } = this.#deps;
     const ask = (host: string): Promise<Outlook> =>

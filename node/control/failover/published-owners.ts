@@ -30,7 +30,7 @@ export class PublishedOwners {
     if (view === undefined) return undefined;
     const { host, generation, replicas } = view.claim;
     const seenMs = this.#nowMs() - (this.#seen.get(domain)?.sinceMs ?? -Infinity);
-    // A claim of the first generation displaces no other record, so a rival would be listed beside it.
+    // Trust generation 1 at once: it cannot have replaced another host's record, so a rival's would still be listed.
     const isUndisputed = view.others.length === 0 && (generation === 1 || seenMs >= OBJECTION_MS);
     return { host, replicas: replicas.map((replica) => replica.host), isUndisputed };
   }

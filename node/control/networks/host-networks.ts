@@ -46,7 +46,7 @@ export type HostNetworksDeps = {
   log: Log;
 };
 
-/** `edit` returns the record that a user wants this host to have. `check` sees what became of it, and may throw. */
+/** A user's change. `edit` returns this host's new record. `check` gets the outcome, and throws to undo the change. */
 export type Change = {
   edit(own: OwnRecord): Promise<OwnRecord>;
   check?(parts: readonly Part[]): void;
@@ -73,11 +73,11 @@ export class HostNetworks {
   readonly #turns = new Turns();
   /** By network: why this host has failed as gateway or tied host, and when. */
   readonly #failures = new Map<string, { obstacle: Obstacle; atMs: number }>();
-  /** By network: since when this gateway has a rival with an older claim. */
+  /** By network: since when another host, which became gateway before this one, also acts as gateway. */
   readonly #rivalsSinceMs = new Map<string, number>();
-  /** The plans that the links have, each with the index of its bridge. */
+  /** The link plans that were last applied, each with the interface index of its bridge. */
   #planned: readonly { plan: LinkPlan; index: number | undefined }[] = [];
-  /** The pass that waits for its turn. Changes that come before it begins need no further one. */
+  /** The next queued pass over the networks. It also covers all changes that come before it begins. */
   #waiting: { done: Promise<void>; care: Care } | undefined;
   #startedAtMs = 0;
   #timer: NodeJS.Timeout | undefined;
@@ -105,7 +105,7 @@ export class HostNetworks {
       links: gossip.links,
       membership: gossip.membership,
       log,
-      // A gateway announces its MAC address in a thorough pass. The news may be that a rival has given way.
+      // Another gateway may have stepped down. A thorough pass announces this gateway's MAC address again.
       onNews: () =>
         this.#settle({ isThorough: this.records.own().parts.some((part) => part.gatewaySinceMs) }),
     });
@@ -128,7 +128,7 @@ export class HostNetworks {
     }, CHECK_EVERY_MS).unref();
   }
 
-  /** Ends the passes. Bridges, gateways and links stay. */
+  /** Stops the periodic checks. Bridges, gateways and links stay. */
   async stop(): Promise<void> {
     this.#isRunning = false;
     clearInterval(this.#timer);
@@ -158,7 +158,7 @@ export class HostNetworks {
     return !routes().some(({ subnet, router }) => router === undefined && overlap(subnet, `${ip}/32`));
   }
 
-  /** `isPatient`: just after the daemon's start, a host of which nothing was heard yet counts as there. */
+  /** With `isPatient`, a host that was not heard from yet counts as alive, just after the daemon's start. */
   livenessIn(network: string, { isPatient = true } = {}): Liveness {
     const { membership } = this.#deps.gossip;
     const isHearing = isPatient && performance.now() - this.#startedAtMs < HEARING_MS;
@@ -220,7 +220,7 @@ export class HostNetworks {
     }
   }
 
-  /** Sets this host up as `wanted` and the other hosts' records say. Returns what this host can then say of itself. */
+  /** Configures this host from `wanted` and the other hosts' records. Returns the record that it can then publish. */
   async #realise(wanted: OwnRecord, care: Care): Promise<OwnRecord> {
     const { networks, removed: ended } = this.records.view(wanted);
     const isOurs = (id: string): boolean => wanted.parts.some((part) => part.id === id);
@@ -250,7 +250,7 @@ export class HostNetworks {
     return { parts, removed };
   }
 
-  /** Returns this host's part in the network, without what each pass finds out anew. */
+  /** Returns this host's settings for the network, without the status fields that each pass computes. */
   #partIn({ id, definition, hosts, parts }: NetworkView): Part {
     const { isAttached = false, lan, gatewaySinceMs } = parts.find(({ host }) => host === this.#self) ?? {};
     const added = [...(hosts ?? [])].filter((host) => !definition.hosts?.includes(host)).sort();
@@ -296,9 +296,9 @@ export class HostNetworks {
   }
 
   async #withGateway({ gatewaySinceMs, ...part }: Part, network: NetworkView, care: Care): Promise<Part> {
-    // A gateway does not give way to the old claim of a host that may be long dead.
+    // Stay the gateway if the host that was gateway before may be long dead.
     const liveness = this.livenessIn(part.id, { isPatient: gatewaySinceMs === undefined });
-    // After a reboot this host's old claim counts as a new one, so that a host which has stood in stays the gateway.
+    // A reboot resets this host's time as gateway, so that the host which replaced it stays the gateway.
     const since = gatewaySinceMs !== undefined && this.setup.isGateway(part) ? gatewaySinceMs : Date.now();
     const parts = network.parts.map((each) =>
       each.host === this.#self && gatewaySinceMs !== undefined ? { ...each, gatewaySinceMs: since } : each,
@@ -315,7 +315,7 @@ export class HostNetworks {
     return this.#failed(part, noExit);
   }
 
-  /** A gateway gives way only after a moment: a rival that has just rebooted is heard before its new record arrives. */
+  /** Wait before stepping down: another gateway that has just rebooted is seen alive before its new record arrives. */
   #outwaitsRival(part: Part): boolean {
     if (part.obstacle || part.noExit || !this.setup.isGateway(part)) return false;
     const sinceMs = this.#rivalsSinceMs.get(part.id) ?? performance.now();
@@ -387,7 +387,7 @@ function roleOf(part: Part): string {
   return isTied(part) ? "tied" : "bridge";
 }
 
-/** Maps the parts one after the other: they change the same host. */
+/** Runs the callback for one network at a time, because all of them change this host's interfaces. */
 async function inTurn(parts: readonly Part[], map: (part: Part) => Promise<Part>): Promise<Part[]> {
   const mapped: Part[] = [];
   for (const part of parts) mapped.push(await map(part));

@@ -29,7 +29,7 @@ export type NetworkCommandsDeps = {
   nameOf(host: string): string;
 };
 
-/** `hosts` are ids. */
+/** The network that a user asks for. `hosts` holds host ids. */
 export type NetworkWish = {
   name: string;
   lan?: string;
@@ -210,7 +210,7 @@ export class NetworkCommands {
     );
   }
 
-  /** Two tied hosts never link, so guests would reach one LAN or the other by chance. */
+  /** Two hosts that are tied to LANs get no link between them, so guests would reach either LAN by chance. */
   async #refuseOtherLan(network: NetworkView, lan: Lan): Promise<void> {
     const { networks, nameOf } = this.#deps;
     const tied = network.parts.filter((part) => part.lan !== undefined);

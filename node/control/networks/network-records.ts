@@ -51,7 +51,7 @@ export class NetworkRecords {
   readonly #file: JsonFile<z.infer<typeof RecordsFile>>;
   /** The hosts whose version has no networks. */
   readonly #unaware = new Set<string>();
-  /** Resolves when this host has followed the newest records. One that was not stored is fetched again after a restart. */
+  /** Resolves when this host has applied the newest records. One that was not stored is fetched again after a restart. */
   #followed: Promise<unknown> | undefined;
   #isLost = false;
   #timer: NodeJS.Timeout | undefined;
@@ -127,7 +127,7 @@ export class NetworkRecords {
     if (!isDeepStrictEqual(own, this.own())) await this.#sign(own);
   }
 
-  /** Waits until the host has followed this host's record, and then fetches the host's own. Never rejects. */
+  /** Waits until the other host has applied this host's record, and then fetches that host's own. Never rejects. */
   async compareWith(host: string): Promise<void> {
     await this.#with(host, async (connection) => {
       const own = this.#records.get(this.#deps.self);
@@ -165,7 +165,7 @@ export class NetworkRecords {
       }
       const { host, seq } = signed.record;
       if (!membership.isMember(host) || seq <= (this.#records.get(host)?.record.seq ?? -1)) continue;
-      // This host's file has come from a backup. Other hosts must believe what it has now.
+      // This host's file has come from a backup. Publish its present state so that it replaces the newer record.
       if (host === self && this.#records.has(self)) await this.#sign(this.own(), seq);
       else this.#records.set(host, signed);
       isNews = true;

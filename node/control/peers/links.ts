@@ -41,9 +41,9 @@ export type Summon = (host: string, signal: AbortSignal) => Promise<void>;
  */
 export type MeetingNeed = "always" | "last" | "unknown" | "never";
 
-/** Other ways to a host than a dial. */
+/** Ways to reach a host that cannot be dialled: hole punching and relays. */
 export type Detours = {
-  /** Makes a connection by `dialDirectly`, or by a meeting. */
+  /** Connects by `dialDirectly`, or else by hole punching or through a relay. */
   reach(host: string): Promise<Connection>;
   needOf(host: string): MeetingNeed;
 };

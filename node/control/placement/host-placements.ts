@@ -236,7 +236,7 @@ export class HostPlacements {
     this.#dropReplaced(this.#table.domains());
   }
 
-  /** Forgets the former members' VMs in whose place one of `claimed` was restored. */
+  /** Forgets former members' VMs that a restore has replaced with one of the VMs in `claimed`. */
   #dropReplaced(claimed: Iterable<string>): void {
     const existing = [...claimed].filter((domain) => this.view(domain) !== undefined);
     for (const claim of this.#stranded.takeReplaced(existing)) {

@@ -38,7 +38,7 @@ export class StrandedPlacements {
     return claim;
   }
 
-  /** Removes and returns the records of the VMs in whose place one of `claimed` was restored. */
+  /** Removes and returns the records of VMs that a restore has replaced with one of the VMs in `claimed`. */
   takeReplaced(claimed: Iterable<string>): readonly Placement[] {
     if (this.#claims.size === 0) return [];
     const lineages = new Set([...claimed].map(lineageOf));

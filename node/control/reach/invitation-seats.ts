@@ -1,4 +1,4 @@
-/** Leaves seats for this host's invitations at its relays, if joining hosts cannot dial this one (`seat-address.ts`). */
+/** Registers this host's invitations at its relays ("seats"), for joiners that cannot dial it (`seat-address.ts`). */
 
 import { seatTicket } from "../../network/meeting/seat-address.ts";
 import type { Connection } from "../../network/network.ts";
@@ -11,16 +11,16 @@ const RELAYS_MAX = 16;
 
 export type OpenInvitation = { secret: Uint8Array; expiresAtMs: number };
 
-/** A relay that keeps the seats, with its multiaddrs, best first and without its id. */
+/** A relay at which the invitations are registered, with its multiaddrs, best first and without its id. */
 export type SeatKeeper = { host: string; addresses: string[] };
 
 export class InvitationSeats {
   readonly #deps: ReachDeps & { relays: Relays; isHidden(): boolean };
   readonly #options: ReachOptions;
   #invitations: readonly OpenInvitation[] = [];
-  /** The connections over which the present invitations were told. A relay that has restarted has a new one. */
+  /** The connections on which the open invitations were sent. A relay that has restarted has a new connection. */
   #told = new WeakSet<Connection>();
-  /** The relays that may still have seats of this host. */
+  /** The relays at which invitations of this host may still be registered. */
   readonly #keepers = new Set<string>();
 
   constructor(deps: ReachDeps & { relays: Relays; isHidden(): boolean }, options: ReachOptions) {
@@ -28,7 +28,7 @@ export class InvitationSeats {
     this.#options = options;
   }
 
-  /** Replaces the seats by those of these invitations. Returns the relays that have taken them, best first. */
+  /** Registers exactly these invitations at the relays. Returns the relays that accepted them, best first. */
   leave(invitations: readonly OpenInvitation[]): Promise<SeatKeeper[]> {
     this.#invitations = invitations;
     this.#told = new WeakSet();
@@ -60,7 +60,7 @@ export class InvitationSeats {
     try {
       await askOver(connection, { ask: "seats", seats }, signal);
     } catch {
-      // A refusal would only be repeated.
+      // Retry only after a timeout: a relay that has refused would refuse again.
       if (signal.aborted) told.delete(connection);
       return [];
     }

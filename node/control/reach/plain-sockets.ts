@@ -37,7 +37,7 @@ const Offer = z.object({
   purpose: z.string().max(64),
   note: z.string().max(4096),
   key: z.string().regex(/^[0-9a-f]{64}$/),
-  /** `dial`: the opener wants a seat. A seat: the acceptor has to dial the opener. */
+  /** `dial`: the opener dials, and asks for a ticket and addresses (a seat). If it sends a seat, the acceptor dials. */
   by: z.union([z.enum(["dial", "meeting"]), NamedSeat]),
 });
 type Offer = z.infer<typeof Offer>;
@@ -63,7 +63,7 @@ export class PlainSockets {
   readonly #deps: ReachDeps;
   readonly #relays: Relays;
   readonly #users = new Map<string, SocketUser>();
-  /** By peer and id. */
+  /** The sockets that peers have offered, by peer and socket id. */
   readonly #offered = new Map<string, Offered>();
 
   constructor(deps: ReachDeps, relays: Relays) {

@@ -16,7 +16,7 @@ export type ReachDeps = {
   links: Links;
   clock: Clock;
   log: Log;
-  /** The meetings of the data process. */
+  /** The data process's side of hole punching and relaying. */
   data(): MeetingSide;
   /** The multiaddrs at which other hosts reach the data process. */
   dataAddresses(): readonly string[];

@@ -22,7 +22,7 @@ import { type PeerWay, Ways } from "./ways.ts";
 
 const UPKEEP_EVERY_MS = 2_000;
 const PING_TIMEOUT_MS = 1_000;
-/** How many meetings one relay may call this host to. Each may make this host send a few SYNs to two endpoints. */
+/** Limits the meetings that one relay may ask this host to attend. Each makes it send a few SYNs to two endpoints. */
 export const CALLS_PER_RELAY = { burst: 256, perSecond: 16 };
 
 export class Reach {
@@ -57,7 +57,7 @@ export class Reach {
     this.sockets = new PlainSockets(deps, relays);
     this.forData = {
       arrange: async (host, tried) => {
-        // The data process may have got its addresses before this one knew that no router is in the way.
+        // The data process may have got its addresses before this process learned that there is no NAT.
         if (this.#ways.needOf(host) === "never") throw new Error("the host needs no meeting");
         return relays.arrange(host, { lane: "data" }, tried);
       },
@@ -73,7 +73,7 @@ export class Reach {
     };
     links.detourBy(this.#ways);
     network.meetings.onStalled((connection) => void this.#replace(connection));
-    // Control messages count, but no limit stops them: leases depend on them.
+    // Count relayed control messages, but never limit them: leases depend on them.
     network.meetings.relay.meter.setLimits({
       account: async (bytes) => {
         usage.add("control", bytes);
@@ -116,7 +116,7 @@ export class Reach {
     this.sockets.stop();
   }
 
-  /** The way of the control connection with the host; undefined if there is none, and no dial has failed. */
+  /** Returns how the host is connected: directly, punched or relayed. Undefined before any connection or failure. */
   wayTo(host: string): PeerWay | undefined {
     return this.#ways.to(host);
   }
@@ -149,7 +149,7 @@ export class Reach {
     return connection && this.#termsOver(connection, undefined);
   }
 
-  /** Replaces this host's seats at its relays by those of these invitations. Sends nothing unless it is hidden. */
+  /** Registers exactly these invitations at this host's relays. Sends nothing if other sites can dial this host. */
   leaveSeats(invitations: readonly OpenInvitation[]): Promise<SeatKeeper[]> {
     return this.#seats.leave(invitations);
   }

@@ -20,7 +20,7 @@ export class RelayService {
   readonly #deps: ReachDeps;
   readonly #options: ReachOptions;
   readonly #usage: RelayUsage;
-  /** By inviter: the tickets of its invitations' seats, and when each expires. */
+  /** By inviting host: the tickets with which joiners may reach it through this relay, and when each expires. */
   readonly #seats = new Map<string, ReadonlyMap<string, number>>();
 
   constructor(deps: ReachDeps, options: ReachOptions, usage: RelayUsage) {
@@ -73,14 +73,14 @@ export class RelayService {
     return { seat: { ticket: tickets[0], addresses }, bytesPerSecondMax };
   }
 
-  /** Replaces the seats of an inviter. Throws if this host relays nothing. */
+  /** Replaces the invitation tickets of an inviting host. Throws if this host relays nothing. */
   keepSeats(inviter: string, seats: readonly { ticket: string; validMs: number }[]): void {
     if (this.#options.relay.carries === "nothing") throw new Error("relay.carries is nothing there");
     const nowMs = this.#deps.clock.nowMs();
     this.#seats.set(inviter, new Map(seats.map(({ ticket, validMs }) => [ticket, nowMs + validMs])));
   }
 
-  /** Calls the inviter to a host that has presented one of its seats. Returns false if there is no such seat. */
+  /** Asks the inviting host to meet the joiner that has presented its ticket. Returns false for an unknown ticket. */
   #seatGuest(guest: Arrival): boolean {
     const { network, links, clock, log } = this.#deps;
     const nowMs = clock.nowMs();

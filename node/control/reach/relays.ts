@@ -14,10 +14,10 @@ const PUNCH_PAUSE_MS = 10 * 60_000;
 const BEHIND_MS = 30_000;
 /** If a relay has not answered after this time and four round trips, the next one is asked as well. */
 const ASK_NEXT_MS = 400;
-/** No meeting is asked for with a host of an earlier version for this long. After its upgrade, it asks itself. */
+/** How long to stop asking for meetings with a host that is too old for them. Once updated, it asks by itself. */
 const EARLIER_VERSION_MS = 5 * 60_000;
 const RELAYS_ASKED_MAX = 16;
-/** The most telling obstacle first. */
+/** The reasons for a failed meeting, the most informative first. */
 const OBSTACLES: readonly Obstacle[] = ["earlier-version", "not-carried", "unreachable", "no-relay"];
 
 export class NoWay extends Error {
@@ -30,10 +30,10 @@ export class NoWay extends Error {
   }
 }
 
-/** `mayRelay: false` asks for a punch only. `id` names a plain socket. */
+/** A request for a meeting. `mayRelay: false` allows only hole punching. `id` names a plain socket. */
 export type Wish = { lane: Lane; mayRelay?: boolean; id?: string };
 
-/** `place`: the addresses of both hosts at that time. */
+/** Failed attempts at hole punching to a peer. `place`: both hosts' addresses at that time. */
 type FailedPunches = { count: number; atMs: number; place: string };
 
 export class Relays {
@@ -43,7 +43,7 @@ export class Relays {
   readonly #failedAtMs = new Map<string, number>();
   /** By peer: the relay of the last meeting, which both hosts can dial. */
   readonly #lastUsed = new Map<string, string>();
-  /** By peer: the answer that it runs an earlier version. */
+  /** By peer: a relay's answer that the peer's version is too old for meetings. */
   readonly #earlier = new Map<string, { noWay: NoWay; atMs: number }>();
   /** Connections with hosts of an earlier version. A host that is upgraded makes a new one. */
   readonly #unable = new WeakSet<Connection>();
@@ -141,7 +141,7 @@ export class Relays {
     }
   }
 
-  /** Throws NoWay. */
+  /** Asks one relay to arrange the meeting. Throws NoWay. */
   async #ask(connection: Connection, request: Arrange): Promise<Appointment> {
     const { peer: relay, remoteIp = "" } = connection;
     const name = this.#deps.nameOf(relay);
@@ -177,7 +177,7 @@ export class Relays {
   }
 }
 
-/** Tells the failures with the most telling obstacle. */
+/** Combines the relays' failures into one, with the most informative reason. */
 function summaryOf(failures: readonly NoWay[]): NoWay {
   const obstacle = OBSTACLES.find((each) => failures.some((failure) => failure.obstacle === each));
   if (obstacle === undefined) return new NoWay("no-relay", "no member that could relay can be dialled");

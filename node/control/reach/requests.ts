@@ -23,7 +23,7 @@ export const Addresses = z.array(z.string().max(512)).max(SEAT_ADDRESSES_MAX);
 const Lane = z.enum(["control", "data", "socket"]);
 export type Lane = z.infer<typeof Lane>;
 
-/** A ticket, and the multiaddrs that the host announces for the port at which it counts. */
+/** A ticket, and the host's multiaddrs at which it can be presented. */
 export const NamedSeat = z.object({ ticket: Hex16, addresses: Addresses });
 export type NamedSeat = z.infer<typeof NamedSeat>;
 

@@ -21,11 +21,11 @@ import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
 import { NoWay, type Relays } from "./relays.ts";
 import type { Obstacle } from "./requests.ts";
 
-/** A hidden host gives its first dial to a member this long before it also asks for a meeting. */
+/** A host behind NAT waits this long for its first dial to a member before it also asks a relay for a meeting. */
 const HEAD_START_MS = 500;
 /** Hosts that have had a direct connection meet only after dials have failed for this many dial timeouts. */
 const PATIENCE_DIALS = 15;
-/** The same for a host that answers, but refuses. */
+/** The number of dial timeouts before a meeting with a host that answers, but refuses the connection. */
 const REFUSED_DIALS = 3;
 const IMPROVE_DELAY = { firstMs: 10_000, maxMs: 10 * 60_000 };
 
@@ -43,7 +43,7 @@ type Pair = {
   failingSinceMs?: number | undefined;
   wasRefused?: boolean;
   noWay?: NoWay | undefined;
-  /** The attempts at a better way since the last meeting, and when the next one is due. */
+  /** The attempts at a more direct connection since the last meeting, and when the next one is due. */
   improvements: number;
   improveAtMs: number;
 };
@@ -61,7 +61,7 @@ export class Ways implements Detours {
     deps.network.onConnection((connection) => this.#connected(connection));
   }
 
-  /** The way of the control connection; undefined if there is none, and no dial has failed since the last one. */
+  /** Returns how the host is connected: directly, punched or relayed. Undefined without a connection or a failed dial. */
   to(host: string): PeerWay | undefined {
     const connection = this.#deps.links.existing(host, HOSTS_PROTOCOL);
     if (connection !== undefined) return connection.way ?? { kind: "direct" };
@@ -72,7 +72,7 @@ export class Ways implements Detours {
   /** Whether hosts of other sites probably cannot dial this one. */
   isHidden(): boolean {
     const { network, members, links } = this.#deps;
-    // A host that members dial from behind their routers is not hidden, even if one of them has met it by mistake.
+    // If members behind NAT can dial this host, it is reachable, even if one of them has used a relay by mistake.
     if (members().some((host) => this.hasMet(host)) && !members().some((host) => links.isHidden(host)))
       return true;
     const announced = network.addresses().map(ipOf);
@@ -176,7 +176,8 @@ export class Ways implements Detours {
     if (this.#isOnThisMachine(host)) return false;
     const status = viewOf(host)?.status;
     const failingMs = clock.nowMs() - (failingSinceMs ?? Number.POSITIVE_INFINITY);
-    // A member refuses a host that has just joined until gossip arrives. A stranger at the same private address goes on refusing.
+    // Retry for a while: a member refuses a new host only until gossip arrives, but another machine at the same private
+    // address refuses for good.
     if (wasRefused && failingMs < REFUSED_DIALS * this.#options.dialTimeoutMs) return false;
     if (this.isHidden()) return status !== "dead" && status !== "left";
     const patienceMs = this.#options.dialTimeoutMs * (last === "dialled" ? PATIENCE_DIALS : 0.9);

@@ -91,7 +91,7 @@ function describeOwn(own: Copy, newer: Copy): string {
   return isToldByPoint ? describeCopy(own) : `of ${own.generation}`;
 }
 
-/** `isChosen`: the operator has given up later states, so no host keeps one. */
+/** `isChosen`: the operator chose an older state on purpose, so other hosts need not keep their newer ones. */
 function unheardText(hosts: readonly string[], isChosen: boolean): string {
   const kept = isChosen ? "" : "; from version 0.4.0 on, a host keeps a newer recovery point for a week";
   return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here, and will be overwritten${kept}`;

@@ -13,11 +13,11 @@ const AdoptedReplica = z.object({
   /** The last generation of which the replica had all writes. */
   replica: z.number(),
   pointAtMs: z.number().default(0),
-  /** The operator has given up later states. */
+  /** The operator chose this state on purpose, and gave up the newer ones. */
   isChosen: z.boolean().default(false),
 });
 
-/** Whether an adoption in the VM's ownership history has lost `point`, without an option that said so. */
+/** Whether an adoption in the VM's ownership history discarded the writes of `point` without the operator's choice. */
 export function isLostIn(chain: readonly Certificate[], point: Point): boolean {
   return chain.some(({ kind, generation, word }) => {
     if (kind !== "adopted" || generation <= point.generation) return false;

@@ -73,7 +73,7 @@ export function outcomeOf(
   }
 }
 
-/** The last way out, when no host can run the VM. */
+/** Advises a restore from a backup, for when no host can run the VM. */
 export function restoreAdvice(name: string): string {
   return `${toType`sojourn restore ${name} --from FOLDER`} brings it back from a backup`;
 }

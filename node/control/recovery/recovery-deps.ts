@@ -29,7 +29,7 @@ export type RecoveryDeps = AdoptionDeps &
      * move) comes first.
      */
     claimants(domain: string): readonly { host: string; generation: number }[];
-    /** Returns the members' other VMs that stand for the same machine, because of a restore. */
+    /** Returns other members' VMs that are the same machine under another id, because one was restored from a backup. */
     relativesOf(domain: string): readonly { domain: string; hostName: string }[];
     members: RivalsDeps["members"];
     ownPast: RivalsDeps["ownPast"];

@@ -14,7 +14,7 @@ const RETRY_MS = 5_000;
 export class ReplacedCopies {
   readonly #deps: Deps;
   readonly #turns = new Turns();
-  /** The VMs that were claimed at their last news. Only a VM that comes or goes calls for a check. */
+  /** The VMs that some host claimed at their last update. A check is needed only when a VM enters or leaves this set. */
   readonly #claimed = new Set<string>();
   #isDue = false;
   #isStopped = false;

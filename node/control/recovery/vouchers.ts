@@ -29,7 +29,7 @@ export async function vouchersOf(
     .slice(-ADOPTIONS_MAX);
   const formerOwners = new Set(adoptions.map(({ from }) => from));
   const ask = async (by: string): Promise<Vouchers["named"]> => {
-    // A host that does not answer vouches for nobody.
+    // A host that does not answer gives no evidence for the adoption.
     const [claim] = await asker.claims(by, [domain], AbortSignal.timeout(ANSWER_WITHIN_MS)).catch(() => []);
     return claim === undefined ? [] : [{ by, owner: claim.owner }];
   };

@@ -55,7 +55,7 @@ export class GuestCards {
     this.#arriving.delete(id);
   }
 
-  /** Returns the claims of this host's guests on a network that their settings name in one of these ways. */
+  /** Returns the claims (MAC addresses) of this host's guests on the network that has one of these names. */
   claimsOn(cardNetworks: readonly string[]): Claim[] {
     return [...this.#present].flatMap(([domain, { generation, cards }]) =>
       cards

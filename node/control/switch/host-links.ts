@@ -33,7 +33,7 @@ export type HostLinksDeps = GuestCardsDeps & {
   sockets: Pick<PlainSockets, "open" | "accept">;
 };
 
-/** This host's efforts to have one link. */
+/** The state of this host's attempts to connect one link. */
 type Effort = {
   isAsking: boolean;
   /** How many of the other host's connections are becoming a link now. */
@@ -50,7 +50,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
   readonly #switch: SwitchClient;
   readonly #guests: GuestCards;
   readonly #efforts = new Map<string, Effort>();
-  /** `change`: a link has another state. `step`: the same, or an attempt has ended. */
+  /** Emits `change` when a link's state changes, and `step` also when an attempt to connect ends. */
   readonly #events = new EventEmitter<{ change: []; step: [] }>().setMaxListeners(0);
   readonly #stopping = new AbortController();
   #plans: readonly LinkPlan[] = [];
@@ -82,7 +82,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
       if (this.#plans.length === 0) await this.#switch.end();
       return this.#mend();
     }
-    // Orders without the claims would make the switch process of an earlier daemon release them.
+    // Wait for the guests' cards: orders without their MAC addresses would make a running switch process drop them.
     this.#loaded ??= this.#guests.load().catch((error: unknown) => {
       this.#loaded = undefined;
       throw error;

@@ -31,7 +31,7 @@ const CONNECT_EVERY_MS = 20;
 const START_MS = 20_000;
 /** The switch process reports every second. One that has missed this many reports hangs, and is replaced. */
 const MISSED_REPORTS_MAX = 15;
-/** The kernel buffers this much for a link. Other frames wait in the switch, which can drop them, and claims overtake them. */
+/** The kernel's send buffer for a link. Further frames wait in the switch, which can drop them or send claims first. */
 const UNSENT_BYTES_MAX = 32 << 10;
 
 export type SwitchClientDeps = {

@@ -38,7 +38,7 @@ function device(words: string, more: Rule = {}): Rule {
   return elements(words, { ...more, children: { ...PLACE, ...more.children } });
 }
 
-/** Makes a `Rule.takesFrom` that compares what identifies a device. */
+/** Makes a `Rule.takesFrom` that matches an arriving device with the one that the VM had on this host. */
 function havingSame(keyOf: (device: XmlTree) => unknown[]): (one: XmlTree, other: XmlTree) => boolean {
   return (one, other) => JSON.stringify(keyOf(one)) === JSON.stringify(keyOf(other));
 }
@@ -262,7 +262,7 @@ function screenRule(screen: XmlTree): Rule {
         clipboard: element("copypaste"),
         audio: element("id"),
       },
-      // A screen that has lost its password does not get back an address that it had with one.
+      // Restore a screen's former listen address only if the screen has not lost its password since.
       takesFrom: (arriving, own) =>
         arriving.attributes.type === own.attributes.type &&
         offlineKindOf(arriving) === offlineKindOf(own) &&
@@ -354,7 +354,7 @@ const IOMMU: Rule = device("model", {
 
 export const DEVICES: Rule = {
   children: {
-    // host-parts.ts replaces it.
+    // host-parts.ts replaces the emulator with this host's.
     emulator: { text: ANY_TEXT },
     disk: DISK,
     controller: CONTROLLER,
@@ -373,7 +373,7 @@ export const DEVICES: Rule = {
           ),
     memory: memoryRule,
     iommu: IOMMU,
-    // host-check.ts looks for the host's side of it.
+    // host-check.ts checks that this host supports vsock.
     vsock: device("model", { children: { cid: element("auto address"), driver: VIRTIO_DRIVER } }),
     nvram: device(""),
     graphics: screenRule,

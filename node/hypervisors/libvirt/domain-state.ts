@@ -25,7 +25,7 @@ export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainS
     const first = await stateOf(libvirt, uuid);
     const pid = first.state === STATE.shutoff ? qemuProcessOf(libvirt.socketFolder, uuid)?.pid : undefined;
     if (pid === undefined) return statusOf(first);
-    // The guest may have started between the two looks. Otherwise libvirtd could not load its state at a restart.
+    // The guest may have started between the two checks. If not, libvirtd has lost track of it at a restart.
     const second = await stateOf(libvirt, uuid);
     if (second.state !== STATE.shutoff || qemuProcessOf(libvirt.socketFolder, uuid)?.pid !== pid)
       return statusOf(second);

@@ -15,7 +15,7 @@ import { attributeAt, elementsAt, type XmlElement, type XmlTree } from "./xml.ts
 /** An image in a drive. `drive`: the device's name, such as `sda`. */
 export type Medium = { drive: string; path: string; isDisk: boolean; element: XmlElement };
 
-/** Stands in the setting `media` for the fingerprint of a read-only disk. No file of another host matches it. */
+/** The placeholder for a read-only disk's fingerprint in the setting `media`. It matches no file on any host. */
 const READ_ONLY_DISK = "read-only disk";
 
 /** An image's fingerprint covers this many bytes from its beginning, and as many from its end. */

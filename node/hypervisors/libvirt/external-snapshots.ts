@@ -1,6 +1,6 @@
 /**
- * Words the refusal of an external snapshot that Sojourn cannot take over, such as that of a device. The guest writes to
- * a new overlay, and the file that Sojourn knows as its disk has become a backing file.
+ * Explains why Sojourn cannot take over an external snapshot, such as that of a device. The guest writes to a new
+ * overlay, and the file that Sojourn knows as its disk has become a backing file.
  */
 
 import { dirname, resolve } from "node:path";
@@ -14,7 +14,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
 import { parseXml, textAt } from "./xml.ts";
 
-/** libvirt's own limit. It also ends the search in files that name each other. */
+/** libvirt's limit for a backing chain. It also ends the search if images name each other in a loop. */
 const CHAIN_LENGTH_MAX = 200;
 
 /** Throws HYPERVISOR_IMMOVABLE if one of `vbds` is a backing file of the disk that `xml` names. */

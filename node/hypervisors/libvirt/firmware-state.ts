@@ -93,8 +93,8 @@ export class FirmwareStates {
   }
 
   /**
-   * Opens libvirt's folders that the first three releases created with mode 0700 under the daemon's umask. swtpm cannot
-   * start below such a folder, not even for a VM that Sojourn does not know. Returns the folders that it has opened.
+   * Widens the mode of libvirt's folders that versions up to 0.3.0 created as 0700. swtpm cannot start below such a
+   * folder, not even for a VM that Sojourn does not know. Returns the folders that it has changed.
    */
   reopenFolders(): string[] {
     // Without notes, Sojourn has never written to these folders.

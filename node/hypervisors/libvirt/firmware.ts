@@ -16,7 +16,7 @@ import {
 /** Where libvirt keeps the UEFI variables of its VMs. */
 export const NVRAM_FOLDER = "/var/lib/libvirt/qemu/nvram";
 
-/** The same for VMs with `<varstore>`, which takes the place of `<nvram>`. */
+/** The folder for UEFI variables of VMs that have `<varstore>` in place of `<nvram>`. */
 const VARSTORE_FOLDER = "/var/lib/libvirt/qemu/varstore";
 
 /** True if libvirt has chosen the folder of these UEFI variables, and not a user. */
@@ -89,7 +89,7 @@ export function* firmwareObstacles(os: XmlElement): Generator<Obstacle> {
     if (["kernel", "initrd", "cmdline", "dtb"].includes(name))
       yield { element, why: "the kernel is a file of this host", remedy: "boot it from the guest's disk" };
     else if (name !== "loader" && name !== "nvram" && name !== "varstore") continue;
-    // `withNvram` replaces the path of only one of them.
+    // Refuse a second <nvram>: `withNvram` replaces the path of only one.
     else if (name === "nvram" && elementsAt(os, "varstore").length > 0)
       yield { element, why: "its UEFI variables are in a <varstore> too", remedy: TAKE_OUT };
     else if (children.length > 0 || elementsAt(os, name).length > 1)

@@ -31,8 +31,8 @@ export type CheckedHost = {
 };
 
 /**
- * A VM needs these from its next host. With `isHostsCpu`, the guest uses its host's own CPU model, and libvirt
- * does not check whether the next host has the same features.
+ * The requirements that a VM's next host must meet. With `isHostsCpu`, the guest uses its host's own CPU model, and
+ * libvirt does not check whether the next host has the same features.
  */
 const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
@@ -90,7 +90,7 @@ async function lacksFor(host: CheckedHost, domain: LibvirtDomain, config: string
   }
   for (const { attributes } of elementsAt(domain.element, "devices", "interface", "target")) {
     const { dev = "" } = attributes;
-    // libvirt replaces a name such as vnet3, which it has chosen itself. Any other name would be taken from its interface.
+    // libvirt replaces its own names, such as vnet3. Any other name would clash with this host's interface.
     if (dev !== "" && !/^(?:vnet|macvtap|macvlan)/.test(dev) && existsSync(join(root, "sys/class/net", dev)))
       lacks.push(
         `the free name ${dev} for its card's tap device (\`virsh edit\` at the source changes <target dev>)`,

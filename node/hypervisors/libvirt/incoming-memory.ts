@@ -165,7 +165,7 @@ async function beginRestore({
 function close({ pipe, hasData }: Attempt): void {
   pipe.then(
     (opened) => {
-      // QEMU notices the end of the pipe only after it has read something. It refuses this byte.
+      // QEMU notices the end of the pipe only after a read, so send one invalid byte, which makes it exit.
       if (hasData) opened.destroy();
       else opened.write(Buffer.alloc(1), () => opened.destroy());
     },

@@ -31,7 +31,7 @@ const VOLUME_TYPE = { file: 0, block: 1 };
 const CPU_INCOMPATIBLE = 0;
 const AFFECT_LIVE = 1;
 const PARAMETER_TYPE = { signed: 3, unsigned: 4 };
-/** More than a VM has. libvirt returns only the vCPUs that are online. */
+/** An upper bound for the number of vCPUs. libvirt returns only those that are online. */
 const VCPUS_MAX = 4096;
 
 /** `isMigratable`: the running machine, in a form that another host accepts. `withSecrets`: with the screen's password. */

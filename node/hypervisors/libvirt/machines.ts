@@ -65,7 +65,7 @@ export class LibvirtMachines implements ManagedMachines {
       refuseImage(textAt(domain, "name"), disk);
       if (disk.isQcow2) readChain(disk.path, listedChains(xml).get(disk.name));
     } catch (error) {
-      // A snapshot, such as that of a device, has a better remedy than a copy of the whole disk.
+      // Check for an external snapshot first: its error has a better remedy than copying the whole disk.
       if (vm.vbds.some(({ name }) => name === disk.name))
         await refuseExternalSnapshot(this.#deps.libvirt, xml, { ...vm, isOff: !isRunning(domain) });
       throw error;
@@ -199,7 +199,7 @@ async function withoutLostCds(xml: string): Promise<string> {
   return replaced(xml, lost);
 }
 
-/** Hosts refuse settings whose two machines have different names, and only one may be from before a rename. */
+/** Give the running and the stored XML one name: they can differ after a rename, and other hosts refuse that. */
 function withNameOf(named: string, xml: string): string {
   return writeXml(changedAt(parseXml(xml), ["name"], () => elementsAt(parseXml(named), "name")));
 }

@@ -19,7 +19,7 @@ export type LeavingDeps = {
 };
 
 export class LibvirtOutgoingMemory implements OutgoingMemory {
-  /** libvirt's machines have many devices, and libvirt itself has to end its restore and resume the guest. */
+  /** The switch takes longer with libvirt: its VMs have many devices, and it must end its restore before it resumes. */
   readonly switchMs = 400;
   readonly #memory: QemuOutgoingMemory;
   readonly #deps: LeavingDeps;

@@ -35,7 +35,7 @@ export function restoredLibvirtSettings(
     ...(saved.snapshots && {
       snapshots: saved.snapshots.map((each) => ({ ...each, xml: renamed(each.xml) })),
     }),
-    // A host overwrites its UEFI variables and TPM state only with a state whose mark is not its own.
+    // Use another mark: a host does not overwrite its UEFI variables and TPM state with a state that has its own.
     ...(saved.state && { state: { ...saved.state, mark: randomBytes(8).toString("hex") } }),
   };
   return JSON.stringify(restored);

@@ -120,7 +120,7 @@ export class RpcConnection extends EventEmitter<Events> {
     else this.#socket.ref();
   }
 
-  /** Idempotent. */
+  /** Closes the connection. Idempotent. */
   close(): void {
     this.#lose("the connection to libvirt was closed");
   }

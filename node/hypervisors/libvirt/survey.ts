@@ -36,7 +36,7 @@ export function checkHere(
       throw badSpec("memoryBytes", `its XML says ${domain.memoryBytes}`);
     if (text === xml || text === definition) names.add(domain.name);
   }
-  // Only one name is compared with those of this host's VMs.
+  // Require one name in all of the VM's XML, because only one is checked against this host's other VMs.
   if (names.size > 1) throw badSpec("config", "its XML gives it another name for its next start");
   if (!hasHook(root))
     throw badSpec(

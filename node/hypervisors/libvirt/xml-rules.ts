@@ -25,10 +25,7 @@ export type Rule = {
   isHosts?: boolean;
   /** The values of `HOSTS` attributes on a host that has not chosen any. */
   defaults?: Readonly<Record<string, string>>;
-  /**
-   * For an element that repeats: true if the host-specific parts of `own`, an element that the VM had here, apply to
-   * it.
-   */
+  /** For an element that repeats: whether it takes the host-specific parts of `own`, which the VM had on this host. */
   takesFrom?(arriving: XmlTree, own: XmlTree): boolean;
   /** The element is refused, for this reason. */
   refusal?: { why: string; remedy?: string };
@@ -123,7 +120,7 @@ export function each<const Entry>(names: string, entry: Entry): Record<string, E
   return Object.fromEntries((names.match(/\S+/g) ?? []).map((name) => [name, entry]));
 }
 
-/** The rule of an element whose attributes `words` have a `WORD` each. `more`: other attributes, and the rule's other fields. */
+/** Makes an element's rule. Each attribute in `words` must match `WORD`. `more` adds attributes and other fields. */
 export function element(words: string, more: Rule = {}): Rule {
   return { ...more, attributes: { ...each(words, WORD), ...more.attributes } };
 }

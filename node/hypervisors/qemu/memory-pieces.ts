@@ -24,8 +24,8 @@ const LONG_READ_BYTES = 32 << 10;
 /** A gathered frame waits at most this long for the next read. */
 const GATHER_MS = 2;
 /**
- * Reads are gathered if the last `bytes` have flowed within `ms`. On a slower link, a frozen guest would wait long for the
- * buffered frames. The buffers on the way hold 16 MiB, so the rate of fewer bytes could be theirs.
+ * Gather reads only if the last `bytes` took at most `ms`: on a slower link, buffered frames delay a frozen guest. The
+ * buffers on the path hold 16 MiB, so fewer bytes would not show the link's rate.
  */
 const FAST = { bytes: 24 << 20, ms: 600 } as const;
 

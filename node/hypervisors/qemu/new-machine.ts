@@ -20,7 +20,7 @@ export async function machinesOf(executable: string, timeoutMs = QUICK_MS): Prom
   const listed = await runProgram(executable, ["-machine", "help"], { cwd: "/", timeoutMs }).catch(
     (error: unknown) => {
       if (!(error instanceof ProgramFailed)) throw error;
-      // The start of the VM says that this host has no QEMU that can be run, and what to set.
+      // Ignore a missing QEMU here: starting the VM reports it, with the remedy.
       if (error.isMissing || errnoOf(error.cause) === "EACCES") return "";
       const how = error.isLate ? `did not answer within ${timeoutMs / 1000} s` : `failed (${error.message})`;
       const reason = `${toType`${executable} -machine help`} ${how}, so the machine types of this host are not known`;

@@ -35,7 +35,7 @@ const TAIL_GOAL_MS = 20;
  * millisecond.
  */
 const TAIL_BYTES_MIN = 256 << 10;
-/** Keeps the limit a number that QEMU accepts, however long a freeze waits. */
+/** Caps the limit, which keeps doubling during a freeze, at a value that QEMU accepts. */
 const TAIL_BYTES_MAX = 2 ** 40;
 const PACED_BYTES_MIN = 2 << 20;
 /** After this many passes over the memory, the guest is ready for the freeze however much is left to send. */
@@ -101,7 +101,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   /** QEMU's current pass over the memory; the first one covers all of it. */
   #pass = 0;
   #stoppedAtMs = 0;
-  /** By the events STOP and RESUME: QEMU 9 reports a migration as `active` while it sends the last memory. */
+  /** Follows the events STOP and RESUME, because QEMU 9 still reports `active` while it sends the last memory. */
   #hasStopped = false;
   /** Set when the guest has ended, so that there is nothing left to move. */
   #guestEnd: HypervisorError | undefined;
@@ -414,7 +414,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     });
     this.#undoing.then(
       () => {
-        // What QEMU had buffered was dropped with its stream. No further pass will say so before the freeze.
+        // QEMU's buffered bytes were dropped with its stream. Report that now: no further pass ends before the freeze.
         const { last } = this.#passes;
         if (this.#state === "passes" && last !== undefined) this.#passes.ended({ ...last, bufferedBytes: 0 });
       },

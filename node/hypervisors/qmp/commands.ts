@@ -41,7 +41,7 @@ export type ImageInfo = {
   snapshots?: readonly { name: string }[];
 };
 
-/** A job keeps its id in the status `concluded`, until it is dismissed. */
+/** QEMU lists a finished job as `concluded`, and keeps its id taken until the job is dismissed. */
 export type JobInfo = { id: string; type: string; status: string; error?: string };
 
 /**

@@ -249,12 +249,12 @@ export class XenOutgoingMemory implements OutgoingMemory {
     if (pass - 1 > this.#reportedPass) {
       const number = pass - 1;
       this.#reportedPass = number;
-      // Xen's passes count as converged when the remaining ones will not help enough.
+      // Report convergence if Xen's remaining passes will not shrink the unsent memory enough.
       const converged = after(number, LIVE_PASSES + 1 - number) > limit.restBytesMax();
       this.#passes.ended({ number, remainingBytes: after(number, 1), converged });
     }
     if (pass < LIVE_PASSES || after(pass, 1) <= limit.restBytesMax()) return false;
-    // The pass is not over. It may become as long as the ones before it let expect.
+    // The pass is not over yet, so estimate its size from the passes before it.
     const remainingBytes = Math.max(after(pass, 1), after(pass - 1, 2));
     this.#passes.ended({ number: pass, remainingBytes, converged: true, isLast: true });
     // The listeners may have accepted a longer pause.

@@ -34,7 +34,7 @@ export class PtyConsole {
     await once(this.#server.listen(socketPath), "listening");
   }
 
-  /** Does nothing if the terminal is gone already. */
+  /** Begins to read the terminal at `path`. Does nothing if it is gone already. */
   open(path: string): void {
     if (this.#isClosed || this.isOpen) return;
     const fds: number[] = [];
@@ -67,7 +67,7 @@ export class PtyConsole {
     try {
       if (this.#terminal !== undefined) writeSync(this.#terminal.keysFd, keys);
     } catch {
-      // The guest reads no keys, or it has just ended.
+      // Ignore the error: the guest is not reading its console, or has just ended.
     }
   }
 }

@@ -35,7 +35,7 @@ export class MeetingFailure extends Error {
 export type Tried = { relay: HostId; outcome: Outcome; reason: string };
 
 export type Arranger = {
-  /** Asks a relay that is not among `tried`. Rejects if none is left, and the message then also tells of those. */
+  /** Asks a relay that is not among `tried`. If none is left, rejects with the failures of all of them. */
   arrange(tried: readonly Tried[]): Promise<Appointment>;
   report(appointment: Appointment, outcome: Outcome): void | Promise<void>;
 };

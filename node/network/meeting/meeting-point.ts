@@ -21,7 +21,7 @@ import { canonicalIp } from "./targets.ts";
 import { type Arrival, TICKET_MS, Tickets } from "./tickets.ts";
 import { decodeHello } from "./wire.ts";
 
-/** A control connection is replaced before it is cut, so a wrong suspicion costs little. A data connection is cut first. */
+/** A stalled control connection is replaced before it is cut, so a false alarm is cheap. A data connection is not. */
 const TIMEOUTS_MAX = { control: 3, data: 4 };
 /** A connection through a suspect relay has this long to show that it works. */
 const DOUBT_MS = 1_500;
@@ -92,7 +92,7 @@ export class MeetingPoint {
     const { socket, isPunched } = attended;
     const way: Way = isPunched ? { kind: "punched" } : { kind: "relayed", relay };
     setWay(socket, { way, bytesPerSecondMax: isPunched ? undefined : bytesPerSecondMax });
-    // A handshake would wait for its own time limit. The connection's watch later replaces this one.
+    // End a stalled socket early, before the handshake times out. The connection gets its own watch later.
     this.#paths.watch(socket, { timeoutsMax: TIMEOUTS_MAX.data, onStalled: () => socket.destroy() });
     const tookMs = Math.round(performance.now() - startMs);
     this.#deps.log.info("met a host", { role: this.#deps.role, peer, relay, way: way.kind, tookMs });
@@ -119,7 +119,7 @@ export class MeetingPoint {
     );
   }
 
-  /** Reaches an inviter through the seat that it has left at a relay (`seat-address.ts`). Throws NetworkError. */
+  /** Connects to an inviting host through a relay that knows its invitation (`seat-address.ts`). Throws NetworkError. */
   async dialSeat(address: string, seat: Seat & { peer: HostId }, signal?: AbortSignal): Promise<Connection> {
     const unreachable = (reason: string): NetworkError =>
       new NetworkError({ code: "NETWORK_UNREACHABLE", address: address.split("/seat/")[0]!, reason });
@@ -145,7 +145,7 @@ export class MeetingPoint {
     return { ticket, socket };
   }
 
-  /** Uses a ticket from another host's `expect`. */
+  /** Opens a plain socket to another host, with a ticket from that host's `expect`. */
   knock(seat: Seat, signal?: AbortSignal): Promise<Socket> {
     return knock(seat, this.#how(signal));
   }
@@ -179,7 +179,7 @@ export class MeetingPoint {
     const carried = [...this.#deps.connections()].filter(({ way }) => isRelayedBy(way, relay));
     const tests = carried.map(async (connection) => {
       const [received, arrived] = [connection.bytesReceived(), connection.bytesArrived()];
-      // A connection that is being closed refuses the ping at once, and still gets its time.
+      // Ignore a failed ping: a closing connection refuses it at once, and still gets the full time to make progress.
       const timeUp = pause(DOUBT_MS, undefined, { ref: false });
       await Promise.any([connection.ping(AbortSignal.timeout(DOUBT_MS)), timeUp]);
       if (![...this.#deps.connections()].includes(connection)) return;
@@ -211,7 +211,7 @@ export class MeetingPoint {
   #stalled(connection: Libp2pConnection): void {
     const { role, log, suspectNarrow } = this.#deps;
     const { peer, way, isClosing, outlastsSilence } = connection;
-    // An orderly close needs the peer's answer, so a connection that is being closed is not waited for.
+    // Cut a stalled connection that is being closed: an orderly close needs the peer's answer.
     if (!isClosing && role === "control") this.#onStalled(connection);
     else if (isClosing || !outlastsSilence) {
       log.info("a path through a router or a relay has broken", { role, peer, way: way.kind });

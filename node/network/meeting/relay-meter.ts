@@ -17,7 +17,7 @@ export class RelayMeter {
   /** The result of the last `account`, minus the bytes that were being accounted or were relayed since. */
   #leftBytes = Number.POSITIVE_INFINITY;
   #totalBytes = 0;
-  /** When the bytes relayed so far are within the rate. */
+  /** The time from which more bytes may be relayed without exceeding the rate. */
   #freeAtMs = 0;
   #timer: NodeJS.Timeout | undefined;
 

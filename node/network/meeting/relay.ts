@@ -16,7 +16,7 @@ import { type Endpoint, encodeIntroduction, readExactly, VERDICT } from "./wire.
 
 const BUFFER_BYTES = { control: 16 << 10, data: 256 << 10 };
 const BUFFER_BYTES_MIN = 4 << 10;
-/** With a limited rate, a buffer holds at most this share of a second. A message waits behind the others' buffers. */
+/** With a rate limit, a buffer holds at most this many seconds of data, because other connections wait behind it. */
 const BUFFER_SECONDS_MAX = 0.05;
 const UNSENT_BYTES_MAX = 128 << 10;
 /** A host that answers none of this many retransmissions is gone. Its peer cannot see that, so the relay tells it. */
@@ -60,7 +60,7 @@ export class Relay {
     return [one.ticket, other.ticket];
   }
 
-  /** Holds a meeting for a host that has presented an invitation's seat. Returns the ticket for the inviter. */
+  /** Holds a meeting for a joiner that has presented an invitation's ticket. Returns the ticket for the inviter. */
   reserveForGuest(guest: Arrival, inviter: HostId): string {
     const { ticket, arrival } = this.#deps.tickets.issue(`guests of ${inviter}`);
     const order = { between: [inviter, inviter], punches: false, carries: true, isGuest: true } as const;
@@ -166,7 +166,7 @@ async function introduce(
   return index === undefined ? undefined : VERDICT.punched + index;
 }
 
-/** Gives a relayed connection the settings that its hosts give their own ends. */
+/** Sets the same socket options on a relayed connection as the two hosts set on their ends. */
 function tune(socket: Socket, role: "control" | "data"): void {
   setUnsentMax(socket, UNSENT_BYTES_MAX);
   if (role === "control") setUrgent(socket);

@@ -1,6 +1,6 @@
 /**
- * Decides where a host may connect at another member's word. A relay names the endpoints of a punch, and must not be
- * able to reach a host's own services in this way.
+ * Limits the addresses to which another member may make this host connect. A relay names the endpoints for hole punching,
+ * and must not be able to reach a host's own services in this way.
  */
 
 import { BlockList, isIP, SocketAddress } from "node:net";

@@ -21,7 +21,7 @@ const ENDPOINT_SIZE = 48;
 export const HELLO_SIZE = 1 + TICKET_SIZE + ENDPOINT_SIZE;
 export const INTRODUCTION_SIZE = 4 + 2 * ENDPOINT_SIZE;
 
-/** `punched` is followed by one verdict for each further endpoint. `ended`: no hole, and the relay carries nothing. */
+/** The relay's verdicts. `punched` + n: use endpoint n. `ended`: hole punching failed, and nothing is relayed. */
 export const VERDICT = { relayed: 0, punched: 1, ended: 0xff } as const;
 
 export type Endpoint = { host: string; port: number };

@@ -15,7 +15,7 @@ import { endProcess, hasAlias, scriptName, type UndoScripts } from "./undo-scrip
 /** `folder`: where dnsmasq keeps its leases. */
 export type Gateway = Site & { subnet: string; folder: string };
 
-/** Routes up to this length cover a large part of all addresses, as those of a VPN do. They hide no neighbour. */
+/** Ignore routes with a prefix up to this length, such as a VPN's: they cover most addresses, and name no LAN. */
 const WIDE_PREFIX_MAX = 7;
 
 /** Returns the subnets that this host reaches by routes of their own, except through the interface `except`. */

@@ -58,7 +58,7 @@ export class HostSetup {
     return this.#scriptsOfOthers(parts).length > 0;
   }
 
-  /** Whether this host's own libvirt network was stopped for the network, and a user has taken that back. */
+  /** Whether Sojourn stopped this host's own libvirt network, and a user has since asked to have it back. */
   owesLibvirt({ id, isAttached }: Part): boolean {
     return !isAttached && this.#scripts.has(scriptName("6-libvirt-start", id));
   }
@@ -104,7 +104,7 @@ export class HostSetup {
     });
   }
 
-  /** Throws Hindered. */
+  /** Disconnects the network's bridge from the LAN. Throws Hindered. */
   async untie({ id }: Part): Promise<void> {
     await this.#scripts.undo(scriptName("3-spanning-tree", id));
     await this.#scripts.undo(scriptName("3-tie", id));
@@ -124,7 +124,7 @@ export class HostSetup {
     });
   }
 
-  /** Throws Hindered. */
+  /** Stops acting as the network's gateway. Throws Hindered. */
   endGateway({ id }: Part): Promise<void> {
     return this.#scripts.undo(scriptName("1-gateway", id));
   }
@@ -169,7 +169,7 @@ export class HostSetup {
   async #followLibvirt(part: Part, makeBridge: () => Promise<void>, { isThorough }: Care): Promise<void> {
     const [site, libvirt] = [this.#siteOf(part), part.definition.libvirt!];
     const isMade = (): boolean => interfaceCalled(site.name)?.alias === aliasOf(site);
-    // Only the check before the bridge is made waits for a libvirt that may hang.
+    // libvirt may hang, so wait for its answer only before the bridge is first made.
     const isFirst = this.#libvirtChecks.get(part.id) === undefined && !isMade();
     if (isFirst || (isThorough && this.libvirt.isAnswering())) {
       const found = await obstacleOf(async () => {

@@ -70,7 +70,7 @@ export class LibvirtNetworks {
     if (!isAttached) throw new Hindered({ reason, remedy: `${attach} there replaces it`, isOtherLan: true });
     const script = scriptName("6-libvirt-start", site.id);
     if (!isActive) {
-      // There is nothing to start afterwards. The script only notes that `detach` has to give the name back.
+      // The network was stopped already, so the undo script starts nothing. It only tells `detach` to free the name.
       if (!this.#scripts.has(script)) await this.#scripts.write(script, []);
       return true;
     }
@@ -123,7 +123,7 @@ export class LibvirtNetworks {
     return commandLine`virsh --quiet --connect ${this.#uri()!} ${words}`;
   }
 
-  /** Undefined if this host has no libvirt. */
+  /** Returns libvirt's URI; undefined if this host has no libvirt. */
   #uri(): string | undefined {
     const sockets = ["virtqemud-sock", "libvirt-sock"].map((name) => join(this.#socketFolder, name));
     const socket = sockets.find((path) => existsSync(path));
