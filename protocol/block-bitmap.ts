@@ -498,3 +498,7 @@ function shared(bits: ChunkBits): ChunkBits {
 function tooLarge(allocatedBytesMax: number): ProtocolError {
   return badField("bitmap", `takes more than ${allocatedBytesMax} bytes`);
 }
+
+export function populationOf(bitmaps: readonly BlockBitmap[]): number {
+  return bitmaps.reduce((sum, bitmap) => sum + bitmap.population, 0);
+}

@@ -21,6 +21,7 @@
  */
 
 import type { BlockBitmap } from "./block-bitmap.ts";
+import { unhex } from "./bytes.ts";
 import type { DomainId, HostId } from "./messages.ts";
 import type { Generation } from "./units.ts";
 import { FieldWriter } from "./wire/fields.ts";
@@ -307,12 +308,4 @@ export function hex(bytes: Uint8Array): string {
   let digits = "";
   for (const byte of bytes) digits += HEX_BYTES[byte]!;
   return digits;
-}
-
-function unhex(text: string): Uint8Array {
-  const bytes = new Uint8Array(text.length / 2);
-  for (let index = 0; index < bytes.length; index++) {
-    bytes[index] = Number.parseInt(text.slice(2 * index, 2 * index + 2), 16);
-  }
-  return bytes;
 }

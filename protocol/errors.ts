@@ -75,10 +75,6 @@ export function assert(condition: boolean, message = "invariant broken"): assert
   if (!condition) throw new AssertionFailure(message);
 }
 
-export function fail(message: string): never {
-  throw new AssertionFailure(message);
-}
-
 export function unreachable(value: never): never {
   throw new AssertionFailure(`unreachable: ${JSON.stringify(value)}`);
 }

@@ -13,7 +13,7 @@
  * the guest depends on the source until the rest has arrived.
  */
 
-import type { BlockBitmap } from "./block-bitmap.ts";
+import { populationOf } from "./block-bitmap.ts";
 import { paceAt } from "./pace.ts";
 import { isOutrun, type PrecopyVerdict, precopyPolicy } from "./precopy-policy.ts";
 import { accepted, begin } from "./source-opening.ts";
@@ -287,10 +287,6 @@ function noteWrites(
   const isMuch = sentInVain - inVainBefore > SENT_IN_VAIN_TO_MOVE * (sentBlocks - sentBefore);
   if (isMuch && !isRoundOver(trip)) sender.moveAwayFrom(blocks);
   return { isCutShort: wasOutrun || trip.isOutrun };
-}
-
-function populationOf(bitmaps: readonly BlockBitmap[]): number {
-  return bitmaps.reduce((sum, bitmap) => sum + bitmap.population, 0);
 }
 
 /**

@@ -50,8 +50,6 @@ export type StorageErrorDetail =
   /** A durable record is damaged, foreign, or of another version. */
   | { code: "STORAGE_CORRUPT"; what: string; reason: string };
 
-export type StorageErrorCode = StorageErrorDetail["code"];
-
 export class StorageError extends CodedError<StorageErrorDetail> {
   constructor(detail: StorageErrorDetail, options?: ErrorOptions) {
     super(detail, sentenceOf(detail), options);

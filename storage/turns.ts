@@ -69,3 +69,12 @@ export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal | undef
     promise.then(resolve, reject).finally(() => signal.removeEventListener("abort", onAbort));
   });
 }
+
+/**
+ * Waits until all operations have ended, even if one fails, and only then throws the first failure. So no operation
+ * is still running when this function ends.
+ */
+export async function allDone(operations: readonly Promise<unknown>[]): Promise<void> {
+  const results = await Promise.allSettled(operations);
+  for (const result of results) if (result.status === "rejected") throw result.reason;
+}

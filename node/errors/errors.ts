@@ -457,3 +457,7 @@ export class NodeError<Code extends NodeErrorCode = NodeErrorCode> extends ApiEr
 export function isNodeErrorCode(code: unknown): code is NodeErrorCode {
   return typeof code === "string" && Object.hasOwn(NODE_ERRORS, code);
 }
+
+export function usage(reason: string): NodeError {
+  return new NodeError("USAGE", { reason });
+}

@@ -1,6 +1,7 @@
 /** Changes the settings of a VM that is off, for all adapters: see `Hypervisor.changeSettings`. */
 
 import { randomBytes } from "node:crypto";
+import { isRecord } from "../config/handed-json.ts";
 import { plainMac } from "../system/mac-address.ts";
 import { badSpec } from "./errors.ts";
 import type { SettingsChange } from "./hypervisor.ts";
@@ -10,7 +11,7 @@ export type Settings = Record<string, unknown>;
 /** Returns the VM's settings with the values that the user gives in `change.settings`. Throws HYPERVISOR_BAD_SPEC. */
 export function mergedSettings(config: string, { settings = "{}" }: SettingsChange): Settings {
   const changes: unknown = JSON.parse(settings);
-  if (!isObject(changes)) throw badSpec("config", 'must be an object, such as {"cpus": 2}');
+  if (!isRecord(changes)) throw badSpec("config", 'must be an object, such as {"cpus": 2}');
   return merge(config.trim() === "" ? {} : JSON.parse(config), changes);
 }
 
@@ -22,16 +23,12 @@ export function settingsText(settings: Settings, config: string): string {
 }
 
 function merge(before: unknown, changes: Settings): Settings {
-  const merged: Settings = isObject(before) ? { ...before } : {};
+  const merged: Settings = isRecord(before) ? { ...before } : {};
   for (const [key, value] of Object.entries(changes)) {
     if (value === null) delete merged[key];
-    else merged[key] = isObject(value) ? merge(merged[key], value) : value;
+    else merged[key] = isRecord(value) ? merge(merged[key], value) : value;
   }
   return merged;
-}
-
-function isObject(value: unknown): value is Settings {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
 /** A network card in the VM's settings, with further fields that depend on the hypervisor. */

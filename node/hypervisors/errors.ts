@@ -18,8 +18,6 @@ export type HypervisorErrorDetail =
   /** The VM's process ended or did not start. */
   | { code: "HYPERVISOR_PROCESS_FAILED"; reason: string };
 
-export type HypervisorErrorCode = HypervisorErrorDetail["code"];
-
 export class HypervisorError extends CodedError<HypervisorErrorDetail> {
   constructor(detail: HypervisorErrorDetail, options?: ErrorOptions) {
     super(detail, sentenceOf(detail), options);
@@ -56,4 +54,12 @@ export function badSpec(field: string, reason: string): HypervisorError {
 
 export function badState(operation: string, state: string): HypervisorError {
   return new HypervisorError({ code: "HYPERVISOR_BAD_STATE", operation, state });
+}
+
+export function immovable(reason: string, remedy: string): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
+}
+
+export function processFailed(reason: string, cause?: unknown): HypervisorError {
+  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
 }

@@ -4,9 +4,10 @@
  */
 
 import { readdirSync, readFileSync } from "node:fs";
-import { mkdir, open, rm } from "node:fs/promises";
+import { mkdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
+import { syncPath } from "../../storage/blocks/layer-file.ts";
 import { replaceFile } from "../system/replace-file.ts";
 
 const Mark = z.object({ hypervisor: z.string(), uuid: z.string().exactOptional() });
@@ -37,16 +38,11 @@ export function readMarks(dataDir: string): Map<string, Mark> {
 }
 
 export async function writeMark(dataDir: string, domain: string, mark: Mark): Promise<void> {
-  if (await mkdir(marksFolder(dataDir), { recursive: true, mode: 0o700 })) await sync(dataDir);
+  if (await mkdir(marksFolder(dataDir), { recursive: true, mode: 0o700 })) await syncPath(dataDir);
   await replaceFile(join(marksFolder(dataDir), domain), `${JSON.stringify(mark)}\n`);
 }
 
 export async function removeMark(dataDir: string, domain: string): Promise<void> {
   await rm(join(marksFolder(dataDir), domain), { force: true });
-  await sync(marksFolder(dataDir));
-}
-
-async function sync(path: string): Promise<void> {
-  const folder = await open(path, "r");
-  await folder.sync().finally(() => folder.close());
+  await syncPath(marksFolder(dataDir));
 }

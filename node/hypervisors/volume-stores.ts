@@ -6,7 +6,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../protocol/command-text.ts";
 import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
 import { type ProgramFailed, runProgram } from "../system/run.ts";
-import { HypervisorError } from "./errors.ts";
+import { processFailed } from "./errors.ts";
 
 /** The settings that name a store. `volumeGroup`: `GROUP`, or `GROUP/POOL` for a thin pool. */
 export type VolumeOptions = { volumeGroup?: string | undefined; zfsDataset?: string | undefined };
@@ -75,10 +75,10 @@ class VolumeGroup implements VolumeStore {
     const state = { unitBytes: Number(unit), names: volumes.map(([name = ""]) => name) };
     if (this.#thinPool === undefined) return { ...state, freeBytes: Number(free), isThin: false };
     const [, attributes = "", size, usedPercent] = volumes.find(([name]) => name === this.#thinPool) ?? [];
-    if (!attributes.startsWith("t")) throw failed(`${this.#group} has no thin pool ${this.#thinPool}`);
+    if (!attributes.startsWith("t")) throw processFailed(`${this.#group} has no thin pool ${this.#thinPool}`);
     // The eighth attribute says that the pool zeroes new chunks. Without it, a guest could read what others have left.
     if (attributes[7] !== "z")
-      throw failed(
+      throw processFailed(
         `${this.title} does not zero new blocks; ${toType`lvchange --zero y ${`${this.#group}/${this.#thinPool}`}`} turns that on`,
       );
     return { ...state, freeBytes: Math.floor(Number(size) * (1 - Number(usedPercent) / 100)), isThin: true };
@@ -86,7 +86,7 @@ class VolumeGroup implements VolumeStore {
 
   async create(name: string, sizeBytes: number): Promise<void> {
     if ((await this.#names()).includes(name))
-      throw failed(
+      throw processFailed(
         `${this.pathOf(name)} is not active; ${toType`lvchange --activate y ${`${this.#group}/${name}`}`} activates it`,
       );
     const size = `${sizeBytes}b`;
@@ -158,7 +158,7 @@ class ZfsDataset implements VolumeStore {
     await run("zfs", "create", "-V", `${sizeBytes}`, "-o", "volmode=dev", `${this.#dataset}/${name}`);
     const path = this.pathOf(name);
     for (let waitedMs = 0; !existsSync(path); waitedMs += LINK_POLL_MS) {
-      if (waitedMs >= LINK_MS) throw failed(`udev has not made ${path} for the new zvol`);
+      if (waitedMs >= LINK_MS) throw processFailed(`udev has not made ${path} for the new zvol`);
       await pause(LINK_POLL_MS);
     }
   }
@@ -196,10 +196,6 @@ async function run(command: string, ...words: readonly string[]): Promise<string
   } catch (cause) {
     const { isMissing, isLate, message } = cause as ProgramFailed;
     const said = message.replaceAll(/\s*\n\s*/g, "; ");
-    throw failed(isMissing || isLate ? message : `${command} says: ${said}`, cause);
+    throw processFailed(isMissing || isLate ? message : `${command} says: ${said}`, cause);
   }
-}
-
-function failed(reason: string, cause?: unknown): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
 }

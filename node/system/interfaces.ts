@@ -68,13 +68,6 @@ export function blockingMs(bridge: string, root = "/"): number {
   }
 }
 
-export function bridgeNames(root = "/"): string[] {
-  const folder = join(root, "sys/class/net");
-  return existsSync(folder)
-    ? readdirSync(folder).filter((name) => existsSync(join(folder, name, "brif")))
-    : [];
-}
-
 export function routes(): Route[] {
   const number = (hex: string): number => Buffer.from(hex, "hex").readUInt32LE();
   return rowsOf("/proc/net/route").map(

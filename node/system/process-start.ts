@@ -15,3 +15,12 @@ export function startTimeOf(pid: number): string | undefined {
   const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
   return fields[0] === "Z" || fields[0] === "X" ? undefined : fields[19];
 }
+
+/** Kills a process, or a process group if `pid` is negative. Does nothing if it has just ended. */
+export function killQuietly(pid: number): void {
+  try {
+    process.kill(pid, "SIGKILL");
+  } catch {
+    // The process ended just before the kill.
+  }
+}

@@ -5,7 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { mergedSettings, settingsText } from "../hypervisors/changed-settings.ts";
-import { DomainFolder, isAlive, lifeOf, type ProcessFile } from "../hypervisors/domain-folder.ts";
+import { DomainFolder, isAlive, lifeOf } from "../hypervisors/domain-folder.ts";
 import { badSpec, HypervisorError } from "../hypervisors/errors.ts";
 import type {
   ChangedSettings,
@@ -22,6 +22,7 @@ import type {
   VerifyResult,
 } from "../hypervisors/hypervisor.ts";
 import { KnownEnds } from "../hypervisors/known-ends.ts";
+import { killQuietly } from "../system/process-start.ts";
 import { checkMemoryBytes, parseGuestConfig } from "./config.ts";
 import { ControlConnection, type Json } from "./control-socket.ts";
 import { type Launched, launchGuest } from "./guest-launch.ts";
@@ -232,7 +233,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
     }
     const file = await folder.process();
     if (!file || !isAlive(file)) return;
-    killQuietly(file);
+    killQuietly(file.pid);
     await this.#awaitDeath(folder);
   }
 
@@ -243,14 +244,6 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
 
   #folder(id: string): DomainFolder {
     return new DomainFolder({ runDir: this.#runDir, id });
-  }
-}
-
-function killQuietly({ pid }: ProcessFile): void {
-  try {
-    process.kill(pid, "SIGKILL");
-  } catch {
-    // The process ended just before the kill.
   }
 }
 

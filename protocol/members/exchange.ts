@@ -19,7 +19,7 @@
  * a few thousand, 16 bytes each.
  */
 
-import { ByteReader, ByteWriter, badField } from "../bytes.ts";
+import { ByteReader, ByteWriter, badField, unhex } from "../bytes.ts";
 import { hexOf } from "./statement.ts";
 
 export const ITEM_ID_SIZE = 16;
@@ -52,7 +52,7 @@ export function encodeExchange(frame: ExchangeFrame): Uint8Array {
       break;
     case "ids":
     case "want":
-      for (const id of frame.ids) to.octets(octetsOf(id));
+      for (const id of frame.ids) to.octets(unhex(id));
       break;
     case "items":
       for (const item of frame.items) {
@@ -114,7 +114,7 @@ export function compareIds(
 /** Returns the bytes over which the hash in `summary` is computed: all ids in ascending order. */
 export function encodeSummaryFields(ids: readonly string[]): Uint8Array {
   const to = new ByteWriter(ids.length * ITEM_ID_SIZE);
-  for (const id of [...ids].sort()) to.octets(octetsOf(id));
+  for (const id of [...ids].sort()) to.octets(unhex(id));
   return to.finish();
 }
 
@@ -143,12 +143,4 @@ function readIds(from: ByteReader): string[] {
   const ids: string[] = [];
   while (from.remaining > 0) ids.push(hexOf(from.octets(ITEM_ID_SIZE)));
   return ids;
-}
-
-function octetsOf(id: string): Uint8Array {
-  const octets = new Uint8Array(id.length / 2);
-  for (let index = 0; index < octets.length; index++) {
-    octets[index] = Number.parseInt(id.slice(2 * index, 2 * index + 2), 16);
-  }
-  return octets;
 }

@@ -15,6 +15,7 @@
 import { read } from "node:fs";
 import { StorageError, storageErrorOf } from "../errors.ts";
 import { type LinuxCalls, linuxCalls } from "../files/linux.ts";
+import { Lanes } from "../turns.ts";
 import type { Completion } from "./block-store.ts";
 
 /**
@@ -51,20 +52,11 @@ type Range = { offset: number; length: number };
 type Drop = (ranges: readonly Range[]) => Promise<void>;
 type Window = { readonly pages: Uint8Array; reads: number; isLeaving: boolean };
 
-let threadsFree = THREADS_MAX;
-const waiting: (() => void)[] = [];
+const threads = new Lanes(THREADS_MAX);
 
 /** Runs a call that occupies one of Node's threads. If `THREADS_MAX` such calls are running, waits until one has ended. */
-export async function onBulkThread<Result>(call: () => Promise<Result>): Promise<Result> {
-  if (threadsFree > 0) threadsFree--;
-  else await new Promise<void>((resolve) => waiting.push(resolve));
-  try {
-    return await call();
-  } finally {
-    const next = waiting.shift();
-    if (next === undefined) threadsFree++;
-    else next();
-  }
+export function onBulkThread<Result>(call: () => Promise<Result>): Promise<Result> {
+  return threads.run(call);
 }
 
 export class BulkReader {

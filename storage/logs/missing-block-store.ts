@@ -39,6 +39,7 @@ import { BlockWaits } from "../blocks/block-waits.ts";
 import { withMissing } from "../blocks/missing-extents.ts";
 import { StorageError } from "../errors.ts";
 import { SharedSync } from "../files/shared-sync.ts";
+import { allDone } from "../turns.ts";
 import type { PresenceLog } from "./presence-log.ts";
 
 export type MissingBlockStoreDeps = {
@@ -417,13 +418,4 @@ export class MissingBlockStore implements BlockStore {
 
 function contains(run: BlockRun, block: BlockIndex): boolean {
   return block >= run.start && block < run.start + run.count;
-}
-
-/**
- * Waits until all operations have ended, even if one fails, and only then throws the first failure. So no operation
- * is still running when this function ends.
- */
-async function allDone(operations: readonly Promise<void>[]): Promise<void> {
-  const results = await Promise.allSettled(operations);
-  for (const result of results) if (result.status === "rejected") throw result.reason;
 }

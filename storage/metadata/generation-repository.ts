@@ -43,17 +43,6 @@ export class GenerationRepository {
   }
 
   /**
-   * Adds one entry to the VM's log, or replaces the one with the same first generation (`first`). Does not read the
-   * bitmaps of other entries, so it is quick enough for a handover, while the guest is frozen. Throws
-   * METADATA_RECORD_INVALID if it overlaps another entry.
-   */
-  async putEntry(domain: string, entry: StoredLogEntry, durability: Durability): Promise<void> {
-    await this.#store.exclusive(async () => {
-      await this.#store.write(await this.putEntryOperations(domain, entry), durability);
-    });
-  }
-
-  /**
    * Returns the writes of `replaceLog` as operations, so that the caller can write them in one batch with other
    * records. Call this within `exclusive`.
    */
@@ -66,25 +55,6 @@ export class GenerationRepository {
     ]);
     const known = new Map(headers.map((entry) => [entry.key, this.#headerOrNothing(entry)]));
     return this.#changeOperations(domain, { known, chunks, entries });
-  }
-
-  /**
-   * Returns the writes of `putEntry` as operations, so that the caller can write them in one batch with other
-   * records. Call this within `exclusive`.
-   */
-  async putEntryOperations(domain: string, entry: StoredLogEntry): Promise<WriteOperation[]> {
-    const headers = await this.#headers.list(domain);
-    const others = headers.filter(({ first }) => first !== entry.first);
-    refuseDisorder(
-      domain,
-      [...others, entry].toSorted((a, b) => a.first - b.first),
-    );
-    const header = headers.find(({ first }) => first === entry.first);
-    const chunks = (header?.written ?? []).flatMap(({ sizeBytes }, vbd) =>
-      Array.from({ length: chunkCountOf(sizeBytes) }, (_, n) => keyOf("bitmap", domain, vbd, entry.first, n)),
-    );
-    const known = new Map(header === undefined ? [] : [[keyOf("generation", domain, entry.first), header]]);
-    return this.#changeOperations(domain, { known, chunks, entries: [entry] });
   }
 
   /**

@@ -43,11 +43,6 @@ export type Commit = {
   readonly replicas?: readonly ReplicaRecord[];
   /** Replaces the VM's complete log of which blocks were written in which generation. */
   readonly log?: { readonly domain: string; readonly entries: readonly StoredLogEntry[] };
-  /**
-   * Adds an entry to the VM's log of written blocks, or replaces the entry with the same first generation (`first`).
-   * Cannot be combined with `log`.
-   */
-  readonly logEntry?: { readonly domain: string; readonly entry: StoredLogEntry };
   readonly placement?: PlacementRecord;
   readonly history?: HistoryRecord;
   readonly custody?: readonly CustodyRecord[];
@@ -159,14 +154,12 @@ export class JournalRepository {
 
   async #operationsOf(changes: Commit): Promise<WriteOperation[]> {
     const { domains, vbds, generations, replicas, placements, history, custody, points } = this.#repositories;
-    const { domain, log, logEntry, custody: certificates } = changes;
-    assert(log === undefined || logEntry === undefined, "a commit changes the log one way");
+    const { domain, log, custody: certificates } = changes;
     // Each of these functions reads from the database before it returns its operations. Run them at the same time,
     // because a frozen guest may be waiting.
     const reading = await Promise.all([
       domain === undefined ? [] : domains.putOperations(domain),
       log === undefined ? [] : generations.replaceOperations(log.domain, log.entries),
-      logEntry === undefined ? [] : generations.putEntryOperations(logEntry.domain, logEntry.entry),
       certificates === undefined ? [] : custody.putOperations(certificates),
       changes.history === undefined ? [] : history.addOperations(changes.history),
     ]);

@@ -21,7 +21,7 @@ import {
   PAYLOAD_SIZE_BYTES_MAX,
   STRING_SIZE_BYTES_MAX,
 } from "./constants.ts";
-import { NbdError } from "./errors.ts";
+import { NbdError, protocolError } from "./errors.ts";
 
 /** The server's description of the export, and the result of the negotiation. */
 export type NbdExportInfo = {
@@ -187,8 +187,4 @@ function exportInfo(
   if (about === undefined || !Number.isSafeInteger(about.sizeBytes))
     throw protocolError("no size of the export");
   return { ...about, blockSizes };
-}
-
-function protocolError(reason: string): NbdError {
-  return new NbdError({ code: "NBD_PROTOCOL", reason });
 }

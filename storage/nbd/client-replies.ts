@@ -17,7 +17,7 @@ import {
   STRING_SIZE_BYTES_MAX,
   STRUCTURED_REPLY_SIZE_BYTES,
 } from "./constants.ts";
-import { NbdError } from "./errors.ts";
+import { protocolError } from "./errors.ts";
 import type { StatusExtent } from "./metadata-contexts.ts";
 
 const TWO_POW_32 = 4294967296;
@@ -214,8 +214,4 @@ function blockStatus(pending: PendingReply, bytes: Buffer): void {
     extents.push({ length, flags: bytes.readUInt32BE(at + 4) });
   }
   pending.extents.set(id, extents);
-}
-
-function protocolError(reason: string): NbdError {
-  return new NbdError({ code: "NBD_PROTOCOL", reason });
 }

@@ -22,8 +22,6 @@ export type NbdErrorDetail =
   /** Another server listens on that unix socket. */
   | { code: "NBD_SOCKET_IN_USE"; path: string };
 
-export type NbdErrorCode = NbdErrorDetail["code"];
-
 export class NbdError extends CodedError<NbdErrorDetail> {
   constructor(detail: NbdErrorDetail, options?: ErrorOptions) {
     super(detail, sentenceOf(detail), options);
@@ -52,4 +50,8 @@ function sentenceOf(detail: NbdErrorDetail): string {
     case "NBD_SOCKET_IN_USE":
       return `another server listens on ${detail.path}`;
   }
+}
+
+export function protocolError(reason: string): NbdError {
+  return new NbdError({ code: "NBD_PROTOCOL", reason });
 }

@@ -354,32 +354,6 @@ function logTests(metadata: () => Metadata): void {
     }
   });
 
-  test("one entry of a generation log can be added or replaced without changing the others", async () => {
-    const { generations, journal } = metadata();
-    const [one, three] = [1, 3].map((first) => ({ first, last: first, written: [bitmapOf(9, first)] }));
-    const long = { first: 2, last: 2, written: [bitmapOf(2 * BITMAP_CHUNK_SIZE + 1, 2), bitmapOf(7, 2)] };
-    const short = { first: 2, last: 2, written: [bitmapOf(5, 8)] };
-    await generations.replaceLog("d", [one!, three!], SYNC);
-    await generations.putEntry("d", long, SYNC);
-    expect(summaryOf(await generations.readLog("d"))).toEqual(summaryOf([one!, long, three!]));
-    await journal.commit({ logEntry: { domain: "d", entry: short } });
-    expect(summaryOf(await generations.readLog("d"))).toEqual(summaryOf([one!, short, three!]));
-    // Write the long entry again. Its bitmaps are stored in several chunks, which were deleted when the short entry
-    // replaced it. So all chunks must be written again.
-    await generations.putEntry("d", long, SYNC);
-    expect(summaryOf(await generations.readLog("d"))).toEqual(summaryOf([one!, long, three!]));
-    for (const [first, last] of [
-      [4, 3],
-      [0, 1],
-      [2, 3],
-    ] as const) {
-      await expect(generations.putEntry("d", { first, last, written: [] }, SYNC)).rejects.toMatchObject({
-        code: "METADATA_RECORD_INVALID",
-      });
-    }
-    expect(await metadata().verify()).toEqual([]);
-  });
-
   test("a generation log that is replaced while it is read is returned either old or new, never mixed", async () => {
     const logOf = (fill: number) => [
       { first: 1, last: 1, written: [bitmapOf(BITMAP_CHUNK_SIZE + 5, fill), bitmapOf(9, fill)] },

@@ -1,5 +1,5 @@
 /**
- * Asks other hosts for the health of their VMs (own-health.ts), so that an operator may ask any host. A host is
+ * Asks other hosts for the health of their VMs (`ownHealth`), so that an operator may ask any host. A host is
  * believed only about VMs that it has, or has a replica of.
  */
 

@@ -106,7 +106,7 @@ function urgentFirst(wants: readonly Want[]): Want[] {
 
 /**
  * Each rule finds one kind of problem (`Want`). Problems are reported in the order of these rules, so the most urgent
- * come first. Other hosts report a problem too if it names a VM (own-health.ts).
+ * come first. Other hosts report a problem too if it names a VM (`ownHealth`).
  */
 const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   ({ domains }) =>

@@ -1,6 +1,7 @@
 /** The contents and layout of an export file. docs/reference/export-format.md describes it for other programs. */
 
 import { z } from "zod";
+import { countOf } from "../../../protocol/block-sender.ts";
 import { layerName, layersOf, type UsedLayer } from "../../../protocol/layers.ts";
 import {
   BLOCK_COUNT_MAX,
@@ -118,13 +119,9 @@ export function fits({ vbd, runs, zeroes, digests }: PieceHead, sizes: readonly 
     sizeBytes !== undefined &&
     all.length > 0 &&
     all.every(({ start, count }) => start + count <= blockCountOf(sizeBytes)) &&
-    blocksIn(all) <= BLOCKS_PER_MESSAGE_MAX &&
-    digests.length === blocksIn(runs) * DIGEST_SIZE_BYTES
+    countOf(all) <= BLOCKS_PER_MESSAGE_MAX &&
+    digests.length === countOf(runs) * DIGEST_SIZE_BYTES
   );
-}
-
-export function blocksIn(runs: readonly BlockRun[]): number {
-  return runs.reduce((sum, { count }) => sum + count, 0);
 }
 
 /** Returns the digest of each block in `data`, back to back. Hosts compare their copies with the same digests. */

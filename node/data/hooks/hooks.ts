@@ -13,6 +13,7 @@ import { join } from "node:path";
 import { type HookName, strayFiles } from "../../config/hooks-folder.ts";
 import { begun } from "../../system/child-process.ts";
 import type { Log } from "../../system/log.ts";
+import { killQuietly } from "../../system/process-start.ts";
 import { whyEnded, whyNotBegun } from "./hook-files.ts";
 
 export type HookFacts = {
@@ -170,10 +171,5 @@ async function exists(path: string): Promise<boolean> {
 }
 
 function killGroup(pid: number | undefined): void {
-  if (pid === undefined) return;
-  try {
-    process.kill(-pid, "SIGKILL");
-  } catch {
-    // The process ended just before the kill.
-  }
+  if (pid !== undefined) killQuietly(-pid);
 }

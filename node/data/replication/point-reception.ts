@@ -28,7 +28,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
-import { type CopiesDeps, examineCopies } from "../domains/copies/copies.ts";
+import { type CopiesDeps, describedFields, examineCopies } from "../domains/copies/copies.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -361,20 +361,12 @@ export class PointReception {
     this.#arriving = marks.point;
   }
 
-  #recordOf(
-    { id, name, hypervisor, memoryBytes, config, vbds }: DomainDescription,
-    known: DomainRecord | undefined,
-  ): DomainRecord {
+  #recordOf(domain: DomainDescription, known: DomainRecord | undefined): DomainRecord {
     return {
-      id,
-      name,
-      hypervisor,
-      memoryBytes,
-      config,
+      ...describedFields(domain),
       generation: this.#begin.generation,
       owner: this.#channel.peer,
       state: "away",
-      vbds: vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
       createdAt: known?.createdAt ?? this.#deps.clock.wallMs(),
     };
   }

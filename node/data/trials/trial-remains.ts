@@ -13,6 +13,7 @@ import { join } from "node:path";
 import { DomainFolder, isAlive } from "../../hypervisors/domain-folder.ts";
 import { removeLogs } from "../../hypervisors/xen/trial-guest.ts";
 import { begun } from "../../system/child-process.ts";
+import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 
 const MARKER = /^try-([0-9a-f-]{36})$/;
@@ -105,11 +106,7 @@ export async function removeRemains(
     }
     const folder = new DomainFolder({ runDir, id: guest });
     const file = await folder.process();
-    try {
-      if (file !== undefined && isAlive(file)) process.kill(file.pid, "SIGKILL");
-    } catch {
-      // The process ended just before the kill.
-    }
+    if (file !== undefined && isAlive(file)) killQuietly(file.pid);
     await folder.remove();
     await rm(filesFolderOf(places, guest), { recursive: true, force: true });
     await rm(join(runDir, name), { recursive: true, force: true });

@@ -14,7 +14,7 @@ import { dirname, join } from "node:path";
 import { gunzipSync, gzipSync } from "node:zlib";
 import { changeFolderMode, makeFolder, setOwnerAndMode } from "../../../storage/files/own-files.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { badSpec, HypervisorError } from "../errors.ts";
+import { badSpec, immovable } from "../errors.ts";
 import { type FirmwareState, PACKED_MAX } from "./config.ts";
 import { type Firmware, isInLibvirtsFolder, NVRAM_FOLDER } from "./firmware.ts";
 
@@ -197,8 +197,4 @@ async function settled(path: string): Promise<Buffer | undefined> {
     bytes = again;
   }
   throw immovable(`the guest writes to ${path} all the time`, "try again in a moment");
-}
-
-function immovable(reason: string, remedy: string): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
 }

@@ -10,7 +10,7 @@ import { readQcow2Header } from "../../../storage/blocks/qcow2-header.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { readChain } from "../backing-chain.ts";
-import { HypervisorError } from "../errors.ts";
+import { immovable } from "../errors.ts";
 import { type DomainSpec, hasEnded } from "../hypervisor.ts";
 import type { LibvirtConfig } from "./config.ts";
 import type { XmlDisk } from "./disks.ts";
@@ -147,8 +147,4 @@ function areSame(
 
 function listOf(disks: readonly XmlDisk[]): string {
   return disks.map(({ name, path }) => `${name} (${path})`).join(", ") || "none";
-}
-
-function immovable(reason: string, remedy: string): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
 }

@@ -6,7 +6,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { badSpec, HypervisorError } from "../errors.ts";
+import { badSpec, HypervisorError, immovable } from "../errors.ts";
 import { type LibvirtConfig, parseLibvirtConfig, SNAPSHOTS_BYTES_MAX } from "./config.ts";
 import type { XmlDisk } from "./disks.ts";
 import { SNAPSHOT } from "./domain-rules.ts";
@@ -186,8 +186,4 @@ function readSnapshot(xml: string): XmlElement {
   for (const { element, why } of ruleObstacles(snapshot, SNAPSHOT))
     throw immovable(`it has \`${quoted(element)}\`: ${why}`, forgetting(xml));
   return snapshot;
-}
-
-function immovable(reason: string, remedy: string): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
 }

@@ -1,7 +1,7 @@
 /** Reads a VM from libvirt before it moves, and checks the settings of one that arrives. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { badSpec, HypervisorError } from "../errors.ts";
+import { badSpec, immovable } from "../errors.ts";
 import { type DomainSpec, type DomainStatus, isOff } from "../hypervisor.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { qcow2Of, refuseOtherFormats } from "./disks.ts";
@@ -86,8 +86,4 @@ async function settingsOf(
     ...(firmware && { state: firmware }),
     ...(media && { media }),
   };
-}
-
-function immovable(reason: string, remedy: string): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
 }

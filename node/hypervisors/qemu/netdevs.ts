@@ -7,7 +7,7 @@ import { begun } from "../../system/child-process.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import { isNetworkInterface } from "../../system/interfaces.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
-import { HypervisorError } from "../errors.ts";
+import { processFailed } from "../errors.ts";
 import { bridgeHelper, bridgeTrouble, HELPER } from "./bridge-helper.ts";
 import { netdevOf } from "./command-line.ts";
 import type { Nic } from "./config.ts";
@@ -53,7 +53,7 @@ export async function openNetdev(backend: Nic["backend"], { executable, add }: D
 
 /** Opens the tap interface as QEMU does. If there is none of that name, the kernel creates it. */
 function openTap(name: string): { fd: number; name: string } {
-  if (Buffer.byteLength(name) >= NAME_BYTES) throw failed(`the tap's name ${name} is too long`);
+  if (Buffer.byteLength(name) >= NAME_BYTES) throw processFailed(`the tap's name ${name} is too long`);
   const fd = openSync("/dev/net/tun", "r+");
   try {
     const request = Buffer.alloc(IFREQ_BYTES);
@@ -63,7 +63,7 @@ function openTap(name: string): { fd: number; name: string } {
     return { fd, name: request.toString("utf8", 0, request.indexOf(0)) };
   } catch (cause) {
     closeSync(fd);
-    throw failed(`the tap ${name} cannot be opened: ${(cause as Error).message}`, cause);
+    throw processFailed(`the tap ${name} cannot be opened: ${(cause as Error).message}`, cause);
   }
 }
 
@@ -76,7 +76,10 @@ async function tapOnNetwork(bridge: string): Promise<number> {
     return fd;
   } catch (cause) {
     closeSync(fd);
-    throw failed(`the tap ${name} cannot join the bridge ${bridge}: ${(cause as Error).message}`, cause);
+    throw processFailed(
+      `the tap ${name} cannot join the bridge ${bridge}: ${(cause as Error).message}`,
+      cause,
+    );
   }
 }
 
@@ -86,7 +89,7 @@ async function tapOnNetwork(bridge: string): Promise<number> {
  */
 async function tapOnBridge(bridge: string, executable: string): Promise<number> {
   const helper = bridgeHelper(executable);
-  if (helper === undefined) throw failed(`this host has no ${HELPER}`);
+  if (helper === undefined) throw processFailed(`this host has no ${HELPER}`);
   const { pair, receive } = descriptorCalls()!;
   const [ours, theirs] = pair();
   try {
@@ -101,14 +104,12 @@ async function tapOnBridge(bridge: string, executable: string): Promise<number> 
     const [code] = await once(child, "close");
     const tap = code === 0 ? receive(ours) : undefined;
     if (tap === undefined)
-      throw failed(bridgeTrouble(said, bridge) ?? `${helper} made no tap on ${bridge}: ${said.trim()}`);
+      throw processFailed(
+        bridgeTrouble(said, bridge) ?? `${helper} made no tap on ${bridge}: ${said.trim()}`,
+      );
     return tap;
   } finally {
     closeSync(ours);
     closeSync(theirs);
   }
-}
-
-function failed(reason: string, cause?: unknown): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
 }

@@ -6,6 +6,7 @@
 import { symlink } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
+import { killQuietly } from "../../system/process-start.ts";
 import { DomainFolder, isAlive } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
 import type { CpuCap } from "../hypervisor.ts";
@@ -511,11 +512,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     if (file === undefined) await quitAdopted(await this.#connect(folder, id));
     this.#leases.delete(id);
     if (file && isAlive(file)) {
-      try {
-        process.kill(file.pid, "SIGKILL");
-      } catch {
-        // The process ended just before the kill.
-      }
+      killQuietly(file.pid);
     }
     await this.#awaitDeath(folder);
     await lease?.then(

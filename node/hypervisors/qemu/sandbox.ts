@@ -9,7 +9,7 @@ import { descriptorCalls } from "../../system/descriptors.ts";
 import { isNetworkInterface } from "../../system/interfaces.ts";
 import { type ProgramFailed, QUICK_MS, runProgram } from "../../system/run.ts";
 import { shortageOf } from "../../system/shortage.ts";
-import { HypervisorError } from "../errors.ts";
+import { processFailed } from "../errors.ts";
 import { bridgeHelper } from "./bridge-helper.ts";
 import type { QemuConfig, QemuHostOptions } from "./config.ts";
 import { standIns } from "./stand-ins.ts";
@@ -69,7 +69,7 @@ async function tried({ executable, user }: Options): Promise<Guarding> {
   const idsOf = user === undefined ? ownIds() : await idsOfUser(user);
   if (descriptorCalls() === undefined) {
     if (user !== undefined)
-      throw failed(`qemu.user needs Sojourn's native library, which does not load here`);
+      throw processFailed(`qemu.user needs Sojourn's native library, which does not load here`);
     return {
       lacks: "a user of its own: Sojourn's native library does not load",
       remedy: "a system with glibc",
@@ -131,7 +131,7 @@ async function idsOfUser(user: string): Promise<Guard["idsOf"]> {
     const ids = { uid: Number(one), gid: Number(other) };
     return () => ids;
   } catch (cause) {
-    throw failed(`this host does not know the user "${user}" that qemu.user names`, cause);
+    throw processFailed(`this host does not know the user "${user}" that qemu.user names`, cause);
   }
 }
 
@@ -152,8 +152,4 @@ export function needForRoot(
   // An argument may name a file that only root can read.
   const namesFile = args.some((value) => /(?:^|[=:"])\/(?!dev\/u?random\b)/.test(value));
   return isMachineOnly && !namesFile ? undefined : "its own arguments may name anything on this host";
-}
-
-function failed(reason: string, cause?: unknown): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
 }

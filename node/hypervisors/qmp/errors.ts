@@ -15,8 +15,6 @@ export type QmpErrorDetail =
   /** The peer sent something that is not QMP, or too much at once. The connection was closed. */
   | { code: "QMP_BAD_PEER"; path: string; reason: string };
 
-export type QmpErrorCode = QmpErrorDetail["code"];
-
 export class QmpError extends CodedError<QmpErrorDetail> {
   constructor(detail: QmpErrorDetail, options?: ErrorOptions) {
     super(detail, sentenceOf(detail), options);

@@ -15,6 +15,7 @@ import { randomBytes } from "node:crypto";
 import { connect, Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { messageOf } from "../../../protocol/errors.ts";
+import { isRecord } from "../../config/handed-json.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import { LineSplitter } from "../../system/lines.ts";
 import type { QmpArguments, QmpCommandName, QmpReturn } from "./commands.ts";
@@ -248,8 +249,8 @@ export class QmpClient {
 
   #take(line: Uint8Array): void {
     const message: unknown = JSON.parse(Buffer.from(line).toString("utf8"));
-    if (!isObject(message)) throw new Error("a line is not an object");
-    if (isObject(message.QMP)) this.#greeted.resolve(versionOf(message.QMP));
+    if (!isRecord(message)) throw new Error("a line is not an object");
+    if (isRecord(message.QMP)) this.#greeted.resolve(versionOf(message.QMP));
     else if (typeof message.event === "string") this.#emit(eventOf(message.event, message));
     else this.#settle(message);
   }
@@ -262,7 +263,7 @@ export class QmpClient {
     if (waiting === undefined) return;
     this.#waiting.delete(id);
     const { command } = waiting;
-    if (isObject(error)) {
+    if (isRecord(error)) {
       const detail = { class: String(error.class), description: String(error.desc) };
       waiting.reject(new QmpError({ code: "QMP_ERROR", command, ...detail }));
     } else waiting.resolve(message.return);
@@ -297,20 +298,16 @@ export class QmpClient {
 
 function eventOf(event: string, message: Record<string, unknown>): QmpEvent {
   const { data, timestamp } = message;
-  const stamp = isObject(timestamp) ? timestamp : {};
+  const stamp = isRecord(timestamp) ? timestamp : {};
   const timestampMs = Number(stamp.seconds) * 1000 + Number(stamp.microseconds) / 1000;
-  return { event, data: isObject(data) ? data : {}, timestampMs };
+  return { event, data: isRecord(data) ? data : {}, timestampMs };
 }
 
 function versionOf(greeting: Record<string, unknown>): QmpVersion {
-  const version = isObject(greeting.version) ? greeting.version : {};
-  const qemu = isObject(version.qemu) ? version.qemu : {};
+  const version = isRecord(greeting.version) ? greeting.version : {};
+  const qemu = isRecord(version.qemu) ? version.qemu : {};
   const numberOf = (field: string): number => Number(qemu[field] ?? 0);
   return { major: numberOf("major"), minor: numberOf("minor"), micro: numberOf("micro") };
-}
-
-function isObject(value: unknown): value is Record<string, unknown> {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
 function reasonOf(error: unknown): string {

@@ -8,6 +8,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { open } from "node:fs/promises";
 import type { Readable } from "node:stream";
 import { begun } from "../../system/child-process.ts";
+import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 import { BANNER } from "./xl-handshake.ts";
 
@@ -79,11 +80,7 @@ export class XlMigrate {
 
   /** Kills xl and all its processes at once, so that it cannot decide anything more. */
   async kill(): Promise<void> {
-    try {
-      process.kill(-this.pid, "SIGKILL");
-    } catch {
-      // The process ended just before the kill.
-    }
+    killQuietly(-this.pid);
     await this.#exited;
     this.stream.destroy();
   }

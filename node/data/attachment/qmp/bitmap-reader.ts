@@ -14,6 +14,7 @@ import { join } from "node:path";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { NbdClient } from "../../../../storage/nbd/client.ts";
+import { allDone } from "../../../../storage/turns.ts";
 import { QmpError } from "../../../hypervisors/qmp/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import { isMapNode, mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
@@ -52,11 +53,11 @@ export async function readBitmaps(
   const maps = sources.map((source) => ({ ...source, holder: mapNode() }));
   try {
     // QEMU runs the commands in order, so send them all at once.
-    await allOf([
+    await allDone([
       ...maps.flatMap((map) => merge(qmp, map)),
       startServer(qmp, { path: socketPath, isGuarded }),
     ]);
-    await allOf(maps.map(({ holder }) => addExport(qmp, holder)));
+    await allDone(maps.map(({ holder }) => addExport(qmp, holder)));
     const bitmaps: BlockBitmap[] = [];
     for (const { holder, sizeBytes } of maps) {
       bitmaps.push(await readExport(socketPath, { name: holder, sizeBytes }));
@@ -76,15 +77,6 @@ export async function readBitmaps(
     ]);
     rmSync(socketPath, { force: true });
   }
-}
-
-/**
- * Waits for all commands, and only then throws the first error, because QEMU goes on with the next command after a
- * failed one.
- */
-async function allOf(commands: readonly Promise<unknown>[]): Promise<void> {
-  const results = await Promise.allSettled(commands);
-  for (const result of results) if (result.status === "rejected") throw result.reason;
 }
 
 /** Adds an empty block node of the same size to QEMU, with one bitmap that is the union of the given ones. */
@@ -156,7 +148,7 @@ async function startOnDescriptor(qmp: QmpClient, path: string): Promise<void> {
   const fd = descriptorCalls()!.listenAt(path);
   try {
     // QEMU runs the commands in order, so do not wait between them.
-    await allOf([
+    await allDone([
       qmp.executeWith(fd, "getfd", { fdname: SOCKET_NAME }),
       qmp.execute("nbd-server-start", { addr: { type: "fd", data: { str: SOCKET_NAME } } }),
     ]);

@@ -21,7 +21,7 @@ import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import type { SetParams } from "../../../contract/api.ts";
-import { NodeError } from "../../../errors/errors.ts";
+import { NodeError, usage } from "../../../errors/errors.ts";
 import { type Hypervisor, isOff } from "../../../hypervisors/hypervisor.ts";
 import type { ChangedDomain } from "../../../ipc/data-side.ts";
 import { formatSize } from "../../../system/sizes.ts";
@@ -319,8 +319,4 @@ async function moveFile({ metadata }: ChangeDeps, vbd: VbdRecord, to: string): P
   await metadata.journal.commit({ vbds: [moved] });
   await rm(vbd.path);
   return isKnown ? identified(moved) : moved;
-}
-
-function usage(reason: string): NodeError {
-  return new NodeError("USAGE", { reason });
 }

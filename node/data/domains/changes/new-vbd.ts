@@ -14,7 +14,7 @@ import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import type { VbdRequest } from "../../../contract/api.ts";
-import { NodeError } from "../../../errors/errors.ts";
+import { usage } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import { formatSize } from "../../../system/sizes.ts";
 import { isVbdName } from "../copies/copies.ts";
@@ -124,8 +124,4 @@ function recordOf(vbd: Omit<VbdRecord, "exportToken">): Promise<VbdRecord> {
     throw usage(`${path} has ${formatSize(sizeBytes)}: a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
   }
   return identified({ ...vbd, exportToken: randomBytes(16).toString("hex") });
-}
-
-function usage(reason: string): NodeError {
-  return new NodeError("USAGE", { reason });
 }

@@ -5,7 +5,7 @@ import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
-import { NodeError } from "../../../errors/errors.ts";
+import { NodeError, usage } from "../../../errors/errors.ts";
 import type { Resize } from "../../../ipc/data-side.ts";
 import { formatSize } from "../../../system/sizes.ts";
 import { changeOf, identified } from "../disks/vbd-identity.ts";
@@ -91,8 +91,4 @@ function find(vbds: readonly VbdRecord[], { domain, name }: { domain: string; na
   const vbd = vbds.find((candidate) => candidate.name === name);
   if (vbd !== undefined) return vbd;
   throw usage(`${domain} has no vbd ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
-}
-
-function usage(reason: string): NodeError {
-  return new NodeError("USAGE", { reason });
 }

@@ -6,7 +6,7 @@ import { VBDS_MAX } from "../../../../protocol/limits.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import type { SetParams, VbdRequest } from "../../../contract/api.ts";
-import { NodeError } from "../../../errors/errors.ts";
+import { usage } from "../../../errors/errors.ts";
 import { isVbdName } from "../copies/copies.ts";
 import { wholeBlocks } from "../disks/vbd-size.ts";
 import { refuseSize } from "./resize-vbd.ts";
@@ -104,8 +104,4 @@ function refuseTaken({ id, name: domain, vbds, known, paths }: Domain, name: str
     );
   const path = paths.vbdFile(id, name);
   if (existsSync(path)) throw usage(`${path} is there already: move it away, or choose another name`);
-}
-
-function usage(reason: string): NodeError {
-  return new NodeError("USAGE", { reason });
 }

@@ -14,7 +14,7 @@ import { NOBODY } from "../../../../protocol/recovery.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
-import type { ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
@@ -243,4 +243,11 @@ function refuseOtherSize(
   const isSmaller = foundBytes < sizeBytes;
   const remedy = isSmaller ? (isDevice ? enlarge : undefined) : resize;
   throw new NodeError("VBD_SIZE_MISMATCH", { vbd, sizeBytes, foundBytes, ...(remedy && { remedy }) });
+}
+
+/** Returns the fields of a VM's record that come from another host's description of the VM. */
+export function describedFields(domain: DomainDescription): Pick<DomainRecord, keyof DomainDescription> {
+  const { id, name, hypervisor, memoryBytes, config } = domain;
+  const vbds = domain.vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes }));
+  return { id, name, hypervisor, memoryBytes, config, vbds };
 }

@@ -11,6 +11,7 @@ import { blockCountOf, type Generation } from "../../../../protocol/units.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, ReplicaRecord } from "../../../../storage/metadata/records.ts";
+import { describedFields } from "../../domains/copies/copies.ts";
 import { closeGeneration, storedEntries } from "../../domains/disks/stored-log.ts";
 import type { PreparedState } from "./destination-deps.ts";
 
@@ -107,18 +108,5 @@ function domainRecord(
   { self, nowMs, before }: DestinationFacts,
 ): DomainRecord {
   const { domain, state } = unpacked(description);
-  const { id, name, hypervisor, memoryBytes, config, vbds } = domain;
-  const createdAt = before.createdAt ?? nowMs;
-  return {
-    id,
-    name,
-    hypervisor,
-    memoryBytes,
-    config,
-    vbds: vbds.map((vbd) => ({ name: vbd.name, sizeBytes: vbd.sizeBytes })),
-    generation,
-    owner: self,
-    state,
-    createdAt,
-  };
+  return { ...describedFields(domain), generation, owner: self, state, createdAt: before.createdAt ?? nowMs };
 }

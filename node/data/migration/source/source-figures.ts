@@ -1,6 +1,6 @@
 /** Measures a migration at its source: the bytes and blocks that it sent, and how long the guest was frozen. */
 
-import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
+import { BlockBitmap, populationOf } from "../../../../protocol/block-bitmap.ts";
 import type { PostCopyCounts, SyncChoice, VbdIndex } from "../../../../protocol/messages.ts";
 import type { SourceEvent, SourceState } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
@@ -262,8 +262,4 @@ function costliest(choices: readonly SyncChoice[]): SyncChoice {
         : worst,
     none,
   );
-}
-
-function populationOf(bitmaps: readonly BlockBitmap[]): number {
-  return bitmaps.reduce((sum, bitmap) => sum + bitmap.population, 0);
 }

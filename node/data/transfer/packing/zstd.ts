@@ -4,6 +4,7 @@ import { promisify } from "node:util";
 import * as zlib from "node:zlib";
 import { badField } from "../../../../protocol/bytes.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
+import { Lanes } from "../../../../storage/turns.ts";
 
 /** False on versions of Node.js without zstd: such a host neither sends nor accepts compressed frames. */
 export const HAS_ZSTD = typeof zlib.zstdCompress === "function";
@@ -86,17 +87,8 @@ function optionsOf(level: number, sizeBytes: number): zlib.ZstdOptions {
   };
 }
 
-let threadsFree = THREADS_MAX;
-const waiting: (() => void)[] = [];
+const threads = new Lanes(THREADS_MAX);
 
-export async function onThread<T>(work: () => Promise<T>): Promise<T> {
-  if (threadsFree > 0) threadsFree -= 1;
-  else await new Promise<void>((resolve) => waiting.push(resolve));
-  try {
-    return await work();
-  } finally {
-    const next = waiting.shift();
-    if (next === undefined) threadsFree += 1;
-    else next();
-  }
+export function onThread<T>(work: () => Promise<T>): Promise<T> {
+  return threads.run(work);
 }
