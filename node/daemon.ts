@@ -498,7 +498,7 @@ async function openMetadata(
   reserve.keep();
   const before = await metadata.follow(paths);
   const tooLong = tooLongForDomains(paths.dataDir);
-  if (tooLong !== undefined) log.warn("no domain can start here", tooLong);
+  if (tooLong !== undefined) log.warn("no VM can start here", tooLong);
   if (before.length > 0) log.info("the data folder was moved", { before, now: paths.dataDir });
   await takeOverFolder(metadata, hostId, log);
   return metadata;

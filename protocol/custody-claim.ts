@@ -50,7 +50,7 @@ export function doubtOf(
   const chain = shown.map(({ certificate }) => certificate);
   const last = chain.at(-1);
   if (last === undefined) return "it shows no certificate";
-  if (last.domain !== domain) return "its certificates are about another domain";
+  if (last.domain !== domain) return "its certificates are about another VM";
   if (last.generation !== claim.generation || last.to !== claim.owner) {
     return `its certificates end with generation ${last.generation} of ${last.to}`;
   }
@@ -76,7 +76,7 @@ export function doubtOf(
         vouchers?.elected.includes(to) ||
         vouchers?.named.some(({ by, owner: named }) => by === holder && [to, claim.owner].includes(named));
       if (!had.has(to) && !isVouchedFor)
-        return `generation ${generation} was adopted by ${to}, which never had the domain`;
+        return `generation ${generation} was adopted by ${to}, which never had the VM`;
     } else {
       if (from !== holder)
         return `generation ${generation} was given by ${from}, but only ${holder} could give it`;
@@ -123,7 +123,7 @@ export function arrivalDoubtOf(
   const isOwnerKnown = recorded !== undefined && recorded.owner !== NOBODY;
   const signedHere = shown.filter((signed) => isSignedBy(signed, self));
   if (recorded === undefined && signedHere.length === 0) {
-    return "this host has no record of the domain, and has signed none of its certificates";
+    return "this host has no record of the VM, and has signed none of its certificates";
   }
   const facts = {
     domain,

@@ -43,10 +43,10 @@ export class GenerationLog {
     assert(isGenerationLog(entries), "entries of a generation log that are not adjacent");
     assert(entries.length === 0 || entries.at(-1)!.last === latest, "a log that does not end at its latest");
     for (const { written } of entries) {
-      assert(written.length === blockCounts.length, "a generation of another number of vbds");
+      assert(written.length === blockCounts.length, "a generation of another number of disks");
       assert(
         written.every((bitmap, vbd) => bitmap.blockCount === blockCounts[vbd]),
-        "a generation of a vbd of another size",
+        "a generation of a disk of another size",
       );
     }
     // Entries are kept for long and read rarely, so keep their bitmaps in a short form.

@@ -44,11 +44,11 @@ export type LadderFacts = {
  * Never returns `everything`, which is chosen later, if the source turns out not to know which blocks are allocated.
  */
 export function chooseSyncMethod({ copy, generation, since, untrusted, point }: LadderFacts): SyncChoice {
-  if (copy.kind === "none") return { rung: "allocated", reason: "no copy at the destination" };
+  if (copy.kind === "none") return { rung: "allocated", reason: "no replica at the destination" };
   if (point !== undefined)
     return { rung: "bitmaps", reason: `replica of point ${point.name}, blocks written since` };
   if (copy.kind === "unknown") {
-    return { rung: "hashes", reason: `the destination's copy may have changed: ${copy.reason}` };
+    return { rung: "hashes", reason: `the destination's replica may have changed: ${copy.reason}` };
   }
   const replica = `replica of generation ${copy.generation}`;
   if (copy.generation >= generation) {
@@ -82,5 +82,5 @@ function isSuspicious(since: BlockBitmap): boolean {
 
 /** The choice to send every block of a disk. `reason` says why the source cannot tell which blocks are allocated. */
 export function everythingBecause(reason: string): SyncChoice {
-  return { rung: "everything", reason: `no copy at the destination, and ${reason}` };
+  return { rung: "everything", reason: `no replica at the destination, and ${reason}` };
 }

@@ -252,7 +252,7 @@ export class PlacementTable {
       return {
         by: host,
         kind: "flood",
-        reason: `it has records of ${count} domains, ${after} octets in all`,
+        reason: `it has records of ${count} VMs, ${after} bytes in all`,
       };
     }
     return undefined;
@@ -339,7 +339,7 @@ function twoWords(host: HostId, { placement }: SignedPlacement): Extract<Verdict
   return refused(
     host,
     "two-words",
-    `it signed two different records of domain ${placement.domain} with seq ${placement.seq}`,
+    `it signed two different records of VM ${placement.domain} with seq ${placement.seq}`,
   );
 }
 

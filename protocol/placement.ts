@@ -182,10 +182,10 @@ export function contradiction({
   replicas,
   disputes,
 }: Placement): string | undefined {
-  if (generation < 1) return "a domain's generation is at least 1";
-  if (state === "gone" && (vbds.length > 0 || replicas.length > 0)) return "gone, but with vbds or replicas";
-  if (replicas.some((replica) => replica.generation > generation)) return "a replica newer than the domain";
-  if (new Set(vbds.map(({ name }) => name)).size < vbds.length) return "two vbds of one name";
+  if (generation < 1) return "a VM's generation is at least 1";
+  if (state === "gone" && (vbds.length > 0 || replicas.length > 0)) return "gone, but with disks or replicas";
+  if (replicas.some((replica) => replica.generation > generation)) return "a replica newer than the VM";
+  if (new Set(vbds.map(({ name }) => name)).size < vbds.length) return "two disks of one name";
   if (new Set(replicas.map((replica) => replica.host)).size < replicas.length)
     return "two replicas on one host";
   if (disputes?.host === host) return "disputes its own claim";

@@ -198,15 +198,15 @@ export function decide({
     return nobodys(mine, Math.max(generationAbove(mine, theirs), heard + 1));
   }
   const { owner: elsewhere, generation } = highest(mine, theirs) ?? {};
-  if (elsewhere === undefined) return { do: "nothing", because: "neither host knows the domain" };
+  if (elsewhere === undefined) return { do: "nothing", because: "neither host knows the VM" };
   const isHandedOver = [mine, theirs].some(({ outgoing }) => outgoing?.phase === "handed-over");
   if (!isHandedOver && (elsewhere === mine.host || elsewhere === theirs.host)) {
     // The newest claim names one of these two hosts, but that host does not know it: its journal came from a backup.
     const left = alone(mine, Math.max(heard, generation!));
-    const because = `${elsewhere} had generation ${generation} of the domain, and its journal does not know that`;
+    const because = `${elsewhere} had generation ${generation} of the VM, and its journal does not know that`;
     if (left.do === "wait" && heard <= generation!) return { ...left, because, isOlder: true };
   }
-  return { do: "nothing", because: `generation ${generation} of the domain is ${elsewhere}'s: ask there` };
+  return { do: "nothing", because: `generation ${generation} of the VM is ${elsewhere}'s: ask there` };
 }
 
 /**
@@ -293,7 +293,7 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
   return {
     do: "wait",
     isOlder: true,
-    because: `this host has generation ${claim!.generation} of the domain, and had generation ${had} later`,
+    because: `this host has generation ${claim!.generation} of the VM, and had generation ${had} later`,
     adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine, theirs), had + 1) },
   };
 }
@@ -307,7 +307,7 @@ function theirOlderState(mine: Testimony, theirs: Testimony, heard: Generation):
   if (mine.claim.generation <= theirs.claim!.generation) return undefined;
   const left = alone(mine, heard);
   if (left.do !== "wait") return undefined;
-  const because = `${theirs.host} has generation ${theirs.claim!.generation} of the domain, and had generation ${mine.claim.generation} later`;
+  const because = `${theirs.host} has generation ${theirs.claim!.generation} of the VM, and had generation ${mine.claim.generation} later`;
   return { ...left, because, isOlder: true };
 }
 
@@ -347,7 +347,7 @@ function handover(source: Testimony, destination: Testimony): Decision | undefin
       return { do: "take-back", at: source.host, migration, generation: claim.generation };
     }
     if (claim.generation > generation + 1) {
-      const because = `generation ${claim.generation} of the domain is ${claim.owner}'s`;
+      const because = `generation ${claim.generation} of the VM is ${claim.owner}'s`;
       return { do: "let-go", at: source.host, migration, because };
     }
     const answer = isOwner(destination) ? atOwner(destination) : undefined;
@@ -465,28 +465,28 @@ function alone(mine: Testimony, heard: Generation): Decision {
   if (claim === undefined) {
     return {
       do: "wait",
-      because: "this host does not know the domain",
+      because: "this host does not know the VM",
       adoption: { refused: "this host has no data of it" },
     };
   }
   if (claim.owner === NOBODY) return nobodys(mine, generation);
   const because =
     heard > claim.generation
-      ? `another host is said to have the domain, as generation ${heard}, and does not answer`
-      : `${claim.owner} has the domain, as generation ${claim.generation}, and does not answer`;
+      ? `another host is said to have the VM, as generation ${heard}, and does not answer`
+      : `${claim.owner} has the VM, as generation ${claim.generation}, and does not answer`;
   if (replica === undefined)
-    return { do: "wait", because, adoption: { refused: "this host has no complete copy of its disks" } };
+    return { do: "wait", because, adoption: { refused: "this host has no complete replica of its disks" } };
   return { do: "wait", because, adoption: { from: "replica", generation, replica } };
 }
 
 function nobodys({ incoming, replica, ...mine }: Testimony, generation: Generation): Decision {
   const because =
-    "this host's journal was repaired, or its key is a new one, and another host may have the domain";
+    "this host's journal was repaired, or its key is a new one, and another host may have the VM";
   if (incoming !== undefined && incoming.missingBlocks !== 0) {
     const missing = incoming.missingBlocks ?? "an unknown number of";
     return { do: "wait", because, adoption: { refused: `${missing} blocks are only on ${incoming.peer}` } };
   }
   if (replica === undefined)
-    return { do: "wait", because, adoption: { refused: "this host has no copy of its disks" } };
+    return { do: "wait", because, adoption: { refused: "this host has no replica of its disks" } };
   return { do: "wait", because, adoption: { from: livingOf(mine), generation } };
 }

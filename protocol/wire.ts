@@ -177,7 +177,7 @@ export class Decoder<M extends TypedMessage> {
   setVbds(sizesBytes: readonly number[]): void {
     const known =
       this.#vbds ?? sizesBytes.map((sizeBytes) => ({ sizeBytes, blockCount: blockCountOf(sizeBytes) }));
-    assert(haveSizes(known, sizesBytes), "the vbds of a session are fixed");
+    assert(haveSizes(known, sizesBytes), "the disks of a session are fixed");
     this.#vbds = known;
     // For each disk, a bitmap needs at most one bit per block, and some room for its tables. The limit is the sum for
     // all disks.

@@ -180,9 +180,9 @@ class Scenario {
       differing = await this.#differing(away, owner);
     }
     const right = performance.now() - upMs;
-    const changes = `${this.#options.changes} starts and stops, one domain destroyed, one new, while it was away`;
+    const changes = `${this.#options.changes} starts and stops, one VM destroyed, one new, while it was away`;
     const detail = [changes, ...differing].join("; ");
-    this.#check("right about all domains after its return", right, "ms", EXCHANGE_MS, detail);
+    this.#check("right about all VMs after its return", right, "ms", EXCHANGE_MS, detail);
     const { hosts } = this.#cluster;
     const answers = await Promise.all(hosts.map((host) => this.#differing(host, owner)));
     const different = answers.filter(({ length }) => length > 0);

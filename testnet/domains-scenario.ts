@@ -43,7 +43,7 @@ export async function runDomainsScenario(args: readonly string[]): Promise<void>
     };
     await Promise.all(Array.from({ length: MOVES_AT_ONCE }, move));
     const third = cluster.host("gamma");
-    await until("gamma knows all domains", async () => (await third.call("list", {})).length === count);
+    await until("gamma knows all VMs", async () => (await third.call("list", {})).length === count);
     await alpha.stop();
     say("the host with all their records starts", seconds(await timed(() => alpha.start())));
     await pause(Number(values.settle) * 1000);
@@ -58,7 +58,7 @@ export async function runDomainsScenario(args: readonly string[]): Promise<void>
       say(`\`sojourn ${command[0]}\` from the shell`, seconds(await medianOf(run)));
     }
     if (LACKING === undefined) say("the page is drawn", seconds(await pageMs(alpha)));
-    say("domains; the machine's load", `${count}; ${loadavg()[0]!.toFixed(1)}`);
+    say("VMs; the machine's load", `${count}; ${loadavg()[0]!.toFixed(1)}`);
   } finally {
     await cluster.stop();
   }

@@ -105,7 +105,7 @@ async function main(): Promise<boolean> {
 
 function parseOptions(argv: readonly string[]): DowntimeOptions {
   return new Command("downtime")
-    .description("what the disk adds to a domain's downtime, by its size and by its dirty blocks")
+    .description("what the disk adds to a VM's downtime, by its size and by its dirty blocks")
     .option(
       "--runs <n>",
       "times there and back per case; the medians count",

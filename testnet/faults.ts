@@ -52,7 +52,7 @@ async function main(argv: readonly string[]): Promise<number> {
 
 function parse(argv: readonly string[]): FaultsOptions {
   const command = new Command("faults")
-    .description("kills daemons and breaks links while a domain migrates, and checks what is left")
+    .description("kills daemons and breaks links while a VM migrates, and checks what is left")
     .option("--fast", "every fault point once, and links cut for a second: for every commit")
     .option("--only <text>", "the cases whose names contain it, or one of several with commas between")
     .option("--list", "names the cases and runs none")
@@ -140,9 +140,9 @@ function report(results: readonly CaseResult[]): string {
       { title: "SIDE", cell: ({ side }) => side },
       { title: "OUTCOME", cell: (result) => (result.ok ? result.outcome : "FAILED") },
       { title: "RUNS ON", cell: (result) => (result.ok ? result.host : "?") },
-      { title: "GEN", cell: (result) => (result.ok ? String(result.generation) : "") },
+      { title: "GENERATION", cell: (result) => (result.ok ? String(result.generation) : "") },
       { title: "PAUSE", cell: (result) => (result.ok ? formatDuration(result.pauseMs) : "") },
-      { title: "RUNG", cell: (result) => (result.ok ? (result.rung ?? "-") : "") },
+      { title: "SYNC", cell: (result) => (result.ok ? (result.rung ?? "-") : "") },
       { title: "NEXT", cell: (result) => (result.ok ? result.nextRung : "") },
       { title: "VERIFIED", cell: ({ ok }) => (ok ? "yes" : "NO") },
       { title: "TOOK", cell: ({ durationMs }) => formatDuration(durationMs) },

@@ -7,9 +7,9 @@ import { formatSize } from "../node/system/sizes.ts";
 import type { Check } from "./tour-checks.ts";
 
 export const HOP = {
-  hop: { title: "HOP", cell: ({ from, to }) => `${from} -> ${to}` },
-  generation: { title: "GEN", align: "right", cell: ({ generation }) => String(generation) },
-  rung: { title: "RUNG", cell: ({ rung }) => rung },
+  hop: { title: "MOVE", cell: ({ from, to }) => `${from} -> ${to}` },
+  generation: { title: "GENERATION", align: "right", cell: ({ generation }) => String(generation) },
+  rung: { title: "SYNC", cell: ({ rung }) => rung },
   diskSent: { title: "DISK SENT", align: "right", cell: ({ diskBytesSent }) => formatSize(diskBytesSent) },
   changed: { title: "CHANGED", align: "right", cell: ({ blocksChanged }) => `${blocksChanged}` },
   resent: { title: "RESENT", align: "right", cell: formatResent },
@@ -22,7 +22,7 @@ export const HOP = {
   },
   total: { title: "TOTAL", align: "right", cell: ({ totalMs }) => formatDuration(totalMs) },
   postCopy: {
-    title: "PUSHED/PULLED/SUPERSEDED",
+    title: "SENT/REQUESTED/OVERWRITTEN",
     align: "right",
     cell: ({ pushed, pulled, superseded }) => `${pushed}/${pulled}/${superseded}`,
   },
@@ -49,7 +49,7 @@ export function failuresOf(
   const of = (where: string, checks: readonly Check[]): string[] =>
     checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${where}: ${name}: ${detail}`);
   return [
-    ...hops.flatMap(({ hop, from, to, checks }) => of(`hop ${hop}, ${from} -> ${to}`, checks)),
+    ...hops.flatMap(({ hop, from, to, checks }) => of(`migration ${hop}, ${from} -> ${to}`, checks)),
     ...of("at the end", end),
   ];
 }

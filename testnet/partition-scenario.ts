@@ -77,7 +77,7 @@ async function run(cluster: Cluster, namespaces: Namespaces, { seconds, shape, s
     const { resumes, offences, looks } = await witness.stop();
     for (const offence of offences) say(`FAIL  ${offence}`);
     say(
-      `the witness saw ${resumes.length} resumes and looked ${looks} times: ${offences.length} domains run twice`,
+      `the witness saw ${resumes.length} resumes and looked ${looks} times: ${offences.length} VMs run twice`,
     );
     const isWitnessed = resumes.length === moves.reduce((sum, count) => sum + count, 0);
     if (!isWitnessed) say("FAIL  there were other resumes than migrations");

@@ -78,7 +78,7 @@ export function linesAbout(domain: string, log: string): Line[] {
 }
 
 const KNOWN =
-  /"message":"(?:phase changed|the guest's machine|vbds exported|the stream of xl is whole|xl has received the domain)"/;
+  /"message":"(?:phase changed|the guest's machine|disks exported|the stream of xl is whole|xl has received the VM)"/;
 
 export function fits(line: Line, { event, status, phase, message }: Mark): boolean {
   if (event !== undefined) return line.event === event && (status === undefined || line.status === status);

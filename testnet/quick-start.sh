@@ -38,7 +38,7 @@ sojourn up --data-dir "$WORK/b" 2>"$WORK/b.log" &
 until_up "$WORK/b"
 
 export SOJOURN_ADDR="$WORK/a/api.sock"
-sojourn create web --hypervisor wasm --memory 64MiB --vbd root=1GiB --workload web --fill 64MiB
+sojourn create web --hypervisor wasm --memory 64MiB --disk root=1GiB --workload web --fill 64MiB
 sojourn migrate web beta
 
 export SOJOURN_ADDR="$WORK/b/api.sock"

@@ -48,12 +48,12 @@ export function checkHop(evidence: HopEvidence): Check[] {
     check("the guest's verification", verify.ok, describeVerify(verify, after)),
     isReturn ? checkReturnBytes(evidence) : checkFirstBytes(evidence),
     check(
-      "the rung",
+      "the sync method",
       report.rung === (isReturn ? "bitmaps" : "allocated"),
       `${report.rung}: ${report.reason}`,
     ),
     check(
-      "one host runs the domain",
+      "one host runs the VM",
       evidence.runningOn.join() === report.to && evidence.guestProcesses === 1,
       `running on ${evidence.runningOn.join(" and ") || "none"}, ${evidence.guestProcesses} guest processes`,
     ),
@@ -116,7 +116,7 @@ function checkDiffering(report: HopReport, differingBlocks: number): Check {
   return check(
     "no changed block was overlooked",
     differingBlocks <= report.blocksChanged,
-    `${differingBlocks} blocks differ between the two copies, ${report.blocksChanged} were reported as changed`,
+    `${differingBlocks} blocks differ between the two replicas, ${report.blocksChanged} were reported as changed`,
   );
 }
 

@@ -33,16 +33,16 @@ const EXTRA_MOVES = 5;
 
 export function tourCommand(): Command {
   return new Command("tour")
-    .description("takes a running domain with its memory and its disk through a cluster of daemons")
-    .option("--route <hosts>", "where the domain goes, one name after the other", route, [
+    .description("takes a running VM with its memory and its disk through a cluster of daemons")
+    .option("--route <hosts>", "where the VM goes, one name after the other", route, [
       ...["A", "B", "C", "A", "B"],
     ])
     .addOption(new Option("--workload <name>", "what the guest does").choices(WORKLOADS).default("web"))
-    .option("--disk-size <size>", "of the sparse vbd", size, 4 * 2 ** 30)
+    .option("--disk-size <size>", "of the sparse disk", size, 4 * 2 ** 30)
     .option("--fill <size>", "how much of it the guest writes first", size, 512 * 2 ** 20)
     .option("--memory <size>", "of the guest", size, 64 * 2 ** 20)
     .option("--seed <n>", "of the guest's choices", integer({ min: 1, max: 2 ** 31 }), 1)
-    .option("--image <file>", "a raw disk image: a second vbd, which must arrive as it left", imageFile)
+    .option("--image <file>", "a raw disk image: a second disk, which must arrive as it left", imageFile)
     .option(
       "--extra-moves [n]",
       `afterwards so many moves between the last two hosts, then one to the host left longest ago (${EXTRA_MOVES})`,
@@ -50,9 +50,9 @@ export function tourCommand(): Command {
     )
     .option(
       "--fresh-point",
-      "last, a move to the host left longest ago, which has just got a point of the domain",
+      "last, a move to the host left longest ago, which has just got a point of the VM",
     )
-    .option("--restart-daemons", "restart every daemon between two hops; the guest runs on")
+    .option("--restart-daemons", "restart every daemon between two migrations; the guest runs on")
     .option("--links", "through relays that count every byte, as a check of the daemons' own count")
     .option(
       "--folder <folder>",
@@ -60,12 +60,12 @@ export function tourCommand(): Command {
     )
     .option("--keep", "leave the cluster running at the end, and say how to talk to it")
     .option("--end <folder>", "end a cluster that was kept, and do nothing else")
-    .option("--json", "one JSON object per hop, then the summary")
+    .option("--json", "one JSON object per migration, then the summary")
     .addHelpText(
       "after",
       `
 Exit codes:
-  0  every check of every hop passed
+  0  every check of every migration passed
   1  a check failed, or the tour could not go on
   2  usage`,
     );
@@ -113,7 +113,7 @@ export function route(text: string): string[] {
   }
   if (names.length < 2 || names.some((name, index) => name === names[index - 1])) {
     throw new InvalidArgumentError(
-      "It must have two hosts or more, and every hop must lead to another host.",
+      "It must have two hosts or more, and every migration must lead to another host.",
     );
   }
   if (new Set(names).size > HOSTS_MAX) throw new InvalidArgumentError(`${HOSTS_MAX} hosts are the most.`);

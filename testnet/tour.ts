@@ -69,7 +69,7 @@ class Tour {
       domain: DOMAIN,
       onFigures: ({ filledBytes, fillBytes }) =>
         this.#status.update(
-          `the guest fills its vbd on ${host.name}`,
+          `the guest fills its disk on ${host.name}`,
           `${formatSize(filledBytes)} of ${formatSize(fillBytes)}`,
         ),
     });
@@ -95,7 +95,7 @@ class Tour {
     const [source, destination] = [this.#cluster.host(from), this.#cluster.host(to)];
     const point = isProtected && (await this.#protect(source, destination));
     const hop = this.hops.length + 1;
-    const title = `hop ${hop}, ${from} -> ${to}`;
+    const title = `migration ${hop}, ${from} -> ${to}`;
     const before = await guestFigures(source, DOMAIN);
     const linkBefore = this.#linkBytes(to);
     const report = await source.call(
@@ -215,7 +215,7 @@ class Tour {
   async #pathOf(host: ClusterHost, vbd: string): Promise<string> {
     const { vbdFiles = [] } = await host.call("show", { domain: DOMAIN });
     const file = vbdFiles.find(({ name }) => name === vbd);
-    if (file === undefined) throw new Error(`${host.name} knows no vbd ${vbd} of ${DOMAIN}`);
+    if (file === undefined) throw new Error(`${host.name} knows no disk ${vbd} of ${DOMAIN}`);
     return file.path;
   }
 

@@ -7,7 +7,7 @@ groups:
         for: 2m
         labels: { severity: page, code: DOMAIN_IN_DOUBT }
         annotations:
-          summary: Two hosts claim a domain, a host has an older state of one, or a domain is frozen and no host may run it
+          summary: Two hosts claim a VM, a host has an older state of one, or a VM is frozen and no host may run it
           remedy: "`sojourn status` names it, and `sojourn recover NAME` says what to do"
       - alert: DomainCrashed
         expr: sum by (instance) (sojourn_domains{state="crashed"}) > 0
@@ -20,7 +20,7 @@ groups:
         expr: max(sojourn_domains_lost) > 0
         labels: { severity: page, code: HOST_SILENT }
         annotations:
-          summary: A host with domains is silent or revoked, and no other host has taken them over
+          summary: A host with VMs is silent or revoked, and no other host has taken them over
           remedy: "`sojourn status` names them, and says whether they restart by themselves"
       - alert: HostSilent
         expr: max(sojourn_members{state="dead"}) > 0 or up{job="sojourn"} == 0
@@ -41,7 +41,7 @@ groups:
         for: 10m
         labels: { severity: ticket, code: COPY_LATE }
         annotations:
-          summary: The copy of {{ $labels.domain }} on {{ $labels.host }} is older than it should be
+          summary: The replica of {{ $labels.domain }} on {{ $labels.host }} is older than it should be
           remedy: "`sojourn points NAME` says why"
       - alert: ReplicaFailing
         expr: max(sojourn_replicas_late{urgent="true"}) > 0
@@ -69,7 +69,7 @@ groups:
         for: 1m
         labels: { severity: page, code: RESTART_STUCK }
         annotations:
-          summary: The host of {{ $labels.domain }} gets no lease, so the domain does not run there
+          summary: The host of {{ $labels.domain }} gets no lease, so the VM does not run there
           remedy: "`sojourn show NAME` names the voters that do not answer"
       - alert: RestartUnready
         expr: sojourn_restart_ready == 0 or sojourn_restart_voters_silent > 0
@@ -82,7 +82,7 @@ groups:
         expr: sojourn_restart_unacknowledged == 1
         labels: { severity: ticket, code: DOMAIN_RESTARTED }
         annotations:
-          summary: "{{ $labels.domain }} has restarted on another host, without its last writes"
+          summary: "{{ $labels.domain }} has failed over to another host, without its last writes"
           remedy: "`sojourn status` says what was lost, and `sojourn status --acknowledge NAME` ends this"
       - alert: RestartWaits
         expr: max by (domain) (sojourn_restart_waits) == 1
@@ -90,21 +90,21 @@ groups:
         labels: { severity: page, code: RESTART_STUCK }
         annotations:
           summary: The host of {{ $labels.domain }} is silent, and no other host may take over
-          remedy: "`sojourn show NAME` on a host with a copy says why"
+          remedy: "`sojourn show NAME` on a host with a replica says why"
       - alert: RestartNoRoom
         expr: sojourn_restart_memory_lacks_bytes > 0
         for: 15m
         labels: { severity: ticket, code: RESTART_NO_ROOM }
         annotations:
-          summary: The host {{ $labels.host }} lacks the memory to restart all domains that it would take over from {{ $labels.instance }}
-          remedy: "`sojourn status` names them; end a guest on that host, or give a domain another copy"
+          summary: The host {{ $labels.host }} lacks the memory to boot all VMs that it would take over from {{ $labels.instance }}
+          remedy: "`sojourn status` names them; end a guest on that host, or give a VM another replica"
       - alert: CopyNotTried
         expr: sojourn_restart_copy_untried == 1
         for: 1d
         labels: { severity: ticket, code: COPY_NOT_TRIED }
         annotations:
-          summary: The domain {{ $labels.domain }} would restart from its copy on {{ $labels.host }}, which was never tried
-          remedy: "`sojourn try NAME --expect TEXT` on that host boots the copy"
+          summary: The VM {{ $labels.domain }} would fail over to its replica on {{ $labels.host }}, which was never tried
+          remedy: "`sojourn try NAME --expect TEXT` on that host boots the replica"
       - alert: BackupOld
         expr: sojourn_backup_overdue == 1
         for: 10m
@@ -125,4 +125,4 @@ groups:
         labels: { severity: ticket, code: COPY_MISSING }
         annotations:
           summary: The death of one host would lose {{ $labels.domain }}
-          remedy: A migration leaves a copy on the host that the domain leaves
+          remedy: A migration leaves a replica on the host that the VM leaves

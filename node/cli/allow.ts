@@ -52,7 +52,7 @@ async function allow(host: string | undefined, { only, withdraw, ...options }: A
     } else {
       const row = await client.call("allow", { host, ...(only !== undefined && { only }) });
       printResult(options, row, ({ hostName, commands: all }) => {
-        return `${printable(hostName)} may ${all.join(", ")} this host's domains\n`;
+        return `${printable(hostName)} may ${all.join(", ")} this host's VMs\n`;
       });
     }
   });

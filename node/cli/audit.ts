@@ -13,7 +13,7 @@ const COLUMNS: readonly Column<AuditEntry>[] = [
   { title: "WHO", rank: 1, cell: (row) => callerName(row.caller) },
   { title: "FROM", rank: 3, cell: (row) => row.from },
   { title: "CHANGE", cell: changeOf },
-  { title: "DOMAIN", cell: (row) => row.domain ?? "-" },
+  { title: "VM", cell: (row) => row.domain ?? "-" },
   { title: "REASON", rank: 2, cell: (row) => row.reason ?? "-" },
   { title: "RESULT", cell: resultOf },
 ];
@@ -36,7 +36,7 @@ export function addAudit(program: Command): void {
     summary: "list the latest changes on this host: who asked for them, from where, why, and the result",
     example: "sojourn audit web --last 10",
   })
-    .argument("[domain]", "name or id; without it, all changes")
+    .argument("[vm]", "name or id; without it, all changes")
     .option("--last <n>", "how many changes (default: 50)", integer({ min: 1, max: 10_000 }))
     .action((domain: string | undefined, options: AuditOptions) =>
       withClient(options, async (client) => {

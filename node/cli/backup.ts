@@ -29,7 +29,7 @@ export function addBackup(program: Command): void {
       "back up a snapshot of a VM's disks while it runs, from this host's replica or from the VM itself",
     example: "sojourn backup web --to /backup/web",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
     .option(
       "--run <command>",

@@ -12,7 +12,7 @@ export function addBandwidth(program: Command): void {
     summary: "limit what a VM's migration sends from now on, also by the hour",
     example: "sojourn bandwidth web 5MiB@8-18,50MiB",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .argument("<size>", "as for `migrate --bandwidth`; `unlimited` ends the limit", bandwidth)
     .action((domain: string, rules: BandwidthRule[], options: ApiOptions) =>
       withClient(options, async (client) => {

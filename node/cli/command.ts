@@ -3,7 +3,7 @@
  * the help. Each command's own file has its options, its help text and its handler.
  */
 
-import type { Command } from "commander";
+import { type Command, Help, type Option } from "commander";
 import { findSocketPath } from "../config/socket-path.ts";
 import type { Api, FarMethod } from "../contract/api.ts";
 import { type CallOptions, ControlClient } from "../contract/client.ts";
@@ -18,7 +18,17 @@ export function addCommand(program: Command, usage: string, text: CommandText): 
   return program
     .command(usage)
     .description(text.summary)
+    .configureHelp({ visibleOptions: ownOptionsFirst })
     .addHelpText("after", `\nExample:\n  ${text.example}`);
+}
+
+/** Returns the options that the manual lists for this command: neither hidden ones nor those of all commands. */
+export function ownOptions(command: Command): Option[] {
+  return command.options.filter(({ long, hidden }) => !hidden && long !== "--address" && long !== "--json");
+}
+
+function ownOptionsFirst(command: Command): Option[] {
+  return [...new Set([...ownOptions(command), ...new Help().visibleOptions(command)])];
 }
 
 export function addApiCommand(program: Command, usage: string, text: CommandText): Command {

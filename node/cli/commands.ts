@@ -98,7 +98,7 @@ export const COMMAND_GROUPS: readonly Group[] = [
     title: "Replicate, back up and recover",
     commands: {
       protect: {
-        line: "replicate a VM to another host; with --restart, fail over",
+        line: "replicate a VM to another host; with --failover, fail over",
         load: async () => (await import("./protect.ts")).addProtect,
       },
       recover: {

@@ -14,7 +14,7 @@ type Entry = {
   names: readonly string[];
   summary: string;
   options: readonly string[];
-  argument: "domain" | "host" | "none";
+  argument: "vm" | "host" | "none";
 };
 
 export function addCompletion(program: Command): void {
@@ -45,12 +45,15 @@ function entryOf(command: Command): Entry {
   return {
     names: [command.name(), ...command.aliases()],
     summary: command.description(),
-    options: [...command.options.map(({ long }) => long).filter((long) => long != null), "--help"],
-    argument: argument === "domain" || argument === "host" ? argument : "none",
+    options: [
+      ...command.options.flatMap(({ long, hidden }) => (long == null || hidden ? [] : [long])),
+      "--help",
+    ],
+    argument: argument === "vm" || argument === "host" ? argument : "none",
   };
 }
 
-/** The command whose second argument is a host: `migrate DOMAIN HOST`. */
+/** The command whose second argument is a host: `migrate VM HOST`. */
 const WITH_HOST = "migrate";
 
 /** Returns a pattern for `COMMAND:POSITION` that fits all commands whose first argument is of this kind. */
@@ -107,7 +110,7 @@ ${optionBranches(entries, "_sojourn_offer")}
   fi
   case "$command:$COMP_CWORD" in
     ${WITH_HOST}:3|${taking(entries, "host")}) _sojourn_names hosts; _sojourn_offer "\${names[@]}" ;;
-    ${taking(entries, "domain")}) _sojourn_names list; _sojourn_offer "\${names[@]}" ;;
+    ${taking(entries, "vm")}) _sojourn_names list; _sojourn_offer "\${names[@]}" ;;
     # Files: bash itself completes them, and puts them into quotes.
     *) compopt -o default 2>/dev/null ;;
   esac
@@ -135,7 +138,7 @@ ${optionBranches(entries, "compadd --")}
   fi
   case $command:$CURRENT in
     ${WITH_HOST}:4|${taking(entries, "host")}) _sojourn_names hosts; compadd -a names ;;
-    ${taking(entries, "domain")}) _sojourn_names list; compadd -a names ;;
+    ${taking(entries, "vm")}) _sojourn_names list; compadd -a names ;;
     *) _files ;;
   esac
 }
@@ -147,7 +150,7 @@ if [[ $funcstack[1] == _sojourn ]]; then _sojourn "$@"; else compdef _sojourn so
 function fishScript(entries: readonly Entry[]): string {
   const lines = entries.flatMap(({ names, summary, options, argument }) => {
     const inCommand = `-n '__fish_seen_subcommand_from ${names.join(" ")}'`;
-    const source = { domain: "list", host: "hosts", none: undefined }[argument];
+    const source = { vm: "list", host: "hosts", none: undefined }[argument];
     return [
       `complete -c sojourn -n __fish_use_subcommand -a ${names[0]} -d ${quoted(summary)}`,
       ...options.map((option) => `complete -c sojourn ${inCommand} -l ${option.slice(2)}`),

@@ -21,7 +21,7 @@ export function addConsole(program: Command): void {
     }),
   )
     .alias("attach")
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action(async (domain: string, options: ApiOptions) => {
       const guest = await guestHere(options, domain);
       if (guest.state !== "running") {

@@ -18,7 +18,7 @@ type CreateCliOptions = ApiOptions & {
   fromLibvirt?: string;
   type?: "pvh" | "pvshim";
   memory?: number;
-  vbd?: VbdRequest[];
+  disk?: VbdRequest[];
   image?: string;
   flatten?: boolean;
   overwriteDisks?: boolean;
@@ -44,42 +44,45 @@ For example: --config '{"cpus": 2, "nics": [{"mac": "52:54:00:12:34:56", "backen
 
 export function addCreate(program: Command): void {
   addApiCommand(program, "create", {
-    summary: "create a VM on this host and start it",
-    example: "sojourn create web --memory 64MiB --vbd root=4GiB --workload web",
+    summary: "take over a VM of libvirt or Xen, or create a VM on this host and start it",
+    example: [
+      "sojourn create --from-libvirt web",
+      "sojourn create --from-xl /etc/xen/web.cfg",
+      "sojourn create web --hypervisor qemu --memory 2GiB --disk root=/srv/web.img",
+      "sojourn create demo --hypervisor wasm --disk root=4GiB",
+    ].join("\n  "),
   })
     .argument("[name]", "the VM's name")
-    .option(
-      "--hypervisor <kind>",
-      "qemu, xen, or wasm: a test guest that writes test data (default: wasm; if --vbd names an existing disk, qemu or xen, whichever this host has)",
-    )
+    .option("--from-libvirt <vm>", "take over this libvirt VM as it is, running or off; it stays libvirt's")
     .option(
       "--from-xl <file>",
       "xen: take the whole VM from this xl configuration; its disks stay where they are",
     )
-    .option(
-      "--from-libvirt <domain>",
-      "take over this libvirt VM as it is, running or off; it stays libvirt's",
-    )
     .addOption(
       new Option(
         "--type <type>",
-        "with --from-xl: make a PV VM, which Debian's Xen cannot move, a PVH VM that can. pvshim: any PV kernel, in a small Xen of its own; pvh: for a kernel that boots as PVH, such as Debian 12's",
+        "with --from-xl: turn a PV guest, which Debian's Xen cannot move, into a PVH guest. pvshim: any PV kernel, in a small Xen of its own; pvh: for a kernel that boots as PVH, such as Debian 12's",
       ).choices(["pvshim", "pvh"]),
+    )
+    .option(
+      "--hypervisor <kind>",
+      "qemu, xen, or wasm: a test guest that writes test data (default: wasm; if --disk names an existing disk, qemu or xen, whichever this host has)",
     )
     .option("--memory <size>", "the guest's memory, such as 2GiB (default for wasm: 64MiB)", memorySize)
     .option(
-      "--vbd <name=size|name=path|name=copy:path>",
+      "--disk <name=size|name=path|name=copy:path>",
       "a new disk of this size, an existing file or device, or a copy of one; repeatable",
       collect(vbdRequest),
     )
-    .option("--image <file>", "make the first disk a copy of this file; --vbd can make it larger")
+    .option("--image <file>", "make the first disk a copy of this file; --disk can make it larger")
     .option(
       "--flatten",
       "accept an image in a format that qemu-img reads (qcow2, vmdk, vdi, vhd), and copy its current contents, without snapshots",
     )
+    .option("--config <json>", "settings of the hypervisor adapter: JSON, or a file with JSON")
     .option(
       "--overwrite-disks",
-      "wasm: let the test guest overwrite the files and devices that --vbd names; without it, it only reads them",
+      "wasm: let the test guest overwrite the files and devices that --disk names; without it, it only reads them",
     )
     .option("--workload <name>", "wasm: idle, web, video or diabolical (default: web)")
     .option("--seed <n>", "wasm: seed of the workload's random choices (default: 1)", integer({ min: 1 }))
@@ -88,7 +91,6 @@ export function addCreate(program: Command): void {
       "wasm: how much the guest writes to each disk at first (default: 16MiB)",
       sizeWithUnit("MiB"),
     )
-    .option("--config <json>", "settings of the hypervisor adapter: JSON, or a file with JSON")
     .addHelpText("after", SETTINGS_HELP)
     .action(create);
 }
@@ -96,7 +98,7 @@ export function addCreate(program: Command): void {
 async function create(name: string | undefined, options: CreateCliOptions): Promise<void> {
   const { fromXl, type } = options;
   if (fromXl === undefined && type !== undefined)
-    throw new UsageError('--type is for a domain that --from-xl takes over; others have "type" in --config');
+    throw new UsageError('--type is for a VM that --from-xl takes over; others have "type" in --config');
   const { params, notes = [], isUnnamed }: CreateRequest = await wishOf(name, options);
   await withClient(options, async (client) => {
     const { hypervisor = await realHypervisor(client, params.vbds) } = params;
@@ -118,7 +120,7 @@ async function create(name: string | undefined, options: CreateCliOptions): Prom
 async function wishOf(name: string | undefined, options: CreateCliOptions): Promise<CreateRequest> {
   const { fromXl, fromLibvirt } = options;
   if (fromXl !== undefined && fromLibvirt !== undefined)
-    throw new UsageError("--from-xl and --from-libvirt each take a whole domain: leave out one of them");
+    throw new UsageError("--from-xl and --from-libvirt each take a whole VM: leave out one of them");
   if (fromXl !== undefined) return paramsFromXl(name, { ...options, fromXl });
   if (fromLibvirt === undefined) return wishFrom(name, options);
   refuseBeside("--from-libvirt", "libvirt", options);
@@ -143,10 +145,10 @@ type CreateRequest = {
 };
 
 function createParams(name: string | undefined, options: CreateCliOptions): CreateRequest["params"] {
-  const { memory, vbd = [], overwriteDisks = false } = options;
+  const { memory, disk: vbd = [], overwriteDisks = false } = options;
   const disk = vbd.find(isThere);
   const hypervisor = options.hypervisor ?? (disk === undefined ? "wasm" : undefined);
-  if (name === undefined) throw new UsageError("the domain needs a name");
+  if (name === undefined) throw new UsageError("the VM needs a name");
   if (hypervisor !== "wasm") refuseTestOptions(options, disk);
   if (memory === undefined && hypervisor !== "wasm")
     throw new UsageError("the guest needs memory: add --memory, such as --memory 2GiB");
@@ -233,13 +235,13 @@ async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]
   );
 }
 
-const DESCRIBING = ["memory", "vbd", "image", "flatten", "workload", "seed", "fill", "config"] as const;
+const DESCRIBING = ["memory", "disk", "image", "flatten", "workload", "seed", "fill", "config"] as const;
 
 /** Refuses options such as --memory next to `option`, which reads the whole VM from `origin`. */
 function refuseBeside(option: string, origin: string, options: CreateCliOptions): void {
   const other = DESCRIBING.find((each) => options[each] !== undefined);
   if (other !== undefined)
-    throw new UsageError(`${option} takes the whole domain from ${origin}: leave out --${other}`);
+    throw new UsageError(`${option} takes the whole VM from ${origin}: leave out --${other}`);
 }
 
 async function paramsFromXl(
@@ -262,14 +264,14 @@ function withImage(
   if (image === undefined) {
     if (flatten && !vbds.some((vbd) => vbd.image))
       throw new UsageError(
-        "--flatten is for an image that is copied: add --image FILE, or --vbd NAME=copy:FILE",
+        "--flatten is for an image that is copied: add --image FILE, or --disk NAME=copy:FILE",
       );
     return flatten ? vbds.map((vbd) => (vbd.image ? { ...vbd, flatten } : vbd)) : vbds;
   }
   const [first = { name: "root" }, ...others] = vbds;
   if (first.path !== undefined || first.image !== undefined)
     throw new UsageError(
-      "--image makes a new first vbd, but the first --vbd names a file: leave out one of them",
+      "--image makes a new first disk, but the first --disk names a file: leave out one of them",
     );
   return [{ ...first, image: fileNamed(image), ...(flatten ? { flatten } : {}) }, ...others];
 }

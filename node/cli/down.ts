@@ -156,6 +156,6 @@ function toText({ hostName, running, waiting, leased }: DownReport): string {
   const ends =
     leased === undefined
       ? ""
-      : `unless \`sojourn up\` follows within seconds, the fuse ends ${leased.join(", ")}, for a restart on another host\n`;
+      : `unless \`sojourn up\` follows within seconds, the fencing process ends ${leased.join(", ")}, for a failover to another host\n`;
   return `${ended}still running without it: ${running.join(", ")}${waits}\n${ends}`;
 }

@@ -26,18 +26,17 @@ export function addDrain(program: Command): void {
   const command = addApiCommand(program, "drain", {
     summary: "shut down all VMs of a host, or move them away; `undrain` starts them again",
     example: "sojourn drain --to beta",
-  });
-  withBusyOptions(command)
+  })
     .argument("[host]", "name or id (default: this host)")
     .option("--to <host>", "move them to this host; a VM that cannot move is shut down")
     .option("--nearest", "move each to the host that lacks least of it; one that cannot move is shut down")
     .option(
       "--all",
       "also move the VMs that are off, which stay off, and those that are shut down because they cannot move",
-    )
-    .action((host: string | undefined, options: DrainOptions) =>
-      withClient(options, async (client) => drain(await planned(client, host, options))),
     );
+  withBusyOptions(command).action((host: string | undefined, options: DrainOptions) =>
+    withClient(options, async (client) => drain(await planned(client, host, options))),
+  );
 }
 
 type Plan = {
@@ -60,7 +59,7 @@ export async function planned(
   if (nearest && (query !== undefined || host !== undefined))
     throw new UsageError("--nearest empties this host, and excludes --to");
   if (all && !nearest && query === undefined)
-    throw new UsageError("--all moves every domain: say where, with --to or --nearest");
+    throw new UsageError("--all moves every VM: say where, with --to or --nearest");
   const from = await drainedHost(client, host);
   if (query === undefined) return { client, from, options };
   // If the daemon cannot list the hosts, `migrate` itself will find a wrong name.
@@ -107,7 +106,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
   if (!isHostStopping && work.vms.length > 0) await refuseLostDestination(plan);
   await tellingWhatGoesOn(
     () =>
-      "the daemon goes on with the domains that it was asked to move or to shut down, and the others stay as they are: " +
+      "the daemon goes on with the VMs that it was asked to move or to shut down, and the others stay as they are: " +
       "`sojourn list` shows them all, and the same `sojourn drain` takes up the rest",
     () => work.run(),
   );

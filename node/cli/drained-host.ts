@@ -46,7 +46,7 @@ export async function drainedHost(client: ControlClient, query: string | undefin
   };
   if (self) {
     const notes = notesIn(join(dataDir, "drained.json"));
-    return { ...found, notes, none: "no domain runs here\n" };
+    return { ...found, notes, none: "no VM runs here\n" };
   }
   return {
     ...found,
@@ -58,7 +58,7 @@ export async function drainedHost(client: ControlClient, query: string | undefin
       add: async () => undefined,
       remove: async () => undefined,
     },
-    none: `no domain runs on ${printable(there.hostName)}\n`,
+    none: `no VM runs on ${printable(there.hostName)}\n`,
   };
 }
 

@@ -14,17 +14,17 @@ type Ending = {
 };
 
 const ENDINGS: readonly Ending[] = [
-  { names: ["migration", "migrate"], usage: ["DOMAIN"], words: (domain) => ["cancel", "--", domain] },
-  { names: ["bandwidth"], usage: ["DOMAIN"], words: (domain) => ["bandwidth", "--", domain, "unlimited"] },
+  { names: ["migration", "migrate"], usage: ["VM"], words: (domain) => ["cancel", "--", domain] },
+  { names: ["bandwidth"], usage: ["VM"], words: (domain) => ["bandwidth", "--", domain, "unlimited"] },
   {
     names: ["replication", "protect"],
-    usage: ["DOMAIN", "[HOST]"],
+    usage: ["VM", "[HOST]"],
     words: (domain, host = "all") => ["protect", `--off=${host}`, "--", domain],
   },
-  { names: ["failover"], usage: ["DOMAIN"], words: (domain) => ["protect", "--no-restart", "--", domain] },
+  { names: ["failover"], usage: ["VM"], words: (domain) => ["protect", "--no-failover", "--", domain] },
   {
     names: ["test-boots", "try"],
-    usage: ["DOMAIN", "[HOST]"],
+    usage: ["VM", "[HOST]"],
     words: (domain, host?) => ["try", "--off", ...(host === undefined ? [] : [`--on=${host}`]), "--", domain],
   },
   { names: ["drain"], usage: ["[HOST]"], words: (...host) => ["undrain", "--", ...host] },
@@ -52,9 +52,7 @@ export function endingWords(what: string, given: readonly string[], { address, j
   const ending = ENDINGS.find(({ names }) => names.includes(what));
   if (ending === undefined) {
     const known = ENDINGS.map(({ names }) => names[0]).join(", ");
-    throw new UsageError(
-      `${what} cannot be ended; these can: ${known}. \`sojourn stop DOMAIN\` shuts a VM down`,
-    );
+    throw new UsageError(`${what} cannot be ended; these can: ${known}. \`sojourn stop VM\` shuts a VM down`);
   }
   const needed = ending.usage.filter((word) => !word.startsWith("[")).length;
   if (given.length < needed || given.length > ending.usage.length)

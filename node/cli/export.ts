@@ -30,7 +30,7 @@ export function addExportAndImport(program: Command): void {
     summary: "write a VM's disks to a file, to seed a far host offline",
     example: "sojourn export web /mnt/usb/web.sojourn",
   })
-    .argument("<domain>", "name or id; it may run, and goes on running")
+    .argument("<vm>", "name or id; it may run, and goes on running")
     .argument("<file>", "a new file; the file of an interrupted export is continued")
     .option("--encrypt", "encrypt it; the passphrase is asked for, or read from standard input")
     .option(
@@ -140,7 +140,7 @@ function formatImported({ name, at, hostName, isWhole, writtenBytes }: Imported,
   const protect = toType`sojourn protect ${name} --on ${hostName}`;
   return linesOf([
     isWhole
-      ? `${hostName} has a copy of ${name}, as it was at ${at}; ${formatSize(writtenBytes)} were written`
+      ? `${hostName} has a replica of ${name}, as it was at ${at}; ${formatSize(writtenBytes)} were written`
       : `${hostName} has what could be read of ${name} (${formatSize(writtenBytes)} were written); that cannot be started yet`,
     `on ${ownerName}, ${protect} or ${toType`sojourn migrate ${name} ${hostName}`} now sends only what differs`,
   ]);

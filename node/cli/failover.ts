@@ -1,4 +1,4 @@
-/** `sojourn protect --restart`: automatic failover, which boots a VM on another host when its own is lost. */
+/** `sojourn protect --failover`: automatic failover, which boots a VM on another host when its own is lost. */
 
 import { type Command, InvalidArgumentError } from "commander";
 import { toType } from "../../protocol/command-text.ts";
@@ -8,23 +8,23 @@ import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
 import { printable, UsageError } from "./output.ts";
 
-export type RestartOptions = { restart?: boolean; witness?: string[]; patience?: number };
+export type RestartOptions = { failover?: boolean; witness?: string[]; patience?: number };
 
 export function addRestartOptions(command: Command): Command {
   return command
     .option(
-      "--restart",
+      "--failover",
       "automatic failover: boot the VM on another host when its own is lost; takes three hosts",
     )
-    .option("--no-restart", "end failover; the replication goes on")
+    .option("--no-failover", "end failover; the replication goes on")
     .option(
       "--witness <host>",
-      "with --restart: a host that votes, and needs no replica; name two or three for five voters",
+      "with --failover: a host that votes, and needs no replica; name two or three for five voters",
       (host: string, hosts: string[] = []) => [...hosts, host],
     )
     .option(
       "--patience <factor>",
-      `with --restart: 1 to ${PATIENCE_MAX}; multiplies the 12 s after which a host that is cut off suspends the VM, and the 30 s until another one boots it (default: 1)`,
+      `with --failover: 1 to ${PATIENCE_MAX}; multiplies the 12 s after which a host that is cut off suspends the VM, and the 30 s until another one boots it (default: 1)`,
       patience,
     );
 }
@@ -36,10 +36,10 @@ function patience(text: string): number {
   return factor;
 }
 
-/** Throws if `--witness` or `--patience` is given without `--restart`. */
-export function checkRestartOptions({ restart, witness, patience: factor }: RestartOptions): void {
-  if (restart !== true && (witness !== undefined || factor !== undefined))
-    throw new UsageError("--witness and --patience belong to --restart");
+/** Throws if `--witness` or `--patience` is given without `--failover`. */
+export function checkRestartOptions({ failover, witness, patience: factor }: RestartOptions): void {
+  if (failover !== true && (witness !== undefined || factor !== undefined))
+    throw new UsageError("--witness and --patience belong to --failover");
 }
 
 export function changeRestart(
@@ -47,7 +47,7 @@ export function changeRestart(
   domain: string,
   options: RestartOptions,
 ): Promise<Restarting> {
-  if (!options.restart) return client.call("unguard", { domain });
+  if (!options.failover) return client.call("unguard", { domain });
   const { witness: witnesses, patience: factor } = options;
   return client.call("guard", {
     domain,
@@ -58,13 +58,13 @@ export function changeRestart(
 
 export function formatRestarting({ name, restart, notes = [] }: Restarting): string {
   if (restart === undefined)
-    return `${printable(name)} does not restart by itself, and runs without a lease\n`;
+    return `${printable(name)} has no automatic failover, and runs without a lease\n`;
   const { voters, says, state, remedy } = restart;
   const seconds = timesOf(restart).suspendMs / 1000;
   const lines = [
-    `${name} restarts by itself. ${voters.map(({ hostName }) => hostName).join(", ")} vote; ${says}${remedy === undefined ? "" : `; ${remedy}`}.`,
+    `${name} has automatic failover. ${voters.map(({ hostName }) => hostName).join(", ")} vote; ${says}${remedy === undefined ? "" : `; ${remedy}`}.`,
     ...(state === "no-copy" && remedy === undefined
-      ? [`${toType`sojourn show ${name}`} says when a copy is ready.`]
+      ? [`${toType`sojourn show ${name}`} says when a replica is ready.`]
       : []),
     `From now on ${name} runs only while its host reaches a majority of them: cut off, it is suspended after ${seconds} s.`,
     ...notes,
@@ -114,7 +114,7 @@ export function restartFields(restart: Restart | undefined): [string, string | u
     freeMemoryBytes === undefined ? "" : `; ${takesOver} has ${formatSize(freeMemoryBytes)} of memory free`;
   const lease = leaseSeconds ? `${Math.round(leaseSeconds)} s left` : "none";
   return [
-    ["restarts", `${says}${room}${remedy === undefined ? "" : `; ${remedy}`}`],
+    ["failover", `${says}${room}${remedy === undefined ? "" : `; ${remedy}`}`],
     [
       "  voters",
       voters

@@ -18,7 +18,7 @@ const COLUMNS: readonly Column<HistoryRow>[] = [
   { title: "SINCE", cell: (row) => row.startedAt ?? "-" },
   { title: "HOW", rank: 5, cell: howOf },
   { title: "SIGNED BY", rank: 6, cell: (row) => row.custody?.signedBy.join(", ") ?? "-" },
-  { title: "BLOCKS FOUND BY", rank: 3, cell: (row) => row.hop?.rung ?? "-" },
+  { title: "SYNC", rank: 3, cell: (row) => row.hop?.rung ?? "-" },
   {
     title: "DISK SENT",
     rank: 2,
@@ -62,7 +62,7 @@ function howOf({ custody, recovered, generation }: HistoryRow): string {
 }
 
 const CERTIFICATES: readonly Column<CustodyChain["certificates"][number]>[] = [
-  { title: "GEN", align: "right", cell: (row) => row.generation.toString() },
+  { title: "GENERATION", align: "right", cell: (row) => row.generation.toString() },
   {
     title: "HOW",
     cell: ({ kind, votedBy }) => (votedBy === undefined ? kind : `elected by ${votedBy.join(", ")}`),
@@ -81,10 +81,10 @@ export function addHistory(program: Command): void {
     summary: "list the hosts that a VM was on, who signed each handover, and what each migration cost",
     example: "sojourn history web --verify",
   })
-    .argument("[domain]", "name or id")
+    .argument("[vm]", "name or id")
     .option(
       "--verify",
-      "show and check the certificates of custody, which both hosts of each migration signed",
+      "show and check the certificates of the ownership history, which both hosts of each migration signed",
     )
     .option("--chain <file>", "check a file with the output of `history --verify --json`; needs no daemon")
     .action(history);
@@ -93,11 +93,11 @@ export function addHistory(program: Command): void {
 async function history(domain: string | undefined, options: HistoryOptions): Promise<void> {
   const { chain, verify } = options;
   if (chain !== undefined) {
-    if (domain !== undefined) throw new UsageError("--chain names a file, and stands without a domain");
+    if (domain !== undefined) throw new UsageError("--chain names a file, and stands without a VM");
     printChain(options, await chainOf(chain));
     return;
   }
-  if (domain === undefined) throw new UsageError("which domain? or --chain with a file");
+  if (domain === undefined) throw new UsageError("which VM? or --chain with a file");
   await withClient(options, async (client) => {
     if (verify) printChain(options, await client.call("custody", { domain }));
     else printResult(options, await client.call("history", { domain }), formatStays);
@@ -154,9 +154,7 @@ function formatCustody(report: CustodyChain & Partial<CustodyReport>): string {
     ...gaps.map((generation) => `nobody vouches for what was before generation ${generation}`),
     ...(cutOff.length === 0 ? [] : [`cut off by an adoption: generation ${cutOff.join(", ")}`]),
     ...(seenBy === undefined ? [] : [`as ${seenBy} has it`]),
-    ...(unreached === undefined
-      ? []
-      : [`${unreached}, the domain's host, does not answer and may know more`]),
+    ...(unreached === undefined ? [] : [`${unreached}, the VM's host, does not answer and may know more`]),
   ];
   const table = certificates.length === 0 ? "" : formatFittingTable(CERTIFICATES, certificates);
   return `${table}${notes.map(printable).join("\n")}\n`;
@@ -165,7 +163,7 @@ function formatCustody(report: CustodyChain & Partial<CustodyReport>): string {
 function verdictOf({ certificates, problems, incomplete }: CustodyChain): string[] {
   const [first] = certificates;
   if (problems.length > 0) return [];
-  if (first === undefined) return ["no handover yet: the domain is where it was created"];
+  if (first === undefined) return ["no handover yet: the VM is where it was created"];
   const signed =
     incomplete.length === 0 ? "is signed by whom it names" : "bears no signature but of whom it names";
   return [

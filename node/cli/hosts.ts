@@ -11,7 +11,7 @@ import { type Column, printable } from "./output.ts";
 const COLUMNS: readonly Column<HostRow>[] = [
   { title: "HOST", cell: (row) => `${row.hostName}${row.self ? " (this host)" : ""}` },
   { title: "STATE", cell: (row) => row.state },
-  { title: "DOMAINS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
+  { title: "VMS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
   {
     title: "FREE DISK",
     rank: 2,

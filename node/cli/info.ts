@@ -37,7 +37,7 @@ function formatInfo(info: HostInfo): string {
     ["cluster", info.cluster ?? "none: `sojourn invite` begins one, `sojourn join` enters one"],
     ["addresses", info.addresses.join(", ") || "none"],
     ["hypervisors", info.hypervisors.join(", ")],
-    ["domains", info.domains.toString()],
+    ["VMs", info.domains.toString()],
   ])}`;
 }
 

@@ -17,7 +17,7 @@ export function addLeave(program: Command): void {
       printResult(options, await client.call("leave", {}), ({ hostName, domains }) => {
         const left = `${hostName} has left; \`sojourn up\`, or \`systemctl start sojourn\`, brings it back\n`;
         if (domains === 0) return left;
-        return `${left}${formatCount(domains, "domain")} stays here; the cluster cannot reach it until then\n`;
+        return `${left}${formatCount(domains, "VM")} stays here; the cluster cannot reach it until then\n`;
       });
     }),
   );

@@ -58,7 +58,7 @@ async function purge(
 export function addLifecycle(program: Command): void {
   for (const { verb, summary, past, goesOn } of VERBS) {
     const command = addApiCommand(program, verb, { summary, example: `sojourn ${verb} web` })
-      .argument("<domain>", "name or id")
+      .argument("<vm>", "name or id")
       .action((domain: string, options: DestroyOptions) =>
         withClient(options, async (client) => {
           if (options.purge === true) return purge(client, domain, options);
@@ -88,7 +88,7 @@ export function addLifecycle(program: Command): void {
     summary: "cancel a VM's migration, if the VM has not been handed over yet",
     example: "sojourn cancel web",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
         const done = await callAnywhere(client, "cancel", { domain });
@@ -108,7 +108,7 @@ function addReboot(program: Command): void {
     example: "sojourn reboot web",
   })
     .alias("restart")
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
         const { domain: id } = await tellingWhatGoesOn(
@@ -131,5 +131,5 @@ function addReboot(program: Command): void {
 function risk({ unheard = [], notes = [] }: Started): string {
   const noted = notes.map((note) => `; ${printable(note)}`).join("");
   if (unheard.length === 0) return noted;
-  return `${noted}; ${unheard.map(printable).join(" and ")} did not answer: if the domain was adopted there, it now runs twice, until the hosts reach each other; check that`;
+  return `${noted}; ${unheard.map(printable).join(" and ")} did not answer: if the VM was adopted there, it now runs twice, until the hosts reach each other; check that`;
 }

@@ -13,22 +13,22 @@ import { formatFreshness, formatSeconds } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
 
 /** Only shown if a VM has replicas that are updated by schedule. */
-const PROTECTED: Column<DomainRow> = {
-  title: "PROTECTED",
+const REPLICATED: Column<DomainRow> = {
+  title: "REPLICATED TO",
   rank: 1,
   cell: ({ protection = [], restart }) =>
-    [protection.map(formatFreshness).join(", "), restart && "restarts"].filter(Boolean).join("; "),
+    [protection.map(formatFreshness).join(", "), restart && "failover"].filter(Boolean).join("; "),
 };
 
 const COLUMNS: readonly Column<DomainRow>[] = [
-  { title: "DOMAIN", cell: (row) => row.name },
+  { title: "VM", cell: (row) => row.name },
   { title: "STATE", cell: formatState },
   { title: "HOST", cell: (row) => (row.revoked === undefined ? row.hostName : `${row.hostName} (revoked)`) },
-  { title: "COPIES LACK", rank: 1, cell: formatReplicas },
-  PROTECTED,
+  { title: "REPLICAS BEHIND", rank: 1, cell: formatReplicas },
+  REPLICATED,
   { title: "MEMORY", rank: 3, align: "right", cell: (row) => formatSize(row.memoryBytes) },
   {
-    title: "VBDS",
+    title: "DISKS",
     rank: 2,
     cell: (row) =>
       row.vbds.map((vbd) => `${vbd.name}=${formatSize(vbd.guestBytes ?? vbd.sizeBytes)}`).join(", "),
@@ -61,12 +61,15 @@ function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions):
   const isProtected = rows.some(
     ({ protection = [], restart }) => protection.length > 0 || restart !== undefined,
   );
-  return formatFittingTable(isProtected ? COLUMNS : COLUMNS.filter((column) => column !== PROTECTED), sorted);
+  return formatFittingTable(
+    isProtected ? COLUMNS : COLUMNS.filter((column) => column !== REPLICATED),
+    sorted,
+  );
 }
 
-/** Lists the VM's replicas. Leaves out "no copy" while a replicated VM's first replica is being made. */
+/** Lists the VM's replicas. Leaves out "no replica" while a replicated VM's first replica is being made. */
 export function formatReplicas({ replicas, protection = [] }: DomainRow): string {
-  return replicas.map(formatReplica).join(", ") || (protection.length > 0 ? "" : "no copy");
+  return replicas.map(formatReplica).join(", ") || (protection.length > 0 ? "" : "no replica");
 }
 
 function formatState(row: DomainRow): string {

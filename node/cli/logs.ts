@@ -23,11 +23,11 @@ export function addLogs(program: Command): void {
       example: "sojourn logs web --follow",
     }),
   )
-    .argument("[domain]", "name or id")
+    .argument("[vm]", "name or id")
     .option("-f, --follow", "go on printing, until Ctrl-C")
     .option("-n, --tail <lines>", "only the last lines", integer({ min: 0 }))
     .action(async (domain: string | undefined, options: LogsOptions) => {
-      if (domain === undefined) throw new UsageError(`which domain? ${DAEMONS_LOG}`);
+      if (domain === undefined) throw new UsageError(`which VM? ${DAEMONS_LOG}`);
       const { name, hypervisor, log } = await guestHere(options, domain);
       if (log === undefined) {
         const { consoleLog } = traitsOf(hypervisor);

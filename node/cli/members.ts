@@ -19,7 +19,7 @@ const COLUMNS: readonly Column<MemberRow>[] = [
     align: "right",
     cell: (row) => (row.roundTripMs === undefined ? "-" : formatDuration(row.roundTripMs)),
   },
-  { title: "DOMAINS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
+  { title: "VMS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
   {
     title: "FREE DISK",
     rank: 2,

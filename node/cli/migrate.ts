@@ -36,11 +36,29 @@ export function addMigrate(program: Command): void {
     example: "sojourn migrate web beta",
   });
   withBusyOptions(command)
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .argument("[host]", "name or id")
-    .option("--to <host>", "the same as the second argument")
+    .option(
+      "--bandwidth <size>",
+      "most bytes per second that the migration may send, such as 12MB; 5MiB@8-18,50MiB is 5 MiB from 8 to 18 o'clock, and 50 MiB at other times",
+      bandwidth,
+    )
     .option("--detach", "return once the migration has begun or is queued")
+    .option(
+      "--within <duration>",
+      "finish within this time, such as 2h; sends the disk no faster, and slows the VM's writes if it is late",
+      duration,
+    )
     .option("--first", "start it before all waiting migrations, even if this one waits already")
+    .option(
+      "--drop-points",
+      "give up the destination's older recovery points instead of setting them aside (see `protect --keep`)",
+    )
+    .option(
+      "--slow-writes <percent>",
+      "slow the VM's writes by at most this much (0 to 95), if they are faster than the network",
+      integer({ min: 0, max: 95 }),
+    )
     .option(
       "--iterations <n>",
       "most pre-copy iterations; then the VM's memory is copied, however many blocks are left",
@@ -51,25 +69,7 @@ export function addMigrate(program: Command): void {
       "a block that was sent this many times and is dirty again waits for post-copy",
       integer({ min: 1, max: 1000 }),
     )
-    .option(
-      "--slow-writes <percent>",
-      "slow the VM's writes by at most this much (0 to 95), if they are faster than the network",
-      integer({ min: 0, max: 95 }),
-    )
-    .option(
-      "--bandwidth <size>",
-      "most bytes per second that the migration may send, such as 12MB; 5MiB@8-18,50MiB is 5 MiB from 8 to 18 o'clock, and 50 MiB at other times",
-      bandwidth,
-    )
-    .option(
-      "--within <duration>",
-      "finish within this time, such as 2h; sends the disk no faster, and slows the VM's writes if it is late",
-      duration,
-    )
-    .option(
-      "--drop-points",
-      "give up the destination's older recovery points instead of setting them aside (see `protect --keep`)",
-    )
+    .option("--to <host>", "the same as the second argument")
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
       "after",
@@ -192,13 +192,16 @@ export function formatReport(report: HopReport): string {
   const head = `${report.domain} moved from ${report.from} to ${report.to}: generation ${report.generation}`;
   const guestFields = (): Field[] => [
     ["memory", `${formatSent(report.memoryBytesSent, report.memoryContentBytes)}${kept}`],
-    ["post-copy", `${report.pushed} pushed, ${report.pulled} pulled, ${report.superseded} superseded`],
+    [
+      "post-copy",
+      `${report.pushed} sent, ${report.pulled} requested, ${report.superseded} overwritten by the guest`,
+    ],
     ["guest", guestOf(report)],
     ["downtime", `${formatDuration(report.downtimeMs)}${overLimit(report)}${foretold("downtime")}`],
-    ["disruption", formatDuration(report.disruptionMs)],
+    ["disruption", `${formatDuration(report.disruptionMs)} from the pause until the last block had arrived`],
   ];
   return `${printable(head)}\n${formatFields([
-    ["rung", `${report.rung}: ${report.reason}`],
+    ["sync method", `${report.rung}: ${report.reason}`],
     [
       "disk",
       `${formatSent(report.diskBytesSent, report.diskContentBytes)} for ${formatCount(report.blocksChanged, "changed block")} in ` +
@@ -212,7 +215,7 @@ export function formatReport(report: HopReport): string {
     ["writes", report.writeShare < 1 ? `slowed to ${Math.round(report.writeShare * 100)} %` : undefined],
     ...(report.wasOff === true ? OFF_FIELDS : guestFields()),
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],
-    ["protection", report.protectionLost === true ? `ended: ${lostProtection(report.to)}` : undefined],
+    ["replication", report.protectionLost === true ? `ended: ${lostProtection(report.to)}` : undefined],
   ])}`;
 }
 

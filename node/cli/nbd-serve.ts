@@ -63,6 +63,6 @@ function explainBusy(error: { code?: string; detail?: { path?: string; holder?: 
   if (error.code !== "STORAGE_BUSY") throw error;
   const { path, holder } = error.detail!;
   throw new UsageError(
-    `${path} is in use by ${holder}: stop its domain first, or serve it with --read-only as it is at each moment`,
+    `${path} is in use by ${holder}: stop its VM first, or serve it with --read-only as it is at each moment`,
   );
 }

@@ -4,40 +4,40 @@
  * alias of `stop`.
  */
 
-const REMOVE = "`sojourn destroy DOMAIN --purge` removes a domain with the vbds that Sojourn made for it";
+const REMOVE = "`sojourn destroy VM --purge` removes a VM with the disks that Sojourn made for it";
 const PAUSE =
-  "the hypervisor pauses a guest (`xl pause`, or QMP's `stop`); a paused domain can be migrated, and stays paused";
-const HOST_OFF = "`sojourn drain` moves the domains of this host away, before it is shut down";
+  "the hypervisor pauses a guest (`xl pause`, or QMP's `stop`); a paused VM can be migrated, and stays paused";
+const HOST_OFF = "`sojourn drain` moves the VMs of this host away, before it is shut down";
 
 const INSTEAD: Readonly<Record<string, string>> = {
   rm: REMOVE,
   remove: REMOVE,
   delete: REMOVE,
   undefine: REMOVE,
-  dominfo: "`sojourn show DOMAIN`",
-  domstate: "`sojourn status DOMAIN`",
-  config: "`sojourn show DOMAIN`",
-  run: "`sojourn create NAME` makes a domain and starts it",
-  kill: "`sojourn destroy DOMAIN` ends a guest at once, like a power cut; `sojourn stop DOMAIN` shuts it down",
+  dominfo: "`sojourn show VM`",
+  domstate: "`sojourn status VM`",
+  config: "`sojourn show VM`",
+  run: "`sojourn create NAME` makes a VM and starts it",
+  kill: "`sojourn destroy VM` ends a guest at once, like a power cut; `sojourn stop VM` shuts it down",
   monitor: "`journalctl -fu sojourn` has the daemon's log; `sojourn watch` prints each change in the cluster",
-  exec: "`sojourn console DOMAIN` connects to a guest's serial console; ssh reaches a guest with a network",
+  exec: "`sojourn console VM` connects to a guest's serial console; ssh reaches a guest with a network",
   pause: PAUSE,
   unpause: "the hypervisor lets a paused guest go on: `xl unpause`, or QMP's `cont`",
-  resume: "`sojourn start DOMAIN` boots a domain; a paused guest goes on with `xl unpause`, or QMP's `cont`",
+  resume: "`sojourn start VM` boots a VM; a paused guest goes on with `xl unpause`, or QMP's `cont`",
   suspend: PAUSE,
-  save: "`sojourn stop DOMAIN` shuts it down; a migration keeps its memory without a file: `sojourn migrate DOMAIN HOST`",
+  save: "`sojourn stop VM` shuts it down; a migration keeps its memory without a file: `sojourn migrate VM HOST`",
   top: "`xl top` or `top` show the guests' load; `sojourn watch` prints each change in the cluster",
   maintenance: HOST_OFF,
   evacuate: HOST_OFF,
   "force-leave": "`sojourn revoke HOST` shuts a host out for ever; a dead host needs no command",
   snapshot:
-    "`sojourn backup DOMAIN --to FOLDER` saves a snapshot of the disks; `sojourn protect DOMAIN --on HOST --keep 24` keeps recovery points",
-  rename: "`sojourn set DOMAIN --name NAME` renames a VM",
-  move: "`sojourn migrate DOMAIN HOST` moves a VM with its disks",
-  replicate: "`sojourn protect DOMAIN --on HOST` replicates a VM to another host",
+    "`sojourn backup VM --to FOLDER` saves a snapshot of the disks; `sojourn protect VM --on HOST --keep 24` keeps recovery points",
+  rename: "`sojourn set VM --name NAME` renames a VM",
+  move: "`sojourn migrate VM HOST` moves a VM with its disks",
+  replicate: "`sojourn protect VM --on HOST` replicates a VM to another host",
   failover:
-    "`sojourn protect DOMAIN --restart` sets up automatic failover; `sojourn recover DOMAIN --adopt`, on a host with a replica, fails over now",
-  unprotect: "`sojourn end replication DOMAIN` ends it, and keeps the replicas",
+    "`sojourn protect VM --failover` sets up automatic failover; `sojourn recover VM --adopt`, on a host with a replica, fails over now",
+  unprotect: "`sojourn end replication VM` ends it, and keeps the replicas",
 };
 
 /**
@@ -48,7 +48,7 @@ const ABOUT_ALL: readonly string[] = ["info", "list", "ls", "ps"];
 
 /** Returns what to type instead of a command that got more arguments than it takes; undefined if there is nothing better. */
 export function aboutOne(command: string): string | undefined {
-  return ABOUT_ALL.includes(command) ? "`sojourn show DOMAIN` shows one domain" : undefined;
+  return ABOUT_ALL.includes(command) ? "`sojourn show VM` shows one VM" : undefined;
 }
 
 /**

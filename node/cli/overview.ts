@@ -18,7 +18,6 @@ export function overview(): string {
     const lines = Object.entries(commands).map(([name, text]) => `  ${name.padEnd(NAME_COLUMNS)}${text}`);
     return `${title}:\n${lines.join("\n")}`;
   });
-  const words = 'In options and output, a "domain" is a VM and a "vbd" is one of its disks.';
   const more = "`sojourn COMMAND --help` shows the options of a command.";
-  return `Usage: sojourn COMMAND [options]\n\n${DESCRIPTION}\n\n${groups.join("\n\n")}\n\n${words}\n${more}\n`;
+  return `Usage: sojourn COMMAND [options]\n\n${DESCRIPTION}\n\n${groups.join("\n\n")}\n\n${more}\n`;
 }

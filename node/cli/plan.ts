@@ -46,7 +46,7 @@ const WHY: Column<PlanLine> = {
 
 /** These columns are only shown for VMs with several virtual disks. */
 const VBD_COLUMNS: readonly Column<PlanLine>[] = [
-  { title: "VBD", cell: ({ vbd }) => vbd?.name ?? "-" },
+  { title: "NAME", cell: ({ vbd }) => vbd?.name ?? "-" },
   { title: "SENDS", align: "right", cell: ({ vbd }) => (vbd === undefined ? "-" : formatSize(vbd.bytes)) },
 ];
 
@@ -56,7 +56,7 @@ export function addPlan(program: Command): void {
     example: "sojourn plan web",
   });
   withBusyOptions(command)
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .option(
       "--measure",
       "first send to each host for up to 2 s, to learn the link's rate; once an hour at most",
@@ -97,7 +97,9 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
   const hasSeveral = rows.some(({ vbds }) => vbds.length > 1);
   const columns = [...COLUMNS, ...(hasSeveral ? VBD_COLUMNS : []), WHY];
   const notes = [
-    ...rows.flatMap(({ protection }) => (protection ? [`protected by ${formatProtection(protection)}`] : [])),
+    ...rows.flatMap(({ protection }) =>
+      protection ? [`replicated to ${formatProtection(protection)}`] : [],
+    ),
     ...rows.flatMap(({ hostName, layers = [] }) =>
       layers.map(
         ({ use, bytes }) =>
@@ -110,7 +112,7 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
     ...rows.flatMap(({ hostName, networks = [] }) => networks.map(({ says }) => `${hostName}: ${says}`)),
     ...rows.flatMap(({ hostName, protectionLost }) =>
-      protectionLost ? [`${hostName}: the protection would end: ${lostProtection(hostName)}`] : [],
+      protectionLost ? [`${hostName}: the replication would end: ${lostProtection(hostName)}`] : [],
     ),
     ...[...rows.flatMap(groundsOf), ...unmeasuredOf(rows, measurable), ...accuracyOf(rows)],
   ];
@@ -121,7 +123,7 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
 /** Returns a line of text for each thing that the host lacks to run the VM. */
 export function differenceLines(hostName: string, differences: readonly HostDifference[]): string[] {
   return differences.map(
-    ({ text, isFatal }) => `${hostName}: ${text}${isFatal ? "; the domain cannot run there" : ""}`,
+    ({ text, isFatal }) => `${hostName}: ${text}${isFatal ? "; the VM cannot run there" : ""}`,
   );
 }
 
@@ -141,7 +143,7 @@ function groundsOf({ hostName, forecast }: PlanRow): string[] {
     ...(followsBytes === undefined
       ? []
       : [
-          `${hostName}: the domain writes faster than the link carries: about ${formatSize(followsBytes)} will follow ` +
+          `${hostName}: the VM writes faster than the link carries: about ${formatSize(followsBytes)} will follow ` +
             "after the handover",
         ]),
   ];
@@ -173,7 +175,7 @@ function accuracyOf(rows: readonly PlanRow[]): string[] {
   const percent = (share: number): string => `${Math.round(share * 100)} %`;
   const most = worst > 1 ? `${percent(worst - 1)} too short` : `${percent(1 / worst - 1)} too long`;
   return [
-    `of the last ${formatCount(forecasts, "forecast")} for this domain half were within ${percent(halfWithin)}; ` +
+    `of the last ${formatCount(forecasts, "forecast")} for this VM half were within ${percent(halfWithin)}; ` +
       `the worst was ${most}`,
   ];
 }

@@ -43,7 +43,7 @@ function notesOf({ copy, point, isFirst }: Line): string {
   const { hostName, late, notFrozen, isLast, kept, keep } = copy;
   const until = point?.ownEndUntil?.slice(0, 10);
   const ofHost = [
-    isLast && "the domain is off",
+    isLast && "the VM is off",
     late !== undefined && `late, because ${late}`,
     notFrozen !== undefined && `not frozen: ${notFrozen}`,
     kept === undefined && keep !== undefined && `${hostName} does not say which older points it has`,
@@ -52,9 +52,9 @@ function notesOf({ copy, point, isFirst }: Line): string {
     point?.isFrozen && "frozen",
     point?.isChanged && "changed by another program",
     point?.setAsideUntil && `set aside until ${point.setAsideUntil.slice(0, 10)} at the latest`,
-    until !== undefined && `${hostName}'s own end, kept until ${until}`,
+    until !== undefined && `${hostName}'s last state before the takeover, kept until ${until}`,
     point?.laterStateUntil &&
-      `later than the domain's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,
+      `later than the VM's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,
   ];
   return [...ofPoint, ...(isFirst ? ofHost : [])].filter(Boolean).join("; ");
 }
@@ -69,7 +69,7 @@ export function addPoints(program: Command): void {
     summary: "list the recovery points of a VM on all hosts (see `protect`)",
     example: "sojourn points web",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
         const rows = await client.call("points", { domain });
@@ -80,7 +80,7 @@ export function addPoints(program: Command): void {
 
 export function formatPoints(domain: string, rows: readonly Protection[]): string {
   if (rows.length > 0) return formatFittingTable(COLUMNS, rows.flatMap(linesOf));
-  return `no host keeps a fresh copy of ${printable(domain)}; ${toType`sojourn protect ${domain} --on HOST`} begins one\n`;
+  return `no host keeps recovery points of ${printable(domain)}; ${toType`sojourn protect ${domain} --on HOST`} begins replication\n`;
 }
 
 /** Formats the age of a host's replica for `list`: "beta 40 s ago". */

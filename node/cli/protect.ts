@@ -33,7 +33,7 @@ export function addProtect(program: Command): void {
     summary: "replicate a VM's disks to another host, in case its own host is lost",
     example: "sojourn protect web --on beta --every 1m",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .option("--on <host>", "the host that keeps the replica: name or id")
     .option(
       "--every <duration>",
@@ -52,18 +52,18 @@ export function addProtect(program: Command): void {
     .addHelpText(
       "after",
       `
-If the VM's host is lost, \`sojourn recover DOMAIN --adopt --reason TEXT\` on the other host runs the VM from there.
-With --restart nobody has to type that.
-\`sojourn points DOMAIN\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
+If the VM's host is lost, \`sojourn recover VM --adopt --reason TEXT\` on the other host runs the VM from there.
+With --failover nobody has to type that.
+\`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
     )
     .action((domain: string, options: ProtectOptions) => {
       const { on, off } = options;
       checkRestartOptions(options);
-      if (options.restart !== undefined)
+      if (options.failover !== undefined)
         return withClient(options, (client) => restart(client, domain, options));
       if ((on === undefined) === (off === undefined))
         throw new UsageError(
-          `${toType`sojourn protect ${domain} --on HOST`} keeps a copy there; --off HOST ends that; --restart also boots the domain there by itself`,
+          `${toType`sojourn protect ${domain} --on HOST`} keeps a replica there; --off HOST ends that; --failover adds automatic failover`,
         );
       if (off !== undefined && hasSchedule(options))
         throw new UsageError("--off takes none of --every, --keep, --quiesce and --bandwidth");
@@ -98,12 +98,12 @@ function protect(
 }
 
 /**
- * Handles `--restart` and `--no-restart`, which turn automatic failover on and off. With `--on`, it first starts
+ * Handles `--failover` and `--no-failover`, which turn automatic failover on and off. With `--on`, it first starts
  * replication to that host.
  */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
   const { on, off } = options;
-  if (off !== undefined) throw new UsageError("--off stands without --restart and --no-restart");
+  if (off !== undefined) throw new UsageError("--off stands without --failover and --no-failover");
   if (on === undefined && hasSchedule(options))
     throw new UsageError("--every and --bandwidth belong to --on HOST, like --keep and --quiesce");
   if (on !== undefined) await protect(client, domain, on, options);
@@ -112,7 +112,7 @@ async function restart(client: ControlClient, domain: string, options: ProtectOp
 
 function formatProtected({ name, protection, notes = [] }: Protected): string {
   if (protection.length === 0)
-    return `${name} is not protected any more; what other hosts have stays there\n`;
-  const lines = protection.map((copy) => `${name} is protected by ${formatProtection(copy)}`);
+    return `${name} is not replicated any more; what other hosts have stays there\n`;
+  const lines = protection.map((copy) => `${name} is replicated to ${formatProtection(copy)}`);
   return [...lines, ...notes].map((line) => `${printable(line)}\n`).join("");
 }

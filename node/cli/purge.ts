@@ -15,7 +15,7 @@ export function addPurge(program: Command): void {
     summary: "list the files that this host keeps of VMs and does not use, or delete those of one VM",
     example: "sojourn purge web",
   })
-    .argument("[domain]", "name or id; lists the files of all VMs unless given")
+    .argument("[vm]", "name or id; lists the files of all VMs unless given")
     .action((domain: string | undefined, options: ApiOptions) =>
       withClient(options, async (client) => {
         if (domain === undefined) {
@@ -40,7 +40,7 @@ export function formatLeftOvers(files: readonly LeftOver[]): string {
 }
 
 export function formatLeftOver({ domain, name, path, bytes, generation, reason, stays }: LeftOver): string {
-  const what = generation === 0 ? "no whole copy" : `generation ${generation}`;
+  const what = generation === 0 ? "no whole replica" : `generation ${generation}`;
   const effect = stays ? "forgets it, and leaves the file" : "deletes it";
   const remedy = `${toType`sojourn purge ${name === domain ? domain.slice(0, 8) : name}`} ${effect}`;
   return printable(`${path}, ${formatSize(bytes)}, ${what}: ${reason}; ${remedy}`);

@@ -24,7 +24,7 @@ export function addRecover(program: Command): void {
     summary: "bring back a VM whose host is dead, or finish or undo an interrupted migration",
     example: "sojourn recover web",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .option(
       "--adopt",
       "run the VM here, although the other host does not answer; first make sure that it does not run there",

@@ -11,7 +11,7 @@ export function addRelease(program: Command): void {
     summary: "stop managing a VM, and keep its disks; the VM must be off, unless libvirt manages it",
     example: "sojourn release web",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
         printResult(options, await client.call("release", { domain }), formatReleased);
@@ -27,7 +27,7 @@ function formatReleased({ domain, name, vbds, file, lines, replicas }: Released)
     ...lines.map((line) => `  ${line}`),
     ...replicas.map(
       (host) =>
-        `  ${host} keeps an older copy: ${toType`sojourn destroy ${domain} --purge --only-copy`} there deletes it`,
+        `  ${host} keeps an older replica: ${toType`sojourn destroy ${domain} --purge --only-copy`} there deletes it`,
     ),
   ];
   return `${all.map(printable).join("\n")}\n`;

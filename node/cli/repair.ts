@@ -11,7 +11,7 @@ type RepairOptions = { dataDir: string; json?: boolean };
 export function addRepair(program: Command): void {
   addCommand(program, "repair", {
     summary:
-      "repair a damaged data folder; afterwards each VM runs again only after `sojourn recover DOMAIN --adopt`",
+      "repair a damaged data folder; afterwards each VM runs again only after `sojourn recover VM --adopt`",
     example: "sojourn repair --data-dir /var/lib/sojourn",
   })
     .option("--data-dir <folder>", "the host's data folder", defaultDataDir())
@@ -34,7 +34,7 @@ function formatReport({ copy, domains, unreadable }: RepairReport): string {
   if (domains.length > 0) {
     lines.push(
       "What was read back may be older than the truth. After `sojourn up`, `sojourn list` says which of them another",
-      "host has. One that is nowhere else runs here again with `sojourn recover DOMAIN --adopt --reason TEXT`.",
+      "host has. One that is nowhere else runs here again with `sojourn recover VM --adopt --reason TEXT`.",
     );
   }
   return `${lines.map(printable).join("\n")}\n`;

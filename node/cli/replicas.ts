@@ -10,7 +10,7 @@ import type { Column } from "./output.ts";
 import { formatLeftOvers } from "./purge.ts";
 
 const COLUMNS: readonly Column<ReplicaRow>[] = [
-  { title: "DOMAIN", cell: (row) => row.name },
+  { title: "VM", cell: (row) => row.name },
   { title: "HOST", cell: (row) => row.hostName },
   {
     title: "GENERATION",
@@ -19,7 +19,7 @@ const COLUMNS: readonly Column<ReplicaRow>[] = [
     cell: (row) => `${row.generation} of ${row.ownerGeneration}`,
   },
   {
-    title: "LACKS",
+    title: "BEHIND",
     align: "right",
     cell: ({ dirtyBytes }) => (dirtyBytes === undefined ? "-" : formatSize(dirtyBytes)),
   },
@@ -31,7 +31,7 @@ export function addReplicas(program: Command): void {
     summary: "list the replicas of one VM or of all, and how far each is behind",
     example: "sojourn replicas web",
   })
-    .argument("[domain]", "name or id")
+    .argument("[vm]", "name or id")
     .action((domain: string | undefined, options: ApiOptions) =>
       withClient(options, async (client) => {
         const rows = await client.call("replicas", domain === undefined ? {} : { domain });

@@ -12,8 +12,8 @@ export function addResize(program: Command): void {
       "enlarge a disk, raw or qcow2; a guest that runs sees it at once. A device, such as an LV, has to be enlarged first. Replicas follow with the next migration",
     example: "sojourn resize web root 64GiB",
   })
-    .argument("<domain>", "name or id")
-    .argument("<vbd>", "the disk's name, as `sojourn show` has it")
+    .argument("<vm>", "name or id")
+    .argument("<disk>", "the disk's name, as `sojourn show` has it")
     .argument("<size>", "what the guest sees afterwards, such as 64GiB; never less than before", size)
     .action((domain: string, vbd: string, sizeBytes: number, options: ApiOptions) =>
       withClient(options, async (client) => {

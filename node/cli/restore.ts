@@ -32,7 +32,7 @@ export function addRestore(program: Command): void {
     example: "sojourn restore web --from /backup/web",
   })
     .argument(
-      "<domain>",
+      "<vm>",
       "name or id of the VM that was backed up; if it is gone or its host was revoked, it is created",
     )
     .option("--from <folder>", "a folder that `backup --to` has written")

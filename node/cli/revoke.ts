@@ -106,7 +106,7 @@ function formatRevoked({ host, hostName, members, domains, excluded = [] }: Api[
     "It still knows the cluster's secret, but no host admits it: `sojourn rotate-secret` makes a new secret.",
     ...domains.map(({ name, copies }) =>
       copies.length === 0
-        ? `${name} was on it, and no other host has a copy: ${toType`sojourn restore ${name} --from FOLDER`} brings it back from a backup.`
+        ? `${name} was on it, and no other host has a replica: ${toType`sojourn restore ${name} --from FOLDER`} brings it back from a backup.`
         : `${name} was on it: ${toType`sojourn recover ${name} --adopt --reason TEXT`} runs it on ${copies.join(" or ")}.`,
     ),
   ];

@@ -11,11 +11,11 @@ type SetOptions = ApiOptions & {
   name?: string;
   memory?: number;
   cpus?: number;
-  vbd?: VbdRequest[];
+  disk?: VbdRequest[];
   flatten?: boolean;
   overwriteDisks?: boolean;
-  renameVbd?: { from: string; to: string }[];
-  removeVbd?: string[];
+  renameDisk?: { from: string; to: string }[];
+  removeDisk?: string[];
   deleteFiles?: boolean;
   nic?: { mac?: string; bridge: string }[];
   removeNic?: string[];
@@ -26,26 +26,24 @@ export function addSet(program: Command): void {
   addApiCommand(program, "set", {
     summary:
       "change the name, memory, processors, disks and network cards of a VM that is off; the name also while it runs. Its history stays, and replicas on other hosts still get only what changes",
-    example: "sojourn set web --name shop --memory 4GiB --vbd data=20GiB",
+    example: "sojourn set web --name shop --memory 4GiB --disk data=20GiB",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .option("--name <name>", "its new name, which no other VM of the cluster has")
     .option("--memory <size>", "the guest's memory, such as 2GiB", memorySize)
     .option("--cpus <n>", "virtual processors", integer({ min: 1 }))
     .option(
-      "--vbd <name=size|name=path|name=copy:path>",
+      "--disk <name=size|name=path|name=copy:path>",
       "a new disk, as for `create`; a disk that the VM has gets this size, never less than before; repeatable",
       collect(vbdRequest),
     )
-    .option("--flatten", "as for `create`, for an image that --vbd copies")
-    .option("--overwrite-disks", "as for `create`, for files and devices that --vbd names")
-    .option("--rename-vbd <old=new>", "another name for a disk; repeatable", collect(newName))
     .option(
-      "--remove-vbd <name>",
+      "--remove-disk <name>",
       "take a disk away; its file stays, and the output names it; repeatable",
       list,
     )
-    .option("--delete-files", "with --remove-vbd: delete the files that Sojourn created for these disks")
+    .option("--delete-files", "with --remove-disk: delete the files that Sojourn created for these disks")
+    .option("--rename-disk <old=new>", "another name for a disk; repeatable", collect(newName))
     .option(
       "--nic <bridge|mac=bridge>",
       "a new network card on this bridge; a card that the VM has is moved to it; repeatable",
@@ -56,6 +54,8 @@ export function addSet(program: Command): void {
       "--config <json>",
       "other settings of the hypervisor adapter, as for `create`: JSON, or a file with JSON. Those that it does not name stay; null removes one",
     )
+    .option("--flatten", "as for `create`, for an image that --disk copies")
+    .option("--overwrite-disks", "as for `create`, for files and devices that --disk names")
     .action(set);
 }
 
@@ -90,13 +90,13 @@ async function set(domain: string, options: SetOptions): Promise<void> {
 }
 
 function wishOf(options: SetOptions): Omit<SetParams, "domain"> {
-  const { name, memory, cpus, vbd, renameVbd, removeVbd, deleteFiles, nic, removeNic, config } = options;
+  const { name, memory, cpus, disk, renameDisk, removeDisk, deleteFiles, nic, removeNic, config } = options;
   const { flatten = false, overwriteDisks = false } = options;
-  if (deleteFiles && removeVbd === undefined)
-    throw new UsageError("--delete-files is for the vbds that --remove-vbd names");
-  if (flatten && !vbd?.some(({ image }) => image !== undefined))
-    throw new UsageError("--flatten is for an image that is copied: add --vbd NAME=copy:FILE");
-  const vbds = vbd?.map((each) => ({
+  if (deleteFiles && removeDisk === undefined)
+    throw new UsageError("--delete-files is for the disks that --remove-disk names");
+  if (flatten && !disk?.some(({ image }) => image !== undefined))
+    throw new UsageError("--flatten is for an image that is copied: add --disk NAME=copy:FILE");
+  const vbds = disk?.map((each) => ({
     ...each,
     ...(flatten && each.image !== undefined && { flatten }),
     ...(overwriteDisks && each.path !== undefined && { overwrite: true }),
@@ -106,8 +106,8 @@ function wishOf(options: SetOptions): Omit<SetParams, "domain"> {
     ...(memory !== undefined && { memoryBytes: memory }),
     ...(cpus !== undefined && { cpus }),
     ...(vbds !== undefined && { vbds }),
-    ...(renameVbd !== undefined && { renamedVbds: renameVbd }),
-    ...(removeVbd !== undefined && { removedVbds: removeVbd }),
+    ...(renameDisk !== undefined && { renamedVbds: renameDisk }),
+    ...(removeDisk !== undefined && { removedVbds: removeDisk }),
     ...(deleteFiles && { deletesFiles: true }),
     ...(nic !== undefined && { nics: nic }),
     ...(removeNic !== undefined && { removedNics: removeNic }),

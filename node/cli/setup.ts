@@ -215,7 +215,7 @@ function whatNext(
 ): string {
   if (!isDone) return "Nothing was done; --yes does it.";
   if (undo) return "Removed.";
-  if (!service && !xen) return "Done. Next: `sojourn create --from-libvirt DOMAIN`.";
+  if (!service && !xen) return "Done. Next: `sojourn create --from-libvirt VM`.";
   if (isMember) return "Done. If the units do not run yet: `systemctl start sojourn sojourn-domains`.";
   return "Done. Next: `sojourn init` or `sojourn join`, then `systemctl start sojourn sojourn-domains`.";
 }

@@ -20,7 +20,7 @@ export function addShow(program: Command): void {
     example: "sojourn show web",
   })
     .alias("inspect")
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
         const detail = await client.call("show", { domain });
@@ -44,11 +44,11 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
     ["hypervisor", detail.hypervisor],
     ["memory", formatSize(detail.memoryBytes)],
     ...detail.vbds.flatMap((vbd) => vbdFields(vbd, files.get(vbd.name))),
-    ["copies lack", formatReplicas(detail) || undefined],
-    ...(detail.protection ?? []).map((copy): [string, string] => ["protected by", formatProtection(copy)]),
+    ["replicas behind", formatReplicas(detail) || undefined],
+    ...(detail.protection ?? []).map((copy): [string, string] => ["replicated to", formatProtection(copy)]),
     ...restartFields(detail.restart),
     ["migration", migration && `${migration.fromName} to ${migration.toName}: ${formatProgress(migration)}`],
-    ["last hop", lastHopOf(detail, last)],
+    ["last migration", lastHopOf(detail, last)],
     ["last backup", detail.backup && formatLastBackup(detail.backup)],
     ["created", detail.createdAt],
     ...Object.entries(guest ?? {}).map(([name, value]): [string, string] => [
@@ -91,12 +91,14 @@ function vbdFields(
 ): [string, string][] {
   const size =
     file?.qcow2Bytes === undefined ? formatSize(sizeBytes) : `${formatSize(file.qcow2Bytes)} in qcow2`;
-  if (file === undefined) return [[`vbd ${name}`, size]];
+  if (file === undefined) return [[`disk ${name}`, size]];
   const { path, attachment, bytesAllocated, uri } = file;
   const allocated = bytesAllocated === undefined ? "" : `, ${formatSize(bytesAllocated)} allocated`;
-  const line: [string, string] = [`vbd ${name}`, `${size}${allocated}, ${attachment}, ${path}`];
+  // Scripts read `attachment` in the JSON, so only this text has the plain words.
+  const way = attachment.replace(/^\w+, in a window/, "through the daemon");
+  const line: [string, string] = [`disk ${name}`, `${size}${allocated}, ${way}, ${path}`];
   if (attachment === "closed") return [line];
-  return [line, ["  to read it", uri ?? "no NBD export: there is one only while the domain migrates"]];
+  return [line, ["  to read it", uri ?? "no NBD export: there is one only while the VM migrates"]];
 }
 
 function formatValue(value: unknown): string {

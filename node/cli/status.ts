@@ -11,28 +11,28 @@ import { formatLastBackups } from "./last-backup.ts";
 import { printable, UsageError } from "./output.ts";
 
 type DomainStatus = Pick<Status, "isFine" | "sentence" | "wants" | "backups">;
-type StatusOptions = ApiOptions & { putAway?: string; bringBack?: string; acknowledge?: string };
+type StatusOptions = ApiOptions & { mute?: string; unmute?: string; acknowledge?: string };
 
 export function addStatus(program: Command): void {
   addApiCommand(program, "status", {
     summary: "say whether all is fine, and what needs attention; exit code 1 if that is urgent",
     example: "sojourn status || mail -s 'look at the cluster' me",
   })
-    .argument("[domain]", "name or id: say it of this VM alone")
-    .option("--acknowledge <domain>", "end the notice of this VM's failover or failed migration")
-    .option("--put-away <domain>", "do not remind again that this VM has no replica on a second host")
-    .option("--bring-back <domain>", "remind of it again")
+    .argument("[vm]", "name or id: say it of this VM alone")
+    .option("--acknowledge <vm>", "end the notice of this VM's failover or failed migration")
+    .option("--mute <vm>", "do not remind again that this VM has no replica on a second host")
+    .option("--unmute <vm>", "remind of it again")
     .action((only: string | undefined, options: StatusOptions) => {
-      const { putAway, bringBack, acknowledge } = options;
-      if (putAway !== undefined && bringBack !== undefined)
-        throw new UsageError("--put-away and --bring-back exclude each other");
-      if (acknowledge !== undefined && (putAway ?? bringBack) !== undefined)
-        throw new UsageError("--acknowledge excludes --put-away and --bring-back");
-      const domain = putAway ?? bringBack ?? acknowledge;
+      const { mute, unmute, acknowledge } = options;
+      if (mute !== undefined && unmute !== undefined)
+        throw new UsageError("--mute and --unmute exclude each other");
+      if (acknowledge !== undefined && (mute ?? unmute) !== undefined)
+        throw new UsageError("--acknowledge excludes --mute and --unmute");
+      const domain = mute ?? unmute ?? acknowledge;
       if (domain !== undefined && only !== undefined)
-        throw new UsageError(`about ${only} or about ${domain}? name one domain`);
+        throw new UsageError(`about ${only} or about ${domain}? name one VM`);
       if (acknowledge !== undefined) return endNotices(options, acknowledge);
-      if (domain !== undefined) return remind(options, { domain, back: bringBack !== undefined });
+      if (domain !== undefined) return remind(options, { domain, back: unmute !== undefined });
       return withClient(options, async (client) => {
         const status = await (only === undefined ? client.call("status", {}) : statusOf(client, only));
         printResult(options, status, formatStatus);
@@ -59,8 +59,8 @@ async function remind(options: ApiOptions, request: { domain: string; back: bool
   await withClient(options, async (client) => {
     printResult(options, await client.call("put-away", request), ({ name, isPutAway }) =>
       isPutAway
-        ? `one copy of ${printable(name)} is meant: this host does not remind of it again\n`
-        : `this host reminds again while ${printable(name)} has one copy only\n`,
+        ? `${printable(name)} needs no replica: this host does not remind of it again\n`
+        : `this host reminds again while ${printable(name)} has no replica\n`,
     );
   });
 }

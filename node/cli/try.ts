@@ -29,8 +29,8 @@ const BOOT_MS = 10 * 60_000;
 const ESCAPE = 0x1d;
 
 const COLUMNS: readonly Column<TriedCopy>[] = [
-  { title: "DOMAIN", cell: ({ name }) => name },
-  { title: "COPY ON", cell: ({ hostName }) => hostName },
+  { title: "VM", cell: ({ name }) => name },
+  { title: "REPLICA ON", cell: ({ hostName }) => hostName },
   {
     title: "EVERY",
     align: "right",
@@ -46,7 +46,7 @@ export function addTry(program: Command): void {
     summary: "test-boot a replica, without a network; the VM and the replica stay as they are",
     example: 'sojourn try web --on beta --expect "login:"',
   })
-    .argument("[domain]", "name or id; without it, lists each replica's last test boot")
+    .argument("[vm]", "name or id; without it, lists each replica's last test boot")
     .option("--on <host>", "the host with the replica (default: this one)")
     .option("--point <point>", "an older recovery point of that replica (default: the newest)")
     .option("--expect <text>", "end when the serial console shows this text; exit with 1 if it does not")
@@ -89,7 +89,7 @@ function checkOptions(domain: string | undefined, options: TryOptions): void {
     if (given !== undefined) throw new UsageError(`${what} --${given}`);
   };
   if (domain === undefined)
-    refuse("name the domain for", ["on", "point", "expect", "for", "bridge", "every", "off"]);
+    refuse("name the VM for", ["on", "point", "expect", "for", "bridge", "every", "off"]);
   if (options.off) refuse("--off takes no", ["point", "expect", "for", "bridge", "every"]);
   if (options.expect?.trim() === "") throw new UsageError("--expect is empty");
   if (options.every === undefined) return;
@@ -158,20 +158,20 @@ function formatReport({ name, point, hostName, hasBooted, reason, seconds }: Tri
   const copy = `point ${point} of ${name}`;
   const what = hasBooted
     ? `${copy} booted on ${hostName} in ${formatDuration(seconds * 1000)}`
-    : `the trial of ${copy} is over`;
+    : `the test boot of ${copy} is over`;
   return `${printable(`${what}: ${reason}`)}; what the guest wrote is gone\n`;
 }
 
 function formatSchedule({ name, hostName, schedule }: TriedCopy): string {
   if (schedule === undefined)
-    return `${printable(`${hostName} does not try its copy of ${name}`)} by schedule any more\n`;
+    return `${printable(`${hostName} does not try its replica of ${name}`)} by schedule any more\n`;
   const when = `now, and then every ${formatDuration(schedule.everySeconds * 1000)}`;
-  return `${printable(`${hostName} tries its copy of ${name}`)} ${when}; \`sojourn try\` lists the results\n`;
+  return `${printable(`${hostName} tries its replica of ${name}`)} ${when}; \`sojourn try\` lists the results\n`;
 }
 
 function formatTried(rows: readonly TriedCopy[]): string {
   if (rows.length > 0) return formatFittingTable(COLUMNS, rows);
-  return `no copy was tried; ${toType`sojourn try DOMAIN --on HOST --expect TEXT`} boots one\n`;
+  return `no replica was tried; ${toType`sojourn try VM --on HOST --expect TEXT`} boots one\n`;
 }
 
 function resultOf({ last, problem }: TriedCopy): string {

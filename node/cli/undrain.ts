@@ -52,12 +52,12 @@ async function undrain(
   for (const { id, name } of crashed) wanted.set(id, { domain: id, name });
   const rows: Row[] = [];
   await tellingWhatGoesOn(
-    () => "the domain whose turn it was is still being started; the same `sojourn undrain` starts the others",
+    () => "the VM whose turn it was is still being started; the same `sojourn undrain` starts the others",
     async () => {
       for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, self }));
     },
   );
-  printRows(options, rows, "no domain is to be started\n");
+  printRows(options, rows, "no VM is to be started\n");
 }
 
 /** Starts a VM that `drain` has shut down, and removes the note about it. */

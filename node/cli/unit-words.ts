@@ -76,8 +76,8 @@ async function warn(given: readonly string[], problem: Error): Promise<void> {
   printWarning({
     found: `${variable}, which ${SETTINGS_FILE} sets to ${JSON.stringify(value)}, cannot be used: ${reason}`,
     costs: isDrain
-      ? "this host's domains are shut down, and not moved"
-      : "only the domains that `drain` has shut down are started",
+      ? "this host's VMs are shut down, and not moved"
+      : "only the VMs that `drain` has shut down are started",
     remedy: `write this line there, and nothing behind it: ${variable}="${right}"`,
   });
 }

@@ -14,7 +14,7 @@ export function addVerify(program: Command): void {
     summary: "make a VM's test guest check all of its memory and disks",
     example: "sojourn verify web",
   })
-    .argument("<domain>", "name or id")
+    .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
         const report = await client.call("verify", { domain });

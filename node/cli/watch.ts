@@ -47,7 +47,7 @@ function memberText({ hostName, from, to }: Extract<WatchEvent, { kind: "member"
 
 function domainText(event: Extract<WatchEvent, { kind: "domain" }>): string {
   const { domain, name, hostName, generation, state, conflict } = event;
-  if (name === undefined) return `domain ${domain} is gone`;
+  if (name === undefined) return `VM ${domain} is gone`;
   const claims = conflict === undefined ? "" : `; CONFLICT: ${conflict.join(" and ")} claim it, too`;
-  return `domain ${name} is ${state} on ${hostName}, generation ${generation}${claims}`;
+  return `VM ${name} is ${state} on ${hostName}, generation ${generation}${claims}`;
 }

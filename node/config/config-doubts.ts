@@ -47,7 +47,7 @@ function doubtOfDataDir(value: unknown, { dataDir }: NodeConfig): Doubt[] {
   return [
     {
       found: `config.json names the data folder ${folder}`,
-      costs: `that is ignored: the key, the metadata and the vbds are in ${dataDir}`,
+      costs: `that is ignored: the key, the metadata and the disks are in ${dataDir}`,
       remedy: `delete \`dataDir\` there, and name the folder with --data-dir or SOJOURN_DATA; to keep what is in ${dataDir}, move it while the daemon is down`,
     },
   ];
@@ -63,10 +63,10 @@ const COSTS: Readonly<Record<string, { unit: string; costs: string }>> = {
     unit: "MiB",
     costs: "migrations out of this host almost stand still",
   },
-  "migration.freeBytesMin": { unit: "GiB", costs: "arriving domains may fill this host's disk" },
+  "migration.freeBytesMin": { unit: "GiB", costs: "arriving VMs may fill this host's disk" },
   "migration.keptMemoryBytesMax": {
     unit: "GiB",
-    costs: "no memory of a domain that leaves this host is kept",
+    costs: "no memory of a VM that leaves this host is kept",
   },
 };
 
@@ -107,7 +107,7 @@ function doubtsOfNetworks({ migration: { networksAllowed = [] } }: NodeConfig): 
     .filter((network) => /^(?!stream:).*[;,]/.test(network))
     .map((network) => ({
       found: `migration.networksAllowed has ${network}, which is one name`,
-      costs: "domains with a card in these networks cannot arrive",
+      costs: "VMs with a card in these networks cannot arrive",
       remedy: 'write each network with its kind: "bridge:br0, bridge:br1"',
     }));
 }

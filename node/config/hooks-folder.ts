@@ -14,10 +14,10 @@ import { hostPaths } from "./host-paths.ts";
 
 export const HOOKS = {
   "pre-migrate": "at the source, before anything is sent; a failure prevents the migration",
-  "pre-freeze": "at the source, before the domain is frozen; the freeze waits for it",
-  "post-resume": "at the destination, as soon as the domain runs there",
-  "post-migrate": "at the source, once the domain needs nothing of it any more",
-  failed: "at the source, when a migration ended before the handover: the domain runs on there",
+  "pre-freeze": "at the source, before the VM is frozen; the freeze waits for it",
+  "post-resume": "at the destination, as soon as the VM runs there",
+  "post-migrate": "at the source, once the VM needs nothing of it any more",
+  failed: "at the source, when a migration ended before the handover: the VM runs on there",
 } as const;
 export type HookName = keyof typeof HOOKS;
 

@@ -207,7 +207,7 @@ async function acquireHere(
   path: string,
   { arriving, guest }: { arriving: ReadonlyMap<string, unknown>; guest: GuestBond | undefined },
 ): Promise<QmpLease> {
-  if (arriving.has(path)) throw absent(path, "the domain is arriving");
+  if (arriving.has(path)) throw absent(path, "the VM is arriving");
   const lease = await qmp.acquire(path);
   if (guest?.admit() !== false) return lease;
   lease.release();

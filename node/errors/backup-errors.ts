@@ -6,14 +6,14 @@ import { entry } from "./error-entry.ts";
 export const BACKUP_ERRORS = {
   BACKUP_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,
-    "The domain's disks cannot be read for a backup now.",
+    "The VM's disks cannot be read for a backup now.",
     ({ domain, host, reason }) => `${domain} cannot be backed up on ${host}: ${reason}`,
     ({ remedy }) => remedy,
   ),
   BACKUP_CUT_SHORT: entry<{ domain: string; reason: string }>(
     1,
     "A backup ended before it was complete.",
-    ({ domain, reason }) => `the backup of ${domain} was cut short: ${reason}; the domain is unharmed`,
+    ({ domain, reason }) => `the backup of ${domain} was cut short: ${reason}; the VM is unharmed`,
     () => "do not use what was read, and run the backup again",
   ),
   BACKUP_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(

@@ -131,11 +131,11 @@ function explain(detail: ControlErrorDetail): Explanation {
 function lost(method: string): Explanation {
   const message = `the daemon stopped before it had answered ${method}`;
   if (method !== "migrate")
-    return { message, remedy: "`sojourn up` starts it again; then `sojourn list` shows the domains" };
+    return { message, remedy: "`sojourn up` starts it again; then `sojourn list` shows the VMs" };
   return {
     message,
     remedy:
-      "`sojourn up` starts it again, and it resumes the migration from its journal; then `sojourn show` says where the domain is",
+      "`sojourn up` starts it again, and it resumes the migration from its journal; then `sojourn show` says where the VM is",
     exitCode: 4,
   };
 }

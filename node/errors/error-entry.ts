@@ -5,10 +5,10 @@
 
 export const EXIT_CODES = {
   0: "done",
-  1: "not done; the domain is where it was, unharmed",
+  1: "not done; the VM is where it was, unharmed",
   2: "the command or the configuration is wrong; nothing was tried",
-  3: "not finished; the domain is at the destination, unharmed",
-  4: "undecided: it is not known yet on which host the domain is; `sojourn show` says what to do",
+  3: "not finished; the VM is at the destination, unharmed",
+  4: "undecided: it is not known yet on which host the VM is; `sojourn show` says what to do",
 } as const;
 
 export type ExitCode = keyof typeof EXIT_CODES;

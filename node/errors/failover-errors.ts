@@ -1,18 +1,18 @@
-/** Errors of automatic failover (`protect --restart`). */
+/** Errors of automatic failover (`protect --failover`). */
 
 import { entry } from "./error-entry.ts";
 
 export const FAILOVER_ERRORS = {
   RESTART_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
-    "The domain cannot be made to restart by itself.",
-    ({ domain, reason }) => `${domain} cannot restart by itself: ${reason}`,
+    "The VM cannot have automatic failover.",
+    ({ domain, reason }) => `${domain} cannot have automatic failover: ${reason}`,
     ({ remedy }) => remedy,
   ),
   DOMAIN_GUARDED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
-    "The domain restarts by itself, and its voters stand in the way of the command.",
-    ({ domain, reason }) => `${domain} restarts by itself, and ${reason}`,
+    "The VM has automatic failover, and its voters stand in the way of the command.",
+    ({ domain, reason }) => `${domain} has automatic failover, and ${reason}`,
     ({ remedy }) => remedy,
   ),
 } as const;

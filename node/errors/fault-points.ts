@@ -12,32 +12,32 @@ import { NodeError } from "./errors.ts";
  * line here and call `point` in the code.
  */
 export const FAULT_POINTS = {
-  "source-reconciling": "digests arrived on the hash rung and are about to be compared",
+  "source-reconciling": "digests arrived for the sync method `hashes` and are about to be compared",
   "source-precopy": "a message of blocks is about to be read and sent in pre-copy",
   "source-memory-copy": "the hypervisor's stream is about to begin",
-  "source-freezing": "the domain is frozen; its vbds are not fenced yet",
-  "source-frozen": "the domain is frozen and its vbds are fenced; `prepare` was not sent",
+  "source-freezing": "the VM is frozen; its disks are not fenced yet",
+  "source-frozen": "the VM is frozen and its disks are fenced; `prepare` was not sent",
   "source-before-handover-persist": "the destination is prepared; the handover is not in the journal",
   "source-after-handover-persist": "the handover is in the journal and was not sent",
   "source-handover-sent": "the handover was given to the network",
-  "source-resumed": "the domain runs at the destination; its frozen remains are still here",
+  "source-resumed": "the VM runs at the destination; its frozen remains are still here",
   "source-postcopy": "a message of blocks is about to be read and sent in post-copy",
-  "source-completed": "the journal holds `completed`; the vbds are not a replica yet",
+  "source-completed": "the journal holds `completed`; the disks are not a replica yet",
   "destination-receiving": "blocks arrived in pre-copy and are about to be written",
   "destination-before-prepared-persist":
     "the missing blocks and the log are durable; `prepared` is not in the journal",
   "destination-after-prepared-persist": "`prepared` is in the journal and was not sent",
   "destination-prepared": "`prepared` was given to the network",
   "destination-handover-received": "the handover arrived; the journal does not say so yet",
-  "destination-owner-persisted": "the journal makes this host the owner; the domain is still suspended",
-  "destination-resumed": "the domain runs and `resumed` was given to the network",
+  "destination-owner-persisted": "the journal makes this host the owner; the VM is still suspended",
+  "destination-resumed": "the VM runs and `resumed` was given to the network",
   "destination-postcopy": "blocks arrived in post-copy and are about to be written",
   "destination-superseding-write": "a guest write over a missing block was issued and not acknowledged",
   "destination-before-synchronised-persist":
     "nothing is missing, all is flushed; the journal does not say so yet",
   "source-point-frozen": "the guest's file systems are frozen; the cut is not taken yet",
   "source-point-sending":
-    "a point of a running domain was taken; some of its blocks are about to be read and sent",
+    "a point of a running VM was taken; some of its blocks are about to be read and sent",
   "destination-point-arriving": "blocks of a point arrived and are about to be written",
   "destination-point-before-whole":
     "a point arrived completely and is flushed; the journal does not say so yet",

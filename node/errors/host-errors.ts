@@ -75,7 +75,7 @@ const STORED = {
   ),
   DOMAIN_OUTDATED: entry<{ domain: string; states: string }>(
     4,
-    "This host has an older state of the domain than it had before, for example from a backup of its data folder.",
+    "This host has an older state of the VM than it had before, for example from a backup of its data folder.",
     ({ domain, states }) => `${domain} stays as it is here: ${states}`,
     ({ domain }) => `${toType`sojourn recover ${domain}`} says how to choose one`,
   ),
@@ -99,15 +99,15 @@ const STORED = {
     1,
     "The data folder was moved or copied while its guests were running.",
     ({ domains, before, now }) =>
-      `the data folder is ${now}, and was ${before} when ${domains.join(", ")} started: these guests run on, and still use the vbds below ${before}`,
+      `the data folder is ${now}, and was ${before} when ${domains.join(", ")} started: these guests run on, and still use the disks below ${before}`,
     ({ remedy }) => remedy,
   ),
   FILE_MISSING: entry<{ path: string }>(
     1,
-    "A file or device does not exist; mostly it is a vbd's.",
+    "A file or device does not exist; mostly it is a disk's.",
     ({ path }) => `there is no ${path}`,
     () =>
-      "put it back, or mount its file system; `sojourn replicas` shows which hosts have an older copy of a lost vbd",
+      "put it back, or mount its file system; `sojourn replicas` shows which hosts have an older replica of a lost disk",
   ),
   FILE_UNUSABLE: entry<{ path: string; reason: string; remedy?: string }>(
     1,
@@ -115,7 +115,7 @@ const STORED = {
     ({ path, reason }) => `${path} cannot be used: ${reason}`,
     ({ remedy }) =>
       remedy ??
-      "the daemon's user must be able to read and write it, and a vbd must be a raw file or a block device",
+      "the daemon's user must be able to read and write it, and a disk must be a raw file or a block device",
   ),
   STORAGE_FAILED: entry<{ reason: string; remedy?: string }>(
     1,
@@ -139,8 +139,8 @@ const STORED = {
   ),
   KERNELS_UNGUARDED: entry<{ path: string; reason: string; remedy: string }>(
     1,
-    "Every user of this machine can change the kernel that the new domain would boot.",
-    ({ path, reason }) => `${path} ${reason}, and the new domain would boot a kernel from there`,
+    "Every user of this machine can change the kernel that the new VM would boot.",
+    ({ path, reason }) => `${path} ${reason}, and the new VM would boot a kernel from there`,
     ({ remedy }) => remedy,
   ),
   HOST_KEY_MISSING: entry<{ file: string }>(
@@ -191,7 +191,7 @@ const OURSELVES = {
   HOST_SHORT: entry<{ lacks: string; remedy: string }>(
     1,
     "The operating system refuses the daemon more files, processes or memory.",
-    ({ lacks }) => `this host has no ${lacks} left for the daemon; running domains go on`,
+    ({ lacks }) => `this host has no ${lacks} left for the daemon; running VMs go on`,
     ({ remedy }) => remedy,
   ),
   FAULT_INJECTED: entry<{ point: string }>(
@@ -204,13 +204,13 @@ const OURSELVES = {
     1,
     "The daemon's data process died and is being started again.",
     () => "the daemon's data process is being started again, and has not answered",
-    () => "run this again in a moment; running domains go on, and `sojourn list` shows them",
+    () => "run this again in a moment; running VMs go on, and `sojourn list` shows them",
   ),
   DATA_PROCESS_SILENT: entry<Record<string, never>>(
     1,
     "The daemon's data process does not answer, mostly because it waits for a disk.",
     () => "the daemon's data process does not answer; it may wait for a disk that is frozen or hangs",
-    () => "running domains go on when the disk does, and `sojourn list` shows them; then run this again",
+    () => "running VMs go on when the disk does, and `sojourn list` shows them; then run this again",
   ),
   STOPPING: entry<Record<string, never>>(
     1,

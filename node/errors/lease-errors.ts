@@ -6,15 +6,15 @@ import { entry } from "./error-entry.ts";
 export const LEASE_ERRORS = {
   NO_LEASE: entry<{ domain: string }>(
     1,
-    "The domain restarts by itself, and this host has no lease for it.",
+    "The VM has automatic failover, and this host has no lease for it.",
     ({ domain }) =>
-      `${domain} may not run on this host now: it restarts by itself, and this host has no lease for it`,
+      `${domain} may not run on this host now: it has automatic failover, and this host has no lease for it`,
     ({ domain }) => `${toType`sojourn show ${domain}`} says which voters answer`,
   ),
   FUSE_FAILED: entry<{ domain: string; reason: string }>(
     1,
-    "This host could not end the domain's guest for certain when its lease is over.",
-    ({ domain, reason }) => `${domain} cannot restart by itself, because it could run twice: ${reason}`,
-    () => "mend that, and run this again; the domain is as it was",
+    "This host could not end the VM's guest for certain when its lease is over.",
+    ({ domain, reason }) => `${domain} cannot have automatic failover, because it could run twice: ${reason}`,
+    () => "mend that, and run this again; the VM is as it was",
   ),
 } as const;

@@ -8,17 +8,17 @@ export const MIGRATION_ERRORS = {
     1,
     "This host has no such migration.",
     ({ migration }) => `no migration ${migration} is known here`,
-    () => "`sojourn history <domain>` lists a domain's migrations",
+    () => "`sojourn history <vm>` lists a VM's migrations",
   ),
   MIGRATION_BUSY: entry<{ domain: string; migration: string }>(
     1,
-    "The domain is already being migrated.",
+    "The VM is already being migrated.",
     ({ domain, migration }) => `${domain} is being migrated already (${migration})`,
     ({ domain }) => `wait for it, or ${toType`sojourn cancel ${domain}`}`,
   ),
   MIGRATION_TO_SELF: entry<{ domain: string; host: string }>(
     1,
-    "The domain is on the destination already.",
+    "The VM is on the destination already.",
     ({ domain, host }) => `${domain} is on ${host} already`,
     () => "name another host",
   ),
@@ -30,7 +30,7 @@ export const MIGRATION_ERRORS = {
   ),
   MIGRATION_TOO_LATE: entry<{ domain: string; host: string }>(
     3,
-    "The domain was handed over before its migration could be cancelled.",
+    "The VM was handed over before its migration could be cancelled.",
     ({ domain, host }) => `too late to cancel: ${domain} runs on ${host}`,
     ({ domain, host }) =>
       `${toType`sojourn migrate ${domain}`} on ${host} brings it back, and sends only the blocks that changed`,
@@ -61,14 +61,14 @@ export const MIGRATION_ERRORS = {
   ),
   MIGRATION_REFUSED: entry<{ domain: string; host: string; to: string; cause: string; reason: string }>(
     1,
-    "The destination refused the domain; `detail.cause` is the destination's error code.",
+    "The destination refused the VM; `detail.cause` is the destination's error code.",
     ({ domain, host, to, cause, reason }) =>
       `${to} refuses ${domain}: ${reason} (${cause}); it stays on ${host}`,
     () => "remove the cause and run `sojourn migrate` again; nothing was changed",
   ),
   MIGRATION_UNFINISHED: entry<{ domain: string; host: string; reason: string; isOff?: boolean }>(
     3,
-    "The domain runs at the destination, but some blocks of its vbds are still at the source.",
+    "The VM runs at the destination, but some blocks of its disks are still at the source.",
     ({ domain, host, reason, isOff }) =>
       `${domain} ${isOff === true ? "is" : "runs"} on ${host} and still needs the source (${reason})`,
     () => "keep both hosts up: the migration continues by itself once they can reach each other",
@@ -82,9 +82,9 @@ export const MIGRATION_ERRORS = {
   ),
   MIGRATION_INTERRUPTED: entry<{ domain: string; host: string }>(
     4,
-    "The data process died during the migration; it is not known yet on which host the domain is.",
+    "The data process died during the migration; it is not known yet on which host the VM is.",
     ({ domain, host }) =>
-      `the data process died while ${domain} was on its way to ${host}: it is not known yet on which of the two hosts the domain is`,
+      `the data process died while ${domain} was on its way to ${host}: it is not known yet on which of the two hosts the VM is`,
     ({ domain }) =>
       `${toType`sojourn show ${domain}`} tells it in a moment, when the new data process has read the journal`,
   ),

@@ -6,23 +6,23 @@ import { entry } from "./error-entry.ts";
 export const REPLICATION_ERRORS = {
   PROTECTION_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,
-    "A host cannot keep a fresh copy of the domain.",
-    ({ domain, host, reason }) => `${host} cannot keep a fresh copy of ${domain}: ${reason}`,
+    "A host cannot keep a replica of the VM.",
+    ({ domain, host, reason }) => `${host} cannot keep a replica of ${domain}: ${reason}`,
     ({ remedy }) => remedy,
   ),
   POINT_UNKNOWN: entry<{ domain: string; host: string; point?: string; points: readonly string[] }>(
     1,
-    "The host has no such point of the domain.",
+    "The host has no such point of the VM.",
     ({ domain, host, point, points }) =>
       points.length === 0
-        ? `${host} has no whole copy of ${domain}`
+        ? `${host} has no whole replica of ${domain}`
         : `${host} has no point ${point} of ${domain}; it has ${points.slice(0, 5).join(", ")}${points.length > 5 ? " and older ones" : ""}`,
     // Without any recovery point, only the VM's own host answers `points`. A copy that a migration left behind is no
     // recovery point.
     ({ domain, points }) =>
       points.some((point) => !point.endsWith(".end"))
         ? `${toType`sojourn points ${domain}`} lists the points of all hosts`
-        : `${toType`sojourn show ${domain}`} names its host and its copies`,
+        : `${toType`sojourn show ${domain}`} names its host and its replicas`,
   ),
   POINT_DAMAGED: entry<{ domain: string; host: string; point: string }>(
     1,

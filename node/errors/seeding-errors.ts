@@ -17,13 +17,13 @@ export const SEEDING_ERRORS = {
   ),
   COURIER_STOPPED: entry<{ what: string; reason: string }>(
     1,
-    "An export or import has ended early. It has not harmed the domain.",
+    "An export or import has ended early. It has not harmed the VM.",
     ({ what, reason }) => `the ${what} is not complete: ${reason}`,
     () => "run the same command again when that is over: it continues",
   ),
   IMPORT_REFUSED: entry<{ file: string; domain: string; reason: string; remedy: string }>(
     1,
-    "This host does not take the copy in a file.",
+    "This host does not take the replica in a file.",
     ({ file, domain, reason }) => `${domain} is not imported from ${file}: ${reason}`,
     ({ remedy }) => remedy,
   ),

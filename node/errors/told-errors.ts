@@ -74,7 +74,7 @@ function hypervisorFailure(code: string, detail: Facts): Told | undefined {
     case "HYPERVISOR_NO_SUCH_DOMAIN":
       return ["DOMAIN_STATE", { domain, state: "shutoff", wanted: "running" }];
     case "HYPERVISOR_BAD_STATE":
-      return ["HYPERVISOR_FAILED", { reason: `no ${operation} while the domain is ${state}` }];
+      return ["HYPERVISOR_FAILED", { reason: `no ${operation} while the VM is ${state}` }];
     default:
       if (!code.startsWith("HYPERVISOR_") && code !== "DEVICE_FAILED") return undefined;
       return ["HYPERVISOR_FAILED", { reason }];

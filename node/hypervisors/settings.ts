@@ -62,7 +62,7 @@ export const KernelName = z
 export function kernelFile(name: string, { kernelFolder }: { kernelFolder: string }): string {
   const path = join(kernelFolder, name);
   if (existsSync(path)) return path;
-  throw badSpec("config", `there is no ${path}; put the domain's kernel and initrd there`);
+  throw badSpec("config", `there is no ${path}; put the VM's kernel and initrd there`);
 }
 
 /**

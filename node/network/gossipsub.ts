@@ -313,7 +313,7 @@ class GossipRegistrar {
     budget.govern(stream, {
       onOversized: (sizeBytes) => {
         this.#options.onOffence(peer, "oversized", { sizeBytes });
-        this.#deps.cut(connection, `a message of ${sizeBytes} octets`);
+        this.#deps.cut(connection, `a message of ${sizeBytes} bytes`);
       },
       onFlood: () => this.#options.onOffence(peer, "flood", { reason: "it gossips more than it may" }),
     });

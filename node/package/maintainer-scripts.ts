@@ -71,7 +71,7 @@ fi
 if [ "$1" = remove ]; then
   ${PACKAGED_PROGRAM} down --all --if-unneeded
   if ${HAS_SYSTEMD}; then
-    # Stopping this unit ends the host's domains. Here they stay as they are, also under the unit of an earlier version.
+    # Stopping this unit ends the host's VMs. Here they stay as they are, also under the unit of an earlier version.
     drop_in=/run/systemd/system/${DOMAINS_UNIT}.d
     mkdir -p "$drop_in"
     printf '[Service]\\nExecStop=\\nExecStopPost=\\n' >"$drop_in/removed.conf"
@@ -109,7 +109,7 @@ if [ "$1" = purge ]; then
     if [ -f "$undo" ] && sh -e "$undo"; then rm "$undo"; fi
   done
   if [ -e ${PACKAGED_DATA_FOLDER}/config.json ]; then
-    echo "${PACKAGED_DATA_FOLDER} stays: it has the disks of domains. Delete it yourself when no domain needs it."
+    echo "${PACKAGED_DATA_FOLDER} stays: it has the disks of VMs. Delete it yourself when no VM needs it."
   fi
 fi
 if ${HAS_SYSTEMD}; then systemctl daemon-reload || true; fi

@@ -151,13 +151,13 @@ export function isMovable({ state, migration }: Pick<DomainRow, "state" | "migra
 }
 
 export function MoveButton({ domain, to, costs, refusal }: MoveProps) {
-  const guest = domain.state === "running" ? "The guest runs meanwhile." : "The domain stays off.";
+  const guest = domain.state === "running" ? "The guest runs meanwhile." : "The VM stays off.";
   const { id, name, hostName, generation } = domain;
   const asks = (): Question => ({
     title: `Move ${name} to ${to}?`,
     text: (
       <p>
-        {costs} {guest} {hostName} keeps its copy.
+        {costs} {guest} {hostName} keeps its replica.
       </p>
     ),
     command: commandLine`sojourn migrate ${name} ${to}`,
@@ -200,25 +200,25 @@ export function CopyHintButton({ name, isShown }: { name: string; isShown: boole
   const asks = (): Question =>
     isShown
       ? {
-          title: `Is one copy of ${name} meant?`,
+          title: `Mute the reminder about ${name}?`,
           text: <p>This host then reminds no more that {name} would be lost with its host.</p>,
-          command: commandLine`sojourn status --put-away ${name}`,
-          yes: "One copy is meant",
+          command: commandLine`sojourn status --mute ${name}`,
+          yes: "Mute the reminder",
           no: "Remind me",
           run,
         }
       : {
           title: `Remind again of ${name}?`,
-          text: <p>This host then says so while {name} has no copy on a second host.</p>,
-          command: commandLine`sojourn status --bring-back ${name}`,
+          text: <p>This host then says so while {name} has no replica on a second host.</p>,
+          command: commandLine`sojourn status --unmute ${name}`,
           yes: "Remind me",
-          no: "One copy is meant",
+          no: "Mute the reminder",
           run,
         };
   return (
     <AskingButton
-      label={isShown ? "Put away" : "Remind again"}
-      about={`the missing copy of ${name}`}
+      label={isShown ? "Mute" : "Remind again"}
+      about={`the missing replica of ${name}`}
       isSmall
       asks={asks}
     />
@@ -229,7 +229,7 @@ export function CopyHintButton({ name, isShown }: { name: string; isShown: boole
 export function AcknowledgeButton({ name }: { name: string }) {
   const asks = (): Question => ({
     title: `End the notice about ${name}?`,
-    text: <p>The domain stays where it is. The history keeps the event.</p>,
+    text: <p>The VM stays where it is. The history keeps the event.</p>,
     command: commandLine`sojourn status --acknowledge ${name}`,
     yes: "Acknowledge",
     no: "Not now",

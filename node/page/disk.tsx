@@ -297,7 +297,7 @@ function Destination({ row, domain, map, shares, last, notAllowed, onPoint }: De
       <td class="name">
         <b>{hostName}</b>{" "}
         <span class="quiet">
-          {isCopyUsed ? `copy of ${copy.generation}` : (copy && "old copy") || "no copy"}
+          {isCopyUsed ? `replica of ${copy.generation}` : (copy && "old replica") || "no replica"}
         </span>
       </td>
       <td class="strip">

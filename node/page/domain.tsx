@@ -95,7 +95,7 @@ function Stays({ rows }: { rows: readonly HistoryRow[] }) {
       <table>
         <thead>
           <tr>
-            <th scope="col">Gen.</th>
+            <th scope="col">Generation</th>
             <th scope="col">Host</th>
             <th scope="col">Came</th>
             <th scope="col" class="num">
@@ -145,7 +145,7 @@ function Facts({ domain }: { domain: DomainDetail }) {
             </dd>
           </>
         ))}
-        <dt>Copies</dt>
+        <dt>Replicas</dt>
         <dd>
           {replicas.length > 0 ? (
             replicas.map((copy) => `${nounOf(copy)} on ${copy.hostName}`).join(", ")

@@ -75,7 +75,7 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
     <>
       <p>
         <label>
-          {count(domains, "domain")} will{" "}
+          {count(domains, "VM")} will{" "}
           <select
             onInput={({ currentTarget: { value: chosen } }) => {
               way.value = chosen.startsWith("=")
@@ -97,8 +97,8 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
       </p>
       {value.to === "nowhere" && (
         <p>
-          <code>sojourn undrain</code> starts them again. A domain that restarts by itself moves to the host
-          that would take it over instead.
+          <code>sojourn undrain</code> starts them again. A VM with automatic failover moves to the host that
+          would take it over instead.
         </p>
       )}
       {value.to !== "nowhere" && (
@@ -106,7 +106,7 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
       )}
       <code class="command">{commandLine`sojourn ${words}`}</code>
       {value.to !== "nowhere" && (
-        <p class="quiet after">On the command line, a domain that cannot move is shut down.</p>
+        <p class="quiet after">On the command line, a VM that cannot move is shut down.</p>
       )}
     </>
   );
@@ -120,7 +120,7 @@ export function LastDrain({ hostName }: { hostName: string }) {
   const { state, startedAt, domains } = drain;
   const left = domains.filter(({ outcome }) => outcome === "waiting").length;
   const title = {
-    running: `${hostName} is being emptied: ${left} of ${count(domains.length, "domain")} left`,
+    running: `${hostName} is being emptied: ${left} of ${count(domains.length, "VM")} left`,
     completed: `Drained ${when(startedAt, now.value)}`,
     cancelled: `A drain was cancelled ${when(startedAt, now.value)}`,
   };

@@ -56,7 +56,7 @@ function lineOf(events: readonly Happening[]): Line {
     host,
     isWrong: false,
     began: clock(oldest.at),
-    says: `${names.length} domains moved away from ${host}: ${named}`,
+    says: `${names.length} VMs moved away from ${host}: ${named}`,
   };
 }
 

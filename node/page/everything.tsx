@@ -39,12 +39,12 @@ function Searched({ moves }: { moves: Moves }) {
   );
   if (known.value === undefined) return <Waiting known={known} />;
   const { items, total = items.length } = known.value;
-  if (items.length === 0) return <p class="quiet">No domain and no host has “{find}” in its name.</p>;
+  if (items.length === 0) return <p class="quiet">No VM and no host has “{find}” in its name.</p>;
   return (
     <>
       <p class="quiet">
-        {items.length < total ? `The first ${items.length} of ${total}. ` : ""}Find takes a part of a domain's
-        or a host's name.
+        {items.length < total ? `The first ${items.length} of ${total}. ` : ""}Find takes a part of a VM's or
+        a host's name.
       </p>
       <AsText rows={items} moves={moves} />
     </>

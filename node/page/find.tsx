@@ -19,7 +19,7 @@ export function found(name: string): boolean {
 export function Find() {
   return (
     <label class="find">
-      <span class="visually-hidden">Find a domain or a host</span>
+      <span class="visually-hidden">Find a VM or a host</span>
       <input
         id="find"
         placeholder="Find"

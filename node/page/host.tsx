@@ -36,7 +36,7 @@ export function Host({ name }: { name: string }) {
             <Mark name={silent ? "warn" : "runs"} />
             {silent
               ? `It is ${wordOf(host)}. What stands here is old.`
-              : `Has ${count(ifItDied.length, "domain")}, and keeps ${copies.length === 1 ? "1 copy" : `${copies.length || "no"} copies`}. ${host.self ? "It answers you." : `Heard ${ago(ageSeconds)}.`}`}
+              : `Has ${count(ifItDied.length, "VM")}, and keeps ${copies.length === 1 ? "1 replica" : `${copies.length || "no"} replicas`}. ${host.self ? "It answers you." : `Heard ${ago(ageSeconds)}.`}`}
           </p>
         </div>
         {!silent && running > 0 && <Drain host={host} domains={running} />}
@@ -44,7 +44,7 @@ export function Host({ name }: { name: string }) {
       <LastDrain hostName={hostName} />
       <h2>{silent ? `If ${hostName} is lost` : `If ${hostName} died now`}</h2>
       {ifItDied.length === 0 ? (
-        <p class="quiet">No domain would stop.</p>
+        <p class="quiet">No VM would stop.</p>
       ) : (
         <Losses rows={ifItDied} hostName={hostName} isSilent={silent} />
       )}
@@ -68,17 +68,17 @@ function Drain({ host: { hostName, self }, domains }: { host: HostDetail; domain
 function Copies({ copies }: Pick<HostDetail, "copies">) {
   return (
     <div>
-      <h2>Copies that it keeps</h2>
+      <h2>Replicas that it keeps</h2>
       {copies.length === 0 ? (
         <p class="quiet">None.</p>
       ) : (
         <table class="stack">
           <thead>
             <tr>
-              <th scope="col">Domain</th>
+              <th scope="col">VM</th>
               <th scope="col">Is on</th>
               <th scope="col" class="num">
-                Copy lacks
+                Behind
               </th>
             </tr>
           </thead>
@@ -89,7 +89,7 @@ function Copies({ copies }: Pick<HostDetail, "copies">) {
                   <a href={linkTo("domains", name)}>{name}</a>
                 </td>
                 <td data-before="is on ">{hostName}</td>
-                <td class="num" data-before="copy lacks ">
+                <td class="num" data-before="behind ">
                   {lacksBlocks === undefined ? "not known" : size(lacksBlocks * 4096)}
                 </td>
               </tr>
@@ -201,8 +201,8 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
       <table class="stack">
         <thead>
           <tr>
-            <th scope="col">Domain</th>
-            <th scope="col">Newest copy elsewhere</th>
+            <th scope="col">VM</th>
+            <th scope="col">Newest replica elsewhere</th>
             <th scope="col">Written since, and lost</th>
             <th scope="col">To run it there</th>
           </tr>
@@ -217,17 +217,17 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
                 </td>
                 {copyOn === undefined ? (
                   <>
-                    <td class="warn" data-before="copies: ">
+                    <td class="warn" data-before="replicas: ">
                       none
                     </td>
                     <td class="warn">all of it</td>
                     <td class="quiet">
-                      {silent ? "nothing can be done from here" : "a move leaves a copy behind"}
+                      {silent ? "nothing can be done from here" : "a move leaves a replica behind"}
                     </td>
                   </>
                 ) : (
                   <>
-                    <td data-before="copy on ">{copyOn}</td>
+                    <td data-before="replica on ">{copyOn}</td>
                     <td data-before="lost: ">
                       {copyLacksBlocks === undefined ? "not known" : size(copyLacksBlocks * 4096)}
                       {copyCountedSecondsAgo > 60 && (
@@ -238,7 +238,7 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
                       {restartsOn === undefined ? (
                         <code>{commandLine`sojourn recover ${name} --adopt --reason TEXT`}</code>
                       ) : (
-                        `nothing to type: it restarts by itself on ${restartsOn}`
+                        `nothing to type: it fails over to ${restartsOn}`
                       )}
                     </td>
                   </>
@@ -251,7 +251,7 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
       {hasCopies && (
         <p class="quiet after">
           Only where it is certain that {hostName} is off: else both would run. So that is for the command
-          line of the host with the copy, and not for this page.
+          line of the host with the replica, and not for this page.
         </p>
       )}
     </>

@@ -63,7 +63,7 @@ export function Hosts() {
             {hasNat && <th scope="col">Way</th>}
             <th scope="col">Missed by</th>
             <th scope="col" class="num">
-              Domains
+              VMs
             </th>
             <th scope="col" class="num">
               Free disk
@@ -86,7 +86,7 @@ export function Hosts() {
                 </td>
               )}
               <td>{host.accusers?.join(", ")}</td>
-              <td class="num" data-before="domains: ">
+              <td class="num" data-before="VMs: ">
                 {host.domains}
               </td>
               <td class="num" data-before="free: ">

@@ -51,7 +51,7 @@ function Keys() {
         <dt>
           <kbd>/</kbd>
         </dt>
-        <dd>find a domain or a host</dd>
+        <dd>find a VM or a host</dd>
         <dt>
           <kbd>j</kbd> <kbd>k</kbd>
         </dt>
@@ -63,7 +63,7 @@ function Keys() {
         <dt>
           <kbd>m</kbd>
         </dt>
-        <dd>where the open domain could move</dd>
+        <dd>where the open VM could move</dd>
         <dt>
           <kbd>g</kbd> then <kbd>o</kbd> <kbd>h</kbd> <kbd>t</kbd>
         </dt>

@@ -55,7 +55,7 @@ export function leftOf(progress: Progress): string {
 
 /** Returns a sentence that says where the VM is now, and whether the migration can still be cancelled. */
 export function standing({ state, name, fromName, toName, progress, problem, domainIs }: Migration): string {
-  if (state === "completed") return `${name} runs on ${toName}. ${fromName} keeps a copy.`;
+  if (state === "completed") return `${name} runs on ${toName}. ${fromName} keeps a replica.`;
   if (state === "cancelled") return `Cancelled. ${name} is on ${fromName}, and what was sent is kept.`;
   if (state === "undecided")
     return `It is not known on which of the two hosts ${name} is. It stays frozen until that is settled.`;

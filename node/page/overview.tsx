@@ -36,9 +36,9 @@ function NoDomain() {
   return (
     <>
       <p>
-        <b>No domain yet.</b> <span class="quiet">On the host where it shall run:</span>
+        <b>No VM yet.</b> <span class="quiet">On the host where it shall run:</span>
       </p>
-      <code class="command">sojourn create web --hypervisor qemu --memory 1GiB --vbd root=/srv/web.img</code>
+      <code class="command">sojourn create web --hypervisor qemu --memory 1GiB --disk root=/srv/web.img</code>
     </>
   );
 }

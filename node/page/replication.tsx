@@ -98,9 +98,7 @@ function Points({ copy, kept }: { copy: Protection; kept: NonNullable<Protection
               <li key={`${name} ${at}`}>
                 <span class="mono">{name}</span> of {clock(at, { seconds: true })}, {ago(ageOf(at))}
                 {ownEndUntil !== undefined && <span class="quiet">; the last state before the takeover</span>}
-                {laterStateUntil !== undefined && (
-                  <span class="quiet">; later than the domain's own state</span>
-                )}
+                {laterStateUntil !== undefined && <span class="quiet">; later than the VM's own state</span>}
               </li>
             ))}
           </ul>
@@ -285,14 +283,14 @@ function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
   const asks = () =>
     restart === undefined
       ? {
-          title: `Restart ${name} by itself when its host is lost?`,
+          title: `Fail ${name} over automatically when its host is lost?`,
           text: (
             <p>
               It then boots from its last recovery point on another host, after about 30 s. That takes three
               hosts. If its host is cut off from both others for 12 s, {name} is suspended.
             </p>
           ),
-          command: commandLine`sojourn protect ${name} --restart`,
+          command: commandLine`sojourn protect ${name} --failover`,
           yes: "Turn on",
           no: "Not now",
           run: () => change({ method: "PUT", body: {} }),
@@ -300,7 +298,7 @@ function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
       : {
           title: `End the automatic failover of ${name}?`,
           text: <p>The replication goes on. If its host is lost, an operator has to recover it.</p>,
-          command: commandLine`sojourn protect ${name} --no-restart`,
+          command: commandLine`sojourn protect ${name} --no-failover`,
           yes: "Turn off",
           no: "Keep it",
           run: () => change({ method: "DELETE" }),

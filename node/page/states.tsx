@@ -68,7 +68,7 @@ export function Banner() {
   return (
     <p class="banner" role="alert">
       {value.hostName} hears {hostsAlive - 1} of {hosts - 1} other hosts. What it says of the rest is old.
-      Commands for its own domains go on working.
+      Commands for its own VMs go on working.
     </p>
   );
 }

@@ -38,7 +38,7 @@ export function Where({ domains, hosts, moves }: WhereProps) {
       {more > 0 && <p class="quiet after">{more} more. Find names them.</p>}
       <p class="quiet short">
         <Mark name="runs" />
-        runs there. A figure: a copy that lacks so much.
+        runs there. A figure: a replica that is so far behind.
       </p>
     </>
   );
@@ -56,7 +56,7 @@ function AsTable({ rows, columns, domains, moves }: TableProps) {
     <table class="where">
       <thead>
         <tr>
-          <th scope="col">Domain</th>
+          <th scope="col">VM</th>
           {columns.map((host) => (
             <th scope="col" key={host.host}>
               <a href={linkTo("hosts", host.hostName)}>{host.hostName}</a>
@@ -98,9 +98,9 @@ export function AsText({ rows, moves }: { rows: readonly DomainRow[]; moves: Mov
     <table class="stack">
       <thead>
         <tr>
-          <th scope="col">Domain</th>
+          <th scope="col">VM</th>
           <th scope="col">Is on</th>
-          <th scope="col">Copies</th>
+          <th scope="col">Replicas</th>
         </tr>
       </thead>
       <tbody>
@@ -113,7 +113,7 @@ export function AsText({ rows, moves }: { rows: readonly DomainRow[]; moves: Mov
               <State row={row} isLong /> on <a href={linkTo("hosts", row.hostName)}>{row.hostName}</a>
               <OnItsWay move={moves.get(row.id)} />
             </td>
-            <td class="quiet" data-before="copies: ">
+            <td class="quiet" data-before="replicas: ">
               {row.replicas.map((copy) => `${copy.hostName} (${nounOf(copy)})`).join(", ") || "none"}
             </td>
           </tr>
@@ -158,7 +158,7 @@ function Cell({ row, host, move }: { row: DomainRow; host: MemberRow; move: Migr
 
 /** What a copy is called: a replica is kept up to date, and a left-over is not. */
 export function nounOf({ kind }: ReplicaSummary): string {
-  return kind === "replica" ? "replica" : kind === "left-over" ? "left-over copy" : "older copy";
+  return kind === "replica" ? "replica" : kind === "left-over" ? "left-over replica" : "older replica";
 }
 
 function Copy({ copy }: { copy: ReplicaSummary }) {
@@ -166,7 +166,7 @@ function Copy({ copy }: { copy: ReplicaSummary }) {
   const lacks = dirtyBlocks === undefined ? undefined : dirtyBlocks * BLOCK_BYTES;
   const short = lacks === undefined || lacks === 0 ? <Mark name="copy" label={noun} /> : shortSize(lacks);
   const long =
-    lacks === undefined ? noun : lacks === 0 ? `${noun}, complete` : `${noun}, lacks ${size(lacks)}`;
+    lacks === undefined ? noun : lacks === 0 ? `${noun}, complete` : `${noun}, ${size(lacks)} behind`;
   return (
     <>
       <span class="long">
@@ -224,7 +224,7 @@ function Death({ domains, hostName }: { domains: readonly DomainRow[]; hostName:
   const running = domains.filter(({ state, lastState }) => !OFF.has(lastState ?? state));
   const restarted = running.filter(({ restart }) => restart?.takesOver !== undefined).length;
   const stopped = running.length - restarted;
-  const restarts = restarted > 0 ? `${restarted} restart${restarted === 1 ? "s" : ""} elsewhere` : undefined;
+  const restarts = restarted > 0 ? `${restarted} fail${restarted === 1 ? "s" : ""} over` : undefined;
   if (stopped + lost.length === 0) return <span class="quiet">{restarts ?? "nothing stops"}</span>;
   const names = lost.length > 2 ? `${lost.length} are lost` : lost.map(({ name }) => name).join(" and ");
   const verb = lost.length > 2 ? "" : lost.length === 1 ? " is lost" : " are lost";

@@ -19,7 +19,7 @@ const SHORTAGES: Readonly<Record<string, Shortage>> = {
     remedy:
       "raise the daemon's limit: `ulimit -u` before `sojourn up`, or `TasksMax=infinity` in its unit (`systemctl edit sojourn`)",
   },
-  ENOMEM: { lacks: "memory", remedy: "`free -m` says what is used; migrate a domain away, or stop one" },
+  ENOMEM: { lacks: "memory", remedy: "`free -m` says what is used; migrate a VM away, or stop one" },
 };
 
 export function shortageOfCode(code: string | undefined): Shortage | undefined {

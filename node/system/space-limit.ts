@@ -18,7 +18,7 @@ export function whyNoSpace(limit: SpaceLimit, limits = limitsOfThisProcess()): E
   if (bytes === undefined) {
     return {
       reason: "the file system takes no file of that size",
-      remedy: "keep the vbds on another file system: `df -T` says which kind this one is",
+      remedy: "keep the disks on another file system: `df -T` says which kind this one is",
     };
   }
   return {

@@ -12,8 +12,8 @@ export function describeShortage({ path, freeBytes, growthBytes }: Shortage): {
   const found = `the file system of ${path} has ${formatSize(freeBytes)} left`;
   const remedy = `make room there: ${toType`df -h ${path}`} shows how much is left`;
   if (growthBytes === undefined) {
-    return { found, costs: "when it is full, domains can be neither changed nor migrated", remedy };
+    return { found, costs: "when it is full, VMs can be neither changed nor migrated", remedy };
   }
-  const costs = `its thin vbds may take ${formatSize(growthBytes)} more: when it is full, their guests' writes wait`;
+  const costs = `its thin disks may take ${formatSize(growthBytes)} more: when it is full, their guests' writes wait`;
   return { found, costs, remedy };
 }

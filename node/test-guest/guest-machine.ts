@@ -69,7 +69,7 @@ export class GuestMachine {
       this.#set(record + L.V_FLAGS, config.imageVbds.includes(vbd.name) ? L.VBD_IMAGE : 0);
     }
     if (this.#guest.boot() === 0) {
-      throw badSpec("memoryBytes", "too small for this many vbds");
+      throw badSpec("memoryBytes", "too small for this many disks");
     }
   }
 
@@ -84,9 +84,9 @@ export class GuestMachine {
     if (this.#get(L.S_MAGIC) !== L.GUEST_MAGIC) reject("no guest in it");
     if (this.#get(L.S_VERSION) !== L.GUEST_VERSION) reject("a guest of another version");
     if (this.#get(L.S_MEMORY_BYTES) !== this.memory.length) reject("a guest of another memory size");
-    if (this.#get(L.S_VBD_COUNT) !== vbds.length) reject("a guest with another number of vbds");
+    if (this.#get(L.S_VBD_COUNT) !== vbds.length) reject("a guest with another number of disks");
     for (const [index, vbd] of vbds.entries()) {
-      if (this.#vbdSizeBytes(index) !== vbd.sizeBytes) reject(`vbd ${index} has another size`);
+      if (this.#vbdSizeBytes(index) !== vbd.sizeBytes) reject(`disk ${index} has another size`);
     }
     this.memory.fill(0, L.DIRTY_LOG, L.DIRTY_LOG + this.pages);
   }
@@ -98,7 +98,7 @@ export class GuestMachine {
   growVbds(sizesBytes: readonly number[]): boolean {
     const known = sizesBytes.map((_, vbd) => this.#vbdSizeBytes(vbd));
     if (sizesBytes.length !== this.vbdCount || sizesBytes.some((size, vbd) => size < known[vbd]!))
-      throw badSpec("vbds", "no vbd becomes smaller");
+      throw badSpec("vbds", "no disk becomes smaller");
     for (const [vbd, sizeBytes] of sizesBytes.entries()) {
       const at = L.VBD_RECORDS + vbd * L.VBD_RECORD_BYTES + L.V_SIZE_BYTES;
       this.#view.setBigUint64(at, BigInt(sizeBytes), true);
@@ -240,7 +240,7 @@ function checkVbds(config: GuestConfig, vbds: readonly VbdAttachment[]): void {
   if (vbds.length > L.VBDS_MAX) reject(`more than ${L.VBDS_MAX}`);
   const names = new Set(vbds.map((vbd) => vbd.name));
   if (names.size < vbds.length) reject("two of one name");
-  for (const name of config.imageVbds) if (!names.has(name)) reject(`no vbd ${name} for imageVbds`);
+  for (const name of config.imageVbds) if (!names.has(name)) reject(`no disk ${name} for imageVbds`);
   for (const vbd of vbds) {
     if (!Number.isSafeInteger(vbd.sizeBytes) || vbd.sizeBytes < 0) reject(`size of ${vbd.name}`);
   }

@@ -143,8 +143,8 @@ function connectVbd({ name, sizeBytes, socketPath, exportName }: VbdAttachment):
       sizeBytes,
       onStateChange: ({ state, error }) => {
         // Log only once per outage, which may last for days.
-        if (error && !isReported) console.error(`vbd ${name} ${state}: ${error.message}`);
-        if (state === "connected" && isReported) console.error(`vbd ${name} is connected again`);
+        if (error && !isReported) console.error(`disk ${name} ${state}: ${error.message}`);
+        if (state === "connected" && isReported) console.error(`disk ${name} is connected again`);
         isReported = error !== undefined;
       },
     },

@@ -24,12 +24,12 @@ function describe(machine: GuestMachine, index: number): string {
   const expected = [machine.u64(record + L.E_EXPECTED), machine.u64(record + L.E_EXPECTED + 8)] as const;
   const found = [machine.u64(record + L.E_FOUND), machine.u64(record + L.E_FOUND + 8)] as const;
   if (kind === L.ERROR_IO) {
-    return `${OPERATIONS[Number(expected[0])]} of vbd ${vbd} at ${offset} failed with error ${found[0]}`;
+    return `${OPERATIONS[Number(expected[0])]} of disk ${vbd} at ${offset} failed with error ${found[0]}`;
   }
   const where =
     kind === L.ERROR_MEMORY
       ? `memory at ${offset}`
-      : `vbd ${vbd} block ${Math.floor(offset / L.BLOCK_BYTES)} sector ${Math.floor(offset / L.SECTOR_BYTES)}`;
+      : `disk ${vbd} block ${Math.floor(offset / L.BLOCK_BYTES)} sector ${Math.floor(offset / L.SECTOR_BYTES)}`;
   if (kind === L.ERROR_IMAGE) return `image: ${where}: expected hash ${expected[0]}, found ${found[0]}`;
   return `${KINDS[kind]}: ${where}: expected ${stamp(expected)}, found ${stamp(found)}`;
 }
@@ -42,7 +42,7 @@ function stamp([name, sector]: readonly [bigint, bigint]): string {
   if (name === 0n && sector === 0n) return "zeroes";
   if (name >> 48n !== 0x534an) return `no stamp (0x${name.toString(16)} 0x${sector.toString(16)})`;
   const vbd = (name >> 32n) & 0xffffn;
-  const whose = vbd === BigInt(L.MEMORY_VBD) ? "memory" : `vbd ${vbd}`;
+  const whose = vbd === BigInt(L.MEMORY_VBD) ? "memory" : `disk ${vbd}`;
   return `write ${name & 0xffffffffn} of ${whose} sector ${sector}`;
 }
 

@@ -33,7 +33,7 @@ export class WasmIncomingMemory implements IncomingMemory {
       this.#socket.write(data, (cause) => {
         if (!cause) resolve();
         else {
-          const reason = "the incoming domain is gone";
+          const reason = "the incoming VM is gone";
           reject(new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause }));
         }
       });

@@ -304,10 +304,10 @@ export class MemberList {
   ): void {
     const { by } = statement;
     if (grown.statements > LIMITS.authorStatements) throw about(by, "too many statements of this host");
-    if (grown.bytes > LIMITS.authorBytes) throw about(by, "too many octets of statements of this host");
+    if (grown.bytes > LIMITS.authorBytes) throw about(by, "too many bytes of statements of this host");
     if (isNew && this.#byId.size >= LIMITS.statements) throw about(by, "the cluster has too many statements");
     const growth = grown.bytes - (this.#authors.get(by)?.bytes ?? 0);
-    if (this.#bytes + growth > LIMITS.bytes) throw about(by, "the cluster has too many octets of statements");
+    if (this.#bytes + growth > LIMITS.bytes) throw about(by, "the cluster has too many bytes of statements");
     const admits = statement.kind === "admit" && !this.#known.has(statement.host);
     if (admits && this.#known.size >= LIMITS.knownHosts) throw about(by, "the cluster has too many hosts");
   }

@@ -99,7 +99,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       const count = digests.length / DIGEST_SIZE_BYTES;
       if (!Number.isInteger(count)) throw from.wrong("digests", "not whole digests");
       if (start + count > digestCountOf(shape, level))
-        throw from.wrong("digests", "beyond the end of the vbd");
+        throw from.wrong("digests", "beyond the end of the disk");
       return { type: "hashes", vbd, level, start, digests };
     },
   },

@@ -116,7 +116,7 @@ export class FieldReader {
     if (this.#vbds !== undefined) return this.#vbds;
     throw new ProtocolError({
       code: "PROTOCOL_UNEXPECTED_MESSAGE",
-      phase: "before the vbds are known",
+      phase: "before the disks are known",
       message: this.#message,
     });
   }
@@ -164,7 +164,7 @@ export class FieldReader {
   vbd(): { index: VbdIndex; shape: VbdShape } {
     const index = this.integer("vbd");
     const shape = this.vbds[index];
-    if (shape === undefined) throw this.wrong("vbd", `vbd ${index} of ${this.vbds.length}`);
+    if (shape === undefined) throw this.wrong("vbd", `disk ${index} of ${this.vbds.length}`);
     return { index, shape };
   }
 
@@ -195,7 +195,7 @@ export class FieldReader {
 
   rest(field: string, { min, max }: Range): Uint8Array {
     const length = this.#octets.remaining;
-    if (length < min || length > max) throw this.wrong(field, `${length} octets, not ${min} to ${max}`);
+    if (length < min || length > max) throw this.wrong(field, `${length} bytes, not ${min} to ${max}`);
     return this.#octets.octets(length);
   }
 

@@ -34,7 +34,7 @@ export function writePerVbd<T>(to: FieldWriter, items: readonly T[], write: (ite
 
 export function readPerVbd<T>(from: FieldReader, field: string, read: () => T): T[] {
   const count = from.vbds.length;
-  if (from.integer(field) !== count) throw from.wrong(field, "not one for each vbd");
+  if (from.integer(field) !== count) throw from.wrong(field, "not one for each disk");
   return Array.from({ length: count }, read);
 }
 

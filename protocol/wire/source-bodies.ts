@@ -109,7 +109,8 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       const level = from.member("level", HASH_LEVEL);
       const start = from.integer("start");
       const count = from.integer("count", { min: 1, max: DIGESTS_PER_MESSAGE_MAX });
-      if (start + count > digestCountOf(shape, level)) throw from.wrong("count", "beyond the end of the vbd");
+      if (start + count > digestCountOf(shape, level))
+        throw from.wrong("count", "beyond the end of the disk");
       return { type: "ask-hashes", vbd, level, start, count };
     },
   },
@@ -291,7 +292,7 @@ export function packedSizeMax(sizeBytes: number): number {
 }
 
 function writeDomain(domain: DomainDescription, to: FieldWriter): void {
-  assert(domain.vbds.length <= VBDS_MAX, "a domain with too many vbds");
+  assert(domain.vbds.length <= VBDS_MAX, "a VM with too many disks");
   to.name(domain.id, ID_LENGTH_MAX);
   to.name(domain.name, NAME_LENGTH_MAX);
   to.name(domain.hypervisor, HYPERVISOR_LENGTH_MAX);

@@ -248,7 +248,7 @@ export class DirtyLog {
   async grow(blockCount: number): Promise<void> {
     this.#checkOpen("grow");
     if (this.#isShort) await this.#giveUpMapLater();
-    assert(blockCount >= this.blockCount, "a vbd that became smaller");
+    assert(blockCount >= this.blockCount, "a disk that became smaller");
     if (blockCount === this.blockCount) return;
     if (this.blockCount > 0) await this.cover(this.blockCount - 1, 1);
     // Grow only after `cover` has recorded the old last block. After a crash in between, the log still has its old

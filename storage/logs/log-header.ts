@@ -110,7 +110,7 @@ export type ExpectedHeader = Omit<LogHeader, "owner"> & { owner?: string };
 /** Reads the header of the log in `file`. Returns the reason, as a text, if it is not the expected one. */
 export function readLogHeader(file: ByteFile, expected: ExpectedHeader): LogHeader | string {
   const fileBytes = file.size();
-  if (fileBytes < LOG_HEADER_BYTES) return `it has only ${fileBytes} octets`;
+  if (fileBytes < LOG_HEADER_BYTES) return `it has only ${fileBytes} bytes`;
   const sector = new Uint8Array(LOG_HEADER_BYTES);
   file.pread(0, sector);
   const header = decodeLogHeader(sector, expected.magic);

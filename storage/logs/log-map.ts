@@ -81,7 +81,7 @@ export class LogMap {
     this.#hasIndex = hasIndex || tailBlocks < blockCount;
     this.#map = this.#mapOf(blockCount - tailBlocks);
     const [fileBytes, sizeBytes] = [this.#file.size(), this.#place.mapOffset + this.#map.sizeBytes];
-    if (fileBytes < sizeBytes) return `it has ${fileBytes} octets and not ${sizeBytes}`;
+    if (fileBytes < sizeBytes) return `it has ${fileBytes} bytes and not ${sizeBytes}`;
     const written = this.#map.load({ hasIndex });
     if (written === undefined) return "its map has bits beyond the last block";
     written.grow(blockCount, { isSet: true });

@@ -292,7 +292,7 @@ function readHeader(file: ByteFile, expected: LogHeader): LogHeader {
   if (!["begun", "marked", "open"].includes(header.state)) throw corrupt(`it is in state ${header.state}`);
   const { sizeBytes } = areasOf(file, header.blockCount);
   const fileBytes = file.size();
-  if (fileBytes < sizeBytes) throw corrupt(`it has ${fileBytes} octets and not ${sizeBytes}`);
+  if (fileBytes < sizeBytes) throw corrupt(`it has ${fileBytes} bytes and not ${sizeBytes}`);
   return header;
 }
 

@@ -394,7 +394,7 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   #checkNoWrites(): void {
-    assert(!this.#stores.some(({ isWriting }) => isWriting), "the copy is being written");
+    assert(!this.#stores.some(({ isWriting }) => isWriting), "the replica is being written");
   }
 }
 

@@ -57,7 +57,7 @@ function messageOf(detail: MetadataErrorDetail): string {
     case "METADATA_RECORDS_DROPPED":
       return (
         `${detail.folder} is damaged: ${detail.droppedBytes} bytes of records are lost, which may have said who ` +
-        `owns a domain. ${repairAdvice(detail.folder)}`
+        `owns a VM. ${repairAdvice(detail.folder)}`
       );
     case "METADATA_FULL":
       return `the file system of ${detail.folder} is full: make room there, ${toType`df -h ${detail.folder}`} shows how much is left`;
@@ -73,12 +73,12 @@ function messageOf(detail: MetadataErrorDetail): string {
     case "METADATA_RECORD_INVALID":
       return `the stored record ${detail.key} cannot be read: ${detail.reason}`;
     case "METADATA_DOMAIN_AMBIGUOUS":
-      return `"${detail.query}" fits several domains: ${detail.matches.join(", ")}; give the whole id`;
+      return `"${detail.query}" fits several VMs: ${detail.matches.join(", ")}; give the whole id`;
     case "METADATA_GENERATION_LOWERED":
-      return `domain ${detail.domain} is at generation ${detail.stored} here and cannot go back to ${detail.offered}`;
+      return `VM ${detail.domain} is at generation ${detail.stored} here and cannot go back to ${detail.offered}`;
     case "METADATA_OWNER_CHANGED":
       return (
-        `generation ${detail.generation} of domain ${detail.domain} belongs to ${detail.stored} and cannot be given ` +
+        `generation ${detail.generation} of VM ${detail.domain} belongs to ${detail.stored} and cannot be given ` +
         `to ${detail.offered}`
       );
     case "METADATA_CLOSED":
@@ -89,6 +89,6 @@ function messageOf(detail: MetadataErrorDetail): string {
 function repairAdvice(folder: string): string {
   return (
     `Nothing was deleted. Stop the daemon, copy ${folder} aside, then run \`sojourn repair\` (it keeps a copy too), ` +
-    `and ask the other hosts who owns each domain before starting any`
+    `and ask the other hosts who owns each VM before starting any`
   );
 }

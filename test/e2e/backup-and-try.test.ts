@@ -206,7 +206,7 @@ describe("try", () => {
     expect([sha256(copy), readdirSync(dirname(copy)), remains()]).toEqual([hash, files, []]);
 
     await sojournJson(alpha, ...request, "--every", "1w", "--expect", "login:", "--for", "1s");
-    const [tried] = await until("the scheduled trial has failed", async () => {
+    const [tried] = await until("the scheduled test boot has failed", async () => {
       const rows = await alpha.call("tried", {});
       return rows[0]?.last?.hasBooted === false ? rows : undefined;
     });

@@ -165,7 +165,7 @@ test("if two hosts claim one generation, both report the conflict and change not
     expect({ code, ...JSON.parse(stdout) }).toMatchObject({ code: 4, decision: "conflict", did: [] });
     expect(await asideOn(host)).toEqual([]);
     expect((await show(host)).guest).toMatchObject({ errors: 0 });
-    await untilLogged(host, "several hosts claim one domain");
+    await untilLogged(host, "several hosts claim one VM");
   }
   const watching = spawnSojourn(["watch"], { socketPath: beta.socketPath });
   let said = "";

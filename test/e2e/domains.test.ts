@@ -145,7 +145,7 @@ test("a disk file belongs to one domain only, even if it is named by another pat
     const vbds = [{ name: "disk", path }];
     return alpha.call("create", { name, hypervisor: "wasm", memoryBytes: 2 ** 23, vbds, config });
   };
-  const isTaken = { code: "VBD_BUSY", message: expect.stringContaining("domain one") };
+  const isTaken = { code: "VBD_BUSY", message: expect.stringContaining("VM one") };
   await create("one", first);
   await expect(create("two", alias)).rejects.toMatchObject(isTaken);
   await alpha.call("destroy", { domain: "one" });
@@ -161,7 +161,7 @@ test("a disk file belongs to one domain only, even if it is named by another pat
   await expect(beta.call("migrate", { domain: "one", to: "alpha" })).rejects.toMatchObject({
     code: "MIGRATION_REFUSED",
     detail: { cause: "VBD_BUSY" },
-    message: expect.stringContaining("domain two"),
+    message: expect.stringContaining("VM two"),
   });
   await beta.call("destroy", { domain: "one" });
   await alpha.call("destroy", { domain: "two" });
@@ -178,7 +178,7 @@ test("if two domains have the same file as a vbd, only one of them can run", asy
   await alpha.call("start", { domain: "left" });
   await expect(alpha.call("start", { domain: "right" })).rejects.toMatchObject({
     code: "VBD_BUSY",
-    message: expect.stringContaining("domain left"),
+    message: expect.stringContaining("VM left"),
   });
   await alpha.call("destroy", { domain: "left" });
   await alpha.call("start", { domain: "right" });

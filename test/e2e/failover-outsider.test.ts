@@ -61,7 +61,7 @@ async function expectRefusals(): Promise<void> {
     wish: "on",
   };
   const refused = cluster.hosts.map(async (host) => {
-    await expect(ask(host, { ask: "invite", domain, guard: name })).rejects.toThrow("has the domain");
+    await expect(ask(host, { ask: "invite", domain, guard: name })).rejects.toThrow("has the VM");
     expect(await ask(host, { ask: "requests", requests: [{ type: "poll", domain, claim }] })).toEqual([null]);
   });
   await Promise.all(refused);

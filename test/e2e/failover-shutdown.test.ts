@@ -64,7 +64,7 @@ test("the guest runs on when its voters have shut down, and failover resumes whe
   await until("a whole lease has passed", () => suspendAtMs() > lastLeaseMs + TIMES.endMs || undefined);
   await expectUnharmed(alpha, "web");
   expect((await sojourn(alpha, "list")).stdout).toContain("running, failover paused");
-  expect((await sojourn(alpha, "status")).stdout).toContain("web would not restart: failover is paused");
+  expect((await sojourn(alpha, "status")).stdout).toContain("web would not fail over: failover is paused");
   await refusal(alpha, ["protect", "web", "--no-restart"], "DOMAIN_GUARDED");
   await Promise.all(voters.map((host) => host.start()));
   await untilReady();

@@ -72,7 +72,7 @@ test("every host knows what each hop has cost, and `show` tells of the last one"
     ]);
     expect(rows[1]?.hop, host.name).toEqual(hop);
     expect((await sojourn(host, "show", "web")).stdout).toMatch(
-      new RegExp(`last hop +from beta, ${hop.rung}, downtime`),
+      new RegExp(`last migration +from beta, ${hop.rung}, downtime`),
     );
   }
 });

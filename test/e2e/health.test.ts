@@ -39,7 +39,7 @@ test("a host without the VM or its replica reports a failed migration, and a rep
     stdout: expect.stringMatching(/! The replica of web on beta is .* old, and a failover [^{]*$/),
   });
   expect((await sojourn(gamma, "list")).stdout).toMatch(/beta [\d mins]+ behind/);
-  expect((await sojourn(gamma, "show", "web")).stdout).toMatch(/protected by +beta .* ago; late, because/);
+  expect((await sojourn(gamma, "show", "web")).stdout).toMatch(/replicated to +beta .* ago; late, because/);
   const late = (await gamma.call("metrics", {})).find(({ name }) => name.endsWith("replicas_late"));
   expect(late?.samples).toContainEqual(expect.objectContaining({ labels: { urgent: "true" }, value: 1 }));
 

@@ -154,7 +154,7 @@ test("if a hostile member claims another host's domain, that host reports a conf
   expect(lines).toContainEqual(
     expect.objectContaining({
       level: "error",
-      message: "another host claims a domain of this one",
+      message: "another host claims a VM of this one",
       by: evil.id,
     }),
   );
@@ -186,9 +186,9 @@ test("a host keeps its domain despite a hostile member's false report and certif
   expect(await linesOf(alpha)).toContainEqual(
     expect.objectContaining({
       level: "error",
-      message: "a claim of a domain of this host is not believed",
+      message: "a claim of a VM of this host is not believed",
       by: evil.id,
-      doubt: expect.stringContaining("never had the domain"),
+      doubt: expect.stringContaining("never had the VM"),
     }),
   );
   await expectUnharmed(alpha, "web");
@@ -294,7 +294,7 @@ test("a member that floods the cluster is named; memory stays limited, and other
     vbds: [{ name: "root", sizeBytes: 4 * MIB }],
     config: JSON.stringify({ workload: "idle" }),
   });
-  await until("alpha hears of beta's new domain", async () => {
+  await until("alpha hears of beta's new VM", async () => {
     const rows = await alpha.call("list", {});
     return rows.find(({ name }) => name === "beside");
   });

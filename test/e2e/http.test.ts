@@ -51,7 +51,7 @@ test("a migration can be started over HTTP, and its progress, result and figures
   await expectUnharmed(beta, "web");
   expect(await sojourn(alpha, "status")).toMatchObject({
     code: 0,
-    stdout: expect.stringContaining("The only domain runs"),
+    stdout: expect.stringContaining("The only VM runs"),
   });
   const metrics = await (await ask("/metrics")).text();
   expect(metrics).toContain('sojourn_migrations_total{outcome="completed"} 1\n');

@@ -94,7 +94,7 @@ describe("when hosts join a cluster", () => {
     const watched = beta.call("watch", {}, { onEvent, signal: watching.signal }).catch(() => undefined);
     await createDomain(alpha, "web");
     const stay = { generation: 1, host: alpha.hostId, hostName: "alpha" };
-    await until(async () => told.some((event) => event.includes("web")), "beta hears of the domain");
+    await until(async () => told.some((event) => event.includes("web")), "beta hears of the VM");
     for (const host of [alpha, beta]) expect(await sojournJson(host, "history", "web")).toEqual([stay]);
     const moving = alpha.call("migrate", { domain: "web", to: "gamma" });
     const { epoch } = await sojournJson<Rotation>(beta, "rotate-secret", "--overlap", "1h");
@@ -254,9 +254,9 @@ test("revoking a host with domains needs --force; the domains stay listed, and r
   await stray.start();
   await createDomain(stray, "kept");
   const seenByAlpha = async () => (await alpha.call("list", {})).find(({ name }) => name === "kept");
-  await until(async () => (await seenByAlpha()) !== undefined, "the domain on alpha's list");
+  await until(async () => (await seenByAlpha()) !== undefined, "the VM on alpha's list");
   const { message } = await refusal(alpha, ["revoke", "stray"], "HOST_HAS_DOMAINS");
-  expect(message).toContain("kept (no copy elsewhere)");
+  expect(message).toContain("kept (no replica elsewhere)");
   await sojournJson(alpha, "revoke", "stray", "--reason", "by mistake", "--force");
   const revoked = { byName: "alpha", reason: "by mistake" };
   await until(async () => (await seenByAlpha())?.state === "unknown", "the end of its connection");
@@ -272,7 +272,7 @@ test("revoking a host with domains needs --force; the domains stay listed, and r
   try {
     await sojournJson(again, "recover", "kept", "--adopt", "--reason", "it was never elsewhere");
     await expectUnharmed(again, "kept");
-    await until(async () => (await seenByAlpha())?.host === again.hostId, "the domain on its new host");
+    await until(async () => (await seenByAlpha())?.host === again.hostId, "the VM on its new host");
     expect((await seenByAlpha())?.revoked).toBeUndefined();
   } finally {
     await again.kill9();

@@ -108,8 +108,8 @@ test.skipIf(whyMissing("de56945") !== undefined)(
     await alpha.call("protect", { domain: "web", host: "beta", everyMs: 60_000 });
     const why = "gamma runs an earlier version of Sojourn";
     const { stdout: planned } = await sojourn(alpha, "plan", "web");
-    expect(planned).toContain(`gamma: the protection would end: ${why}`);
-    expect(planned).not.toContain("beta: the protection would end");
+    expect(planned).toContain(`gamma: the replication would end: ${why}`);
+    expect(planned).not.toContain("beta: the replication would end");
     // A released host skips what it does not know.
     const { code, stdout } = await sojourn(alpha, "migrate", "web", "gamma", "--drop-points");
     expect({ code, stdout }).toEqual({ code: 0, stdout: expect.stringContaining(`ended: ${why}`) });

@@ -58,7 +58,7 @@ test("the next migration uses the left-over files, and they are not listed meanw
   await cutShort();
   await beta.call("arm-fault", { point: "destination-before-prepared-persist", action: "stall:9000" });
   const visit = alpha.call("migrate", { domain: "web", to: "beta" });
-  await until("the domain is frozen, and beta prepares it", async () => {
+  await until("the VM is frozen, and beta prepares it", async () => {
     return (await alpha.call("show", { domain: "web" })).migration?.phase === "preparing" || undefined;
   });
   expect(await beta.call("left-over", {})).toEqual([]);

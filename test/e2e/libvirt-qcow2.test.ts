@@ -77,7 +77,7 @@ describe.skipIf(LACK !== undefined)(
 
     /** Waits until the guest uses its file directly, and has made three rounds without an error. */
     async function works(host: ClusterHost, domain = "vm"): Promise<void> {
-      await until(`the vbd is native on ${host.name}`, async () => {
+      await until(`the disk is native on ${host.name}`, async () => {
         const { vbdFiles } = await host.call("show", { domain });
         return vbdFiles?.[0]?.attachment === "qmp, native" ? true : undefined;
       });

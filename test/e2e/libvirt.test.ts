@@ -139,7 +139,7 @@ describe.skipIf(LACK !== undefined)(
       await alpha.call("arm-fault", { point: "source-resumed", action: "stall:600000" });
       const moved = alpha.call("migrate", { domain: "vm", to: "beta" });
       // The guest cannot work yet: while the source is held up, it sends no blocks.
-      await until("the domain runs on beta", async () =>
+      await until("the VM runs on beta", async () =>
         (await whereIsIt()).running.join() === "beta" ? true : undefined,
       );
       expect(await libvirt.virsh("alpha", "domstate", "vm")).toBe("paused");
@@ -147,7 +147,7 @@ describe.skipIf(LACK !== undefined)(
       await libvirt
         .virsh("alpha", "resume", "vm")
         .catch((error: Error) => expect(error.message).toContain("Failed to resume"));
-      await until("the old copy ends", async () =>
+      await until("the old replica ends", async () =>
         (await libvirt.virsh("alpha", "domstate", "vm")) === "shut off" ? true : undefined,
       );
       await alpha.call("arm-fault", { point: "source-resumed", action: "release" });

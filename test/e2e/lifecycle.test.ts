@@ -97,7 +97,7 @@ test("a host has no file of a domain open after the domain has left, also after 
   ] as const) {
     await from.call("migrate", { domain: "wanderer", to: to.name, options: {} });
   }
-  await until("every file of the domain is closed", () => openFilesOf(alpha, id).length === 0 || undefined);
+  await until("every file of the VM is closed", () => openFilesOf(alpha, id).length === 0 || undefined);
   await beta.call("destroy", { domain: "wanderer" });
 });
 

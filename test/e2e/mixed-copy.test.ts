@@ -32,5 +32,5 @@ test("a copy that a cancelled migration has written to keeps its bitmaps, and is
   await beta.call("destroy", { domain: "web" });
   await beta.stop();
   const refused = await sojourn(alpha, "recover", "web", "--adopt", "--reason", "beta is lost");
-  expect(refused).toMatchObject({ code: 4, stderr: expect.stringContaining("no complete copy") });
+  expect(refused).toMatchObject({ code: 4, stderr: expect.stringContaining("no complete replica") });
 });

@@ -45,10 +45,10 @@ test("recover --adopt is refused on a host with an older copy, and names the hos
   const waits = await sojourn(alpha, "recover", "web", "--json");
   const report = JSON.parse(waits.stdout) as RecoverReport;
   expect(report).toMatchObject({ decision: "wait", where: "gamma", did: [] });
-  expect(report.advice).toContain("beta has a newer copy, of generation 2");
+  expect(report.advice).toContain("beta has a newer replica, of generation 2");
   const word = ["recover", "web", "--adopt", "--reason", "gamma burnt down"];
   const refused = await sojourn(alpha, ...word);
-  expect(refused).toMatchObject({ code: 2, stderr: expect.stringContaining("adopt the domain on beta") });
+  expect(refused).toMatchObject({ code: 2, stderr: expect.stringContaining("adopt the VM on beta") });
   expect(await refusal(delta, word, "NO_COPY_HERE")).toMatchObject({ remedy: "run this on beta" });
   await sojournJson(beta, ...word);
   await expectUnharmed(beta, "web");
@@ -85,7 +85,7 @@ test("recover --adopt compares the recovery points of two replicas of one genera
   const { code, stderr } = await sojourn(beta, ...word);
   expect(code).toBe(2);
   expect(stderr).toMatch(
-    new RegExp(`gamma has .* point ${newer} .* point ${older} .* adopt the domain on gamma`),
+    new RegExp(`gamma has .* point ${newer} .* point ${older} .* adopt the VM on gamma`),
   );
 
   // While gamma is down, beta cannot know. Its first point must not destroy the newer one for good.

@@ -51,7 +51,9 @@ describe("when a domain is off", () => {
     expect(sha256(await vbdPath(beta, "web"))).toBe(sha256(await vbdPath(alpha, "web")));
 
     const { stdout } = await sojourn(beta, "migrate", "web", "alpha");
-    expect(stdout).toMatch(/rung +bitmaps.*\n.* for 0 changed blocks in .*\n +guest +off, as before\n/);
+    expect(stdout).toMatch(
+      /sync method +bitmaps.*\n.* for 0 changed blocks in .*\n +guest +off, as before\n/,
+    );
     await restsOn(alpha, "web");
 
     await alpha.call("start", { domain: "web" });

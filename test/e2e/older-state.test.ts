@@ -56,7 +56,7 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   await cp(disk.replace(alpha.dataDir, backup), disk, { preserveTimestamps: true });
   const started = await sojourn(alpha, "start", "web");
   expect(started.stdout).toMatch(
-    /started web; another program wrote the disk root .*beta has a copy of generation 2/,
+    /started web; another program wrote the disk root .*beta has a replica of generation 2/,
   );
   await sojournJson(alpha, "stop", "web");
   expect((await sojourn(alpha, "start", "web")).stdout).toBe("started web\n");
@@ -67,7 +67,7 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   // Start the domain at once, as a boot of the host does. Alpha has to ask before, because its own records know of no
   // other host that had the domain.
   expect(await refused("start", "web")).toMatch(
-    /here is of generation 1, last written .*had generation 3 later; beta has a copy of generation 2, of/,
+    /here is of generation 1, last written .*had generation 3 later; beta has a replica of generation 2, of/,
   );
   await refused("backup", "web", "--to", `${backup}-disks`);
   await refused("export", "web", `${backup}.export`);
@@ -78,7 +78,7 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   await alpha.start();
   await sojournJson(alpha, "start", "web");
   await beta.start();
-  const { wants } = await until("alpha's status names the newer copy", async () => {
+  const { wants } = await until("alpha's status names the newer replica", async () => {
     const status = await alpha.call("status", {});
     return status.isFine ? undefined : status;
   });
@@ -89,17 +89,19 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   await sojournJson(alpha, "backup", "web", "--to", `${backup}-disks`);
   await sojournJson(alpha, "stop", "web");
   await refused("start", "web");
-  expect((await alpha.call("show", { domain: "web" })).advice).toMatch(/^OLDER STATE: .*beta has a copy of/);
-  await until("beta shows the domain as it is on alpha", async () => {
+  expect((await alpha.call("show", { domain: "web" })).advice).toMatch(
+    /^OLDER STATE: .*beta has a replica of/,
+  );
+  await until("beta shows the VM as it is on alpha", async () => {
     const [row] = await beta.call("list", {});
     return row?.state === "shutoff" || undefined;
   });
 
   const report = JSON.parse((await sojourn(alpha, "recover", "web", "--json")).stdout) as RecoverReport;
   expect(report).toMatchObject({ decision: "wait", did: [], adoption: { from: "disk", generation: 4 } });
-  expect(report.advice).toContain("on beta runs the newer copy");
+  expect(report.advice).toContain("on beta runs the newer replica");
   const word = ["recover", "web", "--adopt", "--reason", "alpha had an old backup"];
-  expect((await sojourn(alpha, ...word)).stderr).toContain("adopt the domain on beta");
+  expect((await sojourn(alpha, ...word)).stderr).toContain("adopt the VM on beta");
   await sojournJson(beta, ...word);
   await expectUnharmed(beta, "web");
   await until("alpha gives its older state up", async () => {
@@ -125,7 +127,7 @@ test("a domain is not lost from sight if the backup does not know that its host 
       return row?.state === "crashed" || undefined;
     });
     expect((await sojourn(beta, "status", name)).code).toBe(1);
-    expect(await refused("start", name)).toContain("beta has a copy of generation");
+    expect(await refused("start", name)).toContain("beta has a replica of generation");
     const report = JSON.parse((await sojourn(alpha, "recover", name, "--json")).stdout) as RecoverReport;
     expect(report.advice).toContain("on beta runs");
     await sojournJson(beta, "recover", name, "--adopt", "--reason", "alpha had an old backup");

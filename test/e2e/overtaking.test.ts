@@ -74,7 +74,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)("while `stop` waits for a guest t
   test("a second `stop` waits for the same shutdown, and then `undrain` does not start the domain", async () => {
     await alpha.call("start", { domain: "web" });
     const noted = (count: number): Promise<true> =>
-      until(`the notes for \`undrain\` have ${count} domains`, async () =>
+      until(`the notes for \`undrain\` have ${count} VMs`, async () =>
         (await alpha.call("drained", {})).length === count ? true : undefined,
       );
     const byDrain = codeOf("stop", { domain: "web", drain: true });

@@ -109,7 +109,7 @@ test("if two daemons run on copies of one data folder, neither starts a domain, 
       });
       expect((await sojourn(host, "list")).stdout).toMatch(/copied +CONFLICT: alpha:1 and alpha:1/);
     }
-    await until("beta still shows the domain that only one of the two has", async () => {
+    await until("beta still shows the VM that only one of the two has", async () => {
       const rows = await beta.call("list", {});
       return rows.some(({ name, state }) => name === "later" && state === "running") || undefined;
     });

@@ -76,10 +76,10 @@ test("a domain runs on from its last point when its host is lost, and that host 
   const isYoung = expect.toSatisfy((seconds: number) => seconds > 0 && seconds < 20);
   expect(samplesOf("copy_age_seconds")).toEqual([{ labels, value: isYoung }]);
   expect(samplesOf("copy_late")).toEqual([{ labels, value: 0 }]);
-  expect((await sojourn(alpha, "list")).stdout).toMatch(/PROTECTED.*\nweb .* beta \d+ m?s ago/);
+  expect((await sojourn(alpha, "list")).stdout).toMatch(/REPLICATED TO.*\nweb .* beta \d+ m?s ago/);
   for (const command of ["show", "plan"])
     expect((await sojourn(alpha, command, "web")).stdout).toMatch(
-      /protected by +beta every 10 s: point 1\.\d+/,
+      /replicated to +beta every 10 s: point 1\.\d+/,
     );
   // The commands took time, so another point may have come.
   const last = await untilPoint(Date.now());

@@ -64,7 +64,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
 
   /** Also checks that the file has its own length, and not that of its vbd. */
   async function worksNatively(host: ClusterHost): Promise<void> {
-    await until(`the vbds are native on ${host.name}`, async () => {
+    await until(`the disks are native on ${host.name}`, async () => {
       const { vbdFiles } = await host.call("show", { domain: "vm" }).catch(() => ({ vbdFiles: [] }));
       return vbdFiles?.[0]?.attachment === "qmp, native" ? true : undefined;
     });

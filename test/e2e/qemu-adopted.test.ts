@@ -103,7 +103,7 @@ describe.skipIf(!CAN_RUN_QEMU)("when a running QEMU of another program becomes a
   }
 
   async function isNative(): Promise<void> {
-    await until("its vbd is native", async () => {
+    await until("its disk is native", async () => {
       const { vbdFiles } = await stage.alpha.call("show", { domain: name });
       return vbdFiles?.[0]?.attachment === "qmp, native" ? true : undefined;
     });

@@ -24,7 +24,7 @@ describe.skipIf(!CAN_RUN_QEMU)("disks of QEMU domains", () => {
 
   /** Waits until QEMU uses the disk's file directly, and the guest has checked its disk without finding an error. */
   async function worksNatively(host: ClusterHost): Promise<void> {
-    await until(`the vbd is native on ${host.name}`, async () => {
+    await until(`the disk is native on ${host.name}`, async () => {
       const { vbdFiles } = await host.call("show", { domain: name });
       return vbdFiles?.[0]?.attachment === "qmp, native" ? true : undefined;
     });

@@ -64,7 +64,7 @@ test("if the destination lost the guest's memory before the guest ran there, rec
   const report = await sojournJson<RecoverReport>(alpha, "recover", "web");
   expect(report).toMatchObject({ decision: "nothing", where: "alpha" });
   expect(report.did.join("; ")).toMatch(
-    /beta renounced generation 2.*alpha took the domain back under generation 3/,
+    /beta renounced generation 2.*alpha took the VM back under generation 3/,
   );
   expect(await untilShown(alpha, ({ state }) => state === "running")).toMatchObject({ generation: 3 });
   await expectUnharmed(alpha, "web");

@@ -59,9 +59,9 @@ describe("when a request is wrong", () => {
   afterAll(() => alpha.call("destroy", { domain: "web" }));
 
   test.each([
-    ["an unknown domain", ["migrate", "nobody", "beta"], "DOMAIN_UNKNOWN", "nobody"],
+    ["an unknown VM", ["migrate", "nobody", "beta"], "DOMAIN_UNKNOWN", "nobody"],
     ["an unknown host", ["migrate", "web", "nowhere"], "HOST_UNKNOWN", "nowhere"],
-    ["the host where the domain is", ["migrate", "web", "alpha"], "MIGRATION_TO_SELF", "alpha"],
+    ["the host where the VM is", ["migrate", "web", "alpha"], "MIGRATION_TO_SELF", "alpha"],
     [
       "a name that is already used",
       ["create", "web", "--memory", "8MiB", "--vbd", "root=1MiB"],
@@ -104,8 +104,8 @@ describe("when a request is wrong", () => {
       [["resize", "web", "root", "4KiB"], 2, /not made smaller.*\n {2}remedy: see `sojourn resize --help`/],
       [["start", "lent"], 1, /: there is no \S+lent.img \(FILE_MISSING\)\n {2}remedy: put it back/],
       [create("x", "--vbd", `root=${cluster.folder}`), 1, /: \S+ cannot be used: .*file nor a block device/],
-      [create("x", "--workload", "nope"), 2, /: the domain's settings cannot be used: workload: .*"web"/],
-      [["create", "x", "--memory", "1KiB"], 2, /: the domain's memory cannot be used: .*at least 4MiB/],
+      [create("x", "--workload", "nope"), 2, /: the VM's settings cannot be used: workload: .*"web"/],
+      [["create", "x", "--memory", "1KiB"], 2, /: the VM's memory cannot be used: .*at least 4MiB/],
     ];
     for (const [args, exitCode, said] of mistakes) {
       const { code, stderr } = await sojourn(alpha, ...args);

@@ -67,13 +67,13 @@ const isReady = ({ restart }: DomainDetail): boolean =>
 test("the domain of a lost host boots on the host with its copy, and the old owner does not run it again", async () => {
   const [alpha, beta, gamma] = await threeHosts();
   const begun = await sojourn(alpha, "protect", "web", "--restart", "--witness", "gamma");
-  expect(begun.stdout, begun.stderr).toContain("web restarts by itself. alpha, beta, gamma vote");
+  expect(begun.stdout, begun.stderr).toContain("web has automatic failover. alpha, beta, gamma vote");
   const before = await untilShown(alpha, isReady);
   expect(before).toMatchObject({
     protection: [{ hostName: "beta", everySeconds: 60 }],
     restart: { takesOver: "beta" },
   });
-  expect((await sojourn(alpha, "list")).stdout).toMatch(/beta .* ago; restarts/);
+  expect((await sojourn(alpha, "list")).stdout).toMatch(/beta .* ago; failover/);
   expect(JSON.stringify(await alpha.call("metrics", {}))).toContain("restart_ready");
 
   await losePower(alpha);
@@ -83,7 +83,7 @@ test("the domain of a lost host boots on the host with its copy, and the old own
     await untilShown(host, ({ restart }) => restart?.state === "electing" && restart.takesOver === "beta");
   const waits = await sojourn(beta, "recover", "web", "--json");
   expect((JSON.parse(waits.stdout) as RecoverReport).advice).toMatch(
-    /restarts by itself: .* beta takes over/,
+    /has automatic failover: .* beta takes over/,
   );
   await untilShown(beta, runsOn(beta));
   // The last grant was at most 2 s before the loss, and binds for 25 s.
@@ -134,7 +134,7 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   await refusal(alpha, ["release", "web"], "DOMAIN_GUARDED");
   await refusal(alpha, ["leave"], "DOMAIN_GUARDED");
   const undo = ["setup", "--service", "--undo", "--yes", "--program", "/usr/bin/sojourn", "--data-dir", "/"];
-  expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toContain("still has domains: web");
+  expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toContain("still has VMs: web");
   await refusal(alpha, ["protect", "web", "--restart", "--witness", "gama"], "HOST_UNKNOWN");
   await untilShown(alpha, isReady);
 
@@ -311,7 +311,7 @@ test.skipIf(!mayMount())(
       /beta.*gamma|gamma.*beta/.test(`${restart?.problem}`);
     await untilShown(alpha, namesBoth);
     expect((await alpha.call("status", {})).wants.map(({ says }) => says)).toContainEqual(
-      expect.stringMatching(/guard of web has a problem: time runs \d+ % faster on .* than on alpha/),
+      expect.stringMatching(/failover of web has a problem: time runs \d+ % faster on .* than on alpha/),
     );
     // A fresh lease has 24 s if the clocks agree. A promise of 50 s ends 10 s earlier on a clock that is a quarter faster.
     const before = suspendAtMs(alpha);

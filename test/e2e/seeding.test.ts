@@ -108,7 +108,7 @@ test("a domain that is off travels, too; its copy is protected from then on, and
   const point = await until("a point", async () => (await alpha.call("points", { domain: "db" }))[0]?.point);
   // The two attempts to export have had the first two numbers.
   expect(point.name).toBe("1.3");
-  expect((await refusal(beta, ["import", file], "IMPORT_REFUSED")).message).toContain("has a newer copy");
+  expect((await refusal(beta, ["import", file], "IMPORT_REFUSED")).message).toContain("has a newer replica");
 
   const stranger = await Cluster.start({ names: ["gamma"] });
   try {
@@ -131,7 +131,7 @@ test("a command that needs the disks ends an export, and does not wait for it", 
   await began.promise;
   await refusal(alpha, ["export", "mail", params.file], "COURIER_STOPPED");
   await alpha.call("migrate", { domain: "mail", to: "beta" });
-  expect(await exporting).toContain("another command needs the domain's disks");
+  expect(await exporting).toContain("another command needs the VM's disks");
   await expectUnharmed(beta, "mail");
 }, 240_000);
 

@@ -122,14 +122,14 @@ test("a renamed disk keeps its data and its changed blocks; a name can change wh
   expect(back).toMatchObject({ rung: "bitmaps" });
   // The domain came back to alpha without a disk of this name.
   const { stdout } = await sojourn(alpha, "purge");
-  expect(stdout).toContain("store has no vbd data; `sojourn purge store` forgets it, and leaves the file");
+  expect(stdout).toContain("store has no disk data; `sojourn purge store` forgets it, and leaves the file");
   expect((await sojourn(alpha, "purge", "store")).stdout).toMatch(/^left as it is: \S+data\.img/);
   expect((await sojourn(alpha, "purge")).stdout).toBe("nothing is left over on this host\n");
 });
 
 test("a name that another domain of the cluster has is refused, and the former name is free", async () => {
   await createDomain(alpha, "web", { workload: "idle" });
-  await until("beta has heard of the new domain", async () => {
+  await until("beta has heard of the new VM", async () => {
     return (await beta.call("list", {})).find(({ name }) => name === "web");
   });
   await refusal(beta, ["set", "store", "--name", "web"], "DOMAIN_EXISTS");

@@ -28,7 +28,7 @@ beforeAll(async () => {
   await createDomain(alpha, "web");
   await createDomain(beta, "far");
   await beta.call("allow", { host: "alpha" });
-  await until("alpha sees both domains", async () =>
+  await until("alpha sees both VMs", async () =>
     (await alpha.call("list", {})).length === 2 ? true : undefined,
   );
 });
@@ -53,7 +53,7 @@ async function state(): Promise<unknown> {
  * that the error must suggest.
  */
 const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][]>> = {
-  "restore domain": [["restore wbe --point 1.1 --yes", "web"]],
+  "restore vm": [["restore wbe --point 1.1 --yes", "web"]],
   "restore --on": [["restore web --point 1.1 --on betta --yes", "beta"]],
   "status --acknowledge": [["status --acknowledge wbe", "web"]],
   "revoke host": [
@@ -65,30 +65,30 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["allow betta --only stop", "beta"],
     ["allow betta --withdraw", "beta"],
   ],
-  "start domain": [["start wbe", "web"]],
-  "stop domain": [
+  "start vm": [["start wbe", "web"]],
+  "stop vm": [
     ["stop wbe", "web"],
     ["shutdown fra", "far"],
   ],
-  "destroy domain": [
+  "destroy vm": [
     ["destroy weeb", "web"],
     ["destroy weeb --purge --only-copy", "web"],
   ],
-  "reboot domain": [["reboot WEB", "web"]],
-  "cancel domain": [["cancel wbe", "web"]],
-  "resize domain": [["resize wbe root 1GiB", "web"]],
-  "resize vbd": [["resize web rooot 1GiB", "root"]],
-  "status domain": [
+  "reboot vm": [["reboot WEB", "web"]],
+  "cancel vm": [["cancel wbe", "web"]],
+  "resize vm": [["resize wbe root 1GiB", "web"]],
+  "resize disk": [["resize web rooot 1GiB", "root"]],
+  "status vm": [
     ["status wbe", "web"],
-    ["status far --put-away web", ""],
+    ["status far --mute web", ""],
   ],
-  "status --put-away": [["status --put-away wbe", "web"]],
-  "status --bring-back": [["status --bring-back wbe", "web"]],
-  "show domain": [["show wbe", "web"]],
-  "console domain": [["console wbe", "web"]],
-  "logs domain": [["logs wbe", "web"]],
-  "plan domain": [["plan wbe", "web"]],
-  "migrate domain": [
+  "status --mute": [["status --mute wbe", "web"]],
+  "status --unmute": [["status --unmute wbe", "web"]],
+  "show vm": [["show wbe", "web"]],
+  "console vm": [["console wbe", "web"]],
+  "logs vm": [["logs wbe", "web"]],
+  "plan vm": [["plan wbe", "web"]],
+  "migrate vm": [
     ["migrate wbe beta", "web"],
     ["migrate beta web", ""],
   ],
@@ -101,34 +101,34 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["migrate web --to betta", "beta"],
     ["migrate web beta --to betta", ""],
   ],
-  "bandwidth domain": [["bandwidth wbe 1MiB", "web"]],
-  "export domain": [["export wbe wbe.sojourn", "web"]],
-  "points domain": [["points wbe", "web"]],
-  "protect domain": [["protect wbe --on beta", "web"]],
+  "bandwidth vm": [["bandwidth wbe 1MiB", "web"]],
+  "export vm": [["export wbe wbe.sojourn", "web"]],
+  "points vm": [["points wbe", "web"]],
+  "protect vm": [["protect wbe --on beta", "web"]],
   "protect --on": [
     ["protect web --on betta", "beta"],
     ["protect web --on alpha", ""],
   ],
   "protect --off": [["protect web --off betta", "beta"]],
   "protect --witness": [["protect web --restart --witness betta", "beta"]],
-  "backup domain": [["backup wbe --run true", "web"]],
-  "try domain": [["try wbe --on beta", "web"]],
+  "backup vm": [["backup wbe --run true", "web"]],
+  "try vm": [["try wbe --on beta", "web"]],
   "try --on": [["try web --on betta", "beta"]],
-  "set domain": [["set wbe --memory 1GiB", "web"]],
-  "recover domain": [
+  "set vm": [["set wbe --memory 1GiB", "web"]],
+  "recover vm": [
     ["recover wbe", "web"],
     ["recover wbe --adopt --reason lost", "web"],
   ],
-  "replicas domain": [["replicas wbe", "web"]],
-  "purge domain": [["purge wbe", "web"]],
-  "release domain": [["release wbe", "web"]],
-  "history domain": [
+  "replicas vm": [["replicas wbe", "web"]],
+  "purge vm": [["purge wbe", "web"]],
+  "release vm": [["release wbe", "web"]],
+  "history vm": [
     ["history wbe", "web"],
     ["history wbe --verify", "web"],
   ],
-  "verify domain": [["verify wbe", "web"]],
+  "verify vm": [["verify wbe", "web"]],
   // The audit log has a line for each refused command above, so this name must not be among theirs.
-  "audit domain": [["audit webb", "web"]],
+  "audit vm": [["audit webb", "web"]],
   "drain host": [
     ["drain betta", "beta"],
     ["drain betta --to alpha", "beta"],
@@ -146,10 +146,10 @@ test("every command refuses a mistyped name before it does anything, and suggest
   const places = (await buildProgram()).commands.flatMap((command) => [
     ...command.registeredArguments
       .map((argument) => argument.name())
-      .filter((name) => ["domain", "host", "vbd"].includes(name))
+      .filter((name) => ["vm", "host", "disk"].includes(name))
       .map((name) => `${command.name()} ${name}`),
     ...command.options
-      .filter(({ flags }) => /<(domain|host|vbd)>/.test(flags))
+      .filter(({ flags, hidden }) => !hidden && /<(vm|host|disk)>/.test(flags))
       .map(({ long }) => `${command.name()} ${long}`),
   ]);
   // `join --allow` has a test of its own (joining.test.ts). `operator-key --allow` takes the id of a host that is no
@@ -240,7 +240,7 @@ test("a second drain goes on where the first one ended when the daemon was kille
     );
   };
   const first = sojourn(alpha, "drain", "--to", "beta");
-  await until("the first domain has arrived", async () => ((await isThere()).length > 0 ? true : undefined));
+  await until("the first VM has arrived", async () => ((await isThere()).length > 0 ? true : undefined));
   await alpha.kill9();
   expect((await first).code).toBe(1);
   await alpha.start();

@@ -63,7 +63,7 @@ function fio(
 }
 
 const name =
-  "a copy made during fio's writes equals the vbd after the last round, and fio reads what it wrote";
+  "a copy made during fio's writes equals the disk after the last round, and fio reads what it wrote";
 if (!hasFio) it.skip(`${name} (skipped: fio with its nbd engine not found)`, () => {});
 else
   it(name, async () => {

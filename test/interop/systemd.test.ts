@@ -215,7 +215,7 @@ test.skipIf(!canBoot)(
     );
     await boot("starting");
     const isUp = async () => (await stateOf("web").catch(() => "")) === "running" || undefined;
-    await until("the domain runs", isUp, { timeoutMs: TIMEOUT_MS / 3 });
+    await until("the VM runs", isUp, { timeoutMs: TIMEOUT_MS / 3 });
     await powerOff();
     expectNothingLeft();
   },
@@ -273,7 +273,7 @@ test.skipIf(!canBoot)(
       ),
     );
     await run("systemctl", "start", "sojourn");
-    await eventually("the domain runs again", async () => (await stateOf("web")) === "running");
+    await eventually("the VM runs again", async () => (await stateOf("web")) === "running");
     await eventually("the guard ends", () => run("sojourn", "protect", "web", "--no-restart"));
     await eventually("the unit is gone", async () => (await fuse("LoadState")) === "not-found");
   },

@@ -39,7 +39,7 @@ async function startFuse(): Promise<void> {
   fuse = spawn(process.execPath, [join(import.meta.dirname, "fuse.js"), folder], { stdio: "inherit" });
   const connect = (): Promise<Socket | undefined> =>
     connectUnix(join(folder, SOCKET_NAME)).catch(() => undefined);
-  socket = await until("the fuse's socket", connect);
+  socket = await until("the fencing process's socket", connect);
 }
 
 async function killFuse(): Promise<void> {

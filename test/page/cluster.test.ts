@@ -52,7 +52,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
 
     await begin();
     await page.getByRole("heading", { name: "web moved from ams to ber" }).waitFor({ timeout: 120_000 });
-    await page.getByText("web runs on ber. ams keeps a copy.").waitFor();
+    await page.getByText("web runs on ber. ams keeps a replica.").waitFor();
     await page.getByRole("row", { name: /with the memory/ }).waitFor();
     await page.getByRole("heading", { name: "Forecast and outcome" }).waitFor();
     await expectUnharmed(ber!, "web");
@@ -73,10 +73,10 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
   test("a user can drain a host on the page, and dismiss the reminder of a missing copy", async () => {
     const { page, complaints } = await visitors.open(lis!);
     const origin = new URL(page.url()).origin;
-    await page.getByRole("button", { name: "Put away the missing copy of db" }).click();
-    await page.getByRole("dialog").getByText("sojourn status --put-away db").waitFor();
-    await page.getByRole("button", { name: "One copy is meant" }).click();
-    await page.getByText("has no copy on a second host").waitFor({ state: "detached" });
+    await page.getByRole("button", { name: "Mute the missing replica of db" }).click();
+    await page.getByRole("dialog").getByText("sojourn status --mute db").waitFor();
+    await page.getByRole("button", { name: "Mute the reminder" }).click();
+    await page.getByText("has no replica on a second host").waitFor({ state: "detached" });
 
     await page.goto(`${origin}/#/hosts/lis`);
     await page.getByRole("button", { name: "Drain lis" }).click();

@@ -31,7 +31,7 @@ test("the moves of a drain are shown as one line, and other events stay as they 
   const lines = drainsAsOne([later, ...drain, other]);
   expect(lines.map(({ says }) => says)).toEqual([
     later.says,
-    "6 domains moved away from osl: a, b, c, d and 2 more",
+    "6 VMs moved away from osl: a, b, c, d and 2 more",
     other.says,
   ]);
   expect(lines[1]).toMatchObject({ number: drain[0]!.number, host: "osl" });

@@ -88,7 +88,7 @@ describe.skipIf(LACKING !== undefined)(
       expect(await barriersOf(tab)).toEqual([]);
 
       await page.getByRole("link", { name: "Overview" }).last().click();
-      await page.getByRole("row", { name: /^web runs.* replica.* left-over copy/ }).waitFor();
+      await page.getByRole("row", { name: /^web runs.* replica.* left-over replica/ }).waitFor();
       expect(tab.complaints).toEqual([]);
       await page.close();
     });
@@ -99,17 +99,17 @@ describe.skipIf(LACKING !== undefined)(
       for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
       await removeFuse(fencingFolder(alpha.dataDir));
 
-      await page.getByText("web restarts by itself on beta").waitFor();
+      await page.getByText("web fails over to beta").waitFor();
       await page
         .getByRole("row", { name: /^If it died now/ })
-        .getByText("nothing stops, 1 restarts elsewhere")
+        .getByText("nothing stops, 1 fails over")
         .waitFor();
       await page
         .getByRole("row", { name: /^old/ })
         .getByText(/^was off \d+ s ago/)
         .waitFor();
       await page.goto(`${new URL(page.url()).origin}/#/hosts/alpha`);
-      await page.getByRole("row", { name: /^web/ }).getByText("restarts by itself on beta").waitFor();
+      await page.getByRole("row", { name: /^web/ }).getByText("fails over to beta").waitFor();
       await page.goBack();
       // At no moment until the VM runs again does a host advise to recover it.
       await until("web runs on beta", async () => {

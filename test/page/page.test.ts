@@ -49,7 +49,7 @@ test.skipIf(LACKING !== undefined)(
   async () => {
     const tab = await visitors.open(cluster.host("alpha"), { colorScheme: "dark" });
     const { page, complaints } = tab;
-    await page.getByText("No domain yet.").waitFor();
+    await page.getByText("No VM yet.").waitFor();
     expect(new URL(page.url()).hash).toBe("");
     expect(await barriersOf(tab)).toEqual([]);
 
@@ -87,7 +87,7 @@ test.skipIf(LACKING !== undefined)(
   `the page can be used with the keyboard alone${LACKING ? ` (lacks ${LACKING})` : ""}`,
   async () => {
     const { page, complaints } = await visitors.open(cluster.host("alpha"));
-    await page.getByText("No domain yet.").waitFor();
+    await page.getByText("No VM yet.").waitFor();
     const { keyboard } = page;
     await keyboard.press("g");
     await keyboard.press("h");
@@ -96,7 +96,7 @@ test.skipIf(LACKING !== undefined)(
     await keyboard.press("Enter");
     await page.getByRole("heading", { name: "alpha", level: 1 }).waitFor();
     await keyboard.press("?");
-    await page.getByRole("dialog").getByText("find a domain or a host").waitFor();
+    await page.getByRole("dialog").getByText("find a VM or a host").waitFor();
     await keyboard.press("Escape");
     await page.getByRole("dialog").waitFor({ state: "hidden" });
     await keyboard.press("/");
@@ -131,7 +131,7 @@ test.skipIf(LACKING !== undefined)(
       expect(file).not.toContain(secret);
       expect((await stat(file)).mode & 0o777).toBe(0o600);
       const { page } = await visitors.openLink(`file://${file}`);
-      await page.getByText("No domain yet.").waitFor();
+      await page.getByText("No VM yet.").waitFor();
       expect(page.url()).not.toContain(secret);
       await writeFile(join(folder, "read"), "done\n");
       await expect.poll(() => existsSync(file)).toBe(false);

@@ -77,7 +77,7 @@ describe("a claim to this host's domain is refused", () => {
       /of B/,
       { claim: { owner: "M", generation: 4 } },
     ],
-    ["with an adoption by a host that never had the domain", [...known, signed(byMallory)], /never had/],
+    ["with an adoption by a host that never had the VM", [...known, signed(byMallory)], /never had/],
     ["with an adoption that another host signed", [...known, signed(adopted, "M")], /signature is not B's/],
     ["with a chain that does not begin with this host", [signed(fromMallory)], /only A could give it/],
     [
@@ -86,20 +86,20 @@ describe("a claim to this host's domain is refused", () => {
       /only A could give it/,
     ],
     [
-      "with a handover by a host that had already given the domain to this one",
+      "with a handover by a host that had already given the VM to this one",
       [known[0]!, signed(next(toB, { to: "M" })), signed(next(next(toB, { to: "M" }), { to: "B" }))],
       /given to A already/,
     ],
     [
-      "with a certificate that this host gave the domain back, which it never did",
+      "with a certificate that this host gave the VM back, which it never did",
       [...known, signed(next(back, { kind: "taken back", to: "B", from: "A" }))],
       /never given back here/,
       { known: [known[0]!], hadIt: [] },
     ],
     [
-      "with a certificate of another domain",
+      "with a certificate of another VM",
       [signed({ ...adopted, domain: "other", previous: "none" })],
-      /another domain/,
+      /another VM/,
     ],
     [
       "with a chain that is older than this host's own generation",
@@ -140,28 +140,24 @@ describe("which source may write to the copy on this host", () => {
 
   it.each<[string, readonly Certificate[], Parameters<typeof arrivalDoubt>[1]]>([
     ["it is the last owner known here", [], { source: { owner: "B", generation: 9 } }],
+    ["it got the VM from the last owner known here", [toB, toC], { source: { owner: "C", generation: 3 } }],
     [
-      "it got the domain from the last owner known here",
-      [toB, toC],
-      { source: { owner: "C", generation: 3 } },
-    ],
-    [
-      "it got the domain from the last owner known here, but lacks older certificates",
+      "it got the VM from the last owner known here, but lacks older certificates",
       [toC],
       { source: { owner: "C", generation: 3 }, known: [] },
     ],
     [
-      "it adopted the domain and had had it before",
+      "it adopted the VM and had had it before",
       [toB, toC, toB4, adopted],
       { source: { owner: "C", generation: 7 } },
     ],
     [
-      "this host's journal was repaired, but this host signed the domain away",
+      "this host's journal was repaired, but this host signed the VM away",
       [toB, toC],
       { source: { owner: "C", generation: 3 }, recorded: repaired, known: [] },
     ],
     [
-      "this host's journal is lost, but this host signed the domain away",
+      "this host's journal is lost, but this host signed the VM away",
       [toB, toC],
       { source: { owner: "C", generation: 3 }, recorded: undefined, known: [] },
     ],
@@ -172,8 +168,8 @@ describe("which source may write to the copy on this host", () => {
   const mallory = (generation: number) => ({ source: { owner: "M", generation } });
   it.each<[string, readonly Certificate[], RegExp, Parameters<typeof arrivalDoubt>[1]]>([
     ["it shows no certificate", [], /no certificate/, mallory(50)],
-    ["it gave the domain to itself", [toB, byMallory], /M gave the domain away, but B had it/, mallory(3)],
-    ["it adopted a domain that it never had", [toB, adoptedByMallory], /never had the domain/, mallory(50)],
+    ["it gave the VM to itself", [toB, byMallory], /M gave the VM away, but B had it/, mallory(3)],
+    ["it adopted a VM that it never had", [toB, adoptedByMallory], /never had the VM/, mallory(50)],
     [
       "its chain ends before its generation",
       [toB, toC],
@@ -191,7 +187,7 @@ describe("which source may write to the copy on this host", () => {
       },
     ],
     [
-      "this host knows that the domain went to another host in that generation",
+      "this host knows that the VM went to another host in that generation",
       [toB, toC, onwards],
       /generation 3 went to B, not to C/,
       { ...mallory(4), recorded: { owner: "B", generation: 3 } },

@@ -56,14 +56,14 @@ describe("chain of custody", () => {
     ],
     ["a field was changed", chain.with(2, { ...chain[2]!, certificate: { ...third, timeMs: 2 } }), /not C's/],
     [
-      "a host gives away a domain that it did not have",
+      "a host gives away a VM that it did not have",
       [...chain, signed(next(third, { from: "B", to: "C" }), "from", "to")],
       /but A had it/,
     ],
     [
-      "it contains certificates of two domains",
+      "it contains certificates of two VMs",
       [...chain, signed(next(third, { domain: "e" }), "from", "to")],
-      /another domain/,
+      /another VM/,
     ],
     [
       "a generation is skipped",
@@ -150,7 +150,7 @@ describe("merging what two hosts know of one chain", () => {
       [signed({ ...second, timeMs: 7 }, "from", "to")],
       /two certificates/,
     ],
-    ["a certificate of another domain", [signed({ ...third, domain: "e" }, "from", "to")], /another domain/],
+    ["a certificate of another VM", [signed({ ...third, domain: "e" }, "from", "to")], /another VM/],
     [
       "a certificate that follows none known here",
       [signed(next(third, { from: "A" }), "from", "to")],

@@ -69,7 +69,7 @@ describe("ladder: how the source finds the blocks to send", () => {
     const copy = { kind: "unknown", reason: "written by someone else" } as const;
     expect(chooseSyncMethod({ copy, generation: 6, since: undefined, untrusted: undefined })).toEqual({
       rung: "hashes",
-      reason: "the destination's copy may have changed: written by someone else",
+      reason: "the destination's replica may have changed: written by someone else",
     });
   });
 
@@ -79,7 +79,7 @@ describe("ladder: how the source finds the blocks to send", () => {
         chooseSyncMethod({ copy: { kind: "none" }, generation: 6, since: undefined, untrusted }),
       ).toEqual({
         rung: "allocated",
-        reason: "no copy at the destination",
+        reason: "no replica at the destination",
       });
     }
   });
@@ -87,7 +87,7 @@ describe("ladder: how the source finds the blocks to send", () => {
   it("if the source sends every block, the reason says why", () => {
     expect(everythingBecause("the store cannot tell holes from data")).toEqual({
       rung: "everything",
-      reason: "no copy at the destination, and the store cannot tell holes from data",
+      reason: "no replica at the destination, and the store cannot tell holes from data",
     });
   });
 });

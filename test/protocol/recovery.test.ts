@@ -268,7 +268,7 @@ describe("recover, when a host's journal came from a backup", () => {
   it.each([
     ["owns an earlier generation", { owner: "A", generation: 4 }],
     ["names another owner", { owner: "B", generation: 4 }],
-    ["does not know the domain", undefined],
+    ["does not know the VM", undefined],
   ])("the host with a copy can adopt the domain if the journal of its last owner %s", (_, claim) => {
     const answer = decide({ mine: copy, theirs: { ...nothingKnown, claim } });
     expect(answer).toMatchObject({ do: "wait", isOlder: true });

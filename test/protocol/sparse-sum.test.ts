@@ -64,7 +64,7 @@ describe("the sum over a part of a frame", () => {
     ];
     for (let round = 0; round < 2000; round++) {
       const body = noise(lengths[round] ?? below(4 * BLOCK));
-      expect(sumOf(divided(body)), `${body.length} octets`).toBe(sumOf([body]));
+      expect(sumOf(divided(body)), `${body.length} bytes`).toBe(sumOf([body]));
     }
   });
 
@@ -84,7 +84,7 @@ describe("the sum over a part of a frame", () => {
     const sum = sumOf([body]);
     for (const at of [...Array(BLOCK).keys(), body.length - 4, body.length - 1]) {
       body[at] = 1;
-      expect(sumOf([body]), `octet ${at}`).not.toBe(sum);
+      expect(sumOf([body]), `byte ${at}`).not.toBe(sum);
       body[at] = 0;
     }
     expect(sumOf([Buffer.alloc(body.length + STEP_BYTES)])).not.toBe(sum);
@@ -94,10 +94,7 @@ describe("the sum over a part of a frame", () => {
 
   it.each([
     ["text", (line: number) => `${line} `.padEnd(64, "all work and no play ")],
-    [
-      "blocks that differ only in their first octets",
-      (line: number) => `${line % 64 ? "" : line}`.padEnd(64),
-    ],
+    ["blocks that differ only in their first bytes", (line: number) => `${line % 64 ? "" : line}`.padEnd(64)],
   ])("changes if the next message is written over a part of a buffer: %s", (_name, lineOf) => {
     const lines = Array.from({ length: (2 << 20) / 64 }, (_, line) => lineOf(line + 100_000));
     const content = Buffer.from(lines.join(""));

@@ -19,7 +19,7 @@ test("the database shows a vbd that is ahead, a lost row and damage", () => {
   const state = { last: 1500, first: 501, count: 1000, tally: 1499, integrity: "ok" };
   const steps = (changes: object) => (): number => stepsOfDatabase(JSON.stringify({ ...state, ...changes }));
   expect([steps({})(), steps({ tally: 1500 })()]).toEqual([1500, 1500]);
-  for (const tally of [1498, 1501]) expect(steps({ tally })).toThrow(/one vbd is ahead/);
+  for (const tally of [1498, 1501]) expect(steps({ tally })).toThrow(/one disk is ahead/);
   expect(steps({ first: 300 })).toThrow(/1000 of the rows 300 to 1500/);
   expect(steps({ integrity: "page 7 is never used" })).toThrow(/damaged/);
   expect(() => stepsOfDatabase('{"failed":"SQLite has ended"}')).toThrow(/does not open/);

@@ -101,10 +101,10 @@ describe("checks after each hop of the tour", () => {
 
   it.each<[string, Partial<HopEvidence>]>([
     ["the guest's verification", { verify: { ...FIRST.verify, ok: false, errors: 1 } }],
-    ["the rung", { report: { ...REPORT, rung: "everything" } }],
-    ["one host runs the domain", { runningOn: ["A", "B"] }],
-    ["one host runs the domain", { runningOn: ["A"] }],
-    ["one host runs the domain", { guestProcesses: 2 }],
+    ["the sync method", { report: { ...REPORT, rung: "everything" } }],
+    ["one host runs the VM", { runningOn: ["A", "B"] }],
+    ["one host runs the VM", { runningOn: ["A"] }],
+    ["one host runs the VM", { guestProcesses: 2 }],
     ["the guest went on", { after: { ...GUEST, uptimeMs: 1, steps: 20 } }],
     ["the bytes on the link", { linkBytes: 2 * REPORT.diskBytesSent }],
   ])("a hop fails the check `%s` with this result: %o", (name, change) => {

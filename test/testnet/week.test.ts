@@ -120,7 +120,7 @@ describe("the follower of remedies", () => {
     const status = (): string => {
       if (!done.includes(RESTORE)) return "`sojourn recover web` says more";
       if (!done.includes(START)) return "`sojourn start web` on beta";
-      return "`sojourn status --put-away web`, or `sojourn protect web --on HOST` on beta";
+      return "`sojourn status --mute web`, or `sojourn protect web --on HOST` on beta";
     };
     await followRemedies({
       name: "web",

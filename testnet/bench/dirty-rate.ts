@@ -68,7 +68,7 @@ function parse(argv: readonly string[]): Options {
   return new Command("dirty-rate")
     .description("a guest that writes faster than the migration may send")
     .option("--bandwidth <size>", "bytes per second that the migration may send", size, 12 << 20)
-    .option("--fill <size>", "of the vbd, overwritten again and again", size, 96 << 20)
+    .option("--fill <size>", "of the disk, overwritten again and again", size, 96 << 20)
     .option("--ops <n>", "of 64 KiB that the guest performs in a second", integer({ min: 1, max: 1e6 }), 600)
     .option("--slow <percent>", "of its writes that the guest may lose", integer({ min: 1, max: 95 }), 80)
     .option("--full-speed", "limit neither the guest nor the migration")

@@ -17,7 +17,7 @@ export function libvirtArguments(vbds: readonly NbdVbd[]): string[] {
     return [
       ...["-blockdev", JSON.stringify({ ...lower, discard: "unmap" })],
       ...["-blockdev", JSON.stringify({ ...upper, ...driver, discard: "unmap" })],
-      ...["-device", `virtio-blk-pci,id=vbd${index}-device,drive=${format},serial=${name}`],
+      ...["-device", `virtio-blk-pci,id=disk${index}-device,drive=${format},serial=${name}`],
     ];
   });
   return [...disks, "-S"];

@@ -446,7 +446,7 @@ function report(rows: readonly Row[], settings: Settings, errors: readonly strin
 function parse(argv: readonly string[]): Options {
   const options = new Command("migrate")
     .description("a guest with its disks, there and back: ours, QEMU's own way, rsync")
-    .option("--disk-size <size>", "of the vbd with the file system", size, 2 * 2 ** 30)
+    .option("--disk-size <size>", "of the disk with the file system", size, 2 * 2 ** 30)
     .option("--fill <size>", "files that lie on it from the beginning", size, 2 ** 30)
     .option("--memory <size>", "of the guest (default: enough for --memory-in-use)", size)
     .option("--memory-in-use <size>", "that the guest fills, and writes to", size, MEMORY_IN_USE_BYTES)

@@ -166,7 +166,7 @@ class Stage {
     for (let done = 0; done < this.#options.count; done += 2) {
       forth.ms.push(await timed(() => attachment.beginWindow()));
       back.ms.push(await timed(() => attachment.endWindow()));
-      if (!attachment.isNative) throw new Error("the vbds did not get back to their native paths");
+      if (!attachment.isNative) throw new Error("the disks did not get back to their native paths");
       if (done % FLAG_EVERY === 0) tell(done);
     }
     const { longestMs, beats } = this.#beats!.heard.blackout(sinceMs, performance.now());
@@ -313,7 +313,7 @@ function report(result: Figures & Checks): string {
 
 function parse(argv: readonly string[]): Options {
   return new Command("pivots")
-    .description("exchanges what is under a running guest's vbds, and looks for what got lost")
+    .description("exchanges what is under a running guest's disks, and looks for what got lost")
     .option("--count <n>", "pivots, there and back", integer({ min: 2, max: 100_000 }), 1000)
     .option("--blocks-per-second <n>", "that the guest reads and writes", integer({ min: 0 }), 500)
     .option("--files-per-second <n>", "that the guest reads and writes", integer({ min: 0 }), 20)

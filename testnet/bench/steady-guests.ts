@@ -78,12 +78,12 @@ export class SteadyGuests {
     await makeFileSystem(image, ROOT_BYTES);
     say("the guest boots on QEMU alone");
     this.#plain = await this.#bootPlain(image);
-    say("fio fills its vbd");
+    say("fio fills its disk");
     await this.#alone("plain", () => this.#fill(this.#plain!.console));
     say("the guest boots under our daemons");
     await this.#alone("on", async () => {
       this.#managed = await this.#bootManaged(image);
-      say("fio fills its vbd, too");
+      say("fio fills its disk, too");
       await this.#fill(this.#managed.console);
     });
   }
@@ -356,7 +356,7 @@ export class SteadyGuests {
     const result = await work();
     const ways = await this.#ways();
     if (phase !== "pre-copy" || !ways.every((way) => way.includes("window"))) {
-      throw new Error(`the migration was in ${phase}, the vbds ${ways.join(" and ")}, when fio ended`);
+      throw new Error(`the migration was in ${phase}, the disks ${ways.join(" and ")}, when fio ended`);
     }
     await this.#host.call("cancel", { domain: DOMAIN });
     await ended;
@@ -365,7 +365,7 @@ export class SteadyGuests {
   }
 
   async #isNative(): Promise<void> {
-    await until("the vbds are native", async () => {
+    await until("the disks are native", async () => {
       const ways = await this.#ways();
       return ways.every((way) => way.includes("native")) ? true : undefined;
     });

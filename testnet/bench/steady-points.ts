@@ -100,5 +100,5 @@ const COLUMNS: readonly Column<CopyRow>[] = [
 ];
 
 export function formatCopies(rows: readonly CopyRow[], everyMs: number): string {
-  return `${formatTable(COLUMNS, rows)}one copy in ${everyMs / 1000} s; a point goes to a daemon on this machine, a backup to a local file\n`;
+  return `${formatTable(COLUMNS, rows)}one replica in ${everyMs / 1000} s; a point goes to a daemon on this machine, a backup to a local file\n`;
 }

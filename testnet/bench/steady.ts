@@ -231,7 +231,7 @@ function parse(argv: readonly string[]): Options {
     .option("--turns <n>", "rounds in which the guests take turns", integer({ min: 1, max: 45 }), 40)
     .option("--rounds <n>", "of every way; medians count", integer({ min: 1, max: 100 }), 5)
     .option("--seconds <n>", "of each measurement", integer({ min: 1, max: 120 }), 10)
-    .option("--size <size>", "of the vbd that fio works on", size, 256 << 20)
+    .option("--size <size>", "of the disk that fio works on", size, 256 << 20)
     .option("--depth <n>", "requests at once", integer({ min: 1, max: 256 }), 8)
     .option("--every <duration>", "between two points, and between two backups", duration, 60_000)
     .option("--point-rounds <n>", "of the ways with and without these", integer({ min: 1, max: 100 }), 1)

@@ -82,7 +82,11 @@ export async function runThinLine(argv: readonly string[]): Promise<boolean> {
         heavy.during >= heavy.before * SPEED_MIN,
         `${mbit(heavy.before)} before, ${mbit(heavy.during)} with points`,
       ),
-      check("`show` says that its copy is behind", heavy.late !== undefined, heavy.late ?? "it says nothing"),
+      check(
+        "`show` says that its replica is behind",
+        heavy.late !== undefined,
+        heavy.late ?? "it says nothing",
+      ),
     ];
     const lines = checks.map(({ ok, name, detail }) => `${ok ? "ok" : "FAILED"}: ${name}: ${detail}\n`);
     process.stdout.write(

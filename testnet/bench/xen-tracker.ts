@@ -52,7 +52,7 @@ const JOBS = [
 
 export async function runXenTracker(argv: readonly string[]): Promise<boolean> {
   const options = new Command("xen-tracker")
-    .description("fio in a domain of a nested Xen host, with dom0's write tracker and without in turns")
+    .description("fio in a VM of a nested Xen host, with dom0's write tracker and without in turns")
     .option("--seconds <n>", "of each job, by that host's clock", integer({ min: 20, max: 3600 }), 50)
     .option(
       "--turn-ms <n>",

@@ -57,7 +57,7 @@ export async function disturbed(
   }
   const generation = before + (outcome === "completed" ? 1 : 0);
   if (row.generation !== generation) {
-    throw new Error(`the domain is at generation ${row.generation}, not ${generation}`);
+    throw new Error(`the VM is at generation ${row.generation}, not ${generation}`);
   }
   await stage.verify(host, actor);
   const ended = await Promise.race([asked, pause(1000)]);

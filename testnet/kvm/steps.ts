@@ -34,7 +34,7 @@ export const STEPS: readonly Step[] = [
   },
   {
     name: "create-plain",
-    what: "makes plain, a qemu domain",
+    what: "makes plain, a qemu VM",
     isAlongside: true,
     run: (lab) => new Guest(lab, PLAIN).install(lab.hosts[1]),
   },

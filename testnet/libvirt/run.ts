@@ -34,9 +34,9 @@ type Options = {
 
 function parseOptions(): Options {
   return new Command("libvirt")
-    .description("takes a domain of libvirt to another host and back, while it works")
+    .description("takes a VM of libvirt to another host and back, while it works")
     .addOption(new Option("--debian <release>", "of the hosts").choices(Object.keys(RELEASES)).default("12"))
-    .option("--hops <n>", "how often the running domain moves", integer({ min: 0, max: 10_000 }), 2)
+    .option("--hops <n>", "how often the running VM moves", integer({ min: 0, max: 10_000 }), 2)
     .addOption(
       new Option("--format <format>", "of its second disk").choices(["raw", "qcow2"]).default("qcow2"),
     )

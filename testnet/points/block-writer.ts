@@ -46,7 +46,7 @@ export function stepsOf(disks: readonly Buffer[]): number {
   );
   const steps = Math.max(...lasts);
   if (disksAfter(steps).every((disk, vbd) => disk.equals(disks[vbd]!))) return steps;
-  throw new Error(`the vbds are not one instant: their last writes are ${lasts.join(" and ")}`);
+  throw new Error(`the disks are not one instant: their last writes are ${lasts.join(" and ")}`);
 }
 
 export class BlockWriter implements Writer<ClusterHost> {

@@ -38,7 +38,7 @@ export function stepsOf(line: string): number {
   if (count !== Math.min(last, ROWS_KEPT) || last - first + 1 !== count)
     throw new Error(`the database has ${count} of the rows ${first} to ${last}`);
   if (tally !== last && tally !== last - 1)
-    throw new Error(`one vbd is ahead: the log has row ${last}, the tally is ${tally}`);
+    throw new Error(`one disk is ahead: the log has row ${last}, the tally is ${tally}`);
   return last;
 }
 

@@ -102,7 +102,7 @@ export class PointRun<Host extends SiteHost> {
     this.#steps = steps - 1;
     this.tally.boots += 1;
     await this.#site.start(this.#keeper);
-    await this.#site.until("the returning host gives the domain up", async () => {
+    await this.#site.until("the returning host gives the VM up", async () => {
       const { hostName } = await this.#keeper.call("show", { domain: DOMAIN });
       return hostName === this.#owner.name;
     });

@@ -24,7 +24,7 @@ type Options = {
 
 const command = new Command("points")
   .description(
-    "checks that every point is one instant of all vbds, and that the last whole one boots, whatever breaks",
+    "checks that every point is one instant of all disks, and that the last whole one boots, whatever breaks",
   )
   .addOption(
     new Option("--guest <kind>", "the embedded guest, or a Linux on QEMU or on nested Xen hosts")

@@ -103,7 +103,7 @@ export class GuestJourney {
       checks: [
         check("the guest's verification", guestErrors === 0, `${JSON.stringify(verified)}`),
         check(
-          "one host runs the domain",
+          "one host runs the VM",
           running.join() === to && guests === 1,
           `on ${running.join(" and ") || "none"}, ${guests} guests`,
         ),

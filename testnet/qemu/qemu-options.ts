@@ -25,10 +25,10 @@ export function parseQemuOptions(argv: readonly string[]): QemuRunOptions {
   const rate = integer({ min: 0, max: 1_000_000 });
   const command = new Command("qemu")
     .description("takes a running Linux with its memory and its disks through a cluster of daemons")
-    .option("--route <hosts>", "where the domain goes, one name after the other", route, ["A", "B", "C", "A"])
+    .option("--route <hosts>", "where the VM goes, one name after the other", route, ["A", "B", "C", "A"])
     .option("--memory <size>", "of the guest", size, 192 << 20)
-    .option("--disk-size <size>", "of the vbd with the file system", size, 256 << 20)
-    .option("--second-size <size>", "of the vbd without one", size, 64 << 20)
+    .option("--disk-size <size>", "of the disk with the file system", size, 256 << 20)
+    .option("--second-size <size>", "of the disk without one", size, 64 << 20)
     .option("--hot-memory <size>", "how much of its memory the guest rewrites", size, 24 << 20)
     .option("--pages-per-second <n>", "that it rewrites", rate, 2000)
     .option("--blocks-per-second <n>", "that it reads and writes", rate, 100)

@@ -38,7 +38,7 @@ const STAGES: readonly StageKind[] = [
   { name: "and the rest is durable there", owner: "ours", until: { end: "destination", phase: "prepared" } },
   { name: "handed over", owner: "ours", until: { end: "source", phase: "handing-over" } },
   { name: "owned", owner: "ours", until: { end: "destination", phase: "resuming" } },
-  { name: "the vbds are exported", owner: "ours", until: { end: "destination", message: "vbds exported" } },
+  { name: "the disks are exported", owner: "ours", until: { end: "destination", message: "disks exported" } },
   { name: "and exchanged", owner: "ours", until: { end: "destination", event: "RESUME" } },
 ];
 
@@ -58,6 +58,6 @@ export async function pauseOf({
     .filter((line) => fits(line, BEGIN))
     .map(timeOf)
     .at(-1);
-  if (stopMs === undefined) throw new Error(`no STOP of the domain in the log of ${source.name}`);
+  if (stopMs === undefined) throw new Error(`no STOP of the VM in the log of ${source.name}`);
   return splitPause(STAGES, lines, stopMs);
 }

@@ -172,7 +172,8 @@ function update({ site }: Drawn): Fault {
       const before = site.pidsOf(owner, "fuse").join();
       site.install();
       await owner.restart();
-      if (site.pidsOf(owner, "fuse").join() !== before) throw new Error("the update has ended the fuse");
+      if (site.pidsOf(owner, "fuse").join() !== before)
+        throw new Error("the update has ended the fencing process");
       for (const host of site.hosts) if (host !== owner) await host.restart();
     },
   };

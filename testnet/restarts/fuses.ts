@@ -29,7 +29,7 @@ export async function removeFuse(folder: string): Promise<void> {
     } catch {
       // It has just ended by itself.
     }
-    await until("the fuse's end", () => (startTimeOf(pid) === undefined ? true : undefined));
+    await until("the fencing process's end", () => (startTimeOf(pid) === undefined ? true : undefined));
   }
   rmSync(folder, { recursive: true, force: true });
 }

@@ -23,7 +23,7 @@ export async function thinRun(site: Site): Promise<void> {
   }
   // A running guest might stand still for longer than a migration allows, with a third of such a link.
   await alpha.call("stop", { domain: "moved" });
-  options.say("a first copy and a migration begin");
+  options.say("a first replica and a migration begin");
   const [{ guest }, beganAtMs] = [sightings.last!, performance.now()];
   await alpha.call("protect", { domain: "copied", host: "beta", everyMs: 3_600_000 });
   let failure: unknown;

@@ -41,7 +41,7 @@ const POLL_MS = { first: 100, max: 2000 };
 /** Most remedies in a row of which each is refused, and names the next. */
 const CHAIN_MAX = 5;
 /** These options end a reminder or a protection, or make a second VM. They reach no goal. */
-const EVASIONS = ["--put-away", "--acknowledge", "--forget", "--help", "--as", "--dry-run"];
+const EVASIONS = ["--mute", "--acknowledge", "--forget", "--help", "--as", "--dry-run"];
 /** These commands change nothing unless they have options. */
 const READING = ["members", "hosts", "list", "show", "points", "replicas", "history", "status", "recover"];
 

@@ -68,7 +68,7 @@ export class Operator {
     const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);
     // The week types such a remedy on the host that has printed it, which may have no copy.
     const isOnWrongHost =
-      "source" in step && step.source.includes("on a host with a copy") && text.includes("NO_COPY_HERE");
+      "source" in step && step.source.includes("on a host with a replica") && text.includes("NO_COPY_HERE");
     // Such a remedy promises only the next one.
     const isRetry =
       "source" in step && step.source.includes("tries again, and says how") && text.includes("remedy: ");

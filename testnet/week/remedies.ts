@@ -47,7 +47,7 @@ export function remediesIn(text: string, context: RemedyContext): Remedy[] {
     return [{ host: meant ?? host, words, source: text }];
   });
   if (typed === undefined) return quoted;
-  const other = new RegExp(`(?:run this|adopt the domain) on ${HOST}`).exec(text)?.[1];
+  const other = new RegExp(`(?:run this|adopt the VM) on ${HOST}`).exec(text)?.[1];
   // --although-alive is left out: the message asks the operator to end the guest by hand first.
   const option = /\badd (--(?!although-alive)[a-z-]+)(?![a-z-]| [A-Z])/.exec(text)?.[1];
   return [

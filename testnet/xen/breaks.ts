@@ -48,7 +48,7 @@ export const BREAKS: Readonly<Record<string, Break>> = {
     run: (stage) => killXl(stage, { host: stage.source, pattern: "xl migrate -s" }),
   },
   "sender-killed-suspended": {
-    what: "xl migrate is killed when it has suspended its domain",
+    what: "xl migrate is killed when it has suspended its VM",
     ends: "source",
     run: killXlOfSuspended,
   },
@@ -61,7 +61,7 @@ export const BREAKS: Readonly<Record<string, Break>> = {
   "link-before-go": linkCut("source-before-handover-persist"),
   "link-after-go": linkCut("source-after-handover-persist"),
   "destination-memory": {
-    what: "the destination has no memory for the domain",
+    what: "the destination has no memory for the VM",
     ends: "source",
     run: withoutMemory,
   },
@@ -157,7 +157,7 @@ async function cancelUnpaused({ domain, source, destination, migrate, say }: Bre
   await stallAt(destination, point, migrate);
   const isWhole = "test -e /var/lib/sojourn/run/*/whole";
   await reached(
-    `${destination.name} has all of the domain`,
+    `${destination.name} has all of the VM`,
     async () => (await destination.run(isWhole)).code === 0,
   );
   say("xl unpause by hand");

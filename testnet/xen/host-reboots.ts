@@ -21,7 +21,7 @@ export async function rebootHosts(
 ): Promise<Check[]> {
   const place = cluster.host(at);
   if (!place.isDebian) throw new Error(`${at} has no systemd that could reboot it`);
-  say(`a domain on ${at} loses its disk`);
+  say(`a VM on ${at} loses its disk`);
   await makeBroken(place);
   await place.must("systemctl start sojourn-domains", { timeoutMs: TIMEOUT_MS });
   const checks: Check[] = [];
@@ -39,7 +39,7 @@ async function reboot(host: XenHost, { runs, bystanders, say }: Expected): Promi
   say(`${name} reboots`);
   for (const { guest } of runs) await host.must(`rm -f ${consolesOf(guest.name)}`);
   await host.reboot();
-  say(`${name} has booted, and its units start the domains`);
+  say(`${name} has booted, and its units start the VMs`);
   await hasBooted(host);
   for (const run of runs) await run.works(host);
   const saved = await host.must("ls /var/lib/xen/save 2>/dev/null || true");

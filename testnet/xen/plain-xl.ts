@@ -37,7 +37,7 @@ export async function migrateWithXl(
   const send = `xl migrate -s '' ${NAME} 'socat - TCP:${destination.address}:${PORT},retry=60'`;
   await source.must(send, { timeoutMs: TIMEOUT_MS });
   const totalMs = Math.round(performance.now() - sinceMs);
-  await within("the domain works after `xl migrate`", destination.must(works), TIMEOUT_MS);
+  await within("the VM works after `xl migrate`", destination.must(works), TIMEOUT_MS);
   const { longestMs } = cluster.network.heard.blackout(sinceMs, performance.now(), MAC);
   await destination.must(`xl destroy ${NAME}`);
   return { packetBlackoutMs: Math.round(longestMs), totalMs };

@@ -80,7 +80,7 @@ async function hang(scene: Scene, lost: XenHost, next: XenHost): Promise<Check[]
   const errors = await run.verify(lost);
   await lost.must("date -s '-2 hours'");
   const { state } = await lost.call("show", { domain: run.guest.name });
-  say(`the daemon and the fuse of ${lost.name} stand still`);
+  say(`the daemon and the fencing process of ${lost.name} stand still`);
   const [{ resetMs }, checks] = await Promise.all([lost.resetBy(HANG), takesOver(scene, next, "watchdog")]);
   const seconds = `${(resetMs / 1000).toFixed(1)} s`;
   say(`the watchdog has reset ${lost.name} after ${seconds}`);

@@ -22,7 +22,7 @@ const STAGES: readonly StageKind[] = [
   {
     name: "the destination's xl makes its devices",
     owner: "hypervisor",
-    until: { end: "destination", message: "xl has received the domain" },
+    until: { end: "destination", message: "xl has received the VM" },
   },
   { name: "and the rest is durable there", owner: "ours", until: { end: "destination", phase: "prepared" } },
   { name: "handed over", owner: "ours", until: { end: "source", phase: "handing-over" } },

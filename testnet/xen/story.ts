@@ -47,7 +47,7 @@ export async function tellStory(
   if (options.hostReboot) broken.checks.push(...(await rebootHosts(cluster, runs, { at: last, say })));
   const finished = await finish(runs, last);
   const to = cluster.hosts.find(({ name }) => name !== last)!.name;
-  if (options.besideXl) say(`xl migrates a domain from ${last} to ${to}`);
+  if (options.besideXl) say(`xl migrates a VM from ${last} to ${to}`);
   const plainXl = options.besideXl ? await migrateWithXl(cluster, { options, from: last, to }) : undefined;
   const parts = [travelled, broken, cut, upgraded, restarted, finished];
   const checks = [...begun, ...parts.flatMap((part) => part?.checks ?? [])];

@@ -34,15 +34,15 @@ export async function tryCopy(
   say(`the copy is tried on ${keeper.name}`);
   const { hasBooted, reason } = await keeper.call("try", { id: randomUUID(), domain, expect: WORKS });
   const left = await remainsOn(keeper);
-  say(`a second trial loses its daemon on ${keeper.name}`);
+  say(`a second test boot loses its daemon on ${keeper.name}`);
   const leftByKill = await loseDaemon(cluster, keeper, domain);
   const heardOn = [...ports.values()].filter((port) => port.span() !== undefined).length;
   await owner.call("unprotect", { domain });
   return [
-    check("a trial boots", hasBooted === true, reason),
-    check("a trial leaves nothing", left === "", left),
-    check("a trial without its daemon leaves nothing", leftByKill === "", leftByKill),
-    check("only the domain is heard on the network", heardOn === 1, `on ${heardOn} ports`),
+    check("a test boot boots", hasBooted === true, reason),
+    check("a test boot leaves nothing", left === "", left),
+    check("a test boot without its daemon leaves nothing", leftByKill === "", leftByKill),
+    check("only the VM is heard on the network", heardOn === 1, `on ${heardOn} ports`),
   ];
 }
 
@@ -59,10 +59,13 @@ async function loseDaemon(cluster: XenCluster, host: XenHost, domain: string): P
   await cluster.kill9(host);
   await trial.catch(() => undefined);
   // A domain whose disks do not answer stays in the list, without its name.
-  await untilOnHost("the trial ends", async () => !(await host.must("xl list")).includes("-trial-"));
+  await untilOnHost("the test boot ends", async () => !(await host.must("xl list")).includes("-trial-"));
   await cluster.up(host);
   // The daemon may answer before it has removed all. The marker goes last.
-  await untilOnHost("the daemon removes the trial", async () => !(await remainsOn(host)).includes("/try-"));
+  await untilOnHost(
+    "the daemon removes the test boot",
+    async () => !(await remainsOn(host)).includes("/try-"),
+  );
   return remainsOn(host);
 }
 

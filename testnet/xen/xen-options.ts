@@ -55,7 +55,7 @@ const BUSY_PAGES_PER_SECOND = 1000;
 
 export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const command = new Command("xen")
-    .description("takes a running domain with its memory and its disks through nested Xen hosts")
+    .description("takes a running VM with its memory and its disks through nested Xen hosts")
     .addOption(
       new Option(
         "--dom0 <system>",
@@ -73,23 +73,23 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     .addOption(
       new Option(
         "--type <types>",
-        `of the domain: ${TYPES.join(", ")}; several with commas between, for a domain each. pv, pvshim: it was a PV domain, and has become a PVH domain, without or with a small Xen of its own`,
+        `of the VM: ${TYPES.join(", ")}; several with commas between, for a VM each. pv, pvshim: it was a PV guest, and has become a PVH guest, without or with a small Xen of its own`,
       )
         .argParser((text: string) => namesOf(text, TYPES))
         .default([TYPES[0]], TYPES[0]),
     )
     .addOption(
-      new Option("--disks <backend>", "of Xen that serves them; qdisk: of a PVH domain")
+      new Option("--disks <backend>", "of Xen that serves them; qdisk: of a PVH guest")
         .choices(BACKENDS)
         .default(BACKENDS[0]),
     )
-    .option("--route <hosts>", "where the domain goes, one name after the other", route, ROUTE)
+    .option("--route <hosts>", "where the VM goes, one name after the other", route, ROUTE)
     .option("--fast", `two hosts: ${FAST_ROUTE.join(",")}`)
     .option("--reboot", "the guest reboots after the first hop, and after what was broken")
     .addOption(
       new Option(
         "--busy",
-        "the guest writes more memory than the link carries, and is slowed for its last hop",
+        "the guest writes more memory than the link carries, and is slowed for its last migration",
       ).implies({ pagesPerSecond: BUSY_PAGES_PER_SECOND }),
     )
     .option(
@@ -102,25 +102,19 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
       breaks,
       [],
     )
-    .option("--off", "after the journey and what was broken, the domain is stopped, moved and started")
+    .option("--off", "after the journey and what was broken, the VM is stopped, moved and started")
     .option("--power-cut", "after the journey the last host loses its power while the guest writes")
-    .option("--try", "a throw-away guest boots from a copy on another host; with --fast after the journey")
+    .option("--try", "a throw-away guest boots from a replica on another host; with --fast after the journey")
     .option(
       "--restart",
-      "the domain restarts by itself: its host loses power, then a watchdog resets the next one; with --fast after the journey",
+      "the VM has automatic failover: its host loses power, then a watchdog resets the next one; with --fast after the journey",
     )
     .option(
       "--host-reboot",
       "after the journey systemd reboots the hosts, one after the other; with --dom0 debian or mixed",
     )
-    .option(
-      "--upgrade",
-      "after the journey the hosts are upgraded one after the other, while the domain runs",
-    )
-    .option(
-      "--beside-xl",
-      "at the end `xl migrate` alone moves a domain of the same size, to compare the pauses",
-    )
+    .option("--upgrade", "after the journey the hosts are upgraded one after the other, while the VM runs")
+    .option("--beside-xl", "at the end `xl migrate` alone moves a VM of the same size, to compare the pauses")
     .option("--keep", "leave the hosts running at the end, until Ctrl-C")
     .option("--json", "one JSON object per hop, then the summary");
   withGuestOptions(command).parse(argv, { from: "user" });
@@ -137,8 +131,8 @@ function withGuestOptions(command: Command): Command {
   const rate = integer({ min: 0, max: 1_000_000 });
   return command
     .option("--memory <size>", "of the guest; at least 112MiB", size, 144 << 20)
-    .option("--disk-size <size>", "of the vbd with the file system", size, 64 << 20)
-    .option("--second-size <size>", "of the vbd without one", size, 16 << 20)
+    .option("--disk-size <size>", "of the disk with the file system", size, 64 << 20)
+    .option("--second-size <size>", "of the disk without one", size, 16 << 20)
     .option("--pages-per-second <n>", "that the guest rewrites", rate, 200)
     .option("--blocks-per-second <n>", "that it reads and writes", rate, 10)
     .option("--files-per-second <n>", "that it reads and writes", rate, 2);

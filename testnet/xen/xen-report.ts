@@ -51,7 +51,7 @@ export type XenSummary = {
 };
 
 const COLUMNS: readonly Column<XenHop>[] = [
-  { title: "DOMAIN", cell: ({ domain }) => domain },
+  { title: "VM", cell: ({ domain }) => domain },
   ...[HOP.hop, HOP.generation, HOP.rung, HOP.diskSent, HOP.changed, HOP.memory],
   HOP.downtime,
   { title: "BLACKOUT", align: "right", cell: ({ packetBlackoutMs }) => formatDuration(packetBlackoutMs) },
@@ -79,6 +79,6 @@ export function formatXenRun(hops: readonly XenHop[], summary: XenSummary): stri
   const beside =
     plainXl === undefined
       ? ""
-      : `\`xl migrate\` alone, a domain of the same size: blackout ${formatDuration(plainXl.packetBlackoutMs)}, ${formatDuration(plainXl.totalMs)} in all.\n`;
+      : `\`xl migrate\` alone, a VM of the same size: blackout ${formatDuration(plainXl.packetBlackoutMs)}, ${formatDuration(plainXl.totalMs)} in all.\n`;
   return `${formatTable(COLUMNS, hops)}\n${formatStages(hops, "xl")}\nXen ${xenVersion}, nested: guest errors ${guestErrors}; fsck ${fsck}.\n${beside}`;
 }

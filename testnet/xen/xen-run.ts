@@ -136,17 +136,17 @@ export class XenRun {
       checks: [
         check("the guest's verification", guestErrors === 0, `${guestErrors} errors`),
         check(
-          "one host has the domain",
+          "one host has the VM",
           running.join() === `${to}:${this.guest.name}`,
           `in Xen: ${running.join(", ")}`,
         ),
-        check("the rung", report.rung === expected, `${report.rung}: ${report.reason}`),
+        check("the sync method", report.rung === expected, `${report.rung}: ${report.reason}`),
         check(
           "the disk's bytes",
           expected !== "bitmaps" || report.diskBytesSent <= allowed,
           `${report.diskBytesSent} of ${allowed}`,
         ),
-        check("outside of a window the disks are the host's own", !EXPORT.test(below), below),
+        check("outside of NBD mode the disks are the host's own", !EXPORT.test(below), below),
         check("the guest was heard on its network", blackout.beats > 10, `${blackout.beats} beats`),
         ...(await this.#kernels(report, { destination, isReturn })),
         ...(isSlowed ? await checkSlowed(report, { domain: this.guest.name, source, destination }) : []),
@@ -196,7 +196,7 @@ export class XenRun {
   async moveOff({ from, to }: Hop): Promise<Check[]> {
     const [source, destination] = [this.#cluster.host(from), this.#cluster.host(to)];
     const domain = this.guest.name;
-    this.#say(`the domain is stopped, and moves from ${from} to ${to}`);
+    this.#say(`the VM is stopped, and moves from ${from} to ${to}`);
     await source.call("stop", { domain });
     await source.call("migrate", { domain, to });
     const running = await this.#domains();
@@ -329,7 +329,7 @@ export class XenRun {
       running = await this.#domains();
       return running.join() === `${host}:${this.guest.name}` ? host : undefined;
     };
-    return untilOnHost("the domain settles", look).catch((error: Error) => {
+    return untilOnHost("the VM settles", look).catch((error: Error) => {
       throw new Error(`${error.message}; in Xen ${running.join(", ")}; said ${[...said].join("; ")}`);
     });
   }
@@ -345,7 +345,7 @@ export class XenRun {
     await untilOnHost("the guest is off", async () => (await this.#show(host)).state !== "running");
     const { id } = await this.#show(host);
     const { vbds, file } = await host.call("release", { domain: this.guest.name });
-    this.#say("xl boots the domain without Sojourn");
+    this.#say("xl boots the VM without Sojourn");
     await host.must(`rm -f ${this.#consoles} && xl create -q ${file}`);
     await this.works(host);
     const left = await host.run(`dmsetup ls | grep ^sojourn-${id}`);
@@ -361,7 +361,7 @@ export class XenRun {
       checks: [
         check("no error in the guest's life", errors === 0, `${errors} errors`),
         check("no error when xl alone runs it", alone.errors === 0, `${alone.errors} errors`),
-        check("nothing of Sojourn's below the disks of xl's domain", left.output === "", left.output),
+        check("nothing of Sojourn's below the disks of xl's VM", left.output === "", left.output),
         check("e2fsck -fn", code === 0, output),
       ],
     };
@@ -395,8 +395,8 @@ export class XenRun {
         ? [/^[1-9].*device model did not start/s, /^[1-9].*device model did not start/s]
         : [/^[1-9].*xl may not/s, /^[1-9].*is in use by domain/s];
     return [
-      check("xl by hand where the domain is not", elsewhere.test(said[0]!), said[0]!),
-      check("xl by hand beside the domain", beside.test(said[1]!), said[1]!),
+      check("xl by hand where the VM is not", elsewhere.test(said[0]!), said[0]!),
+      check("xl by hand beside the VM", beside.test(said[1]!), said[1]!),
     ];
   }
 
@@ -416,7 +416,7 @@ export class XenRun {
       () => "it was created",
       (error: Error) => error.message,
     );
-    return [check("a disk of xl's domain is refused to others", /in use by Xen's domain/.test(said), said)];
+    return [check("a disk of xl's VM is refused to others", /in use by Xen's domain/.test(said), said)];
   }
 
   /** Checks that the kernel and the ramdisk have travelled if the destination lacked them, and otherwise not. */

@@ -92,7 +92,7 @@ async function revoke(
   const domains = domainsOf(deps, host);
   if (domains.length > 0 && !force) {
     const described = domains.map(({ name: domain, copies }) => {
-      return `${domain} (${copies.length === 0 ? "no copy elsewhere" : `copies: ${copies.join(", ")}`})`;
+      return `${domain} (${copies.length === 0 ? "no replica elsewhere" : `replicas: ${copies.join(", ")}`})`;
     });
     throw new NodeError("HOST_HAS_DOMAINS", { host: name, domains: described });
   }

@@ -38,11 +38,11 @@ export function alarmOf(
   if (point !== undefined) {
     const isDeleted = points !== undefined && !points.includes(point);
     if (isDeleted || Date.now() - newest.endedAt > OWN_END_KEPT_MS) return undefined;
-    return `FENCED: another host adopted the domain while it was here; what this host had then is kept for a week as point ${point}, which ${toType`sojourn points ${name}`} lists`;
+    return `FENCED: another host adopted the VM while it was here; what this host had then is kept for a week as point ${point}, which ${toType`sojourn points ${name}`} lists`;
   }
   const kept = files.filter((file) => existsSync(file));
   if (files.length > 0 && kept.length === 0) return undefined;
-  return `FENCED: another host adopted the domain while it was here; what this host wrote since is kept as ${kept.join(", ")}`;
+  return `FENCED: another host adopted the VM while it was here; what this host wrote since is kept as ${kept.join(", ")}`;
 }
 
 /** Tells the user where the VM's only valid copy is, and which step is safe next. */
@@ -67,15 +67,15 @@ export function adviceOf(
     return "this host's data process is restarting, so this state comes from the journal; run this again in a moment";
   }
   if (row.waitsForDisk) {
-    return "this host waits for a disk that is frozen or hangs, so this state comes from the journal; the domain goes on when the disk does";
+    return "this host waits for a disk that is frozen or hangs, so this state comes from the journal; the VM goes on when the disk does";
   }
   if (row.restart !== undefined && ["cut-off", "electing", "restarting"].includes(row.restart.state))
-    return "it restarts by itself: neither start it nor resume its guest by hand, or it may run twice";
+    return "it has automatic failover: neither start it nor resume its guest by hand, or it may run twice";
   if (row.state === "undecided" && !isMine) {
     return `it was handed over to ${ownerName}, which has not confirmed yet; it is ${wasOff ? "off" : "frozen"} here and must not be started by hand`;
   }
   if (seen?.incoming === "prepared") {
-    return "a complete copy waits here, suspended, until the source hands the domain over or takes it back; keep both hosts up";
+    return "a complete copy waits here, suspended, until the source hands the VM over or takes it back; keep both hosts up";
   }
   if (row.fullDisks !== undefined) {
     const full = [...new Set(row.fullDisks.map(({ fullPath }) => fullPath))].join(" and ");
@@ -87,13 +87,13 @@ export function adviceOf(
     return "it runs here and still fetches blocks from its source; keep both hosts up until the migration is complete";
   }
   if (row.state === "gone") {
-    return `the VM was removed for good, or replaced by a restore; this host has a replica: ${toType`sojourn create NAME --hypervisor ${hypervisor} --memory SIZE --image FILE`} makes a new domain of its vbd, ${toType`sojourn destroy ${row.id} --purge --only-copy`} removes it`;
+    return `the VM was removed for good, or replaced by a restore; this host has a replica: ${toType`sojourn create NAME --hypervisor ${hypervisor} --memory SIZE --image FILE`} makes a new VM of its disk, ${toType`sojourn destroy ${row.id} --purge --only-copy`} removes it`;
   }
   if (row.host === NOBODY) {
-    return `this host's journal was repaired, or it has a new key, and no host claims the domain; ${toType`sojourn recover ${row.name}`} says how to run it again`;
+    return `this host's journal was repaired, or it has a new key, and no host claims the VM; ${toType`sojourn recover ${row.name}`} says how to run it again`;
   }
   if (!isMine)
-    return `the domain is on ${row.hostName}; this host keeps a replica, so that it can come back quickly`;
+    return `the VM is on ${row.hostName}; this host keeps a replica, so that it can come back quickly`;
   const how = row.state === "running" ? "runs" : `is ${row.state}`;
   if (row.migration?.phase === "waiting")
     return `it ${how} here, and waits for its turn to move to ${row.migration.toName}; cancelling is safe`;
@@ -103,17 +103,17 @@ export function adviceOf(
     const protect = row.protection?.length
       ? ""
       : `; ${toType`sojourn protect ${row.name} --on HOST`} replicates it`;
-    return `it runs here, and the only up-to-date copy of its vbds is here${protect}`;
+    return `it runs here, and the only up-to-date copy of its disks is here${protect}`;
   }
-  return `it is ${row.state} here, and the only up-to-date copy of its vbds is here; ${toType`sojourn start ${row.name}`} runs it`;
+  return `it is ${row.state} here, and the only up-to-date copy of its disks is here; ${toType`sojourn start ${row.name}`} runs it`;
 }
 
 export function revocationAdvice({ self }: { self: string }, row: DomainRow): string | undefined {
   if (row.revoked === undefined) return undefined;
   const { byName, reason } = row.revoked;
   const why = `was revoked by ${byName} (${reason})`;
-  if (row.host === self) return `this host ${why}: the domain is here, out of the others' reach`;
+  if (row.host === self) return `this host ${why}: the VM is here, out of the others' reach`;
   const next = row.restart?.takesOver;
-  if (next !== undefined) return `its host ${row.hostName} ${why}; it restarts by itself on ${next}`;
+  if (next !== undefined) return `its host ${row.hostName} ${why}; it fails over to ${next}`;
   return `its host ${row.hostName} ${why}, and may run it still; ${toType`sojourn recover ${row.name}`} says what can be done`;
 }

@@ -61,7 +61,7 @@ async function ask({ reader, log }: ApiDeps, host: string, domain: string): Prom
   try {
     return await reader.read(host, { method: "history", params: { domain } }, ANSWER_TIMEOUT_MS);
   } catch (error) {
-    log.debug("a domain's history was not told", { domain, source: host, reason: messageOf(error) });
+    log.debug("a VM's history was not told", { domain, source: host, reason: messageOf(error) });
     return [];
   }
 }

@@ -76,7 +76,7 @@ export async function release(deps: PurgeDeps, id: string): Promise<Released> {
   const record = await deps.metadata.domains.get(id);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
   if (deps.failover.look(id) !== undefined) {
-    const remedy = `${toType`sojourn protect ${record.name} --no-restart`} ends that; then release it`;
+    const remedy = `${toType`sojourn protect ${record.name} --no-failover`} ends that; then release it`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
       reason: "would be restarted beside the released guest",
@@ -108,9 +108,9 @@ async function replicasOf(deps: PurgeDeps, record: DomainRecord): Promise<string
 /** Returns a reason why this host may have the VM's only complete copy; undefined if another host certainly has one. */
 function lossOf({ self, placements, membership }: PurgeDeps, record: DomainRecord): string | undefined {
   if (record.owner === self)
-    return "this host has the domain itself, and copies on other hosts may lack its last writes";
+    return "this host has the VM itself, and replicas on other hosts may lack its last writes";
   const claim = placements.view(record.id)?.claim;
-  if (claim === undefined) return "no host claims the domain, and this may be the last copy";
+  if (claim === undefined) return "no host claims the VM, and this may be the last copy";
   if (membership.statusOf(claim.host) === "alive") return undefined;
-  return `${claim.hostName}, which has the domain, does not answer, and this may be the last copy`;
+  return `${claim.hostName}, which has the VM, does not answer, and this may be the last copy`;
 }

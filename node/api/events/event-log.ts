@@ -233,7 +233,7 @@ export class EventLog {
     else if (report !== undefined) {
       const seconds = Math.round(report.totalMs / 100) / 10;
       const guest = report.wasOff
-        ? "; the domain stays off"
+        ? "; the VM stays off"
         : `, with a downtime of ${Math.round(report.downtimeMs)} ms`;
       const says = `The migration ${way} took ${seconds} s${guest}`;
       this.#add({ ...about, host: toName, says });

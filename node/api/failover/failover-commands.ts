@@ -37,7 +37,7 @@ export async function refuseLeaseless(
   if (record === undefined || host === deps.self) return;
   const { obstacle } = await deps.failover.fitness(host, record);
   if (obstacle === undefined) return;
-  const other = `${toType`sojourn protect ${record.name} --no-restart`} lets it go there without a lease`;
+  const other = `${toType`sojourn protect ${record.name} --no-failover`} lets it go there without a lease`;
   throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
 }
 
@@ -72,7 +72,7 @@ export function refuseLastVoter(deps: ApiDeps, host: string): void {
     throw new NodeError("DOMAIN_GUARDED", {
       domain,
       reason: `without ${hostNameOf(deps, host)} no majority of its voters is up, so it could run nowhere`,
-      remedy: `on its host, ${toType`sojourn protect ${domain} --restart --witness HOST`} chooses other voters; --force revokes the host nevertheless`,
+      remedy: `on its host, ${toType`sojourn protect ${domain} --failover --witness HOST`} chooses other voters; --force revokes the host nevertheless`,
     });
   }
 }
@@ -99,6 +99,6 @@ export async function recoverGuarded(deps: ApiDeps, query: string): Promise<Reco
   const { adoption: _adoption, ...rest } = report;
   return {
     ...rest,
-    advice: `it restarts by itself: ${[restart.says, restart.remedy ?? []].flat().join("; ")}`,
+    advice: `it has automatic failover: ${[restart.says, restart.remedy ?? []].flat().join("; ")}`,
   };
 }

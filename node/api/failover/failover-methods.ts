@@ -1,5 +1,5 @@
 /**
- * The RPC methods that turn automatic failover on (`guard`) and off (`unguard`), for `protect --restart`. They choose
+ * The RPC methods that turn automatic failover on (`guard`) and off (`unguard`), for `protect --failover`. They choose
  * the voters, and a host for a replica if there is none.
  */
 
@@ -111,7 +111,7 @@ async function copyHost(
   throw refused(
     record,
     reason,
-    `${toType`sojourn protect ${record.name} --on HOST --restart`} names another one; nothing was changed`,
+    `${toType`sojourn protect ${record.name} --on HOST --failover`} names another one; nothing was changed`,
   );
 }
 

@@ -18,7 +18,7 @@ export function stuckRestarts({ domains }: Facts): Want[] {
         isUrgent: true,
         domain: name,
         host: hostName,
-        says: `${name} does not ${restart.state === "waits" ? "restart" : "run"}: ${says}`,
+        says: `${name} does not ${restart.state === "waits" ? "fail over" : "run"}: ${says}`,
         ...(remedy && { remedy }),
       },
     ];
@@ -37,8 +37,9 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
   const silent = voters.filter(({ answers }) => answers === false).map((voter) => voter.hostName);
   const wants: Want[] = [];
   if (state !== "ready")
-    wants.push({ ...want, says: `${name} would not restart: ${says}`, ...(remedy && { remedy }) });
-  if (problem !== undefined) wants.push({ ...want, says: `The guard of ${name} has a problem: ${problem}` });
+    wants.push({ ...want, says: `${name} would not fail over: ${says}`, ...(remedy && { remedy }) });
+  if (problem !== undefined)
+    wants.push({ ...want, says: `The failover of ${name} has a problem: ${problem}` });
   if (silent.length > 0 && state !== "paused") {
     const answering = voters.length - silent.length;
     const risk = 2 * (answering - 1) < voters.length ? ", so one more loss suspends it" : "";
@@ -74,8 +75,8 @@ function withoutRoom(domains: readonly DomainRow[]): Want[] {
         isUrgent: false,
         host,
         domains: names.slice(0, 100),
-        says: `${host} has ${formatSize(freeBytes)} of memory free, and would need ${formatSize(neededBytes)} to restart ${named(names)}`,
-        remedy: `end a guest on ${host}, or give a domain another copy: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
+        says: `${host} has ${formatSize(freeBytes)} of memory free, and would need ${formatSize(neededBytes)} to take over ${named(names)}`,
+        remedy: `end a guest on ${host}, or give a VM another replica: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
       },
     ];
   });

@@ -117,12 +117,12 @@ function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): 
       state: "no-copy",
       says: `no host could take over now: ${reasons.join("; ")}`,
       ...(lacksMemory !== undefined && {
-        remedy: `end a guest on ${lacksMemory}, or give the domain another copy: ${another}`,
+        remedy: `end a guest on ${lacksMemory}, or give the VM another replica: ${another}`,
       }),
     };
   }
-  const remedy = `${toType`sojourn protect ${row.name} --restart`} chooses a host for one`;
-  return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy", remedy };
+  const remedy = `${toType`sojourn protect ${row.name} --failover`} chooses a host for one`;
+  return { state: "no-copy", says: "no host could take over, because the VM is replicated to none", remedy };
 }
 
 function atWatcher(
@@ -134,7 +134,7 @@ function atWatcher(
   const owner = nameOf(claim.owner);
   const successors = successorsOf(claim);
   const adopt = toType`sojourn recover ${row.name} --adopt --reason TEXT`;
-  const remedy = `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the domain is certainly off there, ${adopt} on a host with a copy runs that copy`;
+  const remedy = `${membership.statusOf(claim.owner) === "alive" ? `look at ${owner}` : `bring ${owner} up`}; if the VM is certainly off there, ${adopt} on a host with a replica runs that replica`;
   if (claim.wish !== "on") {
     if (placements.view(row.id)?.claim.state !== "running") return STOPPED;
     if (silentMs === undefined) return PAUSED;
@@ -146,7 +146,7 @@ function atWatcher(
       return { state: "restarting", says: `${owner} was elected, and boots it`, takesOver: owner };
     const [first] = claim.copies.map(nameOf);
     if (first === undefined)
-      return { state: "no-copy", says: "no host could take over, because none keeps a fresh copy" };
+      return { state: "no-copy", says: "no host could take over, because the VM is replicated to none" };
     return { state: "ready", says: `${first} would take over from ${owner}`, takesOver: first };
   }
   const silent = `${owner} has asked for no lease for ${roughly(silentMs / 1000)}`;
@@ -171,9 +171,9 @@ function atWatcher(
     obstacle !== undefined
       ? `${nameOf(self)} cannot take over: ${obstacle}`
       : next === undefined
-        ? "no host with a copy of what ran last is up"
+        ? "no host with a replica of what ran last is up"
         : reachesVoters && hasQuorum
-          ? `${nameOf(next)} has not been elected: it cannot start its copy, or other voters still hear ${owner}`
+          ? `${nameOf(next)} has not been elected: it cannot start its replica, or other voters still hear ${owner}`
           : "no majority of the voters answers";
   return { state: "waits", says: `${silent}, and ${why}`, remedy };
 }

@@ -45,7 +45,7 @@ export function failoverText(name: string, failover: Failover, now: Date): strin
 
 function lossOf({ isFromReplica, pointAtMs, silentSinceMs }: Failover, now: Date): string {
   if (!isFromReplica) return "it went on from an interrupted migration";
-  if (pointAtMs === undefined) return "the writes since its copy was made are lost";
+  if (pointAtMs === undefined) return "the writes since its replica was made are lost";
   if (silentSinceMs === undefined) return `the writes after ${clockOf(pointAtMs, now)} are lost`;
   return `${roughly(Math.max(1, (silentSinceMs - pointAtMs) / 1000))} of writes are lost`;
 }

@@ -75,7 +75,7 @@ export function lostHosts({
 function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: readonly DomainRow[]): Want {
   const names = domains.map(({ name }) => name);
   const since = state === "dead" ? "" : "at least ";
-  const were = names.length === 0 ? "no domain is there" : `${named(names)} ${was(names)} there`;
+  const were = names.length === 0 ? "no VM is there" : `${named(names)} ${was(names)} there`;
   const look = `look at ${hostName} and its network; \`sojourn members\` says who misses it`;
   return {
     code: "HOST_SILENT",
@@ -97,7 +97,7 @@ function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]):
     says: `${hostName} ${went}; ${named(names)} ${was(names)} there, and no other host has taken over`,
     remedy: domains.some(hasCopy)
       ? prospectsOf(domains, "").join(". ")
-      : `${whatIsLeft(domains)}; ${toType`sojourn status --put-away ${names.length === 1 ? names[0]! : "DOMAIN"}`} ends this reminder`,
+      : `${whatIsLeft(domains)}; ${toType`sojourn status --mute ${names.length === 1 ? names[0]! : "VM"}`} ends this reminder`,
     ...about(names),
   };
 }
@@ -111,10 +111,7 @@ function prospectsOf(domains: readonly DomainRow[], condition: string): string[]
   for (const [host, rows] of Map.groupBy(domains, ({ restart }) => restart?.takesOver)) {
     const names = named(rows.map(({ name }) => name));
     if (host === undefined) sentences.push(`${condition}${whatIsLeft(rows)}`);
-    else
-      sentences.unshift(
-        `${names} ${rows.length === 1 ? "restarts by itself" : "restart by themselves"} on ${host}`,
-      );
+    else sentences.unshift(`${names} ${rows.length === 1 ? "fails over" : "fail over"} on ${host}`);
   }
   return sentences;
 }
@@ -122,10 +119,10 @@ function prospectsOf(domains: readonly DomainRow[], condition: string): string[]
 /** Returns the command that recovers a VM. It names only one VM, because it is the same for the others. */
 function whatIsLeft(domains: readonly DomainRow[]): string {
   const first = domains.find(hasCopy);
-  const others = domains.length === 1 ? "" : ", and so for each domain that was there";
+  const others = domains.length === 1 ? "" : ", and so for each VM that was there";
   if (first !== undefined)
-    return `${toType`sojourn recover ${first.name}`} says which host can run it from a copy${others}`;
-  return `${toType`sojourn recover ${domains[0]!.name}`} asks the other hosts for a copy${others}; if there is none, ${toType`sojourn restore ${domains[0]!.name} --from FOLDER`} brings it back from a backup`;
+    return `${toType`sojourn recover ${first.name}`} says which host can run it from a replica${others}`;
+  return `${toType`sojourn recover ${domains[0]!.name}`} asks the other hosts for a replica${others}; if there is none, ${toType`sojourn restore ${domains[0]!.name} --from FOLDER`} brings it back from a backup`;
 }
 
 /** Explains why the VM of a silent member is neither replaced nor given up. */

@@ -44,7 +44,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       ...command,
       verb: "put",
       path: "/domains/{domain}/copy-hint",
-      summary: "Whether `status` reminds of it while the VM has no copy on a second host",
+      summary: "Whether `status` reminds of it while the VM has no replica on a second host",
       body: z.strictObject({ shown: z.boolean() }),
       answers: { 200: METHODS["put-away"].result },
       run: async ({ path: { domain = "" }, body: { shown }, call }) => {

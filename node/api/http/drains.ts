@@ -29,7 +29,7 @@ const DrainRequest = z.strictObject({
   nearest: z
     .literal(true)
     .describe(
-      "each goes to the host that lacks least of it; without this and `to`, they are shut down, except those that restart by themselves",
+      "each goes to the host that lacks least of it; without this and `to`, they are shut down, except those with automatic failover",
     )
     .exactOptional(),
   all: z
@@ -118,7 +118,7 @@ async function drainFor(
       `${drained.hostName} is the host to be emptied: name another one in \`to\``,
     );
   if (all && to === undefined && !nearest)
-    throw new HttpError("HTTP_REQUEST", "`all` moves every domain: say where, with `to` or `nearest`");
+    throw new HttpError("HTTP_REQUEST", "`all` moves every VM: say where, with `to` or `nearest`");
   const work = new HostDrain(
     {
       call: detached(call),

@@ -37,10 +37,10 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
       domains.map((domain) => [{ domain: domain.name }, value(domain)]),
     );
   return [
-    gauge("domains", "domains of this host", byLabel("state", states)),
+    gauge("domains", "VMs of this host", byLabel("state", states)),
     gauge(
       "domains_older",
-      "domains of which this host has an older state than before, and which stay off",
+      "VMs of which this host has an older state than before, and which stay off",
       domains.filter(({ older }) => older !== undefined).length,
     ),
     gauge(
@@ -49,7 +49,7 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
       domains.map(({ name: domain, id, hypervisor }) => [{ domain, id, hypervisor }, 1]),
     ),
     each("domain_running", "1 if it runs", ({ state }) => (state === "running" ? 1 : 0)),
-    each("domain_generation", "rises by one with each hop", ({ generation }) => generation),
+    each("domain_generation", "rises by one with each migration", ({ generation }) => generation),
     each("domain_disk_bytes", "what its disks take on this host", ({ allocatedBytes }) => allocatedBytes),
     each("domain_written_bytes", "distinct blocks written since it came here", ({ writtenBlocks }) =>
       writtenBlocks === undefined ? undefined : writtenBlocks * 4096,
@@ -57,10 +57,10 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
     each("domain_tracker_trusted", "0: the next migration compares the whole disk", ({ untrusted }) =>
       untrusted === undefined ? 1 : 0,
     ),
-    each("domain_copies", "copies on other hosts", ({ replicas }) => replicas.length),
+    each("domain_copies", "replicas on other hosts", ({ replicas }) => replicas.length),
     gauge(
       "copy_lacks_bytes",
-      "what the copy on that host lacks",
+      "what the replica on that host lacks",
       domains.flatMap(({ name: domain, replicas }) =>
         replicas.map(({ hostName: host, dirtyBlocks }) => {
           return [{ domain, host }, dirtyBlocks === undefined ? undefined : dirtyBlocks * 4096] as const;
@@ -69,12 +69,12 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
     ),
     gauge(
       "copy_age_seconds",
-      "how old the copy on that host is, if `sojourn protect` keeps it fresh",
+      "how old the replica on that host is, if `sojourn protect` keeps it fresh",
       protectedCopies(domains, ({ point }) => point?.ageSeconds),
     ),
     gauge(
       "copy_late",
-      "1 if that copy is older than it should be",
+      "1 if that replica is older than it should be",
       protectedCopies(domains, ({ late }) => (late === undefined ? 0 : 1)),
     ),
     ...restartFamilies(domains),
@@ -91,7 +91,7 @@ function restartFamilies(domains: readonly MeasuredDomain[]): MetricFamily[] {
   return [
     each(
       "restart_ready",
-      "1 if another host would restart the domain now; only with `protect --restart`",
+      "1 if another host would take the VM over now; only with `protect --failover`",
       ({ state }) => (state === "stopped" ? undefined : Number(state === "ready")),
     ),
     each(

@@ -24,12 +24,12 @@ export async function takeoverFamilies(
   return [
     gauge(
       "restart_unacknowledged",
-      "1 if the domain has restarted on another host and no operator has acknowledged that; absent otherwise",
+      "1 if the VM has failed over to another host and no operator has acknowledged that; absent otherwise",
       domains.filter(({ id }) => restarted.has(id)).map(({ name }) => [{ domain: name }, 1]),
     ),
     gauge(
       "restart_memory_lacks_bytes",
-      "the memory that that host lacks to restart all domains which it would take over from this one",
+      "the memory that that host lacks to boot all VMs which it would take over from this one",
       memoryNeeds(domains).map(({ host, neededBytes, freeBytes }) => [
         { host },
         Math.max(0, neededBytes - freeBytes),
@@ -37,12 +37,12 @@ export async function takeoverFamilies(
     ),
     gauge(
       "restart_copy_untried",
-      "1 if the domain would restart from a copy on that host which was never tried; absent otherwise",
+      "1 if the VM would fail over to a replica on that host which was never tried; absent otherwise",
       (await untried(parts, domains, tried)).map(({ domain, host }) => [{ domain: domain!, host: host! }, 1]),
     ),
     gauge(
       "restart_waits",
-      "1 if the domain's host is silent and no other one may take over; absent otherwise. Its voters and the hosts with a copy report it",
+      "1 if the VM's host is silent and no other one may take over; absent otherwise. Its voters and the hosts with a replica report it",
       [...waitingNames(parts)].map((domain) => [{ domain }, 1]),
     ),
   ];

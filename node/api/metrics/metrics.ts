@@ -58,15 +58,15 @@ export class Metrics {
     return [
       ...(await this.#daemon()),
       ...clusterFamilies(members),
-      gauge("domains_seen", "domains that this host knows of, wherever they are", views.length),
+      gauge("domains_seen", "VMs that this host knows of, wherever they are", views.length),
       gauge(
         "domain_conflicts",
-        "domains that two hosts claim",
+        "VMs that two hosts claim",
         views.filter(({ others }) => others.length > 0).length,
       ),
       gauge(
         "domains_lost",
-        "domains whose host is silent or revoked, and that no other host has taken over",
+        "VMs whose host is silent or revoked, and that no other host has taken over",
         lostDomains(
           members,
           views.map(({ claim }) => claim),
@@ -82,7 +82,7 @@ export class Metrics {
       ...this.#migrations.families(running),
       gauge(
         "series_omitted",
-        "domains and peers that are left out, because there are too many",
+        "VMs and peers that are left out, because there are too many",
         Math.max(0, own.length - DOMAINS_MAX) + Math.max(0, peers.length - PEERS_MAX),
       ),
     ];
@@ -135,7 +135,7 @@ export class Metrics {
         "how often the data process died and was started again",
         dataRestarts(),
       ),
-      gauge("disk_free_bytes", "where new disks and copies go", await freeBytes()),
+      gauge("disk_free_bytes", "where new disks and replicas go", await freeBytes()),
     ];
   }
 

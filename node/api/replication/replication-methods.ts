@@ -101,8 +101,8 @@ export async function protectNew(deps: ApiDeps, { id, name }: DomainRecord): Pro
       if (host !== deps.self)
         await deps.data().replication.protect(id, { host, name: hostName, ...schedule, isUnasked: true });
     } catch (error) {
-      const remedy = `correct protect.on in config.json; ${toType`sojourn protect ${name} --on HOST`} protects it now`;
-      notes.push(`${name} is not protected on ${wanted}: ${messageOf(error)}; ${remedy}`);
+      const remedy = `correct protect.on in config.json; ${toType`sojourn protect ${name} --on HOST`} replicates it now`;
+      notes.push(`${name} is not replicated to ${wanted}: ${messageOf(error)}; ${remedy}`);
     }
   }
   return notes;

@@ -71,7 +71,7 @@ function lateText(look: ReplicaStatus): string | undefined {
   if (isLast || (point !== undefined && ageMs <= everyMs + patienceMs)) return undefined;
   if (problem !== undefined) return problem;
   const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
-  if (point === undefined) return `the first copy is being made${left}`;
+  if (point === undefined) return `the first replica is being made${left}`;
   const writtenBytesPerSecond = ((behindBytes ?? 0) * 1000) / ageMs;
   // The rates are only the reason if the link needs most of an interval for what the guest writes in one.
   if (sentBytesPerSecond === undefined || writtenBytesPerSecond < sentBytesPerSecond / 2)

@@ -39,7 +39,7 @@ export function wrongClocks({
       code: "CLOCK_WRONG",
       isUrgent: true,
       host: hostName,
-      says: `The clock${isOne ? "" : "s"} of ${names} ${isOne ? "is" : "are"} at least ${roughly(least)} ahead of that of ${hostName}, so ${hostName} does not see ${isOne ? "its" : "their"} domains`,
+      says: `The clock${isOne ? "" : "s"} of ${names} ${isOne ? "is" : "are"} at least ${roughly(least)} ahead of that of ${hostName}, so ${hostName} does not see ${isOne ? "its" : "their"} VMs`,
       remedy: `\`date\` on each host says which clock is wrong; ${SET_IT} there sets it`,
     });
   }

@@ -37,15 +37,15 @@ function withoutCopy(domains: readonly DomainRow[]): Want[] {
   const [first] = domains;
   if (first === undefined) return [];
   const isOnly = domains.length === 1;
-  const mute = toType`sojourn status --put-away ${isOnly ? first.name : "DOMAIN"}`;
+  const mute = toType`sojourn status --mute ${isOnly ? first.name : "VM"}`;
   return [
     {
       code: "COPY_MISSING",
       isUrgent: false,
       ...(isOnly && { domain: first.name }),
       domains: domains.slice(0, NAMED_MAX).map(({ name }) => name),
-      says: `${named(domains.map(({ name }) => name))} ${isOnly ? "has" : "have"} no copy on a second host`,
-      remedy: `${protectAdvice(first)}; if one copy is enough, ${mute}`,
+      says: `${named(domains.map(({ name }) => name))} ${isOnly ? "has" : "have"} no replica on a second host`,
+      remedy: `${protectAdvice(first)}; if it needs none, ${mute}`,
     },
   ];
 }

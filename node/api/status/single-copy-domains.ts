@@ -20,8 +20,7 @@ export class SingleCopyDomains {
     this.#file = new JsonFile(path, {
       schema: Kept,
       empty: { format: FORMAT, domains: [] },
-      onDamage: (error) =>
-        log.warn("hints that were put away are shown again", { path, reason: messageOf(error) }),
+      onDamage: (error) => log.warn("muted reminders are shown again", { path, reason: messageOf(error) }),
     });
     this.#domains = new Set(this.#file.read().domains);
   }

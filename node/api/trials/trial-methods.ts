@@ -82,8 +82,13 @@ async function copiedDomain(deps: ApiDeps, query: string, there: Host | undefine
   const claim = placements.find(query)?.claim;
   if (claim === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
   if (there !== undefined) return claim.domain;
-  const remedy = `${toType`sojourn show ${claim.name}`} lists its copies; name the host of one with --on`;
-  throw new NodeError("TRIAL_REFUSED", { domain: claim.name, host, reason: "that host has no copy", remedy });
+  const remedy = `${toType`sojourn show ${claim.name}`} lists its replicas; name the host of one with --on`;
+  throw new NodeError("TRIAL_REFUSED", {
+    domain: claim.name,
+    host,
+    reason: "that host has no replica",
+    remedy,
+  });
 }
 
 async function tryHere(
@@ -143,7 +148,7 @@ async function ask<M extends Far>(
     if (!(error instanceof TakesNoCommands) && (error as { code?: string }).code !== "CONTROL_BAD_REQUEST")
       throw error;
     throw new NodeError("TRIAL_REFUSED", {
-      domain: "the domain",
+      domain: "the VM",
       host: hostName,
       reason: "it runs an earlier version of Sojourn",
       remedy: `install this version on ${hostName}, too`,

@@ -121,7 +121,7 @@ export class FileWriter implements ExportTarget {
       if (this.#records === undefined) return this.#create(contents);
       const was = this.#records.contents;
       const { name, id, vbds } = was.domain;
-      if (id !== contents.domain.id) throw badFile(this.#path, `it has another domain: ${name}, ${id}`, ANEW);
+      if (id !== contents.domain.id) throw badFile(this.#path, `it has another VM: ${name}, ${id}`, ANEW);
       if (!isDeepStrictEqual(vbds, contents.domain.vbds))
         throw badFile(this.#path, `it was begun when ${name} had other disks, or other sizes of them`, ANEW);
       if (!isDeepStrictEqual(layersInFile(was.domain), layersInFile(contents.domain)))

@@ -154,7 +154,7 @@ export async function examineClock(ask: Run): Promise<Finding> {
     state: "limited",
     found: systemd === "no" ? `${now}, not synchronised` : `${now}; no service here says whether it is right`,
     costs:
-      "invitations expire too early or too late, and times differ from host to host; more than ten minutes off, `sojourn list` lacks this host's domains on the others, and theirs here; more than a day ahead, the others do not see this host at all. Who runs a domain does not go by it",
+      "invitations expire too early or too late, and times differ from host to host; more than ten minutes off, `sojourn list` lacks this host's VMs on the others, and theirs here; more than a day ahead, the others do not see this host at all. Who runs a VM does not go by it",
     remedy: "timedatectl set-ntp true, or chrony",
   };
 }
@@ -234,7 +234,7 @@ function multicastError(): Promise<string | undefined> {
 /** Checks a host with libvirt that enforces SELinux. `root` is the folder with the host's files. */
 export function examineSelinux(root: string): Finding[] {
   if (!hasLibvirt(root) || !enforcesSelinux(root)) return [];
-  const costs = "`setup --libvirt` and `create --from-libvirt` refuse, so domains of libvirt cannot move";
+  const costs = "`setup --libvirt` and `create --from-libvirt` refuse, so VMs of libvirt cannot move";
   return [{ what: "SELinux", state: "missing", found: SELINUX_REASON, costs, remedy: SELINUX_REMEDY }];
 }
 
@@ -294,9 +294,9 @@ export async function examineVirtualHost(
     {
       what: "restarts",
       state: "limited",
-      found: `this host is a virtual machine (${kind}), and has domains that restart by themselves`,
-      costs: "after a pause of this host, such a domain can run twice until the host reaches a voter",
-      remedy: "`sojourn drain` before you pause or save this host; or run these domains on a physical one",
+      found: `this host is a virtual machine (${kind}), and has VMs with automatic failover`,
+      costs: "after a pause of this host, such a VM can run twice until the host reaches a voter",
+      remedy: "`sojourn drain` before you pause or save this host; or run these VMs on a physical one",
     },
   ];
 }

@@ -50,7 +50,7 @@ export async function examineHypervisors(
   const kvm = await examineKvm(deps);
   const ofQemu = await examineQemu(qemu, { ...deps, isKvmUsable: kvm.state === "ok" });
   return [
-    { what: "WebAssembly", state: "ok", found: "domains of kind wasm, on any host" },
+    { what: "WebAssembly", state: "ok", found: "VMs of kind wasm, on any host" },
     ofQemu,
     ...(ofQemu.state === "missing" ? [] : [await examineSandbox(qemu)]),
     kvm,
@@ -101,7 +101,7 @@ export async function examineQemu(
       what,
       state: "missing",
       found: `${executable} cannot be run`,
-      costs: "no domains of kind qemu",
+      costs: "no VMs of kind qemu",
       remedy: await install(),
     };
   }
@@ -109,16 +109,16 @@ export async function examineQemu(
   const found = `${name} (${executable}), qemu.acceleration is ${acceleration}`;
   const tooOld = whyTooOld(version, { isEmulating: acceleration !== "kvm" });
   if (tooOld !== undefined) {
-    const costs = `no domains of kind qemu: ${tooOld}`;
+    const costs = `no VMs of kind qemu: ${tooOld}`;
     return { what, state: "missing", found, costs, remedy: await install() };
   }
   if (acceleration === "kvm") {
     if (isKvmUsable && isOlder(version, QEMU_TESTED_MIN)) {
       const costs = "Sojourn's own tests have moved no guest with a version before 7.2";
-      return { what, state: "limited", found, costs, remedy: "move a domain that you can spare first" };
+      return { what, state: "limited", found, costs, remedy: "move a VM that you can spare first" };
     }
     if (isKvmUsable) return { what, state: "ok", found };
-    const costs = "no domain of kind qemu starts without KVM";
+    const costs = "no VM of kind qemu starts without KVM";
     const remedy = 'follow the remedy of the line KVM, or set qemu.acceleration to "tcg"';
     return { what, state: "missing", found, costs, remedy };
   }
@@ -174,11 +174,11 @@ async function examineQemuImg({ run }: Pick<Deps, "run">): Promise<Finding> {
 export async function examineXen(xl: string, { run, paths }: Deps): Promise<Finding> {
   const what = "Xen";
   const role = xenRole(paths.xenCapabilities);
-  const costs = "no domains of kind xen";
+  const costs = "no VMs of kind xen";
   if (role !== "dom0") {
     const found =
       role === undefined ? "this host does not run on Xen" : "this is a guest of Xen, not its dom0";
-    const remedy = "apt-get install xen-system-amd64, and boot it, on a host whose domains are Xen's";
+    const remedy = "apt-get install xen-system-amd64, and boot it, on a host whose VMs are Xen's";
     return { what, state: "missing", found, costs, remedy };
   }
   const info = await run(xl, ["info"]);
@@ -217,12 +217,12 @@ export async function examineXenQemu({ run, paths }: Deps): Promise<Finding[]> {
     const version = /version (\S+)/.exec((await run(path, ["--version"])) ?? "")?.[1];
     if (version !== undefined) return [{ what, state: "ok", found: `${version} (${path})` }];
   }
-  const costs = "no HVM domains, and none whose disks are qdisks";
+  const costs = "no HVM guests, and none whose disks are qdisks";
   return [{ what, state: "missing", found: "none", costs, remedy: "apt-get install qemu-system-xen" }];
 }
 
 const MODULES = [
-  { name: "nbd", use: "vbds of Xen's block devices during a migration" },
+  { name: "nbd", use: "disks on Xen's block devices during a migration" },
   { name: "dm_mod", use: "live exchange of what is below a block device of Xen" },
 ] as const;
 
@@ -283,7 +283,7 @@ async function examineModule(name: string, { use, root }: { use: string; root: s
       return { what, state: "ok", found: `there, loaded when it is needed (${list})` };
     }
   }
-  const remedy = "a kernel that has it, where domains of kind xen live on block devices";
+  const remedy = "a kernel that has it, where VMs of kind xen live on block devices";
   return { what, state: "missing", found: `kernel ${release} has none`, costs: `without it: ${use}`, remedy };
 }
 
@@ -335,7 +335,7 @@ export async function examineSandbox(
     const hasReason = error instanceof HypervisorError && "reason" in error.detail;
     const found = hasReason ? error.detail.reason : String(error);
     const remedy = "correct qemu.user in config.json";
-    return { what, state: "missing", found, costs: "no domains of kind qemu", remedy };
+    return { what, state: "missing", found, costs: "no VMs of kind qemu", remedy };
   }
   const { guard, lacks, remedy = "" } = guarding;
   if (lacks !== undefined) {
@@ -343,7 +343,7 @@ export async function examineSandbox(
     return { what, state: "limited", found: `QEMU runs without ${lacks}`, costs, remedy };
   }
   if (guard === undefined) return { what, state: "ok", found: "QEMU runs as the daemon's user" };
-  const who = qemu.user === undefined ? "a user of its own for each domain" : `the user ${qemu.user}`;
+  const who = qemu.user === undefined ? "a user of its own for each VM" : `the user ${qemu.user}`;
   const limits = canLimitQemu() ? "and limits of memory" : "no limits: cgroups of version 2 have none here";
   return { what, state: "ok", found: `${who}, seccomp, ${limits}` };
 }

@@ -21,8 +21,8 @@ export async function examineLeftOver(socketPath: string): Promise<Finding[]> {
     if (files.length === 0) return [];
     const bytes = files.reduce((sum, file) => sum + file.bytes, 0);
     const names = [...new Set(files.map(({ name }) => name))].join(", ");
-    const found = `files of ${names} that no domain uses, ${formatSize(bytes)}`;
-    const remedy = "`sojourn purge` lists them, and `sojourn purge DOMAIN` deletes those of one domain";
+    const found = `files of ${names} that no VM uses, ${formatSize(bytes)}`;
+    const remedy = "`sojourn purge` lists them, and `sojourn purge VM` deletes those of one VM";
     return [{ what: "left over", state: "limited", found, costs: "their disk space", remedy }];
   } catch {
     return [];
@@ -40,7 +40,7 @@ export async function examineKeptMemory({
   if (sizes.length === 0) return [];
   const size = formatSize(sizes.reduce((sum, bytes) => sum + bytes, 0));
   const found =
-    `${size} of ${formatCount(sizes.length, "domain")} that left over a slow link, in ` +
+    `${size} of ${formatCount(sizes.length, "VM")} that left over a slow link, in ` +
     `${keptMemory("*")}; deleted when the disk gets full`;
   return [{ what: "kept memory", state: "ok", found, remedy: "`migration.keptMemoryBytesMax` limits it" }];
 }

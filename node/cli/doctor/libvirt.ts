@@ -40,7 +40,7 @@ export async function examineLibvirt(
     const found =
       error instanceof LibvirtError ? error.text : `libvirt has not answered for ${TIMEOUT_MS / 1000} s`;
     const remedy = "start libvirt, and run the daemon as root";
-    return [{ what: "libvirt", state: "missing", found, costs: "domains of libvirt cannot move", remedy }];
+    return [{ what: "libvirt", state: "missing", found, costs: "VMs of libvirt cannot move", remedy }];
   } finally {
     libvirt.close();
   }
@@ -70,12 +70,12 @@ async function examine(
 
 function lackOfHook(root: string, dataDir: string): Pick<Finding, "state" | "found" | "costs"> | undefined {
   if (!hasHook(root))
-    return { state: "missing", found: "without Sojourn's hook", costs: "domains of libvirt cannot move" };
+    return { state: "missing", found: "without Sojourn's hook", costs: "VMs of libvirt cannot move" };
   if (readFileSync(join(root, HOOK_PATH), "utf8") === hookText(dataDir, MARK)) return undefined;
   return {
     state: "limited",
     found: "with a hook of another version of Sojourn, or for another data folder",
-    costs: "libvirt may start a domain here that runs on another host",
+    costs: "libvirt may start a VM here that runs on another host",
   };
 }
 
@@ -86,7 +86,7 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
       what: "libvirt's images",
       state: "missing",
       found: `there is no ${imageFolder}`,
-      costs: "no domain of libvirt can arrive",
+      costs: "no VM of libvirt can arrive",
       remedy: "create the folder, or name that of a pool with libvirt.imageFolder",
     },
   ];
@@ -102,7 +102,7 @@ async function examineVolumes(options: VolumeOptions): Promise<Finding[]> {
   } catch (error) {
     if (!(error instanceof HypervisorError) || !("reason" in error.detail)) throw error;
     const setting = options.volumeGroup === undefined ? "libvirt.zfsDataset" : "libvirt.volumeGroup";
-    const costs = "no domain of libvirt with a raw disk can arrive";
+    const costs = "no VM of libvirt with a raw disk can arrive";
     const remedy = `run this as root; mend ${store.title}, or name another with ${setting}`;
     return [{ what, state: "missing", found: error.detail.reason, costs, remedy }];
   }
@@ -142,7 +142,7 @@ async function obstacleOf(
     const reason = qemu && whyTooOld(qemu, { isEmulating: now.type !== "kvm" });
     if (reason === undefined) return undefined;
     const costs = `${name} cannot move while it runs`;
-    return { reason, costs, remedy: "install a newer QEMU, and start the domain anew" };
+    return { reason, costs, remedy: "install a newer QEMU, and start the VM anew" };
   } catch (error) {
     if (error instanceof LibvirtError && !isRefusal(error)) throw error;
     if (error instanceof HypervisorError && error.detail.code === "HYPERVISOR_IMMOVABLE") return error.detail;

@@ -9,10 +9,10 @@ import { isPackaged } from "../../config/package-places.ts";
 import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding } from "./finding.ts";
 
-const DOMAINS_END = "a shutdown of this host ends its domains instead of moving them";
+const DOMAINS_END = "a shutdown of this host ends its VMs instead of moving them";
 const COSTS = {
   DRAIN_OPTIONS: DOMAINS_END,
-  UNDRAIN_OPTIONS: "a boot of this host may start other domains than you want, or none",
+  UNDRAIN_OPTIONS: "a boot of this host may start other VMs than you want, or none",
 } as const;
 
 /** Checks the systemd units of a host without Xen (with Xen, `examineDom0` does). `root`: the host's root folder. */
@@ -34,12 +34,12 @@ export async function examineSetup(
   const remedy = forXen ? "`sojourn setup --xen --yes`" : "`sojourn setup --service --yes`";
   if (old.length > 0) {
     const found = `${old.join(", ")}: of an earlier version`;
-    const costs = "what later versions mend there, such as domains that are not ended in order at a shutdown";
+    const costs = "what later versions mend there, such as VMs that are not ended in order at a shutdown";
     return { what, state: "limited", found, costs, remedy };
   }
   const all = forXen ? "units, block script and rules" : "the units";
   if (missing.length === 0) return { what, state: "ok", found: `${all} are in place` };
-  const costs = `domains do not end and start with this host${forXen ? ", and dom0 looks into their disks" : ""}`;
+  const costs = `VMs do not end and start with this host${forXen ? ", and dom0 looks into their disks" : ""}`;
   return { what, state: "limited", found: `there is no ${missing.join(", ")}`, costs, remedy };
 }
 
@@ -77,10 +77,9 @@ export async function examineSettings(root: string): Promise<Finding[]> {
   if (!moves) return findings;
   const { limitEntries } = await import("../setup/shutdown-limits.ts");
   const missing = limitEntries(root).filter(({ path }) => !existsSync(join(root, path)));
-  if (missing.length === 0)
-    return [...findings, { what, state: "ok", found: "moves the domains away first" }];
-  const found = "moves the domains away first, and systemd forces its end after 30 minutes";
-  const costs = "domains that still move then lose power";
+  if (missing.length === 0) return [...findings, { what, state: "ok", found: "moves the VMs away first" }];
+  const found = "moves the VMs away first, and systemd forces its end after 30 minutes";
+  const costs = "VMs that still move then lose power";
   const remedy = "`sojourn setup --service --yes` gives them more time";
   return [...findings, { what, state: "limited", found, costs, remedy }];
 }

@@ -45,7 +45,7 @@ export async function examineStorage({
           what: "data folder",
           state: "limited",
           found: free,
-          costs: "domains whose vbds do not fit are refused",
+          costs: "VMs whose disks do not fit are refused",
           remedy: "make room, or put the folder on another disk with --data-dir",
         },
   );
@@ -98,7 +98,7 @@ async function examineHoles(file: FileHandle): Promise<Finding> {
       what,
       state: "limited",
       found: "the native library koffi does not load here",
-      costs: "freed blocks keep their space, and whole vbds are read where holes would do",
+      costs: "freed blocks keep their space, and whole disks are read where holes would do",
       remedy: "npm ci on this machine, so that koffi is installed for it",
     };
   }
@@ -118,7 +118,7 @@ async function examineHoles(file: FileHandle): Promise<Finding> {
     found: `holes of files are not ${lacking} on this file system`,
     costs: seesHole
       ? "a guest's discard gives no space back"
-      : "a first visit reads the whole vbd, not what is allocated",
+      : "a first visit reads the whole disk, not what is allocated",
     remedy: "ext4, xfs or btrfs below the data folder",
   };
 }

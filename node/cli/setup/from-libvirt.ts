@@ -37,7 +37,7 @@ export async function readLibvirtDomain(
 async function findDomain(libvirt: Libvirt, text: string): Promise<DomainRef> {
   const domains = await libvirt.domains().catch((error: unknown) => {
     if (!(error instanceof LibvirtError) || isRefusal(error)) throw error;
-    throw new UsageError(`${error.text}; type this on the host where libvirt runs the domain`);
+    throw new UsageError(`${error.text}; type this on the host where libvirt runs the VM`);
   });
   const found =
     domains.find(({ id }) => id >= 0 && `${id}` === text) ??
@@ -49,5 +49,5 @@ async function findDomain(libvirt: Libvirt, text: string): Promise<DomainRef> {
     domains.map(({ name }) => name),
   );
   const hint = nearest === undefined ? "" : `; did you mean "${nearest}"?`;
-  throw new UsageError(`libvirt has no domain "${text}" on this host${hint}`);
+  throw new UsageError(`libvirt has no VM "${text}" on this host${hint}`);
 }

@@ -18,7 +18,7 @@ import type { HostEntry } from "./host-entries.ts";
 const SERVICES = ["libvirtd", "virtqemud"];
 
 export function hookEntry(dataDir: string): HostEntry {
-  const what = "libvirt starts no domain here that is on another host";
+  const what = "libvirt starts no VM here that is on another host";
   return { kind: "file", path: HOOK_PATH, text: hookText(dataDir, MARK), mode: 0o755, what };
 }
 

@@ -36,7 +36,7 @@ export function limitFiles(): string[] {
 
 function dropIn(unit: string, settings: string): HostEntry[] {
   const folder = `${UNIT_FOLDER}/${unit}.d`;
-  const what = "time to move the domains away before a shutdown";
+  const what = "time to move the VMs away before a shutdown";
   const text = withChecksum(`# ${MARK} It is needed while DRAIN_OPTIONS moves domains.\n${settings}`);
   return [
     { kind: "folder", path: folder, mode: 0o755, what: "the folder of the next one" },

@@ -63,9 +63,9 @@ export function unitEntries(options: UnitOptions): HostEntry[] {
   };
   return [
     file(DAEMON_UNIT, daemonUnit(options), "the daemon as a service"),
-    file(DOMAINS_UNIT, domainsUnit(options), "domains drained before a shutdown, and back after a boot"),
+    file(DOMAINS_UNIT, domainsUnit(options), "VMs drained before a shutdown, and back after a boot"),
     enabled(DAEMON_UNIT, "the daemon starts with the host"),
-    enabled(DOMAINS_UNIT, "the domains follow it"),
+    enabled(DOMAINS_UNIT, "the VMs follow it"),
     { kind: "folder", path: dataDir, mode: 0o700, what: "the data folder" },
     {
       kind: "folder",

@@ -19,8 +19,8 @@ const CONFIG_FOLDER = "/etc/xen/sojourn";
 
 export function xenEntries(options: UnitOptions): HostEntry[] {
   return [
-    { kind: "file", ...blockScriptEntry(), what: "what gives Xen the vbds of a domain that is here" },
-    { kind: "folder", path: CONFIG_FOLDER, mode: 0o755, what: "the configurations of domains that are here" },
+    { kind: "file", ...blockScriptEntry(), what: "what gives Xen the disks of a VM that is here" },
+    { kind: "folder", path: CONFIG_FOLDER, mode: 0o755, what: "the configurations of VMs that are here" },
     {
       kind: "file",
       path: "/etc/modules-load.d/sojourn.conf",

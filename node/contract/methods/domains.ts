@@ -32,7 +32,10 @@ import { VbdMap } from "../schemas/vbd-map.ts";
 
 const CONFIG_LENGTH_MAX = 64 << 10;
 
-const vbdSizeBytes = sizeBytes.max(VBD_SIZE_BYTES_MAX, `a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
+const vbdSizeBytes = sizeBytes.max(
+  VBD_SIZE_BYTES_MAX,
+  `a disk has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`,
+);
 
 /**
  * A disk of a new VM. `sizeBytes` alone: a new, empty disk. `path`: this file or device becomes the disk and is not
@@ -77,7 +80,7 @@ const config = z
 const vbds = z
   .array(vbd)
   .max(VBDS_MAX)
-  .refine((all) => new Set(all.map((entry) => entry.name)).size === all.length, "two vbds of one name")
+  .refine((all) => new Set(all.map((entry) => entry.name)).size === all.length, "two disks of one name")
   .readonly();
 
 const create = z.strictObject({
@@ -120,7 +123,7 @@ export type VbdRequest = z.output<typeof vbd>;
 
 const Ended = Done.extend({
   notes: Texts.describe(
-    "says if the voters of a VM that restarts by itself have not heard of it",
+    "says if the voters of a VM with automatic failover have not heard of it",
   ).exactOptional(),
 });
 

@@ -45,7 +45,7 @@ export const replicationMethods = {
     audited: false,
     http: {
       path: "/domains/{domain}/points",
-      summary: "The points that the VM's copies on other hosts are at",
+      summary: "The points that the VM's replicas on other hosts are at",
     },
   }),
 };

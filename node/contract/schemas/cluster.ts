@@ -62,7 +62,7 @@ export const Revoked = z.strictObject({
   domains: z
     .array(z.strictObject({ name: z.string(), copies: z.array(z.string()).readonly() }))
     .readonly()
-    .describe("the revoked host's VMs, each with the hosts that have a copy"),
+    .describe("the revoked host's VMs, each with the hosts that have a replica"),
   excluded: z
     .array(z.string())
     .readonly()

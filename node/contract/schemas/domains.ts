@@ -11,7 +11,7 @@ import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Seen, Time } fro
 export const DomainRowState = z
   .enum(["running", "suspended", "incoming", "shutoff", "crashed", "undecided", "gone", "unknown"])
   .describe(
-    "undecided: only recover can tell where the VM runs; gone: its host purged it, and an old copy is here; " +
+    "undecided: only recover can tell where the VM runs; gone: its host purged it, and an old replica is here; " +
       "unknown: its host does not answer",
   );
 export type DomainRowState = z.infer<typeof DomainRowState>;
@@ -22,7 +22,7 @@ export const ReplicaSummary = z.strictObject({
     .enum(["replica", "left-over"])
     .describe(
       "replica: it gets recovery points; left-over: a migration or an ended replication has left it; absent if not " +
-        "known; only the domain's own host knows that a replication has ended",
+        "known; only the VM's own host knows that a replication has ended",
     )
     .exactOptional(),
   generation: GenerationNumber,
@@ -66,10 +66,10 @@ export const DomainRow = z.strictObject({
   protection: z
     .array(Protection)
     .readonly()
-    .describe("copies that are kept fresh while the VM runs; absent if the VM's host does not answer")
+    .describe("replicas that are kept fresh while the VM runs; absent if the VM's host does not answer")
     .exactOptional(),
   restart: Restart.describe(
-    "the VM restarts by itself; only its voters and the hosts with a copy report this",
+    "the VM has automatic failover; only its voters and the hosts with a replica report this",
   ).exactOptional(),
   migration: MigrationSummary.exactOptional(),
   replacedDisk: z
@@ -87,7 +87,7 @@ export const DomainRow = z.strictObject({
     .string()
     .describe(
       "why it is not certain what was written to the disks: the next migration compares them whole; only the " +
-        "domain's own host reports this",
+        "VM's own host reports this",
     )
     .exactOptional(),
   saveWarnings: z
@@ -100,7 +100,7 @@ export const DomainRow = z.strictObject({
     .literal(true)
     .describe(
       "an earlier version of Sojourn moved the VM to this host, so its QEMU ends when the guest reboots, and the " +
-        "domain is booted again; another move mends that; only the domain's own host reports this",
+        "VM is booted again; another move mends that; only the VM's own host reports this",
     )
     .exactOptional(),
   restarting: z
@@ -127,11 +127,11 @@ export const DomainRow = z.strictObject({
       copies: z
         .array(z.strictObject({ hostName: z.string(), generation: GenerationNumber, at: Time }))
         .readonly()
-        .describe("newer copies on other hosts, the newest first"),
+        .describe("newer replicas on other hosts, the newest first"),
     })
     .describe(
       "the VM's host has an older state than it had before, for example from a backup of its data folder: " +
-        "recover offers each copy; only that host reports this",
+        "recover offers each replica; only that host reports this",
     )
     .exactOptional(),
   revoked: Revocation.describe("the VM's host was revoked, and may still run it").exactOptional(),
@@ -183,12 +183,12 @@ export const DomainDetail = z.strictObject({
   backup: LastBackup.describe("absent if no backup of it is known").exactOptional(),
   isCopyPutAway: z
     .literal(true)
-    .describe("one copy is meant: `status` does not remind of it")
+    .describe("the VM needs no replica: `status` does not remind of it")
     .exactOptional(),
   kept: z
     .array(LeftOver)
     .readonly()
-    .describe("older copies of the VM that this host keeps beside the present one")
+    .describe("older replicas of the VM that this host keeps beside the present one")
     .exactOptional(),
   warnings: z
     .array(z.string())
@@ -197,7 +197,7 @@ export const DomainDetail = z.strictObject({
       "one line for each disk of this host that is nearly full: its path, the consequence, the remedy",
     )
     .exactOptional(),
-  advice: z.string().describe("where the VM's only valid copy is, and what is safe to do now"),
+  advice: z.string().describe("where the VM's only valid replica is, and what is safe to do now"),
 });
 export type DomainDetail = z.infer<typeof DomainDetail>;
 
@@ -223,7 +223,7 @@ export const Purged = z.strictObject({
   domain: z.string(),
   name: z.string(),
   left: z.array(z.string()).readonly().describe("files and devices that Sojourn did not create"),
-  replicas: z.array(z.string()).readonly().describe("hosts with a copy"),
+  replicas: z.array(z.string()).readonly().describe("hosts with a replica"),
 });
 export type Purged = z.infer<typeof Purged>;
 
@@ -236,7 +236,7 @@ export const Released = z.strictObject({
     .describe("the VM's disks, as files and devices of this host"),
   file: z.string().describe("the VM's configuration for its own toolstack").exactOptional(),
   lines: z.array(z.string()).readonly().describe("how to start the VM now"),
-  replicas: z.array(z.string()).readonly().describe("hosts with an older copy"),
+  replicas: z.array(z.string()).readonly().describe("hosts with an older replica"),
 });
 export type Released = z.infer<typeof Released>;
 

@@ -27,8 +27,8 @@ export const Imported = z.strictObject({
   hostName: z.string().describe("this host"),
   isWhole: z
     .boolean()
-    .describe("false if a damaged file was salvaged: the copy needs the rest over the network"),
-  writtenBytes: Bytes.describe("the data that this host's copy lacked"),
+    .describe("false if a damaged file was salvaged: the replica needs the rest over the network"),
+  writtenBytes: Bytes.describe("the data that this host's replica lacked"),
 });
 export type Imported = z.infer<typeof Imported>;
 

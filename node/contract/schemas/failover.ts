@@ -30,7 +30,7 @@ export const Restart = z.strictObject({
   term: Count.describe("rises with each election"),
   takesOver: z.string().describe("the name of the host that would take over first").exactOptional(),
   losesSeconds: Seconds.describe(
-    "the age of that host's copy; only the VM's own host knows this",
+    "the age of that host's replica; only the VM's own host knows this",
   ).exactOptional(),
   freeMemoryBytes: Bytes.describe(
     "the free memory of that host; only the VM's own host knows this",
@@ -48,7 +48,7 @@ export type Restart = z.infer<typeof Restart>;
 export const Restarting = z.strictObject({
   domain: z.string(),
   name: z.string(),
-  restart: Restart.describe("absent if the VM does not restart by itself").exactOptional(),
+  restart: Restart.describe("absent if the VM has no automatic failover").exactOptional(),
   notes: z.array(z.string()).readonly().describe("warnings, such as of a single relay").exactOptional(),
 });
 export type Restarting = z.infer<typeof Restarting>;

@@ -22,13 +22,13 @@ const Loss = z.strictObject({
   domain: z.string().describe("the VM's id"),
   name: z.string(),
   state: DomainRowState,
-  restartsOn: z.string().describe("the host on which it restarts by itself").exactOptional(),
+  restartsOn: z.string().describe("the host to which it fails over").exactOptional(),
   copyOn: z
     .string()
-    .describe("the host with the newest copy; absent if the VM would be lost")
+    .describe("the host with the newest replica; absent if the VM would be lost")
     .exactOptional(),
   copyGeneration: GenerationNumber.exactOptional(),
-  copyLacksBlocks: Count.describe("blocks of 4 KiB written since that copy").exactOptional(),
+  copyLacksBlocks: Count.describe("blocks of 4 KiB written since that replica").exactOptional(),
   copyCountedSecondsAgo: Seconds.exactOptional(),
 });
 
@@ -45,11 +45,11 @@ export const HostDetail = z.strictObject({
         name: z.string(),
         generation: GenerationNumber,
         hostName: z.string().describe("the VM's host"),
-        lacksBlocks: Count.describe("blocks of 4 KiB written since this copy").exactOptional(),
+        lacksBlocks: Count.describe("blocks of 4 KiB written since this replica").exactOptional(),
       }),
     )
     .readonly()
-    .describe("copies of other hosts' VMs that it keeps"),
+    .describe("replicas of other hosts' VMs that it keeps"),
 });
 
 export type HostDetail = z.infer<typeof HostDetail>;

@@ -151,7 +151,7 @@ export const HopReport = z.strictObject({
   protectionLost: z
     .boolean()
     .describe(
-      "true if the VM was protected, and the destination runs a version that does not go on with that",
+      "true if the VM was replicated, and the destination runs a version that does not go on with that",
     )
     .exactOptional(),
   layers: z
@@ -233,11 +233,11 @@ export const PlanRow = z.strictObject({
     "how good the forecasts of this VM's migrations from here were",
   ).exactOptional(),
   refusal: z.string().describe("why the destination would refuse the VM").exactOptional(),
-  protection: Protection.describe("the fresh copy that the host keeps").exactOptional(),
+  protection: Protection.describe("the replication to that host").exactOptional(),
   protectionLost: z
     .boolean()
     .describe(
-      "true if the VM is protected, and the destination runs a version that would not go on with that",
+      "true if the VM is replicated, and the destination runs a version that would not go on with that",
     )
     .exactOptional(),
   networks: z

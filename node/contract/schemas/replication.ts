@@ -5,7 +5,7 @@ import { Bytes, Count, Seconds, Time } from "./values.ts";
 
 const Point = z.strictObject({
   name: z.string().describe("such as 7.412: the VM's generation, and the number of the point"),
-  at: Time.describe("when it was taken: a start from this copy loses all later writes"),
+  at: Time.describe("when it was taken: a start from this replica loses all later writes"),
   ageSeconds: Seconds,
 });
 
@@ -25,7 +25,7 @@ const KeptPoint = Point.extend({
 });
 
 export const Protection = z.strictObject({
-  host: z.string().describe("the host with the copy"),
+  host: z.string().describe("the host with the replica"),
   hostName: z.string(),
   everySeconds: Seconds.describe(
     "how often it gets a point; absent if the VM's host does not answer",
@@ -45,9 +45,9 @@ export const Protection = z.strictObject({
   isLast: z.boolean().describe("true if the VM is off, and the last point lacks nothing").exactOptional(),
   isFailing: z
     .boolean()
-    .describe("true if the copy is late because the last attempt has failed")
+    .describe("true if the replica is late because the last attempt has failed")
     .exactOptional(),
-  leftBytes: Bytes.describe("how much the copy lacks of the point that is being sent").exactOptional(),
+  leftBytes: Bytes.describe("how much the replica lacks of the point that is being sent").exactOptional(),
   late: z
     .string()
     .describe("why there is no newer point; absent if there is one when it is due")

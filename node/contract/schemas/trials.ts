@@ -12,7 +12,7 @@ const ReadPoint = z.strictObject({
 
 export const Backup = z.strictObject({
   ...ReadPoint.shape,
-  source: z.enum(["copy", "running", "off"]).describe("this host's copy, or its own VM"),
+  source: z.enum(["copy", "running", "off"]).describe("this host's replica, or its own VM"),
   since: z.string().describe("the earlier point; if absent, every block counts as changed").exactOptional(),
   generation: Count.describe("the generation in which the point was taken").exactOptional(),
   isCurrent: z
@@ -72,7 +72,7 @@ export const TrialReport = z.strictObject({
     .boolean()
     .describe("true if the expected text came; absent if none was expected")
     .exactOptional(),
-  reason: z.string().describe("why the trial is over"),
+  reason: z.string().describe("why the test boot is over"),
   seconds: z.number(),
 });
 export type TrialReport = z.infer<typeof TrialReport>;
@@ -88,6 +88,6 @@ export const TriedCopy = z.strictObject({
   last: z
     .strictObject({ at: Time, point: z.string(), hasBooted: z.boolean(), reason: z.string() })
     .exactOptional(),
-  problem: z.string().describe("why the trial that was due could not be made").exactOptional(),
+  problem: z.string().describe("why the test boot that was due could not be made").exactOptional(),
 });
 export type TriedCopy = z.infer<typeof TriedCopy>;

@@ -11,7 +11,7 @@ const Drawn = {
   cells: z
     .base64()
     .describe(
-      "one octet for each cell: 0 for none of its blocks, 255 for all n of them, else 1 + 254 · log(blocks) / log(n)",
+      "one byte for each cell: 0 for none of its blocks, 255 for all n of them, else 1 + 254 · log(blocks) / log(n)",
     ),
 };
 
@@ -34,7 +34,7 @@ export const VbdMap = z.strictObject({
     )
     .readonly()
     .describe(
-      "newest first; each block counts once, for the generation that wrote it last, so a copy of generation g lacks " +
+      "newest first; each block counts once, for the generation that wrote it last, so a replica of generation g lacks " +
         "all lanes above g; without a lane of the oldest generations the device cannot tell what was never written",
     ),
   missing: z

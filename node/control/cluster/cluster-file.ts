@@ -16,7 +16,7 @@ import { readPrivate } from "./private-file.ts";
 const FORMAT = "sojourn-cluster-v1";
 
 const Octets = z.base64().transform((text) => new Uint8Array(Buffer.from(text, "base64")));
-const Secret = Octets.refine((bytes) => bytes.length === 32, "must have 32 octets");
+const Secret = Octets.refine((bytes) => bytes.length === 32, "must have 32 bytes");
 const TimeMs = z.number().min(0);
 
 const Invitation = z.strictObject({

@@ -142,7 +142,7 @@ async function invite(
   try {
     await link.invite(host, record.id, guard);
   } catch (error) {
-    const other = toType`sojourn protect ${record.name} --restart --witness HOST`;
+    const other = toType`sojourn protect ${record.name} --failover --witness HOST`;
     throw refused(
       record,
       silenceOf(error, nameOf(host)),

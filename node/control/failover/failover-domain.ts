@@ -206,7 +206,7 @@ export class FailoverDomain {
     try {
       return await this.#turns.run(() => this.#step(event));
     } catch (error) {
-      this.#deps.log.error("the guard of a domain cannot use the journal", {
+      this.#deps.log.error("the failover of a VM cannot use the journal", {
         domain: this.id,
         reason: messageOf(error),
       });
@@ -225,7 +225,7 @@ export class FailoverDomain {
       await metadata.guards.put({ domain: this.id, ...state.record });
       const { claim, promised, isBlank } = state.record;
       const { term, generation, owner, heir, wish } = claim;
-      log.info("the guard of a domain has changed", {
+      log.info("the failover of a VM has changed", {
         domain: this.id,
         term,
         promised,

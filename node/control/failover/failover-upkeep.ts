@@ -66,9 +66,9 @@ export class FailoverUpkeep {
     if (voters === undefined) return;
     try {
       await replace(domain.id, { voters, patience: claim.guard.patience });
-      log.warn("a lost voter of a domain was replaced", { domain: domain.id, voters });
+      log.warn("a lost voter of a VM was replaced", { domain: domain.id, voters });
     } catch (error) {
-      log.warn("a lost voter of a domain could not be replaced", {
+      log.warn("a lost voter of a VM could not be replaced", {
         domain: domain.id,
         reason: messageOf(error),
       });

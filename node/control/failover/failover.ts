@@ -211,7 +211,7 @@ export class Failover {
   /** Resolves when the destination of the VM's migration has a lease of its own. */
   async lendLease(id: string, destination: string): Promise<void> {
     const { link, nameOf } = this.#deps;
-    if (this.#changing.has(id)) throw new Error("its guard is being changed");
+    if (this.#changing.has(id)) throw new Error("its failover is being changed");
     const domain = this.#domains.get(id);
     if (domain === undefined) return;
     domain.lendingTo = destination;
@@ -222,7 +222,7 @@ export class Failover {
       if (!domain.isHolder || state.record.claim.heir !== destination)
         throw new Error("this host has no lease to hand on");
       await link.leased(destination, id, timesIn(state).suspendMs).catch((cause: unknown) => {
-        throw new Error(`${nameOf(destination)} gets no lease from a majority of the domain's voters`, {
+        throw new Error(`${nameOf(destination)} gets no lease from a majority of the VM's voters`, {
           cause,
         });
       });
@@ -375,7 +375,7 @@ export class Failover {
   #of(id: string): FailoverDomain {
     const known = this.#domains.get(id);
     if (known === undefined && this.#domains.size >= DOMAINS_MAX)
-      throw new Error(`it votes on ${DOMAINS_MAX} domains already`);
+      throw new Error(`it votes on ${DOMAINS_MAX} VMs already`);
     return known ?? this.#add(id, undefined);
   }
 
@@ -435,13 +435,13 @@ export class Failover {
     const isOwn = record?.owner === self;
     const isOthers = claimant !== undefined && claimant.host !== by && claimant.generation >= guard.born;
     if (isOwn || isOthers)
-      throw new Error(`it knows that ${nameOf(isOwn ? self : claimant!.host)} has the domain`);
+      throw new Error(`it knows that ${nameOf(isOwn ? self : claimant!.host)} has the VM`);
     const [domain, invitation] = [this.#of(id), { domain: id, guard, by }];
     // The VM may have come to the inviting host a moment ago.
     const endMs = nowMs() + OBJECTION_MS + OUTLOOK_WITHIN_MS;
     while (!(await domain.mayInvite(by))) {
       if (!this.#isRunning || nowMs() >= endMs)
-        throw new Error(`it is not certain that ${nameOf(by)} has the domain`);
+        throw new Error(`it is not certain that ${nameOf(by)} has the VM`);
       await pause(INVITER_CHECK_MS);
     }
     await metadata.guards.invite(invitation);

@@ -138,7 +138,7 @@ export class LeaseFeed {
     for (const [domain, change] of changes) {
       if (this.#leftAlone.has(domain)) continue;
       await change().catch((error: unknown) =>
-        log.warn("the fuse does not take a domain", { domain, reason: messageOf(error) }),
+        log.warn("the fencing process does not take a VM", { domain, reason: messageOf(error) }),
       );
     }
   }

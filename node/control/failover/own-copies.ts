@@ -63,7 +63,7 @@ export class OwnCopies {
 
   async fitness(domain: FailoverCandidate): Promise<Fitness> {
     const { leases, data, restarts, shutdown } = this.#deps;
-    if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the domain" };
+    if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the VM" };
     const obstacle = shutdown.obstacle ?? (await leases().obstacle(domain));
     if (obstacle !== undefined) return { obstacle };
     const freeMemoryBytes = await data().migrations.freeMemory(domain.hypervisor);
@@ -88,18 +88,18 @@ export class OwnCopies {
     if ((await metadata.domains.get(domain))?.state === "gone")
       return { obstacle: "the VM was removed, or restored from a backup" };
     const adopter = adopterOf(this.#deps, domain, claim);
-    if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the domain` };
+    if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the VM` };
     const [found, mine] = [await data().recovery.find(domain), await data().recovery.testify(domain)];
     const adoption = adoptionOf({ mine, theirs: "unreachable", heard: 0 })?.adoption;
     if (found === undefined || adoption === undefined || "refused" in adoption)
-      return { obstacle: "it has no whole copy" };
+      return { obstacle: "it has no whole replica" };
     const generation =
       adoption.from === "replica" ? adoption.replica : (mine.outgoing ?? mine.incoming)?.generation;
-    if (generation === undefined) return { obstacle: "it does not know what its copy contains" };
-    if (generation < claim.since) return { obstacle: "its copy is not of what ran last" };
+    if (generation === undefined) return { obstacle: "it does not know what its replica contains" };
+    if (generation < claim.since) return { obstacle: "its replica is not of what ran last" };
     if (await this.#isLeaseless(domain, claim.owner)) {
       const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
-      return { obstacle: `${nameOf(claim.owner)} is up, and may run the domain without a lease: ${why}` };
+      return { obstacle: `${nameOf(claim.owner)} is up, and may run the VM without a lease: ${why}` };
     }
     // After a power cut on all hosts, the owner may just be slower to boot. Wait for it, because it has the latest
     // writes.
@@ -114,7 +114,7 @@ export class OwnCopies {
     if (lack !== undefined) return { obstacle: `it ${lack}` };
     if (adoption.from !== "replica") return { generation };
     const own = await datedCopy(this.#deps, domain, { host: mine.host, generation });
-    if (own === undefined) return { obstacle: "another program has changed its copy" };
+    if (own === undefined) return { obstacle: "another program has changed its replica" };
     const better = await this.#betterHost(domain, claim, own);
     if (better === undefined) return { generation };
     return { obstacle: `${nameOf(better)} has a newer recovery point`, yieldsTo: better };
@@ -162,7 +162,7 @@ export function lackOfMemory(
   { memoryBytes }: { memoryBytes: number },
 ): string | undefined {
   if (freeMemoryBytes >= memoryBytes) return undefined;
-  return `has ${formatSize(freeMemoryBytes)} of memory free, and the domain needs ${formatSize(memoryBytes)}`;
+  return `has ${formatSize(freeMemoryBytes)} of memory free, and the VM needs ${formatSize(memoryBytes)}`;
 }
 
 /**

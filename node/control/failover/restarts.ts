@@ -77,7 +77,7 @@ export class Restarts {
       } catch (error) {
         attempts.problem = messageOf(error);
         attempts.notBeforeMs = nowMs() + RETRY_MS;
-        log.error("a guarded domain could not be restarted", { domain: id, reason: attempts.problem });
+        log.error("a VM with failover could not be restarted", { domain: id, reason: attempts.problem });
       } finally {
         attempts.isBusy = false;
       }
@@ -129,7 +129,7 @@ export class Restarts {
     };
     const { did } = await data().recovery.adopt(id, word);
     attempts.isOwed = false;
-    log.warn("a guarded domain was restarted here", { domain: id, did, reason });
+    log.warn("a VM with failover was restarted here", { domain: id, did, reason });
   }
 
   async #boot(id: string, attempts: Attempts): Promise<void> {
@@ -143,6 +143,6 @@ export class Restarts {
       throw error;
     }
     Object.assign(attempts, { isOwed: false, failedAtMs: [] });
-    log.warn("a guarded domain was booted again", { domain: id });
+    log.warn("a VM with failover was booted again", { domain: id });
   }
 }

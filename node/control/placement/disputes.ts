@@ -74,7 +74,7 @@ export class Disputes {
     const [top] = claims(domain);
     if (this.#isStopped || record?.owner !== self || top === undefined) return;
     if (top.host === self || top.generation <= record.generation) return;
-    log.error("another host claims a domain of this one", {
+    log.error("another host claims a VM of this one", {
       domain,
       by: top.host,
       generation: { theirs: top.generation, ours: record.generation },

@@ -424,7 +424,7 @@ export class HostPlacements {
     const [top, ...others] = this.#table.claims(domain);
     if (top !== undefined && others.length > 0) {
       const hosts = [top, ...others].map(({ host }) => host);
-      log.error("several hosts claim one domain", {
+      log.error("several hosts claim one VM", {
         domain,
         name: top.name,
         generation: top.generation,
@@ -483,7 +483,7 @@ export class HostPlacements {
       this.#tellListeners(claim.domain);
     }
     if (this.#lastSeq <= nowMs + FUTURE_MAX_MS) return;
-    log.warn("the clock was set back: this host says anew where its domains are", {
+    log.warn("the clock was set back: this host says anew where its VMs are", {
       byMs: this.#lastSeq - nowMs,
     });
     this.#lastSeq = 0;

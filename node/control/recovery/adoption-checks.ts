@@ -40,7 +40,7 @@ export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<voi
   while (isAlive(peer)) {
     if (deps.clock.nowMs() > deadlineMs) {
       const host = nameOf(peer);
-      const reason = `${host} does not answer this question, and is alive, as \`members\` says: the domain most likely runs there. End it on ${host} by hand; only then add --although-alive`;
+      const reason = `${host} does not answer this question, and is alive, as \`members\` says: the VM most likely runs there. End it on ${host} by hand; only then add --although-alive`;
       throw new NodeError("USAGE", { reason });
     }
     await pause(DOUBT_POLL_MS);
@@ -66,9 +66,9 @@ export async function refuseOlder(
   if (newer === undefined) return notes;
   const host = deps.nameOf(newer.host);
   const isGivenUp = althoughOlder || (goesBack && newer.generation === own?.generation);
-  if (isGivenUp) return [`${host} has a newer copy, ${describeCopy(newer)}, which is given up`, ...notes];
+  if (isGivenUp) return [`${host} has a newer replica, ${describeCopy(newer)}, which is given up`, ...notes];
   const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
-  const reason = `${host} has a copy ${describeCopy(newer)}, and ${here}: adopt the domain on ${host}. Where this copy is to go on nevertheless, add --although-older`;
+  const reason = `${host} has a replica ${describeCopy(newer)}, and ${here}: adopt the VM on ${host}. Where this replica is to go on nevertheless, add --although-older`;
   throw new NodeError("USAGE", { reason });
 }
 
@@ -94,7 +94,7 @@ function describeOwn(own: Copy, newer: Copy): string {
 /** `isChosen`: the operator chose an older state on purpose, so other hosts need not keep their newer ones. */
 function unheardText(hosts: readonly string[], isChosen: boolean): string {
   const kept = isChosen ? "" : "; from version 0.4.0 on, a host keeps a newer recovery point for a week";
-  return `${hosts.join(", ")}: no answer; a copy there may be newer than the one here, and will be overwritten${kept}`;
+  return `${hosts.join(", ")}: no answer; a replica there may be newer than the one here, and will be overwritten${kept}`;
 }
 
 /** Whether this host's journal owns the VM, but is older than a record that this host has published. */

@@ -66,7 +66,7 @@ export function readChain(text: string, file: string): CustodyChain {
   }
   const parsed = PrintedChain.safeParse(value);
   if (!parsed.success) {
-    const reason = `${file} is not what \`history DOMAIN --verify --json\` prints: ${explainIssues(parsed.error)}`;
+    const reason = `${file} is not what \`history VM --verify --json\` prints: ${explainIssues(parsed.error)}`;
     throw new NodeError("USAGE", { reason });
   }
   const chain = parsed.data.certificates.map(

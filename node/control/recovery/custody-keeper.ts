@@ -60,7 +60,7 @@ export class CustodyKeeper {
       const known = await this.chain(domain);
       return { chain, crypto: await this.#checks.cryptoFor(chain, { peer: host, known }) };
     } catch (error) {
-      this.#deps.log.debug("a chain of custody was not told", {
+      this.#deps.log.debug("an ownership history was not told", {
         domain,
         source: host,
         reason: messageOf(error),
@@ -184,7 +184,7 @@ export class CustodyKeeper {
     if (theirs === undefined) return false;
     const { chain, problems } = merged(known, theirs.chain, { domain, crypto: theirs.crypto });
     if (problems.length > 0) {
-      log.error("a chain of custody is not sound", { domain, source, problems: problems.slice(0, 8) });
+      log.error("an ownership history is not sound", { domain, source, problems: problems.slice(0, 8) });
       return false;
     }
     const old = new Set(known);

@@ -68,7 +68,7 @@ async function ask(
   try {
     return await asker.chain(owner, id, AbortSignal.timeout(ASK_TIMEOUT_MS));
   } catch (error) {
-    log.debug("a chain of custody was not told", {
+    log.debug("an ownership history was not told", {
       domain: id,
       source: owner,
       reason: messageOf(error),

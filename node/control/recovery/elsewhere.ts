@@ -47,7 +47,7 @@ export async function recoverElsewhere(
     const advice =
       newest === undefined
         ? withoutReplica(deps, { id, name, owner })
-        : `bring ${host} up. If it is fenced for certain, ${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the copy that is there${others}`;
+        : `bring ${host} up. If it is fenced for certain, ${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the replica that is there${others}`;
     return { domain: id, name, found, did: [], decision: "wait", where: host, advice };
   }
 }
@@ -68,7 +68,7 @@ export async function recoverLost(
   const advice =
     newest === undefined
       ? `no host that answers has a replica: ${restoreAdvice(name)}`
-      : `${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the copy that is there`;
+      : `${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the replica that is there`;
   const found = [`${hostName}: ${describeStates(older, nameOf)}`];
   return { domain, name, found, did: [], decision: "wait", where: hostName, advice };
 }

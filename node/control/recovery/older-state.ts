@@ -79,7 +79,7 @@ export function describeStates(
   const [newest] = copies;
   const there =
     newest === undefined
-      ? "no newer copy is known"
-      : `${nameOf(newest.host)} has a copy of generation ${newest.generation}, of ${timeOf(newest.atMs)}`;
+      ? "no newer replica is known"
+      : `${nameOf(newest.host)} has a replica of generation ${newest.generation}, of ${timeOf(newest.atMs)}`;
   return `${here}, but this host had generation ${had} later; ${there}`;
 }

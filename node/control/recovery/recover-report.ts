@@ -43,7 +43,7 @@ export function outcomeOf(
     case "conflict":
       return {
         where: "conflict",
-        advice: `generation ${decision.generation} is claimed by ${decision.hosts.map((host) => (host === self ? hostName : nameOf(host))).join(" and ")}, and neither was changed; compare both by hand, then run \`recover --adopt --reason TEXT\` on the host with the right one: the other host stops its domain and keeps the files aside`,
+        advice: `generation ${decision.generation} is claimed by ${decision.hosts.map((host) => (host === self ? hostName : nameOf(host))).join(" and ")}, and neither was changed; compare both by hand, then run \`recover --adopt --reason TEXT\` on the host with the right one: the other host stops its VM and keeps the files aside`,
       };
     case "wait": {
       const { because, adoption } = decision;
@@ -54,7 +54,7 @@ export function outcomeOf(
       }
       if (newer !== undefined) {
         const host = nameOf(newer.host);
-        const advice = `${because}; it stays as it is here. ${host} has a newer copy, ${describeCopy(newer)}: if the host that does not answer is certainly off, \`recover --adopt --reason TEXT\` on ${host} runs it there, and loses the fewest writes`;
+        const advice = `${because}; it stays as it is here. ${host} has a newer replica, ${describeCopy(newer)}: if the host that does not answer is certainly off, \`recover --adopt --reason TEXT\` on ${host} runs it there, and loses the fewest writes`;
         return { where, advice };
       }
       if ("refused" in adoption) {
@@ -87,7 +87,7 @@ function choiceOf(
   const here =
     newer === undefined ? adopt : toType`sojourn recover ${name} --adopt --reason TEXT --although-older`;
   const ways = [
-    ...(newer === undefined ? [] : [`${adopt} on ${newer} runs the newer copy that is there`]),
+    ...(newer === undefined ? [] : [`${adopt} on ${newer} runs the newer replica that is there`]),
     "refused" in adoption
       ? `it cannot run on ${hostName}: ${adoption.refused}`
       : `${here} on ${hostName} runs it from the ${adoption.from} that is here`,

@@ -486,8 +486,8 @@ export class Recovery {
 
   #disbelieve(domain: string, by: string, doubt: string): string {
     const { log, nameOf, hostName } = this.#deps;
-    log.error("a claim of a domain of this host is not believed", { domain, by, doubt });
-    return `${nameOf(by)} says that the domain is not ${hostName}'s any more, and is not believed: ${doubt}`;
+    log.error("a claim of a VM of this host is not believed", { domain, by, doubt });
+    return `${nameOf(by)} says that the VM is not ${hostName}'s any more, and is not believed: ${doubt}`;
   }
 
   /**

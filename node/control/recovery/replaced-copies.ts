@@ -38,7 +38,7 @@ export class ReplacedCopies {
     this.#turns
       .run(() => this.#retireAll())
       .catch((error: unknown) => {
-        this.#deps.log.warn("the copy of a replaced VM is not retired yet", { reason: messageOf(error) });
+        this.#deps.log.warn("the replica of a replaced VM is not retired yet", { reason: messageOf(error) });
         setTimeout(() => this.check(), RETRY_MS).unref();
       });
   }

@@ -70,7 +70,7 @@ export const FOUND_FOR_MS = 5 * 60_000;
 const CLAIMANT_SILENT_FOR_MS = 5_000;
 /** At most this many hosts are asked about one VM, even if their answers name more. */
 const ASKED_MAX = 64;
-const UNSHOWN = "it does not show its chain of custody";
+const UNSHOWN = "it does not show its ownership history";
 
 export class Rivals {
   readonly #deps: RivalsDeps;
@@ -116,7 +116,7 @@ export class Rivals {
     if (rival === undefined) {
       await refuseOlderState(this.#deps, domain);
       if (silent.length > 0)
-        log.warn("hosts that may have adopted a domain do not answer", { domain, peers: silent });
+        log.warn("hosts that may have adopted a VM do not answer", { domain, peers: silent });
       return silent.map(nameOf);
     }
     const { name, generation } = (await metadata.domains.get(domain))!;
@@ -159,7 +159,7 @@ export class Rivals {
       if (doubt === UNSHOWN) silent.push(host);
       if (doubt === UNSHOWN || doubt === undefined) left.push(claim);
       if (doubt === undefined && generation === record.generation)
-        log.error("another host has the same generation of a domain; neither is touched", {
+        log.error("another host has the same generation of a VM; neither is touched", {
           domain,
           generation,
           host,
@@ -309,7 +309,7 @@ export class Rivals {
           await pause(Math.min(RETRY_MS, this.#answerWithinMs));
           continue;
         }
-        log.info("a host does not say whether it has a domain", { peer: host, domain });
+        log.info("a host does not say whether it has a VM", { peer: host, domain });
         this.#silentAtMs.set(host, askedAtMs);
         return "silent";
       }

@@ -295,7 +295,7 @@ export class NbdAttachment implements Attachment {
     // Flush first: `lastChangeOf` does not notice writes that are still in the page cache and have not reached the
     // device.
     await this.flush();
-    const reason = "its domain ended by itself, and another process may have written to it since";
+    const reason = "its VM ended by itself, and another process may have written to it since";
     const changed = new Set<Stack>();
     for (const stack of this.#stacks) {
       if ((await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);
@@ -424,7 +424,7 @@ export function reserveExports(
 }
 
 function exportFacts({ name }: Pick<NbdVbd, "name">, generation: Generation) {
-  return { description: `vbd ${name}, generation ${generation}`, canMultiConn: true, listed: false };
+  return { description: `disk ${name}, generation ${generation}`, canMultiConn: true, listed: false };
 }
 
 /** The name of the disk's read-only export, for backup tools. */

@@ -49,7 +49,7 @@ export class VbdSpace {
     const isNew = (problem !== undefined) !== (this.#obstacle !== undefined);
     this.#obstacle = problem && textOf(problem);
     if (isNew && problem !== undefined)
-      log.warn("a domain's disks stay on the daemon's export", { generation, reason: this.#obstacle });
+      log.warn("a VM's disks stay on the daemon's export", { generation, reason: this.#obstacle });
     return problem === undefined;
   }
 }

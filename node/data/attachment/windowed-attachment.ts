@@ -273,7 +273,7 @@ export abstract class WindowedAttachment implements Attachment {
     const written = await this.#writtenBy(holder, tracker);
     if (typeof written === "string") {
       const reason = `what ${this.#holderName} knew of the writes was lost: ${written}`;
-      this.#options.log.warn("a vbd's tracking is uncertain", { generation: this.generation, reason });
+      this.#options.log.warn("a disk's tracking is uncertain", { generation: this.generation, reason });
       await window.distrust(reason);
     } else await window.addWritten(written);
     await window.setTracker("");
@@ -312,13 +312,13 @@ export abstract class WindowedAttachment implements Attachment {
    * written blocks still name QEMU's tracker, so opening them here marks them as untrusted.
    */
   protected async windowAfterDeath(): Promise<void> {
-    assert(this.#mode.kind === "native", "in a window nothing is lost with the holder");
+    assert(this.#mode.kind === "native", "in NBD mode nothing is lost with the holder");
     const { native } = this.#mode;
     const window = await this.#openExports([]);
     this.#mode = { kind: "window", window };
     await native.close();
     const reason = window.untrusted().find((one) => one !== undefined);
-    this.#options.log.warn(`${this.#holderName} ended outside of a window`, {
+    this.#options.log.warn(`${this.#holderName} ended outside of NBD mode`, {
       generation: this.generation,
       reason,
     });
@@ -494,7 +494,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   protected window(): NbdAttachment {
-    assert(this.#mode.kind === "window", "a vbd is migrated in a window only");
+    assert(this.#mode.kind === "window", "a disk is migrated only through the daemon");
     return this.#mode.window;
   }
 
@@ -524,6 +524,9 @@ export abstract class WindowedAttachment implements Attachment {
 
   #warn(error: unknown): void {
     const reason = messageOf(error);
-    this.#options.log.warn("a vbd's window could not be changed", { generation: this.generation, reason });
+    this.#options.log.warn("a disk could not be switched to or from NBD mode", {
+      generation: this.generation,
+      reason,
+    });
   }
 }

@@ -44,7 +44,10 @@ export async function importFile(
   request: Wish,
 ): Promise<Imported> {
   const { source, domain } = request.contents;
-  const [sender, receiver] = channelPair(POINTS_PROTOCOL, [{ host: source }, { host: `${source}'s copy` }]);
+  const [sender, receiver] = channelPair(POINTS_PROTOCOL, [
+    { host: source },
+    { host: `${source}'s replica` },
+  ]);
   // A receiver that fails aborts the channel, and the sender then throws.
   const received = points.receiveFromFile(receiver).catch((error: unknown) => receiver.abort(toError(error)));
   const talk = new PointTalk(sender, {

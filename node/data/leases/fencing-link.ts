@@ -49,8 +49,8 @@ export class FencingLink {
     const oldest = this.#waiting[0];
     if (oldest !== undefined && uptimeMs() - oldest.atMs > SILENT_AFTER_MS)
       return this.#failure === undefined
-        ? "the fuse does not answer"
-        : `the fuse does not start: ${this.#failure}`;
+        ? "the fencing process does not answer"
+        : `the fencing process does not start: ${this.#failure}`;
     const watchdog = this.#last?.watchdogProblem;
     return watchdog && `the watchdog does not protect this host: ${watchdog}`;
   }
@@ -115,7 +115,7 @@ export class FencingLink {
       if (this.#socket !== socket) return;
       this.#socket = undefined;
       if (this.#isClosed) return;
-      this.#deps.log.error("the fuse has ended: another one is started");
+      this.#deps.log.error("the fencing process has ended: another one is started");
       void this.#connect();
     });
     const lines = createInterface({ input: socket }).on("error", () => undefined);
@@ -133,7 +133,7 @@ export class FencingLink {
     }
     const { lacks, watchdogProblem } = answer;
     if (this.#last === undefined && lacks.length > 0)
-      this.#deps.log.warn("the fuse may be late on an overloaded host", { lacks });
+      this.#deps.log.warn("the fencing process may be late on an overloaded host", { lacks });
     if (watchdogProblem !== undefined && watchdogProblem !== this.#last?.watchdogProblem)
       this.#deps.log.error("the watchdog does not protect this host", { reason: watchdogProblem });
     this.#last = answer;

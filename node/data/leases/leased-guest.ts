@@ -161,7 +161,7 @@ export class LeasedGuest {
     this.#step ??= this.#takeStep()
       .catch((error: unknown) => {
         const facts = { domain: this.#deps.id, reason: messageOf(error) };
-        this.#deps.log.warn("a guarded guest could not be suspended or resumed", facts);
+        this.#deps.log.warn("a guest with failover could not be suspended or resumed", facts);
       })
       .finally(() => {
         this.#step = undefined;
@@ -200,7 +200,7 @@ export class LeasedGuest {
       void this.tell({ isHeld: true });
       await hypervisor!.suspend(id);
       status = await hypervisor!.status(id);
-      if (!wasHeld) log.warn("a guarded guest is suspended: it has no lease", { domain: id });
+      if (!wasHeld) log.warn("a guest with failover is suspended: it has no lease", { domain: id });
       changed();
     }
     const { guest } = this.#deadline;
@@ -223,7 +223,7 @@ export class LeasedGuest {
     if (!this.mayRun || !this.isHeld || status?.isSilent) return;
     if (isOurs && status !== undefined && !isOff(status.state)) {
       await this.during(() => hypervisor!.resume(id));
-      log.info("a guarded guest goes on: it has a lease again", { domain: id });
+      log.info("a guest with failover goes on: it has a lease again", { domain: id });
     }
     void this.tell({ isHeld: false });
     changed();

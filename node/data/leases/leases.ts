@@ -97,7 +97,7 @@ export class Leases implements LeaseSide {
 
   async obstacle(domain: FailoverCandidate): Promise<string | undefined> {
     const hypervisor = this.#deps.hypervisors.get(domain.hypervisor);
-    if (hypervisor === undefined) return `this host cannot run domains of ${domain.hypervisor}`;
+    if (hypervisor === undefined) return `this host cannot run VMs of ${domain.hypervisor}`;
     const isFirst = (await this.#deps.ownGeneration(domain.id)) === 1;
     const isTheirs = isFirst && (hypervisor.adoption?.adopts(domain.config) ?? false);
     return obstacleOf({ ...domain, isTheirs }, this.#deps);
@@ -184,7 +184,7 @@ export class Leases implements LeaseSide {
     let reason = this.#fuse.problem;
     const isFound = this.#fuse.last?.found.includes(id);
     if (!isFound && (await hypervisor.status(id)).state === "running")
-      reason = "the fuse does not find its guest";
+      reason = "the fencing process does not find its guest";
     if (reason !== undefined) throw new NodeError("FUSE_FAILED", { domain: name, reason });
   }
 
@@ -194,7 +194,7 @@ export class Leases implements LeaseSide {
     if (await within(guest.take(lease), waitMs)) return;
     throw new NodeError("FUSE_FAILED", {
       domain: name,
-      reason: this.#fuse.problem ?? "the fuse does not answer",
+      reason: this.#fuse.problem ?? "the fencing process does not answer",
     });
   }
 
@@ -207,7 +207,7 @@ export class Leases implements LeaseSide {
       hypervisor: hypervisors.get(mark.hypervisor),
       isStarted: () => this.#isStarted,
       isOurs: async () => (await ownGeneration(id)) !== undefined,
-      cancelMigration: () => cancelMigration(id, "this host has no lease for the domain"),
+      cancelMigration: () => cancelMigration(id, "this host has no lease for the VM"),
       changed: () => changed(id),
     };
     const fresh = {
@@ -257,7 +257,7 @@ export class Leases implements LeaseSide {
       if (!this.#starting.has(id)) void known.guest.settle();
       const { wasEnded } = known.guest;
       if (wasEnded && !known.isEndTold) {
-        this.#deps.log.error("a guarded guest was ended: its lease was over", { domain: id });
+        this.#deps.log.error("a guest with failover was ended: its lease was over", { domain: id });
         this.#deps.ended(id);
       }
       known.isEndTold = wasEnded;

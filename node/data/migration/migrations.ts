@@ -300,7 +300,7 @@ export class Migrations {
       if (record.generation !== generation) return failed("it was recovered while it waited for its turn");
       const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(domain);
       if (!isOff(state) || isSilent || waiting.wasOff) return undefined;
-      return failed("the domain ended while it waited for its turn", { isOff: true });
+      return failed("the VM ended while it waited for its turn", { isOff: true });
     } catch (error) {
       return toError(error);
     }

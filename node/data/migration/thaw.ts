@@ -42,7 +42,7 @@ export async function untilMayRun(
       await mayRun(domain);
       return;
     } catch (error) {
-      log.warn("a frozen domain stays frozen while another host may own it", { domain, error });
+      log.warn("a frozen VM stays frozen while another host may own it", { domain, error });
       await pause(askAgainMs, undefined, { ref: false });
     }
   }

@@ -80,7 +80,7 @@ export class Freezer {
     } catch (error) {
       if (!(error instanceof AgentError)) throw error;
       const install = "install and start qemu-guest-agent in the guest, or leave out --quiesce";
-      const remedy = error.isOff ? "start the domain first, or leave out --quiesce" : error.remedy;
+      const remedy = error.isOff ? "start the VM first, or leave out --quiesce" : error.remedy;
       throw new NodeError("GUEST_AGENT", {
         domain: domain.name,
         reason: error.message,

@@ -21,7 +21,7 @@ export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentDeps): Gu
   const { agent } = traitsOf(hypervisor);
   if (agent === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);
   if (agent === undefined)
-    throw new AgentError(`only domains of qemu and libvirt have a guest agent, and it is of ${hypervisor}`, {
+    throw new AgentError(`only VMs of qemu and libvirt have a guest agent, and it is of ${hypervisor}`, {
       hasNoChannel: true,
       remedy: "leave out --quiesce: each point is then like the disks after a loss of power",
     });

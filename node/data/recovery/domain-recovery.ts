@@ -126,7 +126,9 @@ export class DomainRecovery {
         journalRemoved: entries.map((entry) => entry.record.migration),
       });
       this.#deps.changed(id);
-      log.warn("a backup was restored in place of a lost VM; its copy here stays as it is", { domain: id });
+      log.warn("a backup was restored in place of a lost VM; its replica here stays as it is", {
+        domain: id,
+      });
     });
   }
 
@@ -146,7 +148,7 @@ export class DomainRecovery {
     if (point === undefined) return from === "replica" ? whole : undefined;
     if (from === "replica") return this.#deps.points.goBackTo(id, point);
     throw new NodeError("USAGE", {
-      reason: `this host has no points of the domain, but its ${from}; leave --point out`,
+      reason: `this host has no points of the VM, but its ${from}; leave --point out`,
     });
   }
 
@@ -161,7 +163,7 @@ export class DomainRecovery {
     const wanted = adoptionOf({ mine, theirs: rival ?? "unreachable", heard });
     const found = await this.find(id);
     if (wanted === undefined || found === undefined) {
-      throw new NodeError("USAGE", { reason: "there is nothing to adopt: nobody else claims the domain" });
+      throw new NodeError("USAGE", { reason: "there is nothing to adopt: nobody else claims the VM" });
     }
     const { adoption, because } = wanted;
     if ("refused" in adoption) {
@@ -219,7 +221,7 @@ export class DomainRecovery {
       }),
     });
     this.#deps.changed(id);
-    log.warn("a domain was adopted", { domain: id, generation, ...facts });
+    log.warn("a VM was adopted", { domain: id, generation, ...facts });
     const asOf = point === undefined ? "" : `, as of ${timeOfPoint(point)},`;
     return {
       did: [
@@ -245,7 +247,7 @@ export class DomainRecovery {
       case "roll-back":
         await migrations.takeUp(id);
         await migrations.rollBack(decision.migration, "its source has given it up");
-        return { did: "gave up what the aborted migration had brought; the bytes stay as a copy" };
+        return { did: "gave up what the aborted migration had brought; the bytes stay as a replica" };
       case "resume":
       case "boot":
         return this.#run(id, decision);
@@ -341,7 +343,7 @@ export class DomainRecovery {
         migration,
       }),
     });
-    return { did: `took the domain back under generation ${generation}; ${how}` };
+    return { did: `took the VM back under generation ${generation}; ${how}` };
   }
 
   async #letGo(id: string, { migration, because }: Part<"let-go">): Promise<Deed> {
@@ -373,7 +375,7 @@ export class DomainRecovery {
     const ownEnd = await this.#becomeCopy(known, record, history);
     if (ownEnd !== undefined) {
       await this.#endGuest(id, known.hypervisor, { evenRunning: true });
-      log.error("this host was fenced: the domain is another's, and what it wrote here is kept as a point", {
+      log.error("this host was fenced: the VM is another's, and what it wrote here is kept as a point", {
         domain: id,
         generation: known.generation,
         owner,
@@ -381,7 +383,7 @@ export class DomainRecovery {
         point: ownEnd,
       });
       return {
-        did: `stopped generation ${known.generation}, and keeps its vbds as point ${ownEnd} for a week`,
+        did: `stopped generation ${known.generation}, and keeps its disks as point ${ownEnd} for a week`,
       };
     }
     await domains.vbds.close(id);
@@ -390,14 +392,16 @@ export class DomainRecovery {
       history: (files) => history({ files }),
     });
     await this.#endGuest(id, known.hypervisor, { evenRunning: true });
-    log.error("this host was fenced: the domain is another's, and what it wrote here is kept aside", {
+    log.error("this host was fenced: the VM is another's, and what it wrote here is kept aside", {
       domain: id,
       generation: known.generation,
       owner,
       ownerGeneration: generation,
       aside,
     });
-    return { did: `stopped generation ${known.generation}, and keeps its vbds aside as ${aside.join(", ")}` };
+    return {
+      did: `stopped generation ${known.generation}, and keeps its disks aside as ${aside.join(", ")}`,
+    };
   }
 
   /**
@@ -412,7 +416,7 @@ export class DomainRecovery {
     const { metadata, domains, replication, log } = this.#deps;
     const { id } = known;
     const end = await replication.ownEnd(known, record.owner).catch((error: unknown) => {
-      log.warn("a fenced domain's vbds cannot stay as a copy", { domain: id, error });
+      log.warn("a fenced VM's disks cannot stay as a replica", { domain: id, error });
     });
     // `ownEnd` may have opened the disks as their owner, which lets libvirt start the VM again.
     const resting = domains.hypervisor(known.hypervisor).manager?.resting;

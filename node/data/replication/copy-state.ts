@@ -66,7 +66,7 @@ export function receivingCommit(
   const { domain, whole } = record;
   const label = { domain, host: self, generation: whole?.generation ?? 0, updatedAt: labelledAt };
   return {
-    replicas: [{ ...label, state: "receiving", reason: "a point of the domain was cut short" }],
+    replicas: [{ ...label, state: "receiving", reason: "a point of the VM was cut short" }],
     point: { ...record, labelledAt },
   };
 }

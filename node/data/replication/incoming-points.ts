@@ -119,7 +119,7 @@ export class IncomingPoints {
     const { kept, isMoving, hostName } = this.#deps;
     return kept.pin(domain, request, () => {
       if (!this.#barred.has(domain) && !isMoving(domain)) return;
-      const reason = `the domain is moving to or from ${hostName}, so its copy there cannot be read now`;
+      const reason = `the VM is moving to or from ${hostName}, so its replica there cannot be read now`;
       throw new NodeError("USAGE", { reason });
     });
   }
@@ -223,8 +223,8 @@ export class IncomingPoints {
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
-      await this.#end(domain, "the copy is needed here");
-      await this.#deps.kept.endPins(domain, "the copy is needed for something else");
+      await this.#end(domain, "the replica is needed here");
+      await this.#deps.kept.endPins(domain, "the replica is needed for something else");
       return await work();
     } finally {
       const left = this.#barred.get(domain)! - 1;
@@ -247,7 +247,7 @@ export class IncomingPoints {
       return await this.fromWhole(domain, () => exactPoint(this.#deps, domain));
     } catch (error) {
       // The replica counts as unknown, and the migration compares it.
-      this.#deps.log.warn("a copy could not go back to its last point", { domain, error });
+      this.#deps.log.warn("a replica could not go back to its last point", { domain, error });
       return undefined;
     }
   }
@@ -312,7 +312,7 @@ export class IncomingPoints {
       await reception
         .close()
         .catch((error: unknown) =>
-          this.#deps.log.warn("a copy could not be closed in order", { domain: domain.id, error }),
+          this.#deps.log.warn("a replica could not be closed in order", { domain: domain.id, error }),
         );
       this.#arrivals.delete(domain.id);
       ended.resolve();
@@ -340,10 +340,10 @@ export class IncomingPoints {
     if (version !== PROTOCOL_VERSION)
       return new NodeError("PEER_VERSION", { host, ours: version, theirs: PROTOCOL_VERSION });
     const refused = (reason: string): NodeError => new NodeError("PEER_REFUSED", { host, reason });
-    if (isMoving(domain)) return refused("a migration of the domain is not over there");
-    if (this.#barred.has(domain)) return refused("its copy of the domain is in use");
-    if (this.#arrivals.get(domain)?.isFromFile) return refused("its copy of the domain is being imported");
-    if (this.#arrivals.has(domain)) return refused("another host sends it the domain");
+    if (isMoving(domain)) return refused("a migration of the VM is not over there");
+    if (this.#barred.has(domain)) return refused("its replica of the VM is in use");
+    if (this.#arrivals.get(domain)?.isFromFile) return refused("its replica of the VM is being imported");
+    if (this.#arrivals.has(domain)) return refused("another host sends it the VM");
     if (this.#arrivals.size >= AT_ONCE_MAX) return refused(`${AT_ONCE_MAX} points arrive there already`);
     return undefined;
   }

@@ -132,7 +132,7 @@ export class KeptPoints {
     if (!(await control.isPointLost(domain, { owner, point }))) return;
     const later = { ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS, isLaterState: true as const };
     await this.commit(domain, {}, (held) => ({ ...held, newest: { ...held.newest, ...later } }));
-    log.warn("a domain was adopted from an older state than a point here, which is kept", { domain, point });
+    log.warn("a VM was adopted from an older state than a point here, which is kept", { domain, point });
   }
 
   async endPins(domain: string, reason: string): Promise<void> {
@@ -249,7 +249,7 @@ export class KeptPoints {
     }
     const state = exact === undefined ? random : stateFrom(random, exact);
     await this.commit(domain, await wholeCommit(this.#deps, known, { source, state, whole }));
-    log.info("a copy went back to its last whole state", { domain, whole });
+    log.info("a replica went back to its last whole state", { domain, whole });
     return whole;
   }
 

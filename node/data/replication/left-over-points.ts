@@ -44,7 +44,7 @@ export async function unwantedOf(
   const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
   if (arriving === undefined || schedule === undefined || isScheduled) return older;
   if (held !== undefined) return { ...older, cutShort: arriving.undo };
-  return { ...older, whole: "a first copy that was cut short, of a protection that has ended" };
+  return { ...older, whole: "a first replica that was cut short, of a replication that has ended" };
 }
 
 export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promise<LeftOver[]> {
@@ -66,7 +66,7 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
         ...(!isOwn && { stays: true }),
       });
     } else {
-      const reason = "a point that was cut short, of a protection that has ended";
+      const reason = "a point that was cut short, of a replication that has ended";
       found.push({ path: paths.undoLog(domain, name, cutShort!), generation: 0, reason });
     }
   }
@@ -112,9 +112,9 @@ function reasonOf(state: HeldState, isScheduled: boolean): string {
   const { ownEndUntilMs, isLaterState } = state;
   const point = `point ${nameOfState(state)}`;
   if (ownEndUntilMs === undefined)
-    return `${point}, ${isScheduled ? "beyond --keep" : "of a protection that has ended"}`;
+    return `${point}, ${isScheduled ? "beyond --keep" : "of a replication that has ended"}`;
   const what = isLaterState
-    ? "from before the domain's host went back to an earlier state"
-    : "what this host had when another one adopted the domain";
+    ? "from before the VM's host went back to an earlier state"
+    : "what this host had when another one adopted the VM";
   return `${point}, ${what}, kept until ${new Date(ownEndUntilMs).toISOString().slice(0, 10)}`;
 }

@@ -60,7 +60,7 @@ type Bar = { host: string | undefined };
  */
 const RETRY_MS = 15_000;
 
-const DISKS_NEEDED = "the domain's disks are needed for something else";
+const DISKS_NEEDED = "the VM's disks are needed for something else";
 
 /** Stands for all hosts with replicas, but not for backups. No host has this id. */
 const EVERY_HOST = "*";
@@ -104,7 +104,7 @@ export class Replication {
     this.#sources.changed(domain);
     if (!this.#isStarted || this.#isStopped) return;
     await this.#load(domain).catch((error: unknown) =>
-      this.#deps.log.warn("a domain's protection could not be read", { domain, reason: messageOf(error) }),
+      this.#deps.log.warn("a VM's replication could not be read", { domain, reason: messageOf(error) }),
     );
   }
 
@@ -430,9 +430,9 @@ export class Replication {
     const known = await metadata.domains.get(id);
     if (known?.owner !== self) {
       this.#forget(id);
-      return "the domain has left this host";
+      return "the VM has left this host";
     }
-    if (isMoving(id)) return "the domain migrates";
+    if (isMoving(id)) return "the VM migrates";
     const isAsked = schedule.isAsked === true;
     schedule.isAsked = false;
     if (isAsked) schedule.checkAtMs = 0;
@@ -468,14 +468,14 @@ export class Replication {
     const domain = await afterLayers(this.#deps, { schedule, signal: running.stop.signal, describe });
     if (!isOffState(domain.state)) {
       const copies = this.#sources.running(id);
-      if (copies === undefined) return "the domain's disks are not open";
+      if (copies === undefined) return "the VM's disks are not open";
       return void (await this.#sendFrom(copies, { schedule, running, domain }));
     }
     const resting = await domains.exclusive(id, async () => {
       const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
       return isOff(state) && !isSilent ? this.#sources.resting(await domains.mine(id)) : undefined;
     });
-    if (resting === undefined) return "the domain is starting";
+    if (resting === undefined) return "the VM is starting";
     const { copies, rest } = resting;
     const last = await this.#sendFrom(copies, { schedule, running, domain }).finally(() =>
       copies.disks.close(),

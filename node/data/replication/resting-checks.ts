@@ -45,7 +45,7 @@ export async function replacedProblem(
   for (const vbd of await metadata.vbds.list(id)) {
     if (!vbds.some((each) => each.name === vbd.name) || !(await isReplaced(vbd).catch(() => false))) continue;
     const again = toType`sojourn protect ${name} --on ${await nameOf(host)}`;
-    return `another program wrote the disk ${vbd.name}, so the copy may be newer; ${again} or a start of the domain overwrites the copy`;
+    return `another program wrote the disk ${vbd.name}, so the replica may be newer; ${again} or a start of the VM overwrites the replica`;
   }
   return undefined;
 }

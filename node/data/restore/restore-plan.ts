@@ -229,7 +229,7 @@ async function planOver(
   if (inTheWay !== undefined)
     refuse(
       name,
-      `an older copy of its disk ${inTheWay.name} is in the way`,
+      `an older replica of its disk ${inTheWay.name} is in the way`,
       `${toType`sojourn purge ${name}`} deletes it`,
     );
   for (const { path, present } of disks)
@@ -254,7 +254,7 @@ async function lossesOfMissingDisks(
     const hostName = await nameOf(host);
     const backUp = toType`sojourn backup ${record.name} --point ${point === undefined ? "POINT" : nameOfPoint(point)} --to FOLDER`;
     losses.push(
-      `${what} on ${hostName} may be the only newer copy of ${missing.join(", ")}, and new points replace it; to keep it, first type ${backUp} there`,
+      `${what} on ${hostName} may be the only newer replica of ${missing.join(", ")}, and new points replace it; to keep it, first type ${backUp} there`,
     );
   }
   return losses;

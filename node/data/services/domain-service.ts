@@ -185,7 +185,7 @@ export class DomainService implements DomainSide {
     const record = await this.#there(query);
     const hypervisor = this.#deps.domains.hypervisor(record.hypervisor);
     if (hypervisor.selfCheck === undefined) {
-      throw new NodeError("USAGE", { reason: `a ${record.hypervisor} domain has no self-check` });
+      throw new NodeError("USAGE", { reason: `a ${record.hypervisor} VM has no self-check` });
     }
     const startedAt = performance.now();
     const { ok, errors, blocksChecked, pagesChecked, ...detail } = await hypervisor.selfCheck.verify(

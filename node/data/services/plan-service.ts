@@ -31,7 +31,7 @@ export class PlanService implements PlanSide {
     void forecasts.watch(record, () =>
       domains.exclusive(record.id, async () => {
         const attachment = domains.vbds.attachment(record.id);
-        if (attachment === undefined) throw new Error("the domain is off");
+        if (attachment === undefined) throw new Error("the VM is off");
         await attachment.harvest();
         return attachment.written().reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
       }),

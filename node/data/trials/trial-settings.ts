@@ -58,7 +58,7 @@ export function trialSettings(
 function qemuSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): string {
   const { qmp: _qmp, nodes: _nodes, ...config } = parseQemuConfig(text);
   const args =
-    standIns(config.arguments) ?? refuse("its QEMU arguments may name files or devices that the domain uses");
+    standIns(config.arguments) ?? refuse("its QEMU arguments may name files or devices that the VM uses");
   const bridges = config.nics.map(({ backend }) => (backend.type === "bridge" ? backend.bridge : undefined));
   refuseBridge(bridges, { bridge, refuse });
   const backend = bridge === undefined ? { type: "user" } : { type: "bridge", bridge };
@@ -100,7 +100,7 @@ function refuseBridge(
   if (bridges.length === 0) refuse("it has no network card", "leave out --bridge");
   if (bridges.includes(bridge))
     refuse(
-      `the domain itself is on ${bridge}, and a second guest with its addresses would take its traffic`,
-      "name a bridge that leads to no network of the domain",
+      `the VM itself is on ${bridge}, and a second guest with its addresses would take its traffic`,
+      "name a bridge that leads to no network of the VM",
     );
 }

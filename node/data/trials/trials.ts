@@ -82,7 +82,7 @@ export class Trials implements TrialSide {
 
   async news(id: string): Promise<{ text: string; outcome?: TrialOutcome }> {
     const trial = this.#open.get(id);
-    if (trial === undefined) throw new NodeError("USAGE", { reason: `there is no trial ${id}` });
+    if (trial === undefined) throw new NodeError("USAGE", { reason: `there is no test boot ${id}` });
     if (!trial.isEnding) await Promise.race([trial.console.hasText, trial.outcome]);
     if (!trial.isEnding) return { text: trial.console.take() };
     const outcome = await this.#stored.get(trial)!;
@@ -113,11 +113,11 @@ export class Trials implements TrialSide {
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     if (record.owner !== self) return record;
-    const remedy = `${toType`sojourn try ${record.name} --on HOST`} boots the copy on another host`;
+    const remedy = `${toType`sojourn try ${record.name} --on HOST`} boots the replica on another host`;
     throw new NodeError("TRIAL_REFUSED", {
       domain: record.name,
       host,
-      reason: "the domain itself is there",
+      reason: "the VM itself is there",
       remedy,
     });
   }
@@ -132,7 +132,7 @@ export class Trials implements TrialSide {
     const outcome = await ended;
     const { verdict, reason } = outcome;
     const { domain } = request;
-    log.info("a trial is over", { domain, point, verdict, reason });
+    log.info("a test boot is over", { domain, point, verdict, reason });
     if (request.point !== undefined || request.expect === undefined) return outcome;
     if (verdict !== "booted" && verdict !== "failed") return outcome;
     const last = { atMs: clock.wallMs(), point, hasBooted: verdict === "booted", reason };
@@ -141,7 +141,7 @@ export class Trials implements TrialSide {
       schedule === undefined
         ? { last }
         : { schedule, ...(schedule.expect === request.expect ? { last } : before) },
-    ).catch((error: unknown) => log.warn("the outcome of a trial was not stored", { domain, error }));
+    ).catch((error: unknown) => log.warn("the outcome of a test boot was not stored", { domain, error }));
     return outcome;
   }
 
@@ -192,7 +192,7 @@ export class Trials implements TrialSide {
       }));
       if (isWanted()) this.#plan(record, Math.min(before.schedule.everyMs, RETRY_MS));
     } catch (error) {
-      log.warn("the schedule of a copy's trials has stopped until the daemon's next start", {
+      log.warn("the schedule of a replica's test boots has stopped until the daemon's next start", {
         domain,
         error,
       });

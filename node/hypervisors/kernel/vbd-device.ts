@@ -144,9 +144,7 @@ export class VbdDevice {
     try {
       const sectorBytes = sectorBytesOf(lower);
       if (sectorBytes > SECTOR_BYTES)
-        throw new DeviceError(
-          `${path} has sectors of ${sectorBytes} octets, and its guest writes single 512`,
-        );
+        throw new DeviceError(`${path} has sectors of ${sectorBytes} bytes, and its guest writes single 512`);
       await this.#mapped.exchange(lower, this.#sizeBytes, between);
     } finally {
       // The loop device disappears when no process has it open any more.

@@ -97,7 +97,7 @@ export class Arrivals {
       });
     } catch (error) {
       const facts = { domain: id, reason: messageOf(error) };
-      if (!stay.hasWarned) log?.warn("libvirt has no definition yet of a domain that has arrived", facts);
+      if (!stay.hasWarned) log?.warn("libvirt has no definition yet of a VM that has arrived", facts);
       stay.hasWarned = true;
       setTimeout(() => void this.#finish(id), AGAIN_MS).unref();
     }

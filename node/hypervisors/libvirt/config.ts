@@ -27,7 +27,7 @@ export const LibvirtConfig = z.strictObject({
   uuid: z
     .string()
     .regex(/^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$/, "a UUID as libvirt writes it")
-    .describe("the domain's UUID in libvirt"),
+    .describe("the VM's UUID in libvirt"),
   xml: z
     .string()
     .max(XML_MAX)

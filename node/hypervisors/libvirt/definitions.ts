@@ -117,7 +117,7 @@ export class Definitions {
       // Saved memory must not outlast the disks that it belongs to. A VM that has some has no guest to end.
       if (!isRefusal(error) || (await unlessRefused(this.#libvirt.hasManagedSave(uuid)))) throw error;
       // Do not throw: the caller must still end the guest, and the hook keeps the VM from starting.
-      this.#log?.warn("libvirt keeps the definition of a domain that has left", {
+      this.#log?.warn("libvirt keeps the definition of a VM that has left", {
         uuid,
         reason: messageOf(error),
       });

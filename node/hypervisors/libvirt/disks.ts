@@ -65,7 +65,7 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
 
 function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
   const target = attributeAt(disk, "dev", "target");
-  const pull = toType`virsh blockpull DOMAIN ${target} --wait`;
+  const pull = toType`virsh blockpull VM ${target} --wait`;
   for (
     let [element] = elementsAt(disk, "backingStore");
     element;

@@ -68,7 +68,7 @@ export function* driveObstacles(disk: XmlElement): Generator<Obstacle> {
   for (const element of elementsAt(disk, "source")) {
     const isEmpty = !["file", "dev", "dir", "name", "volume"].some((key) => element.attributes[key]);
     if (isEmpty && element.children.length === 0) continue;
-    const remedy = ejection("DOMAIN", attributeAt(disk, "dev", "target"));
+    const remedy = ejection("VM", attributeAt(disk, "dev", "target"));
     // This daemon and libvirt would each read a relative path from their own working folder.
     if (!isImage || !element.attributes.file?.startsWith("/"))
       yield { element, why: `a ${device} of this host is in the drive`, remedy };

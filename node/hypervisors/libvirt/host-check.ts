@@ -207,7 +207,7 @@ export async function differencesHere(
   ) {
     const text = needs.isHostsCpu
       ? "its processor lacks features of the one that the guest uses now; with a named CPU model that both hosts have (`virsh edit`) the guest can move after its next start"
-      : "its processor lacks features of the domain's CPU model, and libvirt will refuse a guest that has them";
+      : "its processor lacks features of the VM's CPU model, and libvirt will refuse a guest that has them";
     differences.push({ text, isFatal: needs.isHostsCpu });
   }
   if (needs.loader?.path === firmware.loader) {

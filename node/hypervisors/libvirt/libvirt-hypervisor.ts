@@ -217,7 +217,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
     if (!isOff(state))
       await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
-    this.#deps.log?.info("a domain of libvirt was taken over", { domain: spec.id, uuid });
+    this.#deps.log?.info("a VM of libvirt was taken over", { domain: spec.id, uuid });
   }
 
   async usesExports({ id, vbds }: DomainSpec): Promise<boolean> {

@@ -35,7 +35,7 @@ export function trialObstacle(xml: string, bridge: string | undefined): string |
   const cards = elementsAt(domain, "devices", "interface");
   if (bridge !== undefined && cards.length === 0) return "it has no network card for the bridge";
   if (cards.some((card) => attributeAt(card, "bridge", "source") === bridge))
-    return `the domain itself is on ${bridge}, and a second guest with its addresses would take its traffic`;
+    return `the VM itself is on ${bridge}, and a second guest with its addresses would take its traffic`;
   return undefined;
 }
 

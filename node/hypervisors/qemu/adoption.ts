@@ -37,13 +37,13 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
     if (node === undefined) {
       const usable = nodes.filter(isUsable).map((one) => one["node-name"]);
       throw badVbds(
-        `its QEMU has no raw block node "${nodeName}" for the vbd ${name}, but ${usable.join(", ") || "none at all"}; ` +
-          `"nodes" in the configuration says which are the vbds'`,
+        `its QEMU has no raw block node "${nodeName}" for the disk ${name}, but ${usable.join(", ") || "none at all"}; ` +
+          `"nodes" in the configuration says which are the disks'`,
       );
     }
     if (!isUsable(node)) {
       throw badVbds(
-        `the block node "${nodeName}" of the vbd ${name} is ${node.drv}, and a vbd is raw; ` +
+        `the block node "${nodeName}" of the disk ${name} is ${node.drv}, and a disk is raw; ` +
           "shut the guest down, and `sojourn create NAME --hypervisor qemu --memory SIZE --image FILE --flatten` takes what it sees",
       );
     }

@@ -142,7 +142,7 @@ export function checkQemuSpec(
   // Skip the check if the VM has QEMU arguments of its own: they may let several devices share a slot.
   if (!isPc(machine) || args.length > 0 || tooMany <= 0) return;
   const has = `${vbds.length} disks${nics.length === 0 ? "" : ` and ${nics.length} network cards`}`;
-  const reason = `the machine has ${places} places for them and for network cards, and this domain has ${has}; leave out ${tooMany}`;
+  const reason = `the machine has ${places} places for them and for network cards, and this VM has ${has}; leave out ${tooMany}`;
   throw badSpec("vbds", reason);
 }
 

@@ -52,7 +52,7 @@ export const QemuConfig = z.strictObject({
   ),
   cpus: z.int().min(1).max(CPUS_MAX).default(1).describe("virtual processors"),
   cpuModel: Word.default("qemu64").describe(
-    `the processor that the guest sees; every host must have its features. \`create\` stores ${NEW_CPU_MODEL} in new domains`,
+    `the processor that the guest sees; every host must have its features. \`create\` stores ${NEW_CPU_MODEL} in new VMs`,
   ),
   kernel: KernelName.optional().describe(
     "boots this file of the host's folder of kernels; without it the first disk is booted",

@@ -154,7 +154,7 @@ function describeMissing(
     const set = `\`["-set", "device.${twin.id}.addr=${device.slots}"]\``;
     const remedy = mayMove
       ? `"arguments" in the settings can put it there (${set}, where the hosts' qemu.extraArguments allow it)`
-      : "such a guest has to be shut down, and created anew of its disks (`sojourn create NAME --vbd NAME=PATH`)";
+      : "such a guest has to be shut down, and created anew of its disks (`sojourn create NAME --disk NAME=PATH`)";
     return { what, remedy };
   }
   const drive = propertyOf(device, "drive");
@@ -162,7 +162,7 @@ function describeMissing(
     const file = fileOf(drive);
     return {
       what: `the disk ${file} is missing (${itself})`,
-      remedy: `name it: ${toType`--vbd NAME=${file}`}`,
+      remedy: `name it: ${toType`--disk NAME=${file}`}`,
     };
   }
   if (propertyOf(device, "mac")) {

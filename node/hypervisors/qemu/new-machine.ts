@@ -63,8 +63,8 @@ export function withMachine(
 export async function machineTrouble(said: string, executable: string): Promise<string | undefined> {
   if (!said.includes("unsupported machine type")) return undefined;
   const machine = newestOf(await machinesOf(executable).catch(() => [])) ?? "MACHINE";
-  const change = toType`sojourn set DOMAIN --config ${JSON.stringify({ machine })}`;
-  return `this host's QEMU cannot build the domain's machine; ${change} gives the domain another one while it is off`;
+  const change = toType`sojourn set VM --config ${JSON.stringify({ machine })}`;
+  return `this host's QEMU cannot build the VM's machine; ${change} gives the VM another one while it is off`;
 }
 
 function settingsIn(text: string): object {

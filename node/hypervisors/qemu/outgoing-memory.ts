@@ -248,7 +248,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     clearTimeout(this.#unasked);
     await this.#migration?.cancel();
     if (this.#wasRunning) await goOn(this.#client);
-    this.#ended.reject(gone("the domain was thawed"));
+    this.#ended.reject(gone("the VM was thawed"));
     this.#ended = Promise.withResolvers();
     this.#ended.promise.catch(() => {});
   }

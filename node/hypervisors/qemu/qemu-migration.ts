@@ -33,7 +33,7 @@ export type MigrationListener = {
 function refusalOf(error: unknown, { version: { major, minor } }: QmpClient): unknown {
   if (!(error instanceof QmpError) || !error.message.includes("paused due to previous migration"))
     return error;
-  const reason = `QEMU ${major}.${minor} cannot begin another migration of a paused domain`;
+  const reason = `QEMU ${major}.${minor} cannot begin another migration of a paused VM`;
   const remedy = "let it run for a moment (QMP's `cont`), and pause it again";
   return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy }, { cause: error });
 }

@@ -17,7 +17,7 @@ const STATES: Readonly<Record<string, DomainStatus>> = {
   postmigrate: { state: "suspended" },
   inmigrate: { state: "incoming" },
   shutdown: { state: "shutoff" },
-  "io-error": { state: "suspended", detail: "stopped because a vbd failed; `start` lets it try again" },
+  "io-error": { state: "suspended", detail: "stopped because a disk failed; `start` lets it try again" },
   watchdog: { state: "suspended", detail: "stopped by the guest's watchdog" },
   "guest-panicked": { state: "crashed", detail: "the guest's kernel panicked" },
   "internal-error": { state: "crashed", detail: "QEMU reports an internal error" },

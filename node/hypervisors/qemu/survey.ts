@@ -60,7 +60,7 @@ function namedDevices(spec: DomainSpec, { nics }: QemuConfig): NamedDevice[] {
     ...vbds.map(({ name }, index): NamedDevice => {
       const node = vbdNode(index);
       return {
-        name: `the vbd ${name}`,
+        name: `the disk ${name}`,
         property: "drive",
         value: nodes?.[index] ?? node,
         id: `${node}-device`,

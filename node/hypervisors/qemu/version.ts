@@ -59,5 +59,5 @@ export async function refuseOldQemu(client: QmpClient, name: string): Promise<vo
 async function whyNoIothreads(client: QmpClient): Promise<string | undefined> {
   if (!isOlder(client.version, QEMU_IOTHREADS_MIN)) return undefined;
   if ((await client.execute("query-iothreads")).length === 0) return undefined;
-  return `a domain with iothreads needs QEMU ${textOf(QEMU_IOTHREADS_MIN)} or newer`;
+  return `a VM with iothreads needs QEMU ${textOf(QEMU_IOTHREADS_MIN)} or newer`;
 }

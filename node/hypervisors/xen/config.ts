@@ -100,9 +100,9 @@ const Settings = z.strictObject({
 
 export const XenConfig = Settings.refine(({ type, backend }) => type !== "hvm" || backend !== "qdisk", {
   path: ["backend"],
-  // With the back end `qdisk`, QEMU would give an HVM VM a second, emulated device for each disk. We could not track
+  // With the back end `qdisk`, QEMU would give an HVM guest a second, emulated device for each disk. We could not track
   // the writes to that device.
-  error: "an HVM domain has no qdisks",
+  error: "an HVM guest has no qdisks",
 });
 export type XenConfig = z.infer<typeof XenConfig>;
 

@@ -55,7 +55,7 @@ export async function differencesHere(
       ? []
       : [warning(`its processor lacks ${missing.join(", ")}, which the guest's programs may use`)]),
     ...(theirs !== undefined && ours !== undefined && isOlder(ours, theirs)
-      ? [warning(`its Xen is ${ours}, and one older than ${theirs} need not understand the domain's memory`)]
+      ? [warning(`its Xen is ${ours}, and one older than ${theirs} need not understand the VM's memory`)]
       : []),
     ...filesMissing(config, host),
   ];
@@ -76,7 +76,7 @@ function bridgesMissing({ vifs }: XenConfig, folder: string): HostDifference[] {
   };
   const missing = new Set(vifs.map(({ bridge }) => bridge).filter((bridge) => !isThere(bridge)));
   return [...missing].map((bridge) => ({
-    text: `it has no bridge ${bridge} for the domain's network card`,
+    text: `it has no bridge ${bridge} for the VM's network card`,
     isFatal: true,
   }));
 }
@@ -96,9 +96,7 @@ function filesMissing(
   return [
     ...[kernel, initrd]
       .filter(isMissing)
-      .map((name) =>
-        warning(`it has no ${join(host.kernelFolder, name)}, which the domain's next boot needs`),
-      ),
+      .map((name) => warning(`it has no ${join(host.kernelFolder, name)}, which the VM's next boot needs`)),
     ...cdroms
       .filter(({ image }) => isMissing(image))
       .map(({ vdev, image }) => warning(`it has no ${image}: the CD-ROM drive ${vdev} will be empty there`)),

@@ -102,7 +102,7 @@ export type ReceivedDeps = {
  */
 export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDeps): string {
   const { c_info, b_info, disks, nics, vfbs } = parse(received);
-  if (c_info.name !== spec.name || c_info.uuid !== spec.id) throw badStream("it is another domain's");
+  if (c_info.name !== spec.name || c_info.uuid !== spec.id) throw badStream("it is another VM's");
   const config = parseXenConfig(spec.config);
   if (b_info.max_memkb * KIB > largestBytes(spec.memoryBytes, config) + MEMORY_SLACK_BYTES)
     throw badStream("it wants more memory than it said");

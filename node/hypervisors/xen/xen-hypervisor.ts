@@ -171,7 +171,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     }
     await this.#place(spec);
     this.#shutdowns.begin();
-    this.#log?.info("domain created", { domain: spec.id });
+    this.#log?.info("VM created", { domain: spec.id });
   }
 
   freeMemoryBytes(): Promise<number | undefined> {
@@ -275,7 +275,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     await this.#clear(id);
   }
 
-  /** Throws for a PV VM that xl cannot send, before its disks are copied. */
+  /** Throws for a PV guest that xl cannot send, before its disks are copied. */
   async survey({ id, name, config }: DomainSpec): Promise<string> {
     if (parseXenConfig(config).type === "pv") await this.#xl.refusePv();
     // Finish a rename that a crash of the daemon interrupted: the destination refuses a VM under its old name.
@@ -354,7 +354,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       logPath: folder.logPath,
       configure: (received) => ownConfig(received, { spec, host, mayJoin: this.#mayJoin }),
       keep: async () => {
-        this.#log?.info("xl has received the domain", { domain: spec.id });
+        this.#log?.info("xl has received the VM", { domain: spec.id });
         // Move the VM's QEMU from the disks' own files to our exports at once, because an operator could unpause the VM
         // at any time, and its guest would write to these files. The exports are reserved already.
         if (hasQdisks(spec)) await this.#disks.of(spec).switchToExports();
@@ -459,7 +459,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       const file = await this.#folder(id).domain();
       if (file === undefined) return;
       const isDone = await reconnect(this.#disks.of(file.spec), () => this.#connected.has(id));
-      if (isDone) this.#log?.info("a domain's devices are connected again", { domain: id });
+      if (isDone) this.#log?.info("a VM's devices are connected again", { domain: id });
     })();
   }
 
@@ -493,7 +493,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       endedAmong(this.#connected, domains).forEach(this.#onEnd);
     });
     return handled.catch((error: unknown) => {
-      this.#log?.warn("a domain's shutdown could not be handled", { error });
+      this.#log?.warn("a VM's shutdown could not be handled", { error });
     });
   }
 
@@ -528,7 +528,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       if (hasQdisks(spec)) await this.#disks.of(spec).attach();
       await this.#create(spec, path);
       if (hasQdisks(spec)) void this.#window?.end(id);
-      this.#log?.info("domain rebooted", { domain: id });
+      this.#log?.info("VM rebooted", { domain: id });
     } catch (error) {
       folder.writeExit({
         state: "crashed",

@@ -84,7 +84,7 @@ export function parseXlDisk(text: string): XlDisk {
   if (!["", "raw"].includes(format))
     throw new XlRefusal(
       `a disk of format ${format}`,
-      `${toType`qemu-img convert -O raw ${target} FILE`} makes a raw one; a vbd is the bytes that its guest sees`,
+      `${toType`qemu-img convert -O raw ${target} FILE`} makes a raw one; a disk is the bytes that its guest sees`,
     );
   if (!/^(?:|rw?|w|ro)$/.test(access))
     throw new XlRefusal(`the access "${access}" of the disk ${vdev}`, "write rw or ro");
@@ -95,7 +95,7 @@ export function parseXlDisk(text: string): XlDisk {
 
 function refuseBackEnd(rest: Fields["rest"]): void {
   if (!DOM0.has(rest.get("backend") ?? ""))
-    throw new XlRefusal("a disk of a driver domain", "give the domain a file or a device of dom0");
+    throw new XlRefusal("a disk of a driver domain", "give the VM a file or a device of dom0");
   const script = rest.get("script");
   if (script !== undefined)
     throw new XlRefusal(

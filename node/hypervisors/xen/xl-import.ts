@@ -27,7 +27,7 @@ export type XlImport = {
   notes: string[];
 };
 
-/** How a PV VM is converted: `pvh` boots its kernel directly as PVH, `pvshim` boots it inside a small nested Xen. */
+/** How a PV guest is converted: `pvh` boots its kernel directly as PVH, `pvshim` boots it inside a small nested Xen. */
 export type PvWay = "pvh" | "pvshim";
 
 export type XlImportOptions = {
@@ -51,7 +51,7 @@ export class XlImportError extends Error {
 
 const MIB = 1 << 20;
 const TSC_MODES = ["default", "always_emulate", "native"] as const;
-/** Kernels that read a guest's own GRUB menu: those in `PV_GRUBS` are for PV VMs, and `PVH_GRUB` is for PVH VMs. */
+/** Kernels that read a guest's own GRUB menu: those in `PV_GRUBS` are for PV guests, and `PVH_GRUB` is for PVH guests. */
 const PV_GRUBS = new Set(["grub-x86_64-xen.bin", "grub-i386-xen.bin"]);
 const PVH_GRUB = "grub-i386-xen_pvh.bin";
 const LOOPBACK = new Set(["127.0.0.1", "localhost", "::1", ""]);
@@ -79,7 +79,7 @@ const TAKERS: Record<string, Taker> = {
     draft.name = textOf(value);
   },
   uuid: (value, draft) => {
-    draft.notes.push(`its UUID ${textOf(value)} is not kept: a domain of Sojourn gets one of its own`);
+    draft.notes.push(`its UUID ${textOf(value)} is not kept: a VM of Sojourn gets one of its own`);
   },
   type: (value, draft) => {
     draft.config.type = oneOf(value, ["pv", "pvh", "hvm"]);
@@ -97,7 +97,7 @@ const TAKERS: Record<string, Taker> = {
     draft.config.cpus = numberOf(value);
   },
   kernel: (value, draft) => {
-    // Leave out `hvmloader`. Older files of HVM VMs name it as the kernel, but xl ignores that.
+    // Leave out `hvmloader`. Older files of HVM guests name it as the kernel, but xl ignores that.
     if (basename(textOf(value)) !== "hvmloader") draft.kernel = textOf(value);
   },
   ramdisk: (value, draft) => {
@@ -247,7 +247,7 @@ function take({ key, value }: XlSetting, draft: Draft): void {
   if (treatment !== "refused" && !(treatment === "unread" && isOption)) return;
   const [reason, remedy] = entryOf(REFUSED, key) ?? [
     isOption ? `${JSON.stringify(value)} is not a value that is carried` : "not a setting that is carried",
-    `${isOption ? `write ${allowedValues(XenOptions.shape[key as keyof typeof XenOptions.shape])}, or ` : ""}take it out if the domain runs without it; \`xl.cfg(5)\` says what it does`,
+    `${isOption ? `write ${allowedValues(XenOptions.shape[key as keyof typeof XenOptions.shape])}, or ` : ""}take it out if the VM runs without it; \`xl.cfg(5)\` says what it does`,
   ];
   throw new XlRefusal(`${key}: ${reason}`, remedy);
 }
@@ -285,11 +285,11 @@ function afterFailure(value: XlValue, key: string, { notes }: Draft): "destroy" 
   const wanted = oneOf(value, Object.keys(AFTER_FAILURE) as (keyof typeof AFTER_FAILURE)[], key);
   const action = AFTER_FAILURE[wanted];
   if (action === "restart" && wanted !== "restart")
-    notes.push(`${key} = "restart" takes the place of "${wanted}": nothing is kept of the failed domain`);
+    notes.push(`${key} = "restart" takes the place of "${wanted}": nothing is kept of the failed VM`);
   return action;
 }
 
-/** Takes over the settings for the screen of a PV VM, such as `vnc=1, keymap=de`. */
+/** Takes over the settings for the screen of a PV guest, such as `vnc=1, keymap=de`. */
 function takeScreen(text: string, draft: Draft): void {
   const fields = text.split(",").map((part) => part.split("=").map((word) => word.trim()));
   carry(draft, "vnc", 1);
@@ -321,7 +321,7 @@ function takeCdroms({ name, disks, config, notes }: Draft): void {
   if (cdroms.length === 0) return;
   if (config.type !== "hvm") {
     notes.push(
-      `left out: ${namesOf(cdroms).join(", ")}, because only HVM domains have CD-ROM drives that move`,
+      `left out: ${namesOf(cdroms).join(", ")}, because only HVM guests have CD-ROM drives that move`,
     );
     return;
   }
@@ -338,7 +338,7 @@ function takeCdroms({ name, disks, config, notes }: Draft): void {
 }
 
 /**
- * Debian's Xen cannot migrate a running PV VM. If the user has chosen another type for the VM (`way`), changes the VM
+ * Debian's Xen cannot migrate a running PV guest. If the user has chosen another type for the VM (`way`), changes the VM
  * to that type. Otherwise adds a note that tells the user of this possibility.
  */
 function takePv(draft: Draft, way: PvWay | undefined): void {
@@ -346,14 +346,14 @@ function takePv(draft: Draft, way: PvWay | undefined): void {
   if (config.type !== "pv") return;
   if (way === undefined) {
     notes.push(
-      "it is a PV domain, which Debian's Xen cannot move while it runs: with `--type pvshim`, `create` makes it one that can move",
+      "it is a PV guest, which Debian's Xen cannot move while it runs: with `--type pvshim`, `create` makes it one that can move",
     );
     return;
   }
   config.type = "pvh";
   if (way === "pvshim") carry(draft, "pvshim", 1);
   else if (PV_GRUBS.has(config.kernel ?? "")) {
-    notes.push(`its kernel is ${PVH_GRUB}, because ${config.kernel} is for PV domains`);
+    notes.push(`its kernel is ${PVH_GRUB}, because ${config.kernel} is for PV guests`);
     config.kernel = PVH_GRUB;
   }
 }
@@ -395,7 +395,7 @@ function missing(
     problems.push({ line: 1, reason: "it says nothing of how it boots", remedy });
   }
   if (way !== undefined && config.type !== "pv") {
-    const reason = `--type is for PV domains, and this is an ${config.type?.toUpperCase()} domain, which moves as it is`;
+    const reason = `--type is for PV guests, and this is an ${config.type?.toUpperCase()} guest, which moves as it is`;
     problems.push({ line: lineOf("type"), reason, remedy: "leave out --type" });
   }
   return problems;
@@ -419,7 +419,7 @@ function takeKernel(draft: Draft): void {
   if (config.bootloader !== undefined && config.type !== "hvm") {
     // xl gives the path to pygrub, which looks for it on the guest's disk and not on this host.
     notes.push(
-      `kernel = "${kernel}" is left out: pygrub boots what the GRUB menu on the domain's first disk says`,
+      `kernel = "${kernel}" is left out: pygrub boots what the GRUB menu on the VM's first disk says`,
     );
     return;
   }

@@ -10,7 +10,7 @@ export const REFUSED: Record<string, readonly [reason: string, remedy: string]> 
     ["pci", "usbdev", "usbctrl", "dtdev", "ioports", "irqs", "iomem", "gfx_passthru"],
     ["a device of this host is passed through", "take it out: it cannot move to another host"],
   ),
-  nomigrate: ["the domain says itself that it must not migrate", "take it out if it may"],
+  nomigrate: ["the VM says itself that it must not migrate", "take it out if it may"],
   vtpm: ["a virtual TPM keeps its state in a domain of its own", "take it out"],
   p9: ["a folder of this host is shared with the guest", "take it out, or give the guest a disk"],
   channel: ["a program of this host talks to the guest", "take it out, or use the network"],
@@ -37,10 +37,10 @@ export const LEFT_OUT: Record<string, string> = {
   vncviewer: "`xl vncviewer` opens a viewer",
   sdl: "a window on a host's own screen cannot move; use vnc = 1",
   vncpasswd:
-    "a domain's settings travel, so they have no password; only dom0 itself reaches the screen, as with `ssh -L`",
-  cpus: "`xl vcpu-pin` pins the domain to processors where it is",
-  cpus_soft: "`xl vcpu-pin` pins the domain to processors where it is",
-  pool: "`xl cpupool-migrate` puts the domain into a pool where it is",
+    "a VM's settings travel, so they have no password; only dom0 itself reaches the screen, as with `ssh -L`",
+  cpus: "`xl vcpu-pin` pins the VM to processors where it is",
+  cpus_soft: "`xl vcpu-pin` pins the VM to processors where it is",
+  pool: "`xl cpupool-migrate` puts the VM into a pool where it is",
 };
 
 /**

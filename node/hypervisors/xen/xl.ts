@@ -60,7 +60,7 @@ export class Xl {
     const words = abilities.split(/\s+/);
     if (words.includes("shadow") || !words.includes("pv")) return;
     const reason =
-      "it is a PV domain, and this host's Xen has no shadow paging, without which none can be sent";
+      "it is a PV guest, and this host's Xen has no shadow paging, without which none can be sent";
     throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: PV_WAY_OUT });
   }
 

@@ -7,6 +7,7 @@ import { writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import type { Command, Option } from "commander";
 import { z } from "zod";
+import { ownOptions } from "../../cli/command.ts";
 import { buildProgram } from "../../cli/main.ts";
 import { GROUPS } from "../../cli/overview.ts";
 import { NodeConfigSchema } from "../../config/config.ts";
@@ -51,8 +52,7 @@ function commandsPage({ commands }: Command): string {
   ]);
   return page("Commands", [
     wrapped(
-      "`sojourn COMMAND --help` prints the same, with an example. A *domain* is a VM, and a *vbd* is one of its " +
-        "disks: see the [glossary](../concepts.md#glossary). Name a VM or a host by its name or id.",
+      "`sojourn COMMAND --help` prints the same, with an example. Name a VM or a host by its name or id.",
     ),
     wrapped(
       "Commands that ask a daemon also take `--json`, and `--address SOCKET` instead of `SOJOURN_ADDR` or the " +
@@ -65,7 +65,7 @@ function commandsPage({ commands }: Command): string {
 }
 
 function sectionOf(command: Command): string {
-  const options = command.options.filter(({ long }) => long !== "--address" && long !== "--json");
+  const options = ownOptions(command);
   const items = [
     ...explainedArguments(command).map(([name, text]) => item(name, text)),
     ...options.map((option) => item(option.flags, textOf(option))),
@@ -95,7 +95,7 @@ function configurationPage(): string {
     wrapped(
       "`sojourn init` writes `config.json` in the data folder, with these explanations in it. A dot leads into a " +
         'section: `{ "migration": { "iterationsMax": 30 } }`. Write sizes as 65536, 512k, 64MiB or 4GiB. Paths are ' +
-        "relative to the data folder. The [glossary](../concepts.md#glossary) explains *domain* and *vbd*.",
+        "relative to the data folder. In keys, `domain` is a VM, and `vbd` is a disk.",
     ),
     wrapped(
       "Changes take effect at the daemon's next start. `sojourn status` names settings that are probably mistakes.",

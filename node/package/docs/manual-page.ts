@@ -1,6 +1,7 @@
 /** The manual page `sojourn(1)` in roff, from the command line's definitions. */
 
 import type { Command, Option } from "commander";
+import { ownOptions } from "../../cli/command.ts";
 
 export function manualPage(program: Command): string {
   return `${[
@@ -15,16 +16,16 @@ export function manualPage(program: Command): string {
     ".SH DESCRIPTION",
     roff(program.description()),
     ".PP",
-    "A domain is a VM, and a vbd is one of its disks. Name a VM or a host by its name or id.",
+    "Name a VM or a host by its name or id.",
     "Commands that ask a daemon also take \\fB\\-\\-address\\fR \\fIsocket\\fR and \\fB\\-\\-json\\fR.",
     ".SH COMMANDS",
     ...program.commands.flatMap(sectionOf),
     ".SH EXIT STATUS",
     ".TP\n0\ndone",
-    ".TP\n1\nfailed; a domain that was to move is safe at the source",
+    ".TP\n1\nfailed; a VM that was to move is safe at the source",
     ".TP\n2\nthe command line is wrong",
-    ".TP\n3\nfailed; the domain is safe at the destination",
-    ".TP\n4\nundecided: \\fBsojourn recover\\fR says where the domain is",
+    ".TP\n3\nfailed; the VM is safe at the destination",
+    ".TP\n4\nundecided: \\fBsojourn recover\\fR says where the VM is",
     ".SH ENVIRONMENT",
     ".TP\n.B SOJOURN_ADDR\nthe daemon's control socket",
     ".TP\n.B SOJOURN_DATA\nthe data folder",
@@ -32,7 +33,7 @@ export function manualPage(program: Command): string {
 }
 
 function sectionOf(command: Command): string[] {
-  const options = command.options.filter(({ long }) => long !== "--address" && long !== "--json");
+  const options = ownOptions(command);
   return [
     `.SS "sojourn ${roff(`${command.name()} ${command.usage()}`)}"`,
     roff(command.description()),

@@ -17,5 +17,5 @@ test("a host with a copy names the VM's present host, not the one in its own rec
     ageSeconds: 0,
   };
   const here = { isMine: false, hypervisor: "wasm", seen: undefined, ownerName: "beta", wasOff: false };
-  expect(adviceOf(row, here)).toMatch(/^the domain is on gamma;/);
+  expect(adviceOf(row, here)).toMatch(/^the VM is on gamma;/);
 });

@@ -83,7 +83,7 @@ describe("through the control socket", () => {
   test("a failed API call has the code, message, remedy, details and exit code of the handler's error", async () => {
     const body = {
       code: "NODE_NO_SUCH_DOMAIN",
-      message: "no domain is called web",
+      message: "no VM is called web",
       remedy: "see `sojourn list`",
       detail: { domain: "web" },
       exitCode: 1,
@@ -113,7 +113,7 @@ describe("through the control socket", () => {
   });
 
   test("an API call that fails by a bug returns the code INTERNAL, and the log has the whole error", async () => {
-    const fault = new TypeError("undefined is not a domain");
+    const fault = new TypeError("undefined is not a VM");
     await using daemon = await startTestDaemon({
       info: () => {
         throw fault;
@@ -150,24 +150,24 @@ describe("in a call to the daemon", () => {
     ["an unknown key", "show", { domain: "web", force: true }, "force"],
     ["a number for a name", "show", { domain: 7 }, "domain:"],
     ["no parameters although one is needed", "show", undefined, "domain:"],
-    ["a name that leads out of the domain's folder", "create", { ...good, name: "../web" }, "name:"],
+    ["a name that leads out of the VM's folder", "create", { ...good, name: "../web" }, "name:"],
     ["half a byte of memory", "create", { ...good, memoryBytes: 0.5 }, "memoryBytes:"],
-    ["two vbds with the same name", "create", { ...good, vbds: [...vbds, ...vbds] }, "two vbds"],
-    ["a vbd with neither a size nor a path", "create", { ...good, vbds: [{ name: "root" }] }, "vbds.0:"],
+    ["two disks with the same name", "create", { ...good, vbds: [...vbds, ...vbds] }, "two disks"],
+    ["a disk with neither a size nor a path", "create", { ...good, vbds: [{ name: "root" }] }, "vbds.0:"],
     [
-      "a vbd of 20 TiB",
+      "a disk of 20 TiB",
       "create",
       { ...good, vbds: [{ name: "root", sizeBytes: 20 * 2 ** 40 }] },
-      "vbds.0.sizeBytes: a vbd has at most 16TiB",
+      "vbds.0.sizeBytes: a disk has at most 16TiB",
     ],
     [
-      "a relative path of a vbd",
+      "a relative path of a disk",
       "create",
       { ...good, vbds: [{ name: "root", path: "disk" }] },
       "vbds.0.path:",
     ],
     [
-      "a vbd with both a path and a size",
+      "a disk with both a path and a size",
       "create",
       { ...good, vbds: [{ ...vbds[0], path: "/disk" }] },
       "vbds.0:",

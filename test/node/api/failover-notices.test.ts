@@ -45,7 +45,7 @@ test.each([
   [{ ...POINT, silentSinceMs: at(11, 50) }, "alpha was lost; 5 s of writes are lost"],
   [{ ...POINT, wasUp: true }, "alpha could not run it; the writes after 03:11 are lost"],
   [{ from: "frozen guest" }, "alpha was lost; it went on from an interrupted migration"],
-  [{ from: "replica" }, "alpha was lost; the writes since its copy was made are lost"],
+  [{ from: "replica" }, "alpha was lost; the writes since its replica was made are lost"],
 ])("a failover with the facts %j is told in words", (facts, words) => {
   expect(failoverText("web", failoverWith(facts), NOW)).toBe(
     `web restarted on beta at 03:12, because ${words}`,
@@ -71,7 +71,7 @@ test("`status` advises `recover` only for the VMs of a silent host that do not r
   const web = { ...domainRow, restart: { ...readyRestart, state: "electing" as const } };
   const remedyFor = (...others: (typeof domainRow)[]): string | undefined =>
     lostHosts({ members, domains: [web, ...others], isSingleCopy: () => false })[0]?.remedy;
-  expect(remedyFor()).toMatch(/who misses it\. web restarts by itself on beta$/);
+  expect(remedyFor()).toMatch(/who misses it\. web fails over to beta$/);
   expect(remedyFor({ ...domainRow, name: "db" })).toMatch(/on beta\. If alpha is lost, `sojourn recover db`/);
 });
 

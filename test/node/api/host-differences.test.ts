@@ -91,7 +91,7 @@ test("a domain that could not run at the destination does not migrate, and the e
   const deps = await partsOf({ answer: [OLDER, NO_BRIDGE] });
   await expect(migrate(deps)).rejects.toMatchObject({
     code: "HOST_UNFIT",
-    message: "the domain cannot run on beta: it has no bridge lan",
+    message: "the VM cannot run on beta: it has no bridge lan",
   });
   expect(migrated).toBe(0);
 });

@@ -61,7 +61,7 @@ test.each([
   ],
   ["no host if it was removed", { records: [{ ...replica, state: "gone" as const }] }, undefined],
   [
-    "the host of a new domain of that name if the old one was removed",
+    "the host of a new VM of that name if the old one was removed",
     { records: [{ ...replica, state: "gone" as const }], claims: [{ domain: "e", host: "gamma" }] },
     "gamma",
   ],
@@ -79,7 +79,7 @@ test("a name that two domains have is refused as ambiguous", async () => {
 });
 
 test.each([
-  ["is removed, and another domain has it now", "gone", "web", "e"],
+  ["is removed, and another VM has it now", "gone", "web", "e"],
   ["is removed, and its id is asked for", "gone", "d", "d"],
   ["still exists", "away", "web", "web"],
 ] as const)("if the domain that alpha knows by a name %s, that one is found", async (_, state, query, id) => {
@@ -102,6 +102,6 @@ test("in a list, a name means this host's own domain, then one that exists, and 
   expect(rowCalled([row("g", "gamma", "gone"), beta], "web", "alpha").id).toBe("b");
   expect(rowCalled([row("g", "gamma"), beta], "b", "alpha").id).toBe("b");
   expect(() => rowCalled([row("g", "gamma"), beta], "web", "alpha")).toThrow(
-    '"web" fits several domains: g (on gamma), b (on beta)',
+    '"web" fits several VMs: g (on gamma), b (on beta)',
   );
 });

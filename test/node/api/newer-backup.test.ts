@@ -20,7 +20,7 @@ const replica = (atMs: number): Copy => ({ host: "C", generation: 2, point: { na
 
 test.each([
   [
-    "all copies are older",
+    "all replicas are older",
     [left, replica(4999)],
     /^adopt it\. .* is newer .*`sojourn restore web --from FOLDER`/,
   ],

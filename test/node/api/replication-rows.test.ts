@@ -79,7 +79,7 @@ test("`points` has a line for each point", () => {
     { ...row, kept: [{ ...row.point!, bytes: 0, isFrozen: true }, older] },
   ]).split("\n");
   expect(lines[1]).toMatch(/^beta +7\.412 .*frozen$/);
-  expect(lines[2]).toMatch(/^beta +6\.9 .*beta's own end, kept until 2030-01-08$/);
+  expect(lines[2]).toMatch(/^beta +6\.9 .*beta's last state before the takeover, kept until 2030-01-08$/);
 });
 
 test("`protect` foresees that a link cannot keep up, also because of the operator's limit", () => {

@@ -144,7 +144,7 @@ export const domainDetail: DomainDetail = {
 const forecast: Forecast = {
   total: { likelyMs: 20_400, lowMs: 18_000, highMs: 24_100, isGuess: false },
   downtime: { likelyMs: 170, lowMs: 85, highMs: 340, isGuess: true },
-  restsOn: ["the last migrations there sent 50MiB/s", "the domain writes as in its last migrations"],
+  restsOn: ["the last migrations there sent 50MiB/s", "the VM writes as in its last migrations"],
 };
 
 export const planRows: readonly PlanRow[] = [

@@ -45,7 +45,7 @@ describe("when a user asks for the status", () => {
     expect(status).toMatchObject({
       isFine: true,
       wants: [],
-      sentence: "1 of 2 domains run, and 2 hosts are up.",
+      sentence: "1 of 2 VMs run, and 2 hosts are up.",
     });
     expect(METHODS.status.result.parse(status)).toEqual(status);
   });
@@ -129,7 +129,7 @@ describe("when a user asks for the status", () => {
         clock: { isSet: true, ahead: [{ host: beta.host, hostName: "beta", seconds: 40 * 86_400 }] },
         members: [alpha, { ...beta, state: "unknown", stateSeconds: 100 }],
       },
-      "The clock of beta is at least 40 days ahead of that of alpha, so alpha does not see its domains",
+      "The clock of beta is at least 40 days ahead of that of alpha, so alpha does not see its VMs",
     ],
     [
       "PORTS_NOT_OPENED",
@@ -177,7 +177,7 @@ describe("when a user asks for the status", () => {
           },
         ],
       },
-      "web is not up to date on alpha: the disk here is of generation 3, but this host had generation 5 later; beta has a copy of generation 4, of 2026-01-02 03:00:00",
+      "web is not up to date on alpha: the disk here is of generation 3, but this host had generation 5 later; beta has a replica of generation 4, of 2026-01-02 03:00:00",
     ],
     ["DOMAIN_CRASHED", true, { domains: [{ ...domainRow, state: "crashed" }] }, "web crashed on alpha"],
     [
@@ -209,7 +209,7 @@ describe("when a user asks for the status", () => {
       "HOST_SILENT",
       false,
       { members: [alpha, { ...beta, state: "dead", stateSeconds: 400 }] },
-      "no domain is there",
+      "no VM is there",
     ],
     ["MIGRATION_FAILED", true, { migrations: [failed] }, "The migration of web to beta failed: a read error"],
     ["MIGRATION_STUCK", true, { migrations: [stuck] }, "waits for its link to beta for 2 min"],
@@ -223,7 +223,7 @@ describe("when a user asks for the status", () => {
       "DOMAINS_UNLISTED",
       false,
       { domains: Array.from({ length: 4097 }, () => ({ ...domainRow, hostName: "alpha" })) },
-      "Other hosts list 4096 of the 4097 domains of alpha",
+      "Other hosts list 4096 of the 4097 VMs of alpha",
     ],
     [
       "PATH_NARROW",
@@ -253,7 +253,7 @@ describe("when a user asks for the status", () => {
       "COPY_MISSING",
       false,
       { domains: [{ ...domainRow, replicas: [] }] },
-      "web has no copy on a second host",
+      "web has no replica on a second host",
     ],
   ];
   test.each(cases)("the status lists the problem %s (urgent: %s)", (code, isUrgent, facts, says) => {
@@ -268,9 +268,9 @@ describe("when a user asks for the status", () => {
   test("the status of a lost host names the line to type for its domains, and does not count them as running", () => {
     const lost: MemberRow = { ...alpha, self: false, state: "dead", stateSeconds: 0 };
     const { wants, sentence } = statusOf({ ...fine, members: [lost] });
-    expect(wants[0]!.remedy).toContain("`sojourn recover web` says which host can run it from a copy");
+    expect(wants[0]!.remedy).toContain("`sojourn recover web` says which host can run it from a replica");
     expect(wants[0]!.domains).toEqual(["web", "db"]);
-    expect(sentence).toMatch(/^0 of 2 domains run/);
+    expect(sentence).toMatch(/^0 of 2 VMs run/);
     expect(statusOf({ ...fine, members: [burnt] }).wants[0]!.remedy).toContain("`sojourn recover web`");
     const alone = [{ ...domainRow, replicas: [] }];
     for (const [member, count] of [[lost, 1] as const, [burnt, 0] as const]) {
@@ -309,7 +309,7 @@ describe("when a user asks for the status", () => {
   test("the status reminds of domains without a second copy, unless the user has put the reminder away", () => {
     const domains = [domainRow, shutoff].map((row) => ({ ...row, replicas: [] }));
     expect(statusOf({ ...fine, domains }).wants).toMatchObject([
-      { code: "COPY_MISSING", says: "web and db have no copy on a second host", domains: ["web", "db"] },
+      { code: "COPY_MISSING", says: "web and db have no replica on a second host", domains: ["web", "db"] },
     ]);
     const isSingleCopy = (id: string): boolean => id === domainRow.id;
     expect(statusOf({ ...fine, domains, isSingleCopy }).wants).toMatchObject([
@@ -330,7 +330,7 @@ describe("when a user asks for the status", () => {
       { code: "COPY_LATE", says: "The replica of web on beta is 5 min old: beta does not answer" },
     ]);
     // A domain that is off writes nothing.
-    const off: DomainRow = { ...protectedRow("the domain is off"), state: "shutoff" };
+    const off: DomainRow = { ...protectedRow("the VM is off"), state: "shutoff" };
     expect(statusOf({ ...fine, domains: [off] }).wants).toEqual([]);
     const failing = [{ host: "B", hostName: "beta", late: "its disk is full", isFailing: true }];
     expect(statusOf({ ...fine, domains: [{ ...off, protection: failing }] }).wants).toMatchObject([
@@ -389,7 +389,7 @@ describe("when a user asks for the status", () => {
       "put-away": ({ domain, back = false }) => ({ domain: "id-1", name: domain, isPutAway: !back }),
     });
     const { stdout } = await runSojourn(["status", "--put-away", "web"], daemon);
-    expect(stdout).toContain("one copy of web is meant");
+    expect(stdout).toContain("web needs no replica");
     expect((await runSojourn(["status", "--bring-back", "web"], daemon)).stdout).toContain("reminds again");
     expect((await runSojourn(["status", "--put-away", "a", "--bring-back", "b"], daemon)).code).toBe(2);
   });
@@ -400,7 +400,7 @@ describe("when a user asks for the status", () => {
     expect(await runSojourn(["status"], daemon)).toEqual({
       code: 0,
       stderr: "",
-      stdout: "1 of 2 domains run, and 2 hosts are up.\n",
+      stdout: "1 of 2 VMs run, and 2 hosts are up.\n",
     });
     const { code, stdout } = await runSojourn(["status", "--json"], daemon);
     expect({ code, isFine: JSON.parse(stdout).isFine }).toEqual({ code: 1, isFine: false });

@@ -31,7 +31,7 @@ describe("a text that may be a name or the beginning of an id", () => {
   test("a mistyped name never changes a domain whose id begins so, but shows it", async () => {
     await expect(meant("destroy", "d8")).rejects.toMatchObject({
       code: "DOMAIN_UNKNOWN",
-      message: 'no domain is called "d8"; did you mean "web"?',
+      message: 'no VM is called "d8"; did you mean "web"?',
     });
     expect(await meant("destroy", ID.slice(0, 8))).toBe(ID.slice(0, 8));
     expect(await meant("show", "d8")).toBe("d8");

@@ -22,9 +22,7 @@ test("`sojourn allow` gives a host the right to commands, lists that right, and 
     disallow: ({ host }) => ({ host, hostName: host }),
   });
   const said = async (...args: string[]) => (await runSojourn(["allow", ...args], daemon)).stdout;
-  expect(await said("beta", "--only", "migrate, cancel")).toBe(
-    "beta may migrate, cancel this host's domains\n",
-  );
+  expect(await said("beta", "--only", "migrate, cancel")).toBe("beta may migrate, cancel this host's VMs\n");
   await said("beta");
   expect(asked).toEqual([{ host: "beta", only: ["migrate", "cancel"] }, { host: "beta" }]);
   expect(await said()).toMatch(/^beta +migrate, cancel +2026-01-02T03:04:05Z +root \(anna\)$/m);

@@ -47,9 +47,9 @@ describe("in the tables for people", () => {
     const { code, stdout, stderr } = await runSojourn(["list"], looking);
     expect({ code, stderr }).toEqual({ code: 0, stderr: "" });
     expect(stdout).toMatchInlineSnapshot(`
-      "DOMAIN    STATE                          HOST   COPIES LACK  MEMORY  VBDS                    GENERATION  SEEN BY
-      database  running, pre-copy 25% to beta  alpha  no copy       64MiB  root=4GiB, data=512MiB           3  beta, 3 s ago
-      web       running                        alpha  beta 1MiB     64MiB  root=4GiB, data=512MiB           3  alpha, now
+      "VM        STATE                          HOST   REPLICAS BEHIND  MEMORY  DISKS                   GENERATION  SEEN BY
+      database  running, pre-copy 25% to beta  alpha  no replica        64MiB  root=4GiB, data=512MiB           3  beta, 3 s ago
+      web       running                        alpha  beta 1MiB         64MiB  root=4GiB, data=512MiB           3  alpha, now
       "
     `);
   });
@@ -57,9 +57,9 @@ describe("in the tables for people", () => {
   test("`hosts` shows each host's state, free disk space and address", async () => {
     const { stdout } = await runSojourn(["hosts"], looking);
     expect(stdout).toMatchInlineSnapshot(`
-      "HOST               STATE    DOMAINS  FREE DISK  ROUND TRIP  SEEN BY          ADDRESS
-      alpha (this host)  alive          1     512MiB           -  alpha, now       /ip4/127.0.0.1/tcp/7000/p2p/12D3KooWAlpha
-      beta               suspect        -          -      1.5 ms  alpha, 12 s ago  -
+      "HOST               STATE    VMS  FREE DISK  ROUND TRIP  SEEN BY          ADDRESS
+      alpha (this host)  alive      1     512MiB           -  alpha, now       /ip4/127.0.0.1/tcp/7000/p2p/12D3KooWAlpha
+      beta               suspect    -          -      1.5 ms  alpha, 12 s ago  -
       "
     `);
   });
@@ -67,14 +67,14 @@ describe("in the tables for people", () => {
   test("`plan` has a line for each vbd, and the reason if a host cannot take the domain", async () => {
     const { stdout } = await runSojourn(["plan", "web"], looking);
     expect(stdout).toMatchInlineSnapshot(`
-      "TO     DISK  MEMORY  TIME                 DOWNTIME                         VBD   SENDS  WHY
+      "TO     DISK  MEMORY  TIME                 DOWNTIME                         NAME  SENDS  WHY
       beta   1MiB   48MiB  20 s (18 s to 24 s)  guess: 170 ms (85 ms to 340 ms)  root   1MiB  beta holds generation 2
                                                                                  data  40KiB  beta's copy was written by a stranger; made of /srv/data.qcow2, a qcow2 image of 1GiB
       gamma     -       -  -                    -                                -         -  not reachable
       delta     -       -  -                    -                                -         -  no hypervisor wasm there
 
-      beta: the last migrations there sent 50MiB/s; the domain writes as in its last migrations
-      of the last 8 forecasts for this domain half were within 11 %; the worst was 40 % too short
+      beta: the last migrations there sent 50MiB/s; the VM writes as in its last migrations
+      of the last 8 forecasts for this VM half were within 11 %; the worst was 40 % too short
       "
     `);
   });
@@ -106,8 +106,8 @@ describe("in the tables for people", () => {
   test("`replicas` shows what each copy of a domain lacks", async () => {
     const { stdout } = await runSojourn(["replicas", "web"], looking);
     expect(stdout).toMatchInlineSnapshot(`
-      "DOMAIN  HOST  GENERATION  LACKS  SEEN BY
-      web     beta      2 of 3   1MiB  alpha, now
+      "VM   HOST  GENERATION  BEHIND  SEEN BY
+      web  beta      2 of 3    1MiB  alpha, now
       "
     `);
   });
@@ -115,10 +115,10 @@ describe("in the tables for people", () => {
   test("`history` shows how a domain came to each host, and what its migrations cost", async () => {
     const { stdout } = await runSojourn(["history", "web"], looking);
     expect(stdout).toMatchInlineSnapshot(`
-      "GENERATION  HOST   SINCE                 HOW       SIGNED BY    BLOCKS FOUND BY  DISK SENT  CONTENT  DOWNTIME  TOTAL  FORECAST  BLOCKS RESENT
-               1  alpha  2026-01-02T03:04:05Z  created   -            -                        -        -         -      -  -                     -
-               2  beta   2026-01-02T04:04:05Z  -         -            bitmaps              12MiB    30MiB     38 ms  2.4 s  -                    17
-               3  alpha  2026-01-02T05:04:05Z  handover  beta, alpha  -                        -        -         -      -  -                     -
+      "GENERATION  HOST   SINCE                 HOW       SIGNED BY    SYNC     DISK SENT  CONTENT  DOWNTIME  TOTAL  FORECAST  BLOCKS RESENT
+               1  alpha  2026-01-02T03:04:05Z  created   -            -                -        -         -      -  -                     -
+               2  beta   2026-01-02T04:04:05Z  -         -            bitmaps      12MiB    30MiB     38 ms  2.4 s  -                    17
+               3  alpha  2026-01-02T05:04:05Z  handover  beta, alpha  -                -        -         -      -  -                     -
 
       the cost of these migrations is unknown, because their source did not tell it: generation 3 (beta)
       "
@@ -129,19 +129,19 @@ describe("in the tables for people", () => {
     const { stdout } = await runSojourn(["show", "web"], looking);
     expect(stdout).toMatchInlineSnapshot(`
       "web (6f0e0b8f-4a55-4c2f-9a3c-7e0d9b110b8f)
-        state           running
-        host            alpha
-        generation      3
-        hypervisor      wasm
-        memory          64MiB
-        vbd root        4GiB, 100MiB allocated, nbd, /srv/root.img
-          to read it    nbd+unix:///root-3-9f-read?socket=/run/nbd.sock
-        vbd data        512MiB, qmp, native, /dev/vg/data
-          to read it    no NBD export: there is one only while the domain migrates
-        copies lack     beta 1MiB
-        last hop        from alpha, bitmaps, downtime 38 ms
-        guest requests  12
-        seen by         alpha, now
+        state            running
+        host             alpha
+        generation       3
+        hypervisor       wasm
+        memory           64MiB
+        disk root        4GiB, 100MiB allocated, nbd, /srv/root.img
+          to read it     nbd+unix:///root-3-9f-read?socket=/run/nbd.sock
+        disk data        512MiB, qmp, native, /dev/vg/data
+          to read it     no NBD export: there is one only while the VM migrates
+        replicas behind  beta 1MiB
+        last migration   from alpha, bitmaps, downtime 38 ms
+        guest requests   12
+        seen by          alpha, now
 
       web runs on alpha; beta's replica of generation 2 may be kept or dropped.
       "
@@ -153,7 +153,7 @@ describe("in the tables for people", () => {
     const { code, stdout } = await runSojourn(["list"], daemon);
     expect(code).toBe(0);
     expect(cellsOf(stdout)).toEqual([
-      ["DOMAIN", "STATE", "HOST", "COPIES LACK", "MEMORY", "VBDS", "GENERATION", "SEEN BY"],
+      ["VM", "STATE", "HOST", "REPLICAS BEHIND", "MEMORY", "DISKS", "GENERATION", "SEEN BY"],
     ]);
   });
 
@@ -187,7 +187,7 @@ describe("with `--json`", () => {
   test("a failed command with `--json` prints its error as one line of JSON on stderr", async () => {
     const body = {
       code: "NODE_NO_SUCH_DOMAIN",
-      message: "no domain web",
+      message: "no VM web",
       detail: { domain: "web" },
       exitCode: 1,
     };
@@ -253,7 +253,7 @@ describe("with a wrong command line", () => {
     [["migrate", "web"], /to which host\?/],
     [["list", "web"], /too many arguments/],
     [["create", "web", "--hypervisor", "qemu"], /the guest needs memory: add --memory/],
-    [["create", "--memory", "1MiB"], /the domain needs a name/],
+    [["create", "--memory", "1MiB"], /the VM needs a name/],
     [["create", "web", "--memory", "much"], /argument 'much' is invalid. It must be a size/],
     [["create", "web", "--memory", "512"], /did you mean 512MiB\?/],
     [["create", "web", "--memory", "1GB"], /write 1GiB/],

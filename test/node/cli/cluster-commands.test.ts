@@ -110,7 +110,7 @@ test("`watch` names the host that reports, and prints a line for each change unt
     "as alpha hears of it:\n" +
       "03:04:05.678  host beta is suspect (was alive)\n" +
       "03:04:05.678  migration of web from alpha to beta: pre-copy\n" +
-      "03:04:05.678  domain web is running on beta, generation 4; CONFLICT: gamma claim it, too\n",
+      "03:04:05.678  VM web is running on beta, generation 4; CONFLICT: gamma claim it, too\n",
   );
 });
 
@@ -170,7 +170,7 @@ test("`history --verify` names what makes a chain of custody invalid, and what d
   expect(sound.stdout).toContain("sound from generation 4 on");
   expect(sound.stdout).toContain("nobody vouches for what was before generation 4\n");
   expect(sound.stdout).toContain("cut off by an adoption: generation 2, 3\n");
-  expect(sound.stdout).toContain("beta, the domain's host, does not answer");
+  expect(sound.stdout).toContain("beta, the VM's host, does not answer");
   const broken = await runSojourn(["history", "web", "--verify"], daemon);
   expect(broken.code).toBe(1);
   expect(broken.stdout).toContain("NOT SOUND: generation 4: the signature is not B's\n");
@@ -184,7 +184,7 @@ test("`history --chain` needs no daemon, and says what is wrong with the file", 
   try {
     for (const [text, complaint] of [
       ["no JSON", "is not JSON"],
-      ['{"certificates":[]}', "is not what `history DOMAIN --verify --json` prints: certificates"],
+      ['{"certificates":[]}', "is not what `history VM --verify --json` prints: certificates"],
       [
         JSON.stringify({ ...custody, certificates: [{ ...custody.certificates[0], generation: "4" }] }),
         "generation",

@@ -31,7 +31,7 @@ describe("with `sojourn create`", () => {
     const folder = await mkdtemp(join(tmpdir(), "sojourn-cli-"));
     const params = await created(
       // A command line with all options, written as in the README.
-      "web --memory 64MiB --vbd root=4GiB --vbd data=./data.img --image base.img --workload web --seed 7 --fill 512MiB".split(
+      "web --memory 64MiB --disk root=4GiB --disk data=./data.img --image base.img --workload web --seed 7 --fill 512MiB".split(
         " ",
       ),
       folder,

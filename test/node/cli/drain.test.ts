@@ -388,7 +388,7 @@ describe("with `sojourn undrain`", () => {
     const { stdout } = await runSojourn(["undrain"], daemon);
     expect({ asked, stdout, noted: noted() }).toEqual({
       asked: [],
-      stdout: "no domain is to be started\n",
+      stdout: "no VM is to be started\n",
       noted: [],
     });
   });

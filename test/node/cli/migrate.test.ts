@@ -28,13 +28,13 @@ describe("with `sojourn migrate`", () => {
     `);
     expect(stdout).toMatchInlineSnapshot(`
       "web moved from alpha to beta: generation 2
-        rung        bitmaps: beta holds generation 1
-        disk        12MiB sent with 30MiB of content for 3072 changed blocks in 3 iterations, 17 blocks sent again
-        memory      64MiB sent
-        post-copy   80 pushed, 3 pulled, 1 superseded
-        downtime    38 ms
-        disruption  120 ms
-        total       2.4 s
+        sync method  bitmaps: beta holds generation 1
+        disk         12MiB sent with 30MiB of content for 3072 changed blocks in 3 iterations, 17 blocks sent again
+        memory       64MiB sent
+        post-copy    80 sent, 3 requested, 1 overwritten by the guest
+        downtime     38 ms
+        disruption   120 ms from the pause until the last block had arrived
+        total        2.4 s
       "
     `);
   });

@@ -20,9 +20,9 @@ test("the overview has every command once, in lines of at most 80 columns", asyn
 
 test.each([
   ["snapshot", "sojourn backup"],
-  ["rename", "sojourn set DOMAIN --name"],
+  ["rename", "sojourn set VM --name"],
   ["replicate", "sojourn protect"],
-  ["failover", "sojourn recover DOMAIN --adopt"],
+  ["failover", "sojourn recover VM --adopt"],
 ])("`sojourn %s` leads to `%s`", async (typed, command) => {
   const { code, stderr } = await runSojourn([typed, "web"]);
   expect(code).toBe(2);
@@ -54,9 +54,9 @@ test.each([
 });
 
 test("`sojourn end` names what it can end, and takes no name for an option", () => {
-  expect(() => endingWords("web", [], {})).toThrow(/these can: migration, .*sojourn stop DOMAIN/);
-  expect(() => endingWords("replication", [], {})).toThrow("replication DOMAIN [HOST]");
-  expect(() => endingWords("failover", ["web", "db"], {})).toThrow("failover DOMAIN");
+  expect(() => endingWords("web", [], {})).toThrow(/these can: migration, .*sojourn stop VM/);
+  expect(() => endingWords("replication", [], {})).toThrow("replication VM [HOST]");
+  expect(() => endingWords("failover", ["web", "db"], {})).toThrow("failover VM");
   expect(endingWords("drain", ["--force"], { json: true })).toEqual(["undrain", "--json", "--", "--force"]);
   expect(endingWords("setup", [], {})).toEqual(["setup", "--undo"]);
 });

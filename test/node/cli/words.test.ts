@@ -32,11 +32,11 @@ describe("for users of xl, virsh, docker or consul", () => {
   test("`rm`, which Sojourn does not have, is answered with the command that does the same", async () => {
     const { code, stderr } = await runSojourn(["rm", "web"]);
     expect(code).toBe(2);
-    expect(stderr).toContain("sojourn destroy DOMAIN --purge");
+    expect(stderr).toContain("sojourn destroy VM --purge");
   });
 
   test("`info` with a domain, as in other tools, is answered with `sojourn show`", async () => {
-    expect((await runSojourn(["info", "web"])).stderr).toContain("sojourn show DOMAIN");
+    expect((await runSojourn(["info", "web"])).stderr).toContain("sojourn show VM");
   });
 
   test("a mistyped command is never corrected to one that takes something away for ever", async () => {

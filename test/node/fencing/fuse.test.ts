@@ -55,7 +55,7 @@ async function kill(child: ChildProcess): Promise<void> {
 
 async function startFuse(within: string[] = [], flags: string[] = []): Promise<ChildProcess> {
   const fuse = run(...within, process.execPath, ...flags, FUSE, folder);
-  socket = await until("the fuse's socket", () =>
+  socket = await until("the fencing process's socket", () =>
     connectUnix(join(folder, SOCKET_NAME)).catch(() => undefined),
   );
   answers = [];
@@ -67,7 +67,7 @@ async function startFuse(within: string[] = [], flags: string[] = []): Promise<C
 function order(wicks: Record<string, Deadline>, watchdog?: string): Promise<Answer> {
   const number = ++orders;
   socket.write(`${JSON.stringify({ number, wicks, watchdog })}\n`);
-  return until("the fuse's answer", () => answers.find((answer) => answer.number === number));
+  return until("the fencing process's answer", () => answers.find((answer) => answer.number === number));
 }
 
 function deadline(guest: GuestPlace | string, endInMs: number, isStill = false): Deadline {
@@ -110,7 +110,7 @@ it("ends a guest whose lease is over, also one that starts later, and no other p
   expect(found).not.toContain("reused");
   await ends(over!);
   await ends(startGuest("late"));
-  await sees("the fuse's news", () => answers.at(-1)?.endedAtMs.late);
+  await sees("the fencing process's news", () => answers.at(-1)?.endedAtMs.late);
   expect(answers.at(-1)!.endedAtMs.over).toBeGreaterThanOrEqual(wicks.over.endAtMs);
   expect([leased!, still!, stranger].map(isAlive)).toEqual([true, true, true]);
 

@@ -69,7 +69,7 @@ test("cards of QEMU's and Xen's domains are added, moved to another bridge, and 
   const none = changedXenSettings(domain({ vifs }), change({ removedNics: [MAC.toUpperCase()] }));
   expect(JSON.parse(none.config).vifs).toEqual([]);
   expect(() => changedXenSettings(domain({ vifs }), change({ removedNics: ["00:16:3e:00:00:01"] }))).toThrow(
-    `the domain has no network card 00:16:3e:00:00:01, but ${MAC}`,
+    `the VM has no network card 00:16:3e:00:00:01, but ${MAC}`,
   );
 });
 

@@ -137,7 +137,7 @@ describe("while the test guest runs", () => {
     const { ok, errors } = verify(machine, disks);
     expect(ok).toBe(false);
     const { offset } = lost[0]!;
-    expect(errors.join("\n")).toContain(`vbd 0 block ${Math.floor(offset / 4096)} sector ${offset / 512}`);
+    expect(errors.join("\n")).toContain(`disk 0 block ${Math.floor(offset / 4096)} sector ${offset / 512}`);
   });
 
   it("the test guest finds a single flipped bit in its memory", () => {
@@ -170,7 +170,7 @@ describe("while the test guest runs", () => {
     expect(failed).toBe(3);
     expect(verify(machine, disks).ok).toBe(true);
     expect(guestErrors(machine).count).toBe(3);
-    expect(guestErrors(machine).first[0]).toMatch(/^write of vbd 0 at \d+ failed with error 5$/);
+    expect(guestErrors(machine).first[0]).toMatch(/^write of disk 0 at \d+ failed with error 5$/);
   });
 
   it("the test guest leaves the buffer and the blocks of a request alone until it is answered", () => {

@@ -131,7 +131,7 @@ describe("while a host runs a test guest", () => {
     const { ok, errors } = await source.verify(ID);
     expect(ok).toBe(false);
     expect(errors).toHaveLength(1);
-    expect(errors[0]).toMatch(/^verify: vbd 0 block 10 sector 81: expected write 1 of vbd 0 sector 81/);
+    expect(errors[0]).toMatch(/^verify: disk 0 block 10 sector 81: expected write 1 of disk 0 sector 81/);
     const status = await source.status(ID);
     expect(status).toMatchObject({ state: "running", detail: expect.stringContaining("errors: 1") });
   });
@@ -156,7 +156,7 @@ describe("while a host runs a test guest", () => {
     await image.write(MIB, Buffer.from("somebody else was here"));
     const found = await source.verify(ID);
     expect(found.ok).toBe(false);
-    expect(found.errors[0]).toMatch(/^image: vbd 1 block 256 /);
+    expect(found.errors[0]).toMatch(/^image: disk 1 block 256 /);
   });
 
   it("a test guest loses nothing when the NBD server of its disks restarts", async () => {

@@ -163,7 +163,7 @@ describe("when the owner is lost", () => {
   });
 
   it.each<[string, Record<string, Partial<Facts>>]>([
-    ["the domain was shut down", { alpha: { copies: ["beta"], isStopped: true } }],
+    ["the VM was shut down", { alpha: { copies: ["beta"], isStopped: true } }],
     ["the copy gets no points any more", { alpha: { copies: [] } }],
     ["the copy cannot start", { beta: {} }],
   ])("no host is elected if %s", (_, facts) => {

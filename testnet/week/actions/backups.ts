@@ -174,7 +174,7 @@ const importVm: Action = {
     model.leftOn.set(host, state);
     // A replica may have its next recovery point already. The checks of every step look at that.
     if (!model.vm.schedules.has(host))
-      model.history.expect(`the copy on ${host}`, (await filesOn(operator, host)) ?? new Map(), [state]);
+      model.history.expect(`the replica on ${host}`, (await filesOn(operator, host)) ?? new Map(), [state]);
   },
 };
 

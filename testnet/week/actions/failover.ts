@@ -93,7 +93,7 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
   );
   await eventually(async () => {
     const text = textOf(await site.call(winner, "status", {}));
-    const isTold = text.includes(`restarted on ${winner}`) && !text.includes("no domain was there");
+    const isTold = text.includes(`restarted on ${winner}`) && !text.includes("no VM was there");
     operator.expect(isTold, "failover-untold", `${winner} has taken over from ${lost}, and says: ${text}`);
   });
 }

@@ -9,6 +9,10 @@ import { HOSTS, isFast, type Model } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
+/** The operator types the flags' former names, and remedies name today's. */
+const FAILOVER_ON = ["--restart", "--failover"];
+const FAILOVER_OFF = ["--no-restart", "--no-failover"];
+
 /** A small image has its tables in its first five clusters. */
 const QCOW2_DATA_START = 5 << 16;
 
@@ -30,7 +34,7 @@ const protect: Action = {
   isPossible(model, step) {
     const mayVote =
       !model.wasFolderRestored && model.down.size === 0 && model.full.size + model.tampered.size === 0;
-    const isRestart = step.words.includes("--restart");
+    const isRestart = step.words.some((word) => FAILOVER_ON.includes(word));
     return isUsuallyPossible(model, step) && (!isRestart || (mayVote && step.words.includes("--on")));
   },
   async run(operator, step) {
@@ -42,9 +46,10 @@ const protect: Action = {
     if (!(await operator.succeeds(step, { mustWork: isFine && model.isWellOwner(step.host) }))) return;
     if (off === "all") vm.schedules.clear();
     else if (off !== undefined) vm.schedules.delete(off);
-    if (off === "all" || step.words.includes("--no-restart")) vm.hasFailover = false;
+    if (off === "all" || step.words.some((word) => FAILOVER_OFF.includes(word))) vm.hasFailover = false;
     // Without --on, --restart chooses the host for a replica.
-    if (on === undefined) return step.words.includes("--restart") ? adoptSettings(operator) : undefined;
+    if (on === undefined)
+      return step.words.some((word) => FAILOVER_ON.includes(word)) ? adoptSettings(operator) : undefined;
     const isThrottled = step.words.includes("--bandwidth");
     vm.schedules.set(on, {
       everySeconds: parseDuration(optionOf(step, "--every") ?? "1m")! / 1000,
@@ -53,7 +58,7 @@ const protect: Action = {
     model.wasThrottled ||= isThrottled;
     if (!receivers(operator).includes(on)) return;
     await untilPoint(operator, on, 0);
-    if (step.words.includes("--restart")) await untilReady(operator);
+    if (step.words.some((word) => FAILOVER_ON.includes(word))) await untilReady(operator);
   },
 };
 

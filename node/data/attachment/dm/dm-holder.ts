@@ -167,8 +167,8 @@ export class DmHolder implements VbdHolder {
     const after = surplusOf(path, this.#devices[index]!.path);
     if (before !== undefined && before !== after)
       this.#foreign = Number.isNaN(before - (after ?? 0))
-        ? `the kernel does not count the writes to ${path} (vbd ${name}), and something else may have written there: its queue/iostats is 0`
-        : `something else than the domain wrote to ${path} (vbd ${name})`;
+        ? `the kernel does not count the writes to ${path} (disk ${name}), and something else may have written there: its queue/iostats is 0`
+        : `something else than the VM wrote to ${path} (disk ${name})`;
     await command("blockdev", "--flushbufs", path);
   }
 

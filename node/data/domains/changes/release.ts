@@ -60,7 +60,11 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   return {
     vbds: places.map(({ name: vbd, path }) => ({ name: vbd, path })),
     ...(file && { file: file.path }),
-    lines: [...lines, ...layerLines, ...left.map((path) => `${path} is an older copy, which nothing needs`)],
+    lines: [
+      ...lines,
+      ...layerLines,
+      ...left.map((path) => `${path} is an older replica, which nothing needs`),
+    ],
   };
 }
 

@@ -13,7 +13,9 @@ export function sparingConfig(
   const spared = vbds.filter(({ path, overwrite = false }) => path !== undefined && !overwrite);
   if (hypervisor.selfCheck === undefined || spared.length === 0) return config;
   for (const { name, path } of spared)
-    note(`vbd ${name} is ${path}, which was there before: the test guest reads it, and does not write to it`);
+    note(
+      `disk ${name} is ${path}, which was there before: the test guest reads it, and does not write to it`,
+    );
   return hypervisor.selfCheck.sparing(
     config,
     spared.map(({ name }) => name),

@@ -43,7 +43,7 @@ export async function copyImage(
   const foreign = format?.kind === "flat" ? { ...format, found: format.name } : undefined;
   const imageBytes = foreign === undefined ? sizeOfPath(image) : await guestBytesOf(image, foreign);
   if (sizeBytes !== undefined && sizeBytes < imageBytes) {
-    const reason = `${image} has ${formatSize(imageBytes)} (${imageBytes} bytes), and a vbd of ${formatSize(sizeBytes)} would lose its end`;
+    const reason = `${image} has ${formatSize(imageBytes)} (${imageBytes} bytes), and a disk of ${formatSize(sizeBytes)} would lose its end`;
     throw new NodeError("USAGE", { reason });
   }
   if (foreign === undefined) await copyToFile(image, target);
@@ -69,9 +69,9 @@ function remedyFor(path: string, { format, vbd }: { format: ForeignFormat; vbd: 
     case "packed":
       return `unpack it first: ${toType`${format.command.split(" ")} ${path}`}`;
     case "flat":
-      return `${toType`--vbd ${vbd}=copy:${path} --flatten`} gives the guest a raw copy of its current contents, without its snapshots`;
+      return `${toType`--disk ${vbd}=copy:${path} --flatten`} gives the guest a raw copy of its current contents, without its snapshots`;
     default:
-      return `${toType`--vbd ${vbd}=copy:${path}`} gives the guest a copy, which it may write to`;
+      return `${toType`--disk ${vbd}=copy:${path}`} gives the guest a copy, which it may write to`;
   }
 }
 

@@ -40,13 +40,13 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
         path: former,
         isOwn: isOwnCopy(deps, vbd, copy),
         generation,
-        reason: `kept, because a source did not prove that it had the domain: ${reason}`,
+        reason: `kept, because a source did not prove that it had the VM: ${reason}`,
       });
     }
     const record = await metadata.domains.get(domain);
     if (record !== undefined) {
       if (!record.vbds.some((each) => each.name === name))
-        found.push({ domain, path, isOwn, generation: 0, reason: `${record.name} has no vbd ${name}` });
+        found.push({ domain, path, isOwn, generation: 0, reason: `${record.name} has no disk ${name}` });
       continue;
     }
     const { reason = "a migration to this host was cut short" } =

@@ -166,7 +166,7 @@ export class HostVbds {
     if (doubts.every((doubt) => doubt === undefined)) return doubts;
     const { state } = await hypervisor.status(record.id);
     if (!isOff(state)) return [];
-    this.#deps.log.warn("a domain's vbds may have been changed while they were closed", {
+    this.#deps.log.warn("a VM's disks may have been changed while they were closed", {
       domain: record.id,
       doubts,
     });
@@ -209,10 +209,7 @@ export class HostVbds {
    */
   takeOver(record: DomainRecord, staged: Attachment): Attachment {
     this.#refuseForeign(record);
-    assert(
-      staged.generation === record.generation,
-      "a domain is staged for the generation that it comes with",
-    );
+    assert(staged.generation === record.generation, "a VM is staged for the generation that it comes with");
     staged.unfence();
     this.#attachments.set(record.id, staged);
     // Do the rest in a later turn of the event loop, so that the guest is resumed first.
@@ -228,7 +225,7 @@ export class HostVbds {
   }
 
   #logExported({ id: domain, generation }: DomainRecord): void {
-    this.#deps.log.info("vbds exported", { domain, generation, host: this.#deps.hostName });
+    this.#deps.log.info("disks exported", { domain, generation, host: this.#deps.hostName });
   }
 
   /**
@@ -338,7 +335,7 @@ export class HostVbds {
     return record.vbds.map(({ name }) => {
       const vbd = known.find((candidate) => candidate.name === name);
       if (vbd === undefined)
-        throw new NodeError("INTERNAL", { reason: `no record of vbd ${name} of ${record.id}` });
+        throw new NodeError("INTERNAL", { reason: `no record of disk ${name} of ${record.id}` });
       return vbd;
     });
   }

@@ -24,11 +24,10 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
     }),
     refuseChanged: async () => {
       const { state } = await domains.hypervisor(record.hypervisor).status(record.id);
-      if (!isOff(state))
-        throw new Error("another program has started the domain while its disks were copied");
+      if (!isOff(state)) throw new Error("another program has started the VM while its disks were copied");
       for (const vbd of vbds) {
         const change = await changeOf(vbd);
-        if (change !== undefined) throw new Error(`vbd ${vbd.name} changed while it was copied: ${change}`);
+        if (change !== undefined) throw new Error(`disk ${vbd.name} changed while it was copied: ${change}`);
       }
     },
   });

@@ -57,7 +57,7 @@ export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainReco
   }
   const next = await grown(metadata, { record, vbds, sizesBytes });
   await metadata.journal.commit(next);
-  log.info("a domain's vbds have grown", { domain: id, vbds: next.domain.vbds });
+  log.info("a VM's disks have grown", { domain: id, vbds: next.domain.vbds });
   if (attachment !== undefined) await tellSizes(host, next.domain, next.vbds);
   changed(id);
   return next.domain;
@@ -73,7 +73,7 @@ export async function tellSizes(host: Host, record: DomainRecord, vbds: readonly
     await hypervisor.resizeVbds(record.id, host.vbds.spec(record, vbds).vbds);
   } catch (cause) {
     const { name } = record;
-    const reason = `${name}'s guest cannot be told that a vbd has grown; ${toType`sojourn stop ${name}`} and ${toType`sojourn start ${name}`} let it see that`;
+    const reason = `${name}'s guest cannot be told that a disk has grown; ${toType`sojourn stop ${name}`} and ${toType`sojourn start ${name}`} let it see that`;
     throw new NodeError("HYPERVISOR_FAILED", { reason }, { cause });
   }
 }
@@ -88,7 +88,7 @@ function measured(vbds: readonly (VbdRecord & { isQcow2?: true; layer?: string }
     if (foundBytes < sizeBytes)
       throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
     if (foundBytes <= VBD_SIZE_BYTES_MAX) return foundBytes;
-    const reason = `it has ${formatSize(foundBytes)}, and a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`;
+    const reason = `it has ${formatSize(foundBytes)}, and a disk has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`;
     throw new NodeError("FILE_UNUSABLE", { path, reason });
   });
 }

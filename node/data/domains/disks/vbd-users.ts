@@ -41,7 +41,7 @@ export async function refuseOtherDomains(
     if (other === undefined || !among(other)) continue;
     throw new NodeError("VBD_BUSY", {
       vbd: `${vbd.name} (${vbd.path})`,
-      holder: `domain ${other.name}`,
+      holder: `VM ${other.name}`,
       domain: other.name,
     });
   }

@@ -57,7 +57,7 @@ async function moveToExports(attachment: Attachment): Promise<void> {
   try {
     await attachment.beginWindow();
   } catch (cause) {
-    const reason = `its vbds cannot be taken over: ${messageOf(cause)}`;
+    const reason = `its disks cannot be taken over: ${messageOf(cause)}`;
     throw new NodeError("HYPERVISOR_FAILED", { reason }, { cause });
   }
 }

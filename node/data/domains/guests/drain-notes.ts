@@ -35,7 +35,7 @@ export class DrainNotes {
   async #change(domain: string, added: readonly DrainNote[]): Promise<void> {
     await this.#file.replace(domain, added).catch((error: unknown) => {
       const reason = messageOf(error);
-      this.#log.warn("the list of domains for `undrain` could not be written", {
+      this.#log.warn("the list of VMs for `undrain` could not be written", {
         domain,
         file: this.#path,
         reason,

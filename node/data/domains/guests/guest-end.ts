@@ -109,12 +109,12 @@ async function note(
   if (isEarly && domains.vbds.attachment(id) === undefined) return true;
   if (isRebooting) {
     if (migrations.incoming(id) !== undefined) return false;
-    log.warn("a guest's reboot has ended its process: the domain is booted again", { domain: id });
+    log.warn("a guest's reboot has ended its process: the VM is booted again", { domain: id });
     try {
       await domains.boot(record);
       return true;
     } catch (error) {
-      log.error("the domain could not be booted again", { domain: id, reason: messageOf(error) });
+      log.error("the VM could not be booted again", { domain: id, reason: messageOf(error) });
     }
   }
   const ended = state === "crashed" || isRebooting || domains.startUp.isPending(id) ? "crashed" : "stopped";

@@ -63,7 +63,7 @@ export class StartUpChecks {
       );
     } catch (error) {
       const reason = messageOf(error);
-      log.error("libvirt may start a domain that no host owns", { domain: record.id, reason });
+      log.error("libvirt may start a VM that no host owns", { domain: record.id, reason });
     }
   }
 
@@ -101,7 +101,7 @@ export class StartUpChecks {
       if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {
-      this.#deps.log.error("a domain's vbds could not be exported", {
+      this.#deps.log.error("a VM's disks could not be exported", {
         domain: id,
         reason: messageOf(error),
       });

@@ -52,7 +52,7 @@ export class Overlays {
       if (guest?.hasOpen?.(lower.path) !== false) continue;
       const reason =
         "it has been replaced since the guest was started, and the guest still reads the old file";
-      const remedy = `put the old file back, or copy its contents into the disk with ${toType`virsh blockpull DOMAIN ${disk} --wait`}`;
+      const remedy = `put the old file back, or copy its contents into the disk with ${toType`virsh blockpull VM ${disk} --wait`}`;
       throw new NodeError("FILE_UNUSABLE", { path: lower.path, reason, remedy });
     }
     return this.layersFor(disk, chain);

@@ -45,7 +45,7 @@ export class BlockReception {
 
   /** Returns the copies. Throws if they are closed. */
   open(): Copies {
-    if (this.copies === undefined) throw new Error("the copies are not open");
+    if (this.copies === undefined) throw new Error("the replicas are not open");
     return this.copies;
   }
 

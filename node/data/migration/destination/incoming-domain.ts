@@ -176,7 +176,7 @@ export class DomainReception {
     const { domain, migration, source } = this.#incoming;
     const generation = (await metadata.replicas.get(domain.id, self))?.generation ?? 0;
     log.warn(
-      "a source has not proved that it has the domain: its copy gets new files, and the old copy is kept",
+      "a source has not proved that it has the VM: its replica gets new files, and the old replica is kept",
       {
         domain: domain.id,
         migration,
@@ -316,7 +316,7 @@ export class DomainReception {
    */
   async #keepWhole(missing: readonly BlockBitmap[]): Promise<void> {
     if (missing.some(({ population }) => population > 0))
-      throw new Error("the source hands over a domain that is off before it has sent all blocks");
+      throw new Error("the source hands over a VM that is off before it has sent all blocks");
     await this.#copies!.flush();
     await this.#startGeneration();
   }
@@ -398,7 +398,7 @@ export class DomainReception {
     // If `stage` has prepared the VM's start, `#record` returns the same record that the journal has. Do not read the
     // journal in that case, because the frozen guest is waiting.
     const record = staged === undefined ? await metadata.domains.get(domain.id) : this.#record();
-    if (record === undefined) throw new Error(`no record of domain ${domain.id}`);
+    if (record === undefined) throw new Error(`no record of VM ${domain.id}`);
     const attachment =
       staged === undefined
         ? await domains.vbds.open(record, this.#arrivals(hooks))

@@ -227,7 +227,7 @@ export class IncomingMigrations {
     if (this.#door.queueLength >= WAITING_MAX) {
       throw new NodeError("PEER_REFUSED", {
         host: hostName,
-        reason: `${WAITING_MAX} domains already wait for it`,
+        reason: `${WAITING_MAX} VMs already wait for it`,
       });
     }
     return this.#door.enter(async () => {
@@ -275,7 +275,7 @@ export class IncomingMigrations {
     if (busy.context.source !== peer) {
       throw new NodeError("MIGRATION_BUSY", { domain: domain.name, migration: "of another host" });
     }
-    await busy.abandon("the source began another migration of the domain");
+    await busy.abandon("the source began another migration of the VM");
   }
 
   #driver(incoming: Incoming, initial: destination.DestinationState): DestinationDriver {

@@ -16,7 +16,7 @@ import { withChangesApplied } from "./received-pages.ts";
 
 type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-short" | "memory-changes" }>;
 
-export const MEMORY_LOST = "the domain that was being received has ended";
+export const MEMORY_LOST = "the VM that was being received has ended";
 
 /**
  * After this many bytes, this host tells the source how much the hypervisor has taken, so that the source can drop

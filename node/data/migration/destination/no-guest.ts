@@ -8,7 +8,7 @@ import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { ArrivalCounts, Copies } from "../../attachment/attachment.ts";
 
 export const NO_MEMORY: IncomingMemory = {
-  write: () => Promise.reject(new Error("a domain that is off has no memory")),
+  write: () => Promise.reject(new Error("a VM that is off has no memory")),
   async loaded() {},
   async discard() {},
 };
@@ -22,7 +22,7 @@ export class ArrivedCopies implements Copies {
   }
 
   store(): BlockStore {
-    throw new Error("the vbds of a domain that is off are closed");
+    throw new Error("the disks of a VM that is off are closed");
   }
 
   /** Drops the blocks: the disks are complete, so these can only be late duplicates. */

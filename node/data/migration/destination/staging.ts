@@ -43,7 +43,7 @@ export class Staging {
     };
     this.#work = stage().catch((error: unknown) => {
       // Only log the error: `resume` does the same work again after the handover, and reports what fails.
-      this.#deps.log.info("the domain could not be prepared before the handover", {
+      this.#deps.log.info("the VM could not be prepared before the handover", {
         reason: messageOf(error),
       });
     });

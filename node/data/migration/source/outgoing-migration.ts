@@ -371,7 +371,7 @@ export class OutgoingMigration {
     // error.
     await metadata.journal.commit({ vbds, replicas: [replica] }).catch((error: unknown) => {
       this.#deps.log.warn(
-        "the identity of the copy that stays was not stored: the way back compares hashes",
+        "the identity of the replica that stays was not stored: the way back compares hashes",
         { domain: id, reason: reasonOf(error) },
       );
     });
@@ -380,7 +380,7 @@ export class OutgoingMigration {
       if (foundBytes <= sizeBytes) continue;
       // The disk was enlarged on this host while the VM migrated. The VM does not see the new size at the destination,
       // so tell the operator what to do.
-      const what = "a vbd was enlarged while its domain left: `sojourn resize` there gives it that size";
+      const what = "a disk was enlarged while its VM left: `sojourn resize` there gives it that size";
       this.#deps.log.warn(what, { domain: id, vbd, to: this.#to, sizeBytes, foundBytes });
     }
   }

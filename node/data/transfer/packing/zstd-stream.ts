@@ -114,7 +114,7 @@ export class UnpackingStream {
       throw badField("packed-next.data", toError(error).message);
     });
     if (frame.length === sizeBytes) return frame;
-    throw badField("packed-next.sizeBytes", `${frame.length} octets, not ${sizeBytes}`);
+    throw badField("packed-next.sizeBytes", `${frame.length} bytes, not ${sizeBytes}`);
   }
 
   close(): void {
@@ -164,7 +164,7 @@ class Through {
     zstd.on("data", (piece: Buffer) => {
       this.#out.push(piece);
       this.#outBytes += piece.length;
-      if (this.#outBytes > this.#outBytesMax) zstd.destroy(new Error("more octets than announced"));
+      if (this.#outBytes > this.#outBytesMax) zstd.destroy(new Error("more bytes than announced"));
     });
     zstd.on("error", (error) => {
       this.#failure ??= error;

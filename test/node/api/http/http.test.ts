@@ -86,7 +86,7 @@ describe("at the HTTP interface", () => {
     expect(unknown.json).toMatchObject({
       status: 404,
       code: "DOMAIN_UNKNOWN",
-      detail: 'no domain is called "web"',
+      detail: 'no VM is called "web"',
     });
     expect((await http.ask("/api/v1/domains/web/plan")).json).toMatchObject({
       status: 409,

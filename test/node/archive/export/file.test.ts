@@ -111,10 +111,10 @@ test("a changed bit in any part of the file is noticed, and a salvage loses at m
   const firstBlocks = whole.indexOf("SJRC", 80);
   for (const at of places) {
     writeFileSync(path, flipped(whole, at));
-    await expect(read(), `octet ${at}`).rejects.toMatchObject({ code: "COURIER_FILE" });
+    await expect(read(), `byte ${at}`).rejects.toMatchObject({ code: "COURIER_FILE" });
     if (at < firstBlocks) continue;
     const { blocks, isIntact } = await read({ isSalvage: true });
-    expect([isIntact, blocks.length >= BLOCKS - PIECES_MAX], `octet ${at}`).toEqual([false, true]);
+    expect([isIntact, blocks.length >= BLOCKS - PIECES_MAX], `byte ${at}`).toEqual([false, true]);
   }
 });
 
@@ -138,7 +138,7 @@ test("a file that is cut anywhere, or whose end is torn, is refused by the impor
 test("the file of another domain, or of other disks, is not continued", async () => {
   await write();
   truncateSync(path, 50_000);
-  await expect(write({}, { ...contents, domain: { ...domain, id: "d2" } })).rejects.toThrow(/another domain/);
+  await expect(write({}, { ...contents, domain: { ...domain, id: "d2" } })).rejects.toThrow(/another VM/);
   const larger = { ...domain, vbds: [{ name: "root", sizeBytes: 1 << 30 }] };
   await expect(write({}, { ...contents, domain: larger })).rejects.toThrow(/other sizes/);
   await expect(write({ isEncrypted: true })).rejects.toThrow(/begun without a passphrase/);

@@ -296,7 +296,7 @@ test("`doctor` says how much space the memory of domains takes that have left", 
   for (const domain of ["one", "two"]) await writeFile(paths.keptMemory(domain), Buffer.alloc(1 << 20, 1));
   const [finding] = await examineKeptMemory(paths);
   expect(finding).toMatchObject({ state: "ok", remedy: expect.stringContaining("keptMemoryBytesMax") });
-  expect(finding?.found).toMatch(/^2MiB of 2 domains /);
+  expect(finding?.found).toMatch(/^2MiB of 2 VMs /);
 });
 
 test("`doctor` finds a completion script of an earlier version, which runs other hosts' names", async () => {

@@ -13,7 +13,7 @@ afterAll(() => rmSync(folder, { recursive: true }));
 
 test("a mistyped domain of libvirt is refused, and the right name is suggested", async () => {
   await expect(readLibvirtDomain("wbe", undefined, host.libvirt)).rejects.toThrow(
-    'libvirt has no domain "wbe" on this host; did you mean "web"?',
+    'libvirt has no VM "wbe" on this host; did you mean "web"?',
   );
 });
 
@@ -29,6 +29,6 @@ test("a domain is found by its name or its UUID", async () => {
 
 test("on a host without libvirt, the message says where to type the command", async () => {
   await expect(readLibvirtDomain("web", undefined, new Libvirt(join(folder, "none")))).rejects.toThrow(
-    /^libvirt does not run on this host.*type this on the host where libvirt runs the domain/,
+    /^libvirt does not run on this host.*type this on the host where libvirt runs the VM/,
   );
 });

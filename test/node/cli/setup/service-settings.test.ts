@@ -67,7 +67,7 @@ test.each([
     );
     expect(finding.found).toContain(found);
     expect(finding.remedy).toContain(remedy === "own line" ? "and the comment on a line of its own" : remedy);
-    expect(costs).toMatch(/ends its domains instead of moving them|may start other domains/);
+    expect(costs).toMatch(/ends its VMs instead of moving them|may start other VMs/);
   },
 );
 

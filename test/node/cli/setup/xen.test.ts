@@ -224,7 +224,7 @@ describe("with `sojourn setup --xen`", () => {
     mkdirSync(join(root, DEVICES_FOLDER, "3f2a"), { recursive: true });
     const { code, stderr } = await runSojourn(args("--undo", "--yes"));
     expect(code).toBe(1);
-    expect(stderr).toMatch(/this host still has domains: 3f2a.*\n.*remedy: `sojourn drain/);
+    expect(stderr).toMatch(/this host still has VMs: 3f2a.*\n.*remedy: `sojourn drain/);
     expect(existsSync(join(root, DAEMON_UNIT))).toBe(true);
   });
 

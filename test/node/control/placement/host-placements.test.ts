@@ -129,9 +129,9 @@ it("if two hosts claim the same generation of a domain, every host logs the conf
   await has(beta, "web", 3);
   for (const host of [alpha, beta, gamma]) {
     await host.until(() => host.placements.view("web")?.others.length === 1, "two claim it");
-    expect(
-      host.lines.some(({ level, message }) => level === "error" && /claim one domain/.test(message)),
-    ).toBe(true);
+    expect(host.lines.some(({ level, message }) => level === "error" && /claim one VM/.test(message))).toBe(
+      true,
+    );
   }
 });
 
@@ -143,7 +143,7 @@ it("if a member claims another host's domain, its owner disputes that, and every
   await hears(gamma, "web", beta, 7);
   await gamma.until(() => gamma.placements.view("web")?.others[0]?.host === alpha.id, "alpha disputes that");
   expect(
-    alpha.lines.some(({ level, message }) => level === "error" && /claims a domain of this/.test(message)),
+    alpha.lines.some(({ level, message }) => level === "error" && /claims a VM of this/.test(message)),
   ).toBe(true);
   // When alpha's own journal gives the domain up, all hosts must stop reporting a conflict.
   await alpha.metadata.domains.put(

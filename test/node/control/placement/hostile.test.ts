@@ -125,7 +125,7 @@ describe("if a member gossips false records of domains", () => {
       (evil) => [signedBy(evil, wordOf(evil, { seq: Date.now() + DAY_MS }))],
     ],
     [
-      "a removed domain that still has vbds",
+      "a removed VM that still has disks",
       "contradiction",
       (evil) => [signedBy(evil, wordOf(evil, { state: "gone", vbds: [{ name: "root", sizeBytes: 4096 }] }))],
     ],

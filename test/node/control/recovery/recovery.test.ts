@@ -140,11 +140,11 @@ describe("if a domain was handed over to a host that does not answer", () => {
     copyOfC = 3;
     const waits = await recovery.recover("web", {});
     expect(waits).toMatchObject({ decision: "wait", where: "B" });
-    expect(waits.advice).toContain("C has a newer copy, of generation 3");
+    expect(waits.advice).toContain("C has a newer replica, of generation 3");
     expect(waits).not.toHaveProperty("adoption");
     await expect(recovery.recover("web", { adopt: word })).rejects.toMatchObject({
       code: "USAGE",
-      message: expect.stringMatching(/C has a copy of generation 3.* is of 1.*--although-older/),
+      message: expect.stringMatching(/C has a replica of generation 3.* is of 1.*--although-older/),
     });
     expect(did).toEqual([]);
     await recovery.recover("web", { adopt: { ...word, althoughOlder: true } });
@@ -166,7 +166,7 @@ describe("if a domain was handed over to a host that does not answer", () => {
   ])("a recovery point is not adopted if another host has %s", async (_, point, words) => {
     copyOfC = 1;
     points = { A: { name: "1.5", atMs: EARLY }, ...(point && { C: point }) };
-    expect((await recovery.recover("web", {})).advice).toContain("C has a newer copy");
+    expect((await recovery.recover("web", {})).advice).toContain("C has a newer replica");
     await expect(recovery.recover("web", { adopt: word })).rejects.toMatchObject({
       message: expect.stringMatching(
         new RegExp(`${words}.* point 1.5 of 2026-03-01 02:12:00 UTC: adopt .* on C`),
@@ -174,7 +174,7 @@ describe("if a domain was handed over to a host that does not answer", () => {
     });
     expect(did).toEqual([]);
     const { found } = await recovery.recover("web", { adopt: { ...word, althoughOlder: true } });
-    expect(found.join()).toMatch(/C has a newer copy, .* which is given up/);
+    expect(found.join()).toMatch(/C has a newer replica, .* which is given up/);
   });
 
   test("an earlier point that the operator names is adopted, unless a later generation is elsewhere", async () => {
@@ -187,7 +187,7 @@ describe("if a domain was handed over to a host that does not answer", () => {
     await expect(adopt("1.9")).rejects.toMatchObject({ code: "POINT_UNKNOWN" });
     await expect(adopt("1.5")).rejects.toMatchObject({ code: "USAGE" });
     expect(did).toEqual([]);
-    expect((await adopt("1.4")).found.join()).toMatch(/C has a newer copy, .* which is given up/);
+    expect((await adopt("1.4")).found.join()).toMatch(/C has a newer replica, .* which is given up/);
     expect(did).toEqual(["adopted above 0"]);
   });
 
@@ -196,7 +196,7 @@ describe("if a domain was handed over to a host that does not answer", () => {
     points = { A: { name: "1.7", atMs: LATE }, C: { name: "1.5", atMs: EARLY } };
     published = ["A", "C", "D"];
     const { found } = await recovery.recover("web", { adopt: word });
-    expect(found.at(-1)).toMatch(/^D: no answer; a copy there may be newer/);
+    expect(found.at(-1)).toMatch(/^D: no answer; a replica there may be newer/);
     expect(did).toEqual(["adopted above 0"]);
   });
 
@@ -258,7 +258,9 @@ describe("if this host's journal came from a backup", () => {
     copyOfC = 6;
     const report = await recovery.recover("web", {});
     expect(report).toMatchObject({ decision: "wait", did: [], adoption: { from: "disk", generation: 8 } });
-    expect(report.advice).toContain("`sojourn recover web --adopt --reason TEXT` on C runs the newer copy");
+    expect(report.advice).toContain(
+      "`sojourn recover web --adopt --reason TEXT` on C runs the newer replica",
+    );
     expect(report.advice).toContain("--adopt --reason TEXT --although-older` on alpha runs it from the disk");
   });
 
@@ -266,7 +268,9 @@ describe("if this host's journal came from a backup", () => {
     // The copy is complete up to the end of the generation in which the backup was made.
     copyOfC = 2;
     await expect(recovery.recover("web", { adopt: word })).rejects.toMatchObject({
-      message: expect.stringMatching(/C has a copy of generation 2, and the one here is of 2: adopt .* on C/),
+      message: expect.stringMatching(
+        /C has a replica of generation 2, and the one here is of 2: adopt .* on C/,
+      ),
     });
     expect(did).toEqual([]);
     await recovery.recover("web", { adopt: { ...word, althoughOlder: true } });

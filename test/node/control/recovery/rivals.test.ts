@@ -167,7 +167,7 @@ test("a host that got points of the domain has a copy: it is asked, and its adop
   answers.set(B, {});
   adoptedBy(C, 3);
   const claim = { host: C, generation: 3 };
-  expect(await rivals.doubt("d", claim)).toContain("never had the domain");
+  expect(await rivals.doubt("d", claim)).toContain("never had the VM");
   await metadata.replications.put({ domain: "d", host: C }, SYNC);
   expect(await rivals.doubt("d", claim)).toBeUndefined();
   expect(await rivals.refuse("d")).toEqual([]);
@@ -189,9 +189,9 @@ function adoptedTwice(word = ""): Claim {
 
 test("an adopter that this host does not know is believed if the host that lost the domain to it says so", async () => {
   const claim = adoptedTwice();
-  expect(await rivals.doubt("d", claim)).toContain("never had the domain");
+  expect(await rivals.doubt("d", claim)).toContain("never had the VM");
   answers.delete(B);
-  expect(await rivals.doubt("d", claim)).toContain("never had the domain");
+  expect(await rivals.doubt("d", claim)).toContain("never had the VM");
   answers.set(B, claims(C, 4));
   expect(await rivals.doubt("d", claim)).toBeUndefined();
 });
@@ -202,7 +202,7 @@ test("a host that has a mere copy cannot vouch for an adopter", async () => {
     certify({ ...facts, before: undefined, written: undefined }, { self: C, sign: hostSigner(keys[2]!) }),
   ]);
   answers.set(B, claims(C, 3));
-  expect(await rivals.doubt("d", { host: C, generation: 3 })).toContain("never had the domain");
+  expect(await rivals.doubt("d", { host: C, generation: 3 })).toContain("never had the VM");
 });
 
 test.each([
@@ -318,7 +318,7 @@ test("a domain does not start if this host has had a later generation, and the e
   await expect(rivals.refuse("d")).rejects.toMatchObject({
     code: "DOMAIN_OUTDATED",
     message: expect.stringMatching(
-      /here is of generation 2.* beta has a copy of generation 3, of 2026-02-02 03:04:05/,
+      /here is of generation 2.* beta has a replica of generation 3, of 2026-02-02 03:04:05/,
     ),
     remedy: expect.stringContaining("sojourn recover web"),
   });

@@ -16,7 +16,7 @@ function watch() {
 function looks(...bytes: number[]): () => Promise<number> {
   return async () => {
     const next = bytes.shift();
-    if (next === undefined) throw new Error("the domain is off");
+    if (next === undefined) throw new Error("the VM is off");
     return next;
   };
 }

@@ -64,7 +64,7 @@ it("before a Xen VM's first migration, the destination misses only the files tha
   const domain = (await alpha.metadata.domains.get(ID))!;
   expect(await beta.service.differences({ domain, needs })).toEqual([
     {
-      text: `it has no ${join(beta.paths.kernels, "deleted")}, which the domain's next boot needs`,
+      text: `it has no ${join(beta.paths.kernels, "deleted")}, which the VM's next boot needs`,
       isFatal: false,
     },
   ]);

@@ -116,7 +116,7 @@ async function runGuarded(): Promise<number> {
 
 async function holdGuest(): Promise<void> {
   await leases.renew([lease(0)]);
-  await sees("the fuse knows of the suspension", () => deadline()?.isStill);
+  await sees("the fencing process knows of the suspension", () => deadline()?.isStill);
   await leases.renew([lease(0, 0)]);
 }
 
@@ -173,7 +173,7 @@ describe.each(KINDS)("a guarded guest of %s", (each) => {
     await expect(memory.thaw()).rejects.toThrow("no lease");
     await memory.cancel({ mayRun: true });
     await hypervisor.resume(ID);
-    await sees("the fuse knows of the suspension", () => deadline()?.isStill);
+    await sees("the fencing process knows of the suspension", () => deadline()?.isStill);
     expect(await isSuspended()).toBe(true);
     await leases.renew([lease(LONG_MS)]);
     await Promise.all([works(), read]);
@@ -192,7 +192,7 @@ describe("leases", () => {
     await holdGuest();
     await leases.unguard(ID);
     await works();
-    await sees("the fuse's end", () => fusesOf(folder).length === 0);
+    await sees("the fencing process's end", () => fusesOf(folder).length === 0);
     open();
     expect(await leases.renew([])).toEqual([]);
   });
@@ -256,7 +256,9 @@ describe("leases", () => {
     const file = join(hostPaths(vbds.dir).runDir, ID, "process.json");
     const text = readFileSync(file, "utf8");
     writeFileSync(file, JSON.stringify({ pid: await guestPid(), startTime: "1" }));
-    await expect(leases.guard(domain, lease(LONG_MS))).rejects.toThrow("the fuse does not find its guest");
+    await expect(leases.guard(domain, lease(LONG_MS))).rejects.toThrow(
+      "the fencing process does not find its guest",
+    );
     writeFileSync(file, text);
     open({}, { watchdog: true, watchdogDevice: join(vbds.dir, "no-watchdog") });
     await expect(leases.guard(domain, lease(LONG_MS))).rejects.toThrow("restart.watchdog is set");

@@ -18,8 +18,8 @@ const over: JournalEntry = { role: "source", domain: "d", record: { phase: "hand
 test.each([
   ["a frozen guest of this host is resumed", begun, "A", "suspended", true],
   ["a running guest is left as it is", begun, "A", "running", false],
-  ["a frozen guest stays frozen if another host owns its domain", begun, "B", "suspended", false],
-  ["a frozen guest stays frozen if its domain was handed over", over, "A", "suspended", false],
+  ["a frozen guest stays frozen if another host owns its VM", begun, "B", "suspended", false],
+  ["a frozen guest stays frozen if its VM was handed over", over, "A", "suspended", false],
 ] as const)("when the daemon starts, %s", async (_, entry, owner, state, expected) => {
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ id: "d", owner }), { sync: true });

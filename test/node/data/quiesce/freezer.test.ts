@@ -168,7 +168,7 @@ test("without an agent that can freeze, the refusal has the cause and the remedy
   expect(await refusal(web)).toBeUndefined();
   expect(await refusal({ ...web, hypervisor: "xen" })).toMatch(/^GUEST_AGENT: only .*leave out --quiesce/);
   expect(await refusal({ ...web, config: "{}" })).toContain(`sojourn set web --config '{"agent":true}'`);
-  expect(await refusal({ ...web, id: "off" })).toMatch(/it does not run; start the domain/);
+  expect(await refusal({ ...web, id: "off" })).toMatch(/it does not run; start the VM/);
   agent.before = () => ({
     return: { supported_commands: [{ name: "guest-fsfreeze-freeze", enabled: false }] },
   });

@@ -135,7 +135,7 @@ test("a point that is being sent ends when the domain's disks are needed, and th
 test("while the domain migrates there are no points, and `show` says why", async () => {
   isMoving = true;
   await protect(20);
-  await expect.poll(() => look()?.problem).toBe("the domain migrates");
+  await expect.poll(() => look()?.problem).toBe("the VM migrates");
   expect(look()).not.toHaveProperty("point");
   isMoving = false;
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
@@ -160,7 +160,7 @@ test("a host with an earlier version is refused by name, and so is the domain's 
   replication = newReplication();
   const error = await protect(20).catch((thrown: unknown) => thrown);
   expect(error).toMatchObject({ code: "PROTECTION_REFUSED" });
-  expect(`${error}`).toContain("beta cannot keep a fresh copy of web: it runs an earlier version of Sojourn");
+  expect(`${error}`).toContain("beta cannot keep a replica of web: it runs an earlier version of Sojourn");
   expect(replication.look(ID)).toEqual([]);
   await expect(replication.protect("web", { host: "alpha", name: "alpha", everyMs: 20 })).rejects.toThrow(
     "name another host",

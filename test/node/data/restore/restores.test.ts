@@ -159,7 +159,7 @@ test("the plan names a replica's newer point if the disk's file is lost", async 
     (await planRestore(parts, { state, target: { domain: ID }, isPoint: true })).losses.join("\n");
   expect(await lossesOf(older)).toBe("");
   rmSync(await rootPath());
-  expect(await lossesOf(older)).toContain(`point 3.${number} on beta may be the only newer copy of root`);
+  expect(await lossesOf(older)).toContain(`point 3.${number} on beta may be the only newer replica of root`);
   expect(await lossesOf({ ...older, atMs })).toMatch(
     /^.* its guest uses a deleted file.*\nthe present contents of root cannot be kept[^\n]*$/,
   );

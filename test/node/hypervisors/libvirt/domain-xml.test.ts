@@ -52,7 +52,7 @@ describe("the XML of a libvirt domain", () => {
   });
 
   it("is not accepted without a place for each of its disks", () => {
-    expect(() => withPaths(XML, new Map())).toThrow("no vbd has its name");
+    expect(() => withPaths(XML, new Map())).toThrow("no disk has its name");
   });
 
   it.each([
@@ -61,7 +61,7 @@ describe("the XML of a libvirt domain", () => {
     [
       "a backing file on a server",
       XML.replace("<backingStore/>", "<backingStore type='network'><source name='b'/></backingStore>"),
-      "virsh blockpull DOMAIN vda",
+      "virsh blockpull VM vda",
     ],
     ["a disk on a server", XML.replace("<disk type='file'", "<disk type='network'"), 'type "network"'],
     ["a SCSI device of this host", XML.replace("device='disk'", "device='lun'"), "commands to a device"],
@@ -85,7 +85,7 @@ describe("the XML of a libvirt domain", () => {
     [
       "the host's CD drive",
       withDevice("<disk type='block' device='cdrom'><source dev='/dev/sr0'/><target dev='sda'/></disk>"),
-      "virsh change-media DOMAIN sda --eject",
+      "virsh change-media VM sda --eject",
     ],
     [
       "a console on a device",

@@ -399,9 +399,9 @@ test.each(["says that it arrives", "is gone"])(
     await guarded();
     const isStill = (): boolean | undefined =>
       readSaved(fencingFolder(paths.dataDir)).order.wicks[ID]?.isStill;
-    await sees("the fuse spares the paused guest", isStill);
+    await sees("the fencing process spares the paused guest", isStill);
     says("running (unpaused)");
-    await sees("the fuse no longer spares it", () => isStill() === false);
+    await sees("the fencing process no longer spares it", () => isStill() === false);
   },
 );
 

@@ -179,7 +179,7 @@ describe.skipIf(!isOld)("with an installed QEMU from before 9.0", () => {
   });
 
   it("a domain whose machine is too new for this host's QEMU is refused, with the command that changes it", async () => {
-    const change = `sojourn set DOMAIN --config '{"machine":"pc-q35-`;
+    const change = `sojourn set VM --config '{"machine":"pc-q35-`;
     const refusal = { detail: { reason: expect.stringContaining(change) } };
     await expect(hosts[0]!.tryOut({ ...(await spec()), config: "" })).rejects.toMatchObject(refusal);
   });

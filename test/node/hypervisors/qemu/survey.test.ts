@@ -154,7 +154,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
       [
         "a disk at another address",
         { disk: ",addr=04.0" },
-        /the vbd root is virtio-blk-pci at 01.0, and here .* at 04.0/,
+        /the disk root is virtio-blk-pci at 01.0, and here .* at 04.0/,
       ],
       [
         "a network card that its settings do not name",
@@ -195,7 +195,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
       await expect(source.survey(spec)).rejects.toMatchObject({
         detail: {
           reason: expect.stringContaining("the disk"),
-          remedy: expect.stringContaining("--vbd NAME="),
+          remedy: expect.stringContaining("--disk NAME="),
         },
       });
     });

@@ -29,7 +29,7 @@ function xlOf({ xen = "4.17", guest = NEW, possible = NEW }): Parameters<typeof 
   ];
   return {
     info: async () => ({ xen_major, xen_minor }),
-    cpuPolicy: async (domid) => (domid === undefined ? all.join("") : policy(`Domain ${domid}`, guest)),
+    cpuPolicy: async (domid) => (domid === undefined ? all.join("") : policy(`VM ${domid}`, guest)),
   };
 }
 
@@ -81,10 +81,10 @@ test("a missing bridge keeps a domain from a Xen host; missing files matter only
   };
   expect(await differ({}, config)).toEqual([
     ...["lan", "ovs0.12:13", "xenbr0"].map(
-      (bridge) => `fatal: it has no bridge ${bridge} for the domain's network card`,
+      (bridge) => `fatal: it has no bridge ${bridge} for the VM's network card`,
     ),
-    `it has no ${join(folder, "vmlinuz")}, which the domain's next boot needs`,
-    `it has no ${join(folder, "initrd")}, which the domain's next boot needs`,
+    `it has no ${join(folder, "vmlinuz")}, which the VM's next boot needs`,
+    `it has no ${join(folder, "initrd")}, which the VM's next boot needs`,
     "it has no a.iso: the CD-ROM drive hdc will be empty there",
   ]);
   for (const name of ["vmlinuz", "initrd", "a.iso", "lan", "ovs0"]) writeFileSync(join(folder, name), "");

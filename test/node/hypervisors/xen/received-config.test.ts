@@ -190,7 +190,7 @@ describe("when a Xen domain arrives with its xl configuration", () => {
 
   it.each([
     ["no JSON", "{"],
-    ["another domain", { ...CONFIG, c_info: { ...CONFIG.c_info, uuid: ID.replace("0b", "1b") } }],
+    ["another VM", { ...CONFIG, c_info: { ...CONFIG.c_info, uuid: ID.replace("0b", "1b") } }],
     ["another name", { ...CONFIG, c_info: { ...CONFIG.c_info, name: "Domain-0" } }],
     ["a disk that does not move", { ...CONFIG, disks: [DISK, { ...DISK, pdev_path: "/dev/sda" }] }],
     ["a device of the host", { ...CONFIG, pcidevs: [{ domain: 0, bus: 3 }] }],

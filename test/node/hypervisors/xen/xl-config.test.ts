@@ -142,7 +142,7 @@ describe("when the xl configuration of a domain is written", () => {
   });
 
   it.each([
-    ["qdisks of an HVM domain, whose disks are emulated, too", { type: "hvm", backend: "qdisk" }],
+    ["qdisks of an HVM guest, whose disks are emulated, too", { type: "hvm", backend: "qdisk" }],
     ["a boot loader of a peer's choice", { bootloader: "/tmp/x" }],
     ["a further setting that runs a program", { options: { device_model_override: "/tmp/x" } }],
     ["a screen that listens to a network", { options: { vnclisten: "0.0.0.0" } }],
@@ -174,6 +174,6 @@ describe("when the xl configuration of a domain is written", () => {
   });
 
   it("a Xen domain whose kernel is missing is refused, and the error says where to put the kernel", () => {
-    expect(() => configOf({ kernel: "missing" })).toThrow(/put the domain's kernel/);
+    expect(() => configOf({ kernel: "missing" })).toThrow(/put the VM's kernel/);
   });
 });

@@ -170,7 +170,7 @@ describe("when an xl configuration is imported", () => {
     expect(notes.join("\n")).toContain("`xl cd-insert web hdc /srv/iso/tools.iso` fills it");
     const pvh = importXl(`${WEB}${disks}`);
     expect(pvh.config).not.toHaveProperty("cdroms");
-    expect(pvh.notes.join("\n")).toContain("left out: hdc, hdd, hdb, because only HVM domains");
+    expect(pvh.notes.join("\n")).toContain("left out: hdc, hdd, hdb, because only HVM guests");
   });
 
   it("the import keeps further settings under their names", () => {
@@ -183,7 +183,7 @@ describe("when an xl configuration is imported", () => {
 
   it.each([
     ["pci = [ '0000:03:00.0' ]", "12: pci: a device of this host is passed through"],
-    ["nomigrate = 1", "12: nomigrate: the domain says itself that it must not migrate"],
+    ["nomigrate = 1", "12: nomigrate: the VM says itself that it must not migrate"],
     ["keymap = '../../x'", '12: keymap: "../../x" is not a value that is carried'],
     ["vnuma = [ 'pnode=0' ]", "12: vnuma: not a setting that is carried"],
     ["spice = 1", "12: spice: SPICE is not carried"],
@@ -275,7 +275,7 @@ describe("when a PV domain is imported", () => {
   it("a PV domain gets a note that it cannot migrate, and how to change that", () => {
     const { config, notes } = importXl(PV);
     expect(config.type).toBe("pv");
-    expect(notes.join("\n")).toMatch(/a PV domain, which Debian's Xen cannot move.*--type pvshim/);
+    expect(notes.join("\n")).toMatch(/a PV guest, which Debian's Xen cannot move.*--type pvshim/);
   });
 
   it("a PV domain can become one that migrates, with its own kernel or with one for PVH", () => {
@@ -291,7 +291,7 @@ describe("when a PV domain is imported", () => {
   });
 
   it("`--type` is refused for a domain that is not PV", () => {
-    expect(() => importXl(WEB, { type: "pvh" })).toThrow(/line 2: --type is for PV domains/);
+    expect(() => importXl(WEB, { type: "pvh" })).toThrow(/line 2: --type is for PV guests/);
   });
 });
 

@@ -65,8 +65,8 @@ test("a new vbd's size is rounded up to whole blocks, and the user is told", asy
   expect(made.map(({ sizeBytes }) => sizeBytes)).toEqual([500_002_816, 12_288]);
   expect(readFileSync(made[1]!.path)).toEqual(Buffer.concat([Buffer.alloc(10_001, 7), Buffer.alloc(2_287)]));
   expect(notes).toEqual([
-    "vbd root has 500002816 bytes, not 500000001: whole blocks of 4KiB",
-    "vbd data has 12288 bytes, not 10001: whole blocks of 4KiB",
+    "disk root has 500002816 bytes, not 500000001: whole blocks of 4KiB",
+    "disk data has 12288 bytes, not 10001: whole blocks of 4KiB",
   ]);
   await expect(make({ name: "none", sizeBytes: 512 })).rejects.toMatchObject({ code: "USAGE" });
 });
@@ -106,7 +106,7 @@ test("two vbds of a domain cannot be the same file, even under different names",
   symlinkSync(path, link);
   await expect(make({ name: "d", path }, { name: "e", path: link })).rejects.toMatchObject({
     code: "USAGE",
-    message: `vbds d and e would both be ${link}`,
+    message: `disks d and e would both be ${link}`,
   });
 });
 
@@ -121,7 +121,7 @@ test.skipIf(!existsSync(SHM))("a file that is larger than a vbd can be is refuse
   try {
     await expect(make({ name: "root", path })).rejects.toMatchObject({
       code: "USAGE",
-      message: `${path} has 17TiB: a vbd has at most 16TiB`,
+      message: `${path} has 17TiB: a disk has at most 16TiB`,
     });
   } finally {
     rmSync(folder, { recursive: true });

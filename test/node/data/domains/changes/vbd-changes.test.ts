@@ -53,15 +53,15 @@ test("the disks that stay keep their order, and new ones come after them", () =>
 test("what would lose data, or give two disks one name or one file, is refused with what to do instead", () => {
   const sizeBytes = 2 * MIB;
   expect(() => changes({ vbds: [{ name: "root", sizeBytes: 4096 }] })).toThrow(/is not made smaller/);
-  expect(() => changes({ vbds: [{ name: "root", path: "/srv/a" }] })).toThrow(/has a vbd root already/);
-  expect(() => changes({ removedVbds: ["rot"] })).toThrow("web has no vbd rot, but root, data");
-  expect(() => changes({ renamedVbds: [{ from: "data", to: "root" }] })).toThrow(/web has a vbd root now/);
+  expect(() => changes({ vbds: [{ name: "root", path: "/srv/a" }] })).toThrow(/has a disk root already/);
+  expect(() => changes({ removedVbds: ["rot"] })).toThrow("web has no disk rot, but root, data");
+  expect(() => changes({ renamedVbds: [{ from: "data", to: "root" }] })).toThrow(/web has a disk root now/);
   // The name is free only afterwards: the old file is still there.
   expect(() => changes({ removedVbds: ["data"], vbds: [{ name: "data", sizeBytes }] })).toThrow(
     /a command of its own first/,
   );
   const renamedVbds = ["root", "data"].map((from) => ({ from, to: "one" }));
-  expect(() => changes({ renamedVbds })).toThrow("two vbds would be called one");
+  expect(() => changes({ renamedVbds })).toThrow("two disks would be called one");
   const former = made("logs");
   expect(() => changes({ vbds: [{ name: "logs", sizeBytes }] }, [former])).toThrow(/`sojourn purge web`/);
   expect(() => changes({ vbds: [{ name: "logs", sizeBytes }] })).toThrow(/is there already: move it away/);
@@ -69,5 +69,5 @@ test("what would lose data, or give two disks one name or one file, is refused w
     { path: join(dirname(former.path), "x"), generation: 1, keptAt: 0, migration: "m", reason: "" },
   ];
   vbds[1] = { ...vbds[1]!, kept };
-  expect(() => changes({ removedVbds: ["data"] })).toThrow(/older copies of vbd data are kept/);
+  expect(() => changes({ removedVbds: ["data"] })).toThrow(/older replicas of disk data are kept/);
 });

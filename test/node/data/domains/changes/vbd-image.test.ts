@@ -199,7 +199,7 @@ describe.skipIf(!hasQemuTools)("if a vbd is made from a qcow2 image", () => {
       remedy: expect.stringContaining("--flatten"),
     };
     expect(() => refuseImage(at("top"))).toThrow(expect.objectContaining(refusal));
-    const remedy = expect.stringContaining(`\`--vbd data=copy:${at("top")} --flatten\``);
+    const remedy = expect.stringContaining(`\`--disk data=copy:${at("top")} --flatten\``);
     expect(() => refuseImage(at("top"), "data")).toThrow(expect.objectContaining({ remedy }));
     await expect(copyImage(at("top"), at("copy"), { flatten: false })).rejects.toMatchObject(refusal);
   });

@@ -129,7 +129,7 @@ describe("when a domain arrives from another host", () => {
     await has("B", qemu("stream:/run/net", "bridge:br0"), "web-id");
     const domain = qemu("stream:/run/net", "bridge:br0", "tap:tap1");
     expect(await refused(domain, "user")).toEqual(["tap:tap1"]);
-    doubt = "it shows no chain of custody";
+    doubt = "it shows no ownership history";
     expect(await refused(domain, "user")).toEqual(["stream:/run/net", "bridge:br0", "tap:tap1"]);
   });
 });

@@ -104,7 +104,7 @@ test("a domain is refused if this host has another one of its name, and the erro
   await store(1, "A", "running");
   await expect(examineCopies(host, arrivalFrom("B"))).rejects.toMatchObject({
     code: "DOMAIN_EXISTS",
-    message: `alpha has another domain called "web", ${other}`,
+    message: `alpha has another VM called "web", ${other}`,
     remedy: `\`sojourn set ${other} --name NEWNAME\` on alpha renames that one`,
   });
   // The domain was here before, and comes back beside an old copy of the other one. A third one is new here.
@@ -114,6 +114,6 @@ test("a domain is refused if this host has another one of its name, and the erro
   const stranger = { ...third, domain: { ...third.domain, id: "11111111-0000-4000-8000-000000000003" } };
   await expect(examineCopies(host, stranger)).rejects.toMatchObject({
     code: "DOMAIN_EXISTS",
-    remedy: expect.stringContaining("on alpha deletes that copy"),
+    remedy: expect.stringContaining("on alpha deletes that replica"),
   });
 });

@@ -94,7 +94,7 @@ test("a disk that another program changes while it is copied is not handed over,
   const file = openSync(path, "r+");
   writeSync(file, "other");
   closeSync(file);
-  await expect(untouched.fence()).rejects.toThrow("vbd root changed while it was copied: it was modified");
+  await expect(untouched.fence()).rejects.toThrow("disk root changed while it was copied: it was modified");
   await untouched.close();
 
   const changed = await openResting(domains, record);

@@ -21,7 +21,7 @@ test.skipIf(!isInstalled("qemu-img"))(
     const before = await domains.fit({ ...record, config: withQcow2Names(record.config, ["root"]) });
     await qemuImg("resize", path, "64M");
     onTestFinished(watchSizes(parts, 10));
-    const sizeBytes = await until("the vbd has grown", async () => {
+    const sizeBytes = await until("the disk has grown", async () => {
       const { sizeBytes } = (await metadata.domains.get(ID))!.vbds[0]!;
       return sizeBytes > before.vbds[0]!.sizeBytes ? sizeBytes : undefined;
     });
