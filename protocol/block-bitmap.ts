@@ -477,12 +477,12 @@ export class BlockBitmap {
   }
 
   #assertBlock(block: BlockIndex): void {
-    assert(Number.isSafeInteger(block) && block >= 0 && block < this.#blockCount, "a block outside the vbd");
+    assert(Number.isSafeInteger(block) && block >= 0 && block < this.#blockCount, "a block outside the disk");
   }
 
   /** Checks the start of a search. It may be one past the last block, where a loop over all blocks ends. */
   #assertFrom(from: BlockIndex): void {
-    assert(Number.isSafeInteger(from) && from >= 0 && from <= this.#blockCount, "a block outside the vbd");
+    assert(Number.isSafeInteger(from) && from >= 0 && from <= this.#blockCount, "a block outside the disk");
   }
 }
 

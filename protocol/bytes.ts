@@ -130,7 +130,7 @@ export class ByteReader {
 
   /** Call this after the last field. Throws if bytes are left over. */
   end(field: string): void {
-    if (this.remaining > 0) throw badField(field, `${this.remaining} octets too many`);
+    if (this.remaining > 0) throw badField(field, `${this.remaining} bytes too many`);
   }
 
   #need(length: number): void {

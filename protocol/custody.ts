@@ -239,7 +239,7 @@ function linkOf(
   const problems: string[] = [];
   const latest = certificates.at(-1)!;
   const isAdopted = after.kind === "adopted";
-  if (after.domain !== latest.domain) problems.push(`${at}: it is about another domain`);
+  if (after.domain !== latest.domain) problems.push(`${at}: it is about another VM`);
   const isNext = after.generation === latest.generation + 1;
   if (after.generation <= latest.generation || (!isNext && !isAdopted && after.previous !== "none")) {
     problems.push(`${at}: generation ${latest.generation} comes before it`);
@@ -254,7 +254,7 @@ function linkOf(
     return { problems, isGap: false, cutOff: [] };
   }
   if (!isAdopted && after.from !== latest.to)
-    problems.push(`${at}: ${after.from} gave the domain away, but ${latest.to} had it`);
+    problems.push(`${at}: ${after.from} gave the VM away, but ${latest.to} had it`);
   const cutOff = standing.splice(standing.findLastIndex((index) => index <= follows) + 1);
   return { problems, isGap: false, cutOff: cutOff.map((index) => certificates[index]!.generation) };
 }
@@ -273,7 +273,7 @@ export function merged(
   for (const signed of offered) {
     const { generation } = signed.certificate;
     if (signed.certificate.domain !== domain)
-      problems.push(`generation ${generation}: it is about another domain`);
+      problems.push(`generation ${generation}: it is about another VM`);
     const own = all.get(generation);
     const both = own === undefined ? signed : joined(own, signed, crypto);
     if (both === undefined) problems.push(`generation ${generation}: there are two certificates of it`);

@@ -41,33 +41,33 @@ const WORDS = {
   XL_CONFIG: entry<{ file: string; problems: readonly string[] }>(
     2,
     "An xl configuration has a setting or a name that cannot move to another host.",
-    ({ file, problems }) => `the domain of ${file} cannot be taken over as it is: ${problems.join("; ")}`,
+    ({ file, problems }) => `the VM of ${file} cannot be taken over as it is: ${problems.join("; ")}`,
     () => "correct these lines in the file, or in a copy of it, and run this again; nothing was done",
   ),
   XL_AUTOSTART: entry<{ file: string; link: string }>(
     1,
-    "The service xendomains would boot the domain, too, beside Sojourn.",
+    "The service xendomains would boot the VM, too, beside Sojourn.",
     ({ file, link }) =>
-      `${link} makes xendomains boot ${file} whenever this host boots, even while the domain runs on another host`,
+      `${link} makes xendomains boot ${file} whenever this host boots, even while the VM runs on another host`,
     ({ link }) =>
-      `${toType`rm ${link}`}, and run this again: \`sojourn undrain\` boots this host's domains instead`,
+      `${toType`rm ${link}`}, and run this again: \`sojourn undrain\` boots this host's VMs instead`,
   ),
   XL_RUNNING: entry<{ name: string }>(
     1,
-    "A domain of this name runs already, started by xl.",
+    "A VM of this name runs already, started by xl.",
     ({ name }) => `xl runs ${name} now, and a second copy of it would write to the same disks`,
     ({ name }) =>
       `${toType`xl shutdown -w ${name}`} (with -F if the guest has no PV drivers), and run this again: Sojourn then boots ${name}`,
   ),
   SETUP_IN_USE: entry<{ domains: readonly string[] }>(
     1,
-    "This host has domains that need what `setup --undo` would remove.",
-    ({ domains }) => `this host still has domains: ${domains.join(", ")}; nothing was changed`,
+    "This host has VMs that need what `setup --undo` would remove.",
+    ({ domains }) => `this host still has VMs: ${domains.join(", ")}; nothing was changed`,
     () => "`sojourn drain --to HOST` moves them to another host; `sojourn drain` shuts them down",
   ),
   DAEMON_NEEDED: entry<{ domains: readonly string[] }>(
     1,
-    "The daemon serves the disks of running domains, whose I/O would wait without it.",
+    "The daemon serves the disks of running VMs, whose I/O would wait without it.",
     ({ domains }) => `the disks of ${domains.join(", ")} are served by the daemon; nothing was changed`,
     ({ domains }) =>
       `move ${domains.length === 1 ? "it" : "them"} away with \`sojourn drain --to HOST\`, or stop ${domains.length === 1 ? "it" : "them"} with \`sojourn drain\``,
@@ -76,7 +76,7 @@ const WORDS = {
     2,
     "This host's configuration does not allow fault points.",
     ({ spec }) => `"${spec}" would make this daemon fail on purpose, which its configuration does not allow`,
-    () => 'set "faults": true on a test cluster; never where domains matter',
+    () => 'set "faults": true on a test cluster; never where VMs matter',
   ),
 } as const;
 
@@ -101,37 +101,37 @@ function nextCommand(domain: string, { state, wanted }: { state: string; wanted:
 const DOMAINS_AND_HOSTS = {
   DOMAIN_UNKNOWN: entry<{ query: string; nearest?: string; unseen?: readonly string[] }>(
     1,
-    "No host of the cluster knows a domain of this name or id.",
-    ({ query, nearest }) => `no domain is called "${query}"${didYouMean(nearest)}`,
+    "No host of the cluster knows a VM of this name or id.",
+    ({ query, nearest }) => `no VM is called "${query}"${didYouMean(nearest)}`,
     ({ unseen }) =>
       unseen === undefined
-        ? "`sojourn list` shows all domains"
+        ? "`sojourn list` shows all VMs"
         : `if it is on ${unseen.join(" or ")}, this host does not see it, because their clocks differ: \`sojourn status\` says by how much`,
   ),
   DOMAIN_AMBIGUOUS: entry<{ query: string; matches: readonly string[] }>(
     1,
-    "Several domains have this name, or an id that begins so.",
-    ({ query, matches }) => `"${query}" fits several domains: ${matches.join(", ")}`,
+    "Several VMs have this name, or an id that begins so.",
+    ({ query, matches }) => `"${query}" fits several VMs: ${matches.join(", ")}`,
     () =>
       "give the whole id; if two VMs have one name, `sojourn set ID --name NEWNAME` on its host renames one",
   ),
   DOMAIN_EXISTS: entry<{ name: string; domain: string; host?: string; isCopy?: boolean }>(
     1,
-    "A domain of this name exists.",
+    "A VM of this name exists.",
     ({ name, domain, host, isCopy }) => {
-      if (host === undefined) return `"${name}" is the name of domain ${domain}`;
-      return `${host} has ${isCopy ? "an old copy of " : ""}another domain called "${name}", ${domain}`;
+      if (host === undefined) return `"${name}" is the name of VM ${domain}`;
+      return `${host} has ${isCopy ? "an old replica of " : ""}another VM called "${name}", ${domain}`;
     },
     // `host` is set only if the name is taken at the destination of a migration.
     ({ domain, host, isCopy }) => {
       if (host === undefined) return "choose another name";
-      if (isCopy) return `${toType`sojourn destroy ${domain} --purge`} on ${host} deletes that copy`;
+      if (isCopy) return `${toType`sojourn destroy ${domain} --purge`} on ${host} deletes that replica`;
       return `${toType`sojourn set ${domain} --name NEWNAME`} on ${host} renames that one`;
     },
   ),
   DOMAIN_ELSEWHERE: entry<{ domain: string; host: string; command?: string; isLost?: boolean }>(
     1,
-    "The domain is on another host, and only that host can do this.",
+    "The VM is on another host, and only that host can do this.",
     ({ domain, host, command, isLost }) => {
       if (isLost) return `${domain} is on ${host}, which is down or no longer a member`;
       return `${domain} is on ${host}${command === undefined ? "" : ", whose version takes no commands from other hosts"}`;
@@ -150,15 +150,15 @@ const DOMAINS_AND_HOSTS = {
   ),
   PURGE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
-    "The domain is not purged: the only copy of its data would be lost, or the domain could come back.",
+    "The VM is not purged: the only copy of its data would be lost, or the VM could come back.",
     ({ domain, reason }) => `${domain} is not removed: ${reason}`,
     ({ remedy }) => remedy,
   ),
   NO_COPY_HERE: entry<{ domain: string; host: string; copies: readonly string[] }>(
     1,
-    "The domain cannot be adopted here: this host has no copy of it.",
+    "The VM cannot be adopted here: this host has no replica of it.",
     ({ domain, host, copies }) =>
-      `this host has no copy of ${domain}; ${host} has the domain, and ${copies.length === 0 ? "no other host is known to have a copy" : `copies are on ${copies.join(" and ")}`}`,
+      `this host has no replica of ${domain}; ${host} has the VM, and ${copies.length === 0 ? "no other host is known to have a replica" : `replicas are on ${copies.join(" and ")}`}`,
     // `copies` lists the hosts with a replica of the VM, the one with the newest replica first.
     ({ domain, host, copies }) =>
       copies.length === 0
@@ -167,52 +167,52 @@ const DOMAINS_AND_HOSTS = {
   ),
   DOMAIN_STATE: entry<{ domain: string; state: string; wanted: string }>(
     1,
-    "The domain's state does not allow this.",
+    "The VM's state does not allow this.",
     ({ domain, state, wanted }) => `${domain} is ${spoken(state)}, and has to be ${spoken(wanted)} for this`,
     ({ domain, state, wanted }) => nextCommand(domain, { state, wanted }),
   ),
   DOMAIN_STOPPING: entry<{ domain: string }>(
     1,
-    "The domain is being shut down, and this cannot be done meanwhile.",
+    "The VM is being shut down, and this cannot be done meanwhile.",
     ({ domain }) => `${domain} is being shut down, and its guest has not finished yet`,
     ({ domain }) =>
       `wait until it is off; ${toType`sojourn destroy ${domain}`} ends it at once, like a power cut`,
   ),
   DOMAIN_DESTROYED: entry<{ domain: string }>(
     1,
-    "The domain was destroyed while it was being shut down.",
+    "The VM was destroyed while it was being shut down.",
     ({ domain }) => `${domain} is off, but did not shut down: \`destroy\` ended it meanwhile`,
     ({ domain }) => `${toType`sojourn start ${domain}`} boots it`,
   ),
   DOMAIN_FROZEN: entry<{ domain: string }>(
     1,
-    "The domain is frozen for its migration, and this would delay it.",
+    "The VM is frozen for its migration, and this would delay it.",
     ({ domain }) => `${domain} is frozen while another host takes it over`,
     () => "try again in a second",
   ),
   VBD_UNKNOWN: entry<{ domain: string; vbd: string; nearest?: string }>(
     1,
-    "The domain has no virtual disk of this name.",
-    ({ domain, vbd, nearest }) => `${domain} has no vbd "${vbd}"${didYouMean(nearest)}`,
-    ({ domain }) => `${toType`sojourn show ${domain}`} lists its vbds`,
+    "The VM has no virtual disk of this name.",
+    ({ domain, vbd, nearest }) => `${domain} has no disk "${vbd}"${didYouMean(nearest)}`,
+    ({ domain }) => `${toType`sojourn show ${domain}`} lists its disks`,
   ),
   DOMAIN_DISK_FULL: entry<{ domain: string; full: string }>(
     1,
-    "The domain cannot shut down: its writes wait for space on a full disk.",
+    "The VM cannot shut down: its writes wait for space on a full disk.",
     ({ domain, full }) => `${domain} cannot shut down: ${full} is full, and its last writes wait for space`,
     ({ domain }) =>
       `make space there, or ${toType`sojourn migrate ${domain} HOST`}; ${toType`sojourn destroy ${domain}`} stops it at once, like a power cut`,
   ),
   GENERATION_PASSED: entry<{ domain: string; asked: number; generation: number }>(
     1,
-    "The domain has changed hosts since the caller looked at it.",
+    "The VM has changed hosts since the caller looked at it.",
     ({ domain, asked, generation }) =>
       `this was meant for generation ${asked} of ${domain}, which has generation ${generation} now; nothing was done`,
     ({ domain }) => `${toType`sojourn show ${domain}`} says where it is`,
   ),
   NOT_OWNER: entry<{ domain: string; owner: string; generation: number; isHere?: true }>(
     1,
-    "By this host's journal, another host owns the domain.",
+    "By this host's journal, another host owns the VM.",
     ({ domain, owner, generation, isHere }) =>
       isHere
         ? `${owner} still counts ${domain} as its own (generation ${generation}), and takes nothing of it from another host`
@@ -239,7 +239,7 @@ const DOMAINS_AND_HOSTS = {
   HOST_TWICE: entry<{ host: string }>(
     1,
     "Another daemon runs with this host's key, on a copy of its data folder.",
-    ({ host }) => `two daemons run as ${host}: its data folder was copied, and both have its domains`,
+    ({ host }) => `two daemons run as ${host}: its data folder was copied, and both have its VMs`,
     () =>
       "stop one of the two daemons and the guests on its machine, and wait three minutes; to add a machine to the cluster, start it with an empty data folder",
   ),
@@ -251,26 +251,26 @@ const DOMAINS_AND_HOSTS = {
   ),
   HOST_DEAD: entry<{ host: string; status: string; seconds: number }>(
     1,
-    "The host is believed dead, or has left the cluster: no domain is sent to it.",
+    "The host is believed dead, or has left the cluster: no VM is sent to it.",
     ({ host, status, seconds }) =>
       `${host} ${status === "left" ? "left the cluster" : "does not answer and is believed dead"}, for ${seconds} s now`,
     ({ host }) => `bring ${host} up, or choose another host: \`sojourn members\` shows who is alive`,
   ),
   HOST_UNFIT: entry<{ host: string; reasons: readonly string[] }>(
     1,
-    "The destination lacks something without which the domain cannot run there.",
-    ({ host, reasons }) => `the domain cannot run on ${host}: ${reasons.join("; ")}`,
+    "The destination lacks something without which the VM cannot run there.",
+    ({ host, reasons }) => `the VM cannot run on ${host}: ${reasons.join("; ")}`,
     ({ host }) => `set it up on ${host}, or choose another host; nothing was copied`,
   ),
   RELEASE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
-    "The domain cannot run without Sojourn as it is.",
+    "The VM cannot run without Sojourn as it is.",
     ({ domain, reason }) => `${domain} is not released: ${reason}`,
     ({ remedy }) => remedy,
   ),
   HOST_HAS_DOMAINS: entry<{ host: string; domains: readonly string[] }>(
     1,
-    "The host to be revoked still has domains.",
+    "The host to be revoked still has VMs.",
     ({ host, domains }) =>
       `${host} has ${domains.join(", ")}: they would run on there, and no other host could reach them`,
     ({ host }) =>
@@ -293,7 +293,7 @@ function reservedWords(bytes = 0): string {
 const REFUSALS = {
   DESTINATION_FULL: entry<{ host: string; neededBytes: number; freeBytes: number; reservedBytes?: number }>(
     1,
-    "The destination has no room for the vbds.",
+    "The destination has no room for the disks.",
     ({ host, neededBytes, freeBytes, reservedBytes }) =>
       `${host} needs ${neededBytes} bytes and has ${freeBytes} free${reservedWords(reservedBytes)}`,
     ({ host }) => `make room on ${host}, or choose another host`,
@@ -308,8 +308,8 @@ const REFUSALS = {
   ),
   OWNERSHIP_UNPROVED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,
-    "The destination has a copy of the domain, and the source has not proved that the domain is its own.",
-    ({ domain, host, reason }) => `${host} does not let ${domain} overwrite its copy: ${reason}`,
+    "The destination has a replica of the VM, and the source has not proved that the VM is its own.",
+    ({ domain, host, reason }) => `${host} does not let ${domain} overwrite its replica: ${reason}`,
     ({ remedy }) => remedy,
   ),
   NETWORK_NOT_ALLOWED: entry<{
@@ -319,21 +319,21 @@ const REFUSALS = {
     allowed: readonly string[];
   }>(
     1,
-    "The destination lets no domain of another host join this network.",
+    "The destination lets no VM of another host join this network.",
     ({ domain, host, networks }) => `${host} does not let ${domain} join ${networks.join(", ")}`,
     ({ host, allowed }) =>
       `to allow it, set migration.networksAllowed to ${JSON.stringify(allowed)} in the config.json of ${host}, and restart its daemon`,
   ),
   VBD_SIZE_MISMATCH: entry<{ vbd: string; sizeBytes: number; foundBytes: number; remedy?: string }>(
     1,
-    "The destination has a file for this vbd with another size; Sojourn does not resize it.",
+    "The destination has a file for this disk with another size; Sojourn does not resize it.",
     ({ vbd, sizeBytes, foundBytes }) =>
       `${vbd} has ${sizeBytes} bytes at the source and ${foundBytes} at the destination`,
     ({ vbd, remedy }) => remedy ?? `move the destination's ${vbd} out of the way`,
   ),
   VBD_RESIZED: entry<{ vbd: string; sizeBytes: number; foundBytes: number }>(
     1,
-    "A vbd's file has shrunk, or grew during the command.",
+    "A disk's file has shrunk, or grew during the command.",
     ({ vbd, sizeBytes, foundBytes }) =>
       foundBytes < sizeBytes
         ? `${vbd} has lost its end: it had ${sizeBytes} bytes, and ${foundBytes} are left; nothing was written to it`
@@ -357,7 +357,7 @@ const REFUSALS = {
     foundBytes: number;
   }>(
     1,
-    "The device of a vbd is smaller than the size asked for.",
+    "The device of a disk is smaller than the size asked for.",
     ({ domain, vbd, path, sizeBytes, foundBytes }) =>
       `${vbd} of ${domain} is ${path}, which has ${foundBytes} bytes and not ${sizeBytes}`,
     ({ path, sizeBytes }) =>
@@ -365,20 +365,20 @@ const REFUSALS = {
   ),
   VBD_FORMAT: entry<{ path: string; found: string; why?: string; remedy?: string }>(
     1,
-    "The file is an image in a format such as qcow2; a vbd needs a raw file.",
+    "The file is an image in a format such as qcow2; a disk needs a raw file.",
     ({ path, found, why }) => {
       const reason = why === undefined ? "" : `, which cannot be flattened: ${why}`;
-      return `${path} is ${found}${reason}; a vbd needs a raw file`;
+      return `${path} is ${found}${reason}; a disk needs a raw file`;
     },
     ({ path, why, remedy }) =>
       remedy ??
       (why === undefined
-        ? `${toType`sojourn create NAME --hypervisor KIND --memory SIZE --image ${path} --flatten`} copies its current contents to a new raw vbd, without its snapshots`
+        ? `${toType`sojourn create NAME --hypervisor KIND --memory SIZE --image ${path} --flatten`} copies its current contents to a new raw disk, without its snapshots`
         : "make a raw image of it with `qemu-img convert -O raw`"),
   ),
   VBD_BUSY: entry<{ vbd: string; holder: string; domain?: string; remedy?: string }>(
     1,
-    "Another domain or program uses the vbd, or this host itself.",
+    "Another VM or program uses the disk, or this host itself.",
     ({ vbd, holder }) => `${vbd} is in use by ${holder}`,
     ({ domain, remedy = "end that use first" }) =>
       domain === undefined
@@ -393,8 +393,8 @@ const REFUSALS = {
   ),
   HYPERVISOR_UNSUPPORTED: entry<{ host: string; hypervisor: string }>(
     1,
-    "The destination does not have the domain's hypervisor.",
-    ({ host, hypervisor }) => `${host} cannot run domains of hypervisor "${hypervisor}"`,
+    "The destination does not have the VM's hypervisor.",
+    ({ host, hypervisor }) => `${host} cannot run VMs of hypervisor "${hypervisor}"`,
     () => "set it up there, or choose another host",
   ),
   HYPERVISOR_FAILED: entry<{ reason: string }>(
@@ -402,18 +402,18 @@ const REFUSALS = {
     "The hypervisor, or the kernel for it, refused or failed.",
     // A guest that ignores a shutdown is no failure of its hypervisor.
     ({ reason }) => (reason.startsWith("the guest did not ") ? reason : `the hypervisor failed: ${reason}`),
-    () => "the daemon's log, and guest.log in the domain's folder below `run/`, say more",
+    () => "the daemon's log, and guest.log in the VM's folder below `run/`, say more",
   ),
   DOMAIN_IMMOVABLE: entry<{ reason: string; remedy: string }>(
     1,
-    "The running domain uses something that cannot move to another host.",
-    ({ reason }) => `this domain cannot be moved as it is: ${reason}`,
-    ({ remedy }) => `${remedy}. The domain runs on where it is, and nothing was copied`,
+    "The running VM uses something that cannot move to another host.",
+    ({ reason }) => `this VM cannot be moved as it is: ${reason}`,
+    ({ remedy }) => `${remedy}. The VM runs on where it is, and nothing was copied`,
   ),
   DOMAIN_SPEC: entry<{ field: string; reason: string }>(
     2,
-    "The hypervisor cannot create a domain with these settings.",
-    ({ field, reason }) => `the domain's ${field} cannot be used: ${reason}`,
+    "The hypervisor cannot create a VM with these settings.",
+    ({ field, reason }) => `the VM's ${field === "vbds" ? "disks" : field} cannot be used: ${reason}`,
     () => "`sojourn create --help` lists the valid values; nothing was changed",
   ),
 } as const;

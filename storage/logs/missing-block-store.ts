@@ -99,7 +99,7 @@ export class MissingBlockStore implements BlockStore {
    */
   async grow(sizeBytes: number): Promise<void> {
     this.#checkOpen("grow");
-    assert(this.#missing.population === 0, "a vbd grows while blocks of it are missing");
+    assert(this.#missing.population === 0, "a disk grows while blocks of it are missing");
     await this.#store.grow?.(sizeBytes);
     this.#presence.grow(blockCountOf(sizeBytes));
     this.#sizeBytes = sizeBytes;
@@ -407,7 +407,7 @@ export class MissingBlockStore implements BlockStore {
     if (lengthSum === data.length) return;
     throw new StorageError({
       code: "STORAGE_BAD_ARRIVAL",
-      reason: `${data.length} octets for ${lengthSum}`,
+      reason: `${data.length} bytes for ${lengthSum}`,
     });
   }
 

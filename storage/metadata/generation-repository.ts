@@ -135,7 +135,7 @@ export class GenerationRepository {
     if (offset !== sizeBytes || digestOf(bitmap) !== sha256) {
       throw invalidChunk(
         keyOf("generation", domain, header.first),
-        `the bitmap of vbd ${vbd} does not match its digest`,
+        `the bitmap of disk ${vbd} does not match its digest`,
       );
     }
     return bitmap;

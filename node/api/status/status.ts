@@ -211,7 +211,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         code: "DOMAINS_UNLISTED",
         isUrgent: false,
         host: hostName,
-        says: `Other hosts list ${DOMAINS_PER_HOST_MAX} of the ${own} domains of ${hostName}`,
+        says: `Other hosts list ${DOMAINS_PER_HOST_MAX} of the ${own} VMs of ${hostName}`,
         remedy: `${toType`sojourn list`} on ${hostName} shows all`,
       },
     ];
@@ -227,7 +227,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         isUrgent: false,
         host: hostName,
         says: `${percent} % of the disk of ${hostName} is free; when it is full, guests' writes wait`,
-        remedy: "`sojourn replicas` lists old copies; `sojourn destroy NAME --purge` removes one",
+        remedy: "`sojourn replicas` lists old replicas; `sojourn destroy NAME --purge` removes one",
       },
     ];
   },
@@ -308,7 +308,7 @@ function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
       ...(isAlone && { domain: first }),
       says:
         `An earlier version moved ${named(names)} here with a fault: QEMU ends when the guest reboots or powers off, ` +
-        "and the domain is booted again",
+        "and the VM is booted again",
       remedy: `${mends} ${isAlone ? "that" : `it for ${first}; do the same for the others`}`,
       domains: names.slice(0, NAMED_MAX),
     },
@@ -372,9 +372,9 @@ function describeDomains({ hosts, hostsAlive, domains, domainsRunning }: Status[
     hosts === hostsAlive
       ? `${hosts} host${hosts === 1 ? " is" : "s are"} up`
       : `${hostsAlive} of ${hosts} hosts are up`;
-  if (domains === 0) return `There is no domain yet, and ${alive}`;
-  if (domains === 1) return `The only domain ${domainsRunning === 1 ? "runs" : "does not run"}, and ${alive}`;
+  if (domains === 0) return `There is no VM yet, and ${alive}`;
+  if (domains === 1) return `The only VM ${domainsRunning === 1 ? "runs" : "does not run"}, and ${alive}`;
   const running =
-    domainsRunning === domains ? `All ${domains} domains run` : `${domainsRunning} of ${domains} domains run`;
+    domainsRunning === domains ? `All ${domains} VMs run` : `${domainsRunning} of ${domains} VMs run`;
   return `${running}, and ${alive}`;
 }

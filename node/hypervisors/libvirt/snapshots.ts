@@ -95,7 +95,7 @@ async function whyImmovable(xml: string, present: readonly XmlDisk[]): Promise<s
     );
   try {
     for (const { uuid, disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
-      if (!disks.every(isVbd)) return "the domain had other disks then";
+      if (!disks.every(isVbd)) return "the VM had other disks then";
       for (const medium of media)
         if ((await entryOfMedium(medium, readableCd(uuid, medium.path))) === undefined)
           return `its ${medium.isDisk ? "disk" : "CD"} ${medium.path} is gone`;
@@ -158,7 +158,7 @@ export async function giveSnapshots(
   return refusals;
 }
 
-function forgetting(xml: string, domain = "DOMAIN"): string {
+function forgetting(xml: string, domain = "VM"): string {
   const name = textAt(parseXml(xml), "name");
   return `${toType`virsh snapshot-delete ${domain} ${name} --metadata`} makes libvirt forget it, and changes no disk`;
 }

@@ -39,10 +39,7 @@ export function checkHere(
   // Require one name in all of the VM's XML, because only one is checked against this host's other VMs.
   if (names.size > 1) throw badSpec("config", "its XML gives it another name for its next start");
   if (!hasHook(root))
-    throw badSpec(
-      "config",
-      `this host lacks libvirt's hook, without which a domain could run twice: ${SETUP}`,
-    );
+    throw badSpec("config", `this host lacks libvirt's hook, without which a VM could run twice: ${SETUP}`);
 }
 
 /**
@@ -60,7 +57,7 @@ export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: Domai
     // Do not fall back to the stored settings: their definition and TPM state may be out of date.
     if (!isNoDomain(error)) throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
     const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;
-    throw immovable("libvirt has no such domain on this host any more", remedy);
+    throw immovable("libvirt has no such VM on this host any more", remedy);
   }
 }
 

@@ -426,7 +426,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       await this.#connectVbds(spec, client);
     } catch (error) {
       const reason = messageOf(error);
-      this.#log?.info("QEMU is connected to its vbds only when the domain is resumed", {
+      this.#log?.info("QEMU is connected to its disks only when the VM is resumed", {
         domain: spec.id,
         reason,
       });

@@ -163,7 +163,9 @@ async function changeMachine(
     if (isDeleted) await rm(vbd.path, { force: true });
     // Remove the folder only if nothing else is in it.
     if (isDeleted) await rmdir(dirname(vbd.path)).catch(() => undefined);
-    note(isDeleted ? `deleted vbd ${vbd.name}` : `vbd ${vbd.name} is removed; its data stays in ${vbd.path}`);
+    note(
+      isDeleted ? `deleted disk ${vbd.name}` : `disk ${vbd.name} is removed; its data stays in ${vbd.path}`,
+    );
   }
   const copies = (await metadata.replicas.list(id)).filter((copy) => copy.generation > 0);
   if (copies.length > 0) copyNotes(changes).forEach(note);
@@ -175,10 +177,10 @@ function copyNotes({ kept, removed }: VbdChanges): string[] {
   const renamed = kept.filter(({ vbd, name }) => vbd.name !== name);
   return [
     ...renamed.map(({ vbd, name }) => {
-      return `copies on other hosts have vbd ${name} under its old name, ${vbd.name}: the next migration to each of them sends the whole vbd`;
+      return `replicas on other hosts have disk ${name} under its old name, ${vbd.name}: the next migration to each of them sends the whole disk`;
     }),
     ...removed.map(({ name, sizeBytes }) => {
-      return `other hosts keep their copies of vbd ${name}: a new vbd of that name needs at least ${formatSize(sizeBytes)}, or they refuse it`;
+      return `other hosts keep their replicas of disk ${name}: a new disk of that name needs at least ${formatSize(sizeBytes)}, or they refuse it`;
     }),
   ];
 }
@@ -238,7 +240,7 @@ function configAfter(
 function refuseSameFile(vbds: readonly VbdRecord[], made: readonly VbdRecord[]): void {
   for (const { name, path } of made) {
     const twin = vbds.find((vbd) => nodeOfPath(vbd.path) === nodeOfPath(path));
-    if (twin !== undefined) throw usage(`vbds ${twin.name} and ${name} would both be ${path}`);
+    if (twin !== undefined) throw usage(`disks ${twin.name} and ${name} would both be ${path}`);
   }
 }
 

@@ -71,7 +71,7 @@ export async function newVbds(requests: readonly VbdRequest[], deps: NewVbdDeps)
   for (const request of requests) {
     const vbd = await newVbd(request, deps);
     const twin = vbds.find(({ path }) => nodeOfPath(path) === nodeOfPath(vbd.path));
-    if (twin !== undefined) throw usage(`vbds ${twin.name} and ${vbd.name} would both be ${vbd.path}`);
+    if (twin !== undefined) throw usage(`disks ${twin.name} and ${vbd.name} would both be ${vbd.path}`);
     vbds.push(vbd);
   }
   return vbds;
@@ -82,7 +82,7 @@ async function newVbd(
   { domain, paths, mayBeOpen, knowsFormats, qcow2 = [], overlays = [], note }: NewVbdDeps,
 ): Promise<VbdRecord> {
   if (!isVbdName(name)) {
-    throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);
+    throw usage(`"${name}" cannot be a disk's name: letters, digits, ".", "_" and "-", at most 64`);
   }
   const file = path ?? paths.vbdFile(domain, name);
   let origin: string | undefined;
@@ -99,9 +99,9 @@ async function newVbd(
     const asked = { vbd: name, flatten, sizeBytes: wantedBytes && wholeBlocks(wantedBytes) };
     origin = await copyImage(image, file, asked);
   } else {
-    if (!wantedBytes) throw usage(`vbd ${name} needs a size, a path or an image`);
+    if (!wantedBytes) throw usage(`disk ${name} needs a size, a path or an image`);
     if (wantedBytes < BLOCK_SIZE_BYTES)
-      throw usage(`vbd ${name} would have ${wantedBytes} bytes: say MiB or GiB`);
+      throw usage(`disk ${name} would have ${wantedBytes} bytes: say MiB or GiB`);
     await FileBlockStore.create(file, { sizeBytes: wholeBlocks(wantedBytes) }).close();
   }
   let sizeBytes = sizeOfPath(file);
@@ -114,14 +114,14 @@ async function newVbd(
   }
   if (sizeBytes < BLOCK_SIZE_BYTES) throw usage(`${image} has ${sizeBytes} bytes, too few for a disk`);
   if (sizeBytes !== askedBytes)
-    note?.(`vbd ${name} has ${sizeBytes} bytes, not ${askedBytes}: whole blocks of 4KiB`);
+    note?.(`disk ${name} has ${sizeBytes} bytes, not ${askedBytes}: whole blocks of 4KiB`);
   return recordOf({ domain, name, path: file, sizeBytes, ...(origin && { origin }) });
 }
 
 function recordOf(vbd: Omit<VbdRecord, "exportToken">): Promise<VbdRecord> {
   const { path, sizeBytes } = vbd;
   if (sizeBytes > VBD_SIZE_BYTES_MAX) {
-    throw usage(`${path} has ${formatSize(sizeBytes)}: a vbd has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
+    throw usage(`${path} has ${formatSize(sizeBytes)}: a disk has at most ${formatSize(VBD_SIZE_BYTES_MAX)}`);
   }
   return identified({ ...vbd, exportToken: randomBytes(16).toString("hex") });
 }

@@ -45,7 +45,7 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
     .map((vbd) => ({ vbd, name: renamedVbds.find(({ from }) => from === vbd.name)?.to ?? vbd.name }));
   for (const { from, to } of renamedVbds) {
     if (from !== to) refuseTaken(domain, to);
-    if (removedVbds.includes(from)) throw usage(`vbd ${from} cannot be renamed and removed at once`);
+    if (removedVbds.includes(from)) throw usage(`disk ${from} cannot be renamed and removed at once`);
   }
   const grown: VbdChanges["grown"][number][] = [];
   const added: VbdRequest[] = [];
@@ -58,7 +58,7 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
       continue;
     }
     if (path !== undefined || image !== undefined || sizeBytes === undefined)
-      throw usage(`${domain.name} has a vbd ${name} already: choose another name for the new one`);
+      throw usage(`${domain.name} has a disk ${name} already: choose another name for the new one`);
     if (domain.qcow2?.includes(name))
       throw usage(
         `${name} is a qcow2 image: ${toType`sojourn resize ${domain.name} ${name} ${sizeBytes}`} enlarges it`,
@@ -70,37 +70,37 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
   }
   const names = [...kept, ...added].map(({ name }) => name);
   const twice = names.find((name, index) => names.indexOf(name) !== index);
-  if (twice !== undefined) throw usage(`two vbds would be called ${twice}`);
-  if (names.length > VBDS_MAX) throw usage(`a domain has at most ${VBDS_MAX} vbds`);
+  if (twice !== undefined) throw usage(`two disks would be called ${twice}`);
+  if (names.length > VBDS_MAX) throw usage(`a VM has at most ${VBDS_MAX} disks`);
   return { kept, removed, grown, added };
 }
 
 function named({ name: domain, vbds }: Domain, name: string): VbdRecord {
   const vbd = vbds.find((each) => each.name === name);
   if (vbd !== undefined) return vbd;
-  throw usage(`${domain} has no vbd ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
+  throw usage(`${domain} has no disk ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
 }
 
 /** Throws USAGE if older copies are kept beside the disk: only its record lists them, so that record must stay. */
 function settled({ name: domain }: Domain, vbd: VbdRecord): VbdRecord {
   if (vbd.kept === undefined) return vbd;
   throw usage(
-    `older copies of vbd ${vbd.name} are kept beside it: ${toType`sojourn purge ${domain}`} deletes them, then run this again`,
+    `older replicas of disk ${vbd.name} are kept beside it: ${toType`sojourn purge ${domain}`} deletes them, then run this again`,
   );
 }
 
 /** Throws USAGE if the name belongs to another disk, or if the file that a disk of this name gets exists already. */
 function refuseTaken({ id, name: domain, vbds, known, paths }: Domain, name: string): void {
   if (!isVbdName(name))
-    throw usage(`"${name}" cannot be a vbd's name: letters, digits, ".", "_" and "-", at most 64`);
+    throw usage(`"${name}" cannot be a disk's name: letters, digits, ".", "_" and "-", at most 64`);
   if (vbds.some((vbd) => vbd.name === name))
     throw usage(
-      `${domain} has a vbd ${name} now: choose another name, or remove that vbd with a command of its own first`,
+      `${domain} has a disk ${name} now: choose another name, or remove that disk with a command of its own first`,
     );
   const former = known.find((vbd) => vbd.name === name);
   if (former !== undefined)
     throw usage(
-      `${former.path} is an older copy of a vbd ${name} that ${domain} had: ${toType`sojourn purge ${domain}`} deletes it; or choose another name`,
+      `${former.path} is an older replica of a disk ${name} that ${domain} had: ${toType`sojourn purge ${domain}`} deletes it; or choose another name`,
     );
   const path = paths.vbdFile(id, name);
   if (existsSync(path)) throw usage(`${path} is there already: move it away, or choose another name`);

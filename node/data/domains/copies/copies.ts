@@ -155,20 +155,20 @@ function refuseFixedPlaces(
   present: readonly Place[],
   { domain, host, doubt }: { domain: Pick<DomainDescription, "id" | "name">; host: string; doubt: string },
 ): void {
-  const proof = `the source has not proved that it has the domain (${doubt})`;
+  const proof = `the source has not proved that it has the VM (${doubt})`;
   const refuse = (reason: string, remedy: string): never => {
     throw new NodeError("OWNERSHIP_UNPROVED", { domain: domain.name, host, reason, remedy });
   };
   const device = present.find(({ path }) => statSync(path).isBlockDevice());
   if (device !== undefined) {
     refuse(
-      `${proof}, and a device such as ${device.path} cannot be kept beside a new copy`,
-      `if nobody needs that copy, ${toType`sojourn destroy ${domain.id} --purge`} on ${host} forgets the device, or deletes it if Sojourn has made it; then migrate again`,
+      `${proof}, and a device such as ${device.path} cannot be kept beside a new replica`,
+      `if nobody needs that replica, ${toType`sojourn destroy ${domain.id} --purge`} on ${host} forgets the device, or deletes it if Sojourn has made it; then migrate again`,
     );
   }
   if (present.some(({ record }) => (record?.kept?.length ?? 0) >= KEPT_MAX)) {
     refuse(
-      `${proof}, and ${KEPT_MAX} older copies are kept beside it already`,
+      `${proof}, and ${KEPT_MAX} older replicas are kept beside it already`,
       `${toType`sojourn purge ${domain.id}`} on ${host} deletes those`,
     );
   }
@@ -183,12 +183,12 @@ export function refuseUnsafeNames({
   name: called,
   vbds,
 }: Pick<DomainDescription, "id" | "name" | "vbds">): void {
-  if (!UUID.test(id)) throw new NodeError("PEER_MISBEHAVED", { reason: "a domain's id is not a UUID" });
+  if (!UUID.test(id)) throw new NodeError("PEER_MISBEHAVED", { reason: "a VM's id is not a UUID" });
   if (!isPlainName(called))
-    throw new NodeError("PEER_MISBEHAVED", { reason: `"${called}" cannot be a domain's name` });
+    throw new NodeError("PEER_MISBEHAVED", { reason: `"${called}" cannot be a VM's name` });
   const bad = vbds.find(({ name }) => !isVbdName(name));
   if (bad !== undefined)
-    throw new NodeError("PEER_MISBEHAVED", { reason: `"${bad.name}" cannot be a vbd's name` });
+    throw new NodeError("PEER_MISBEHAVED", { reason: `"${bad.name}" cannot be a disk's name` });
 }
 
 export function isVbdName(name: string): boolean {
@@ -239,7 +239,7 @@ function refuseOtherSize(
   if (foundBytes === sizeBytes || grows) return;
   const vbd = `${domain.name}/${name} (${path} on ${hostName})`;
   const enlarge = `enlarge ${path} on ${hostName} (${toType`lvextend --size ${sizeBytes}b ${path}`}, if it is a logical volume)`;
-  const resize = `${toType`sojourn resize ${domain.name} ${name} ${foundBytes}`} makes the domain's own as large`;
+  const resize = `${toType`sojourn resize ${domain.name} ${name} ${foundBytes}`} makes the VM's own as large`;
   const isSmaller = foundBytes < sizeBytes;
   const remedy = isSmaller ? (isDevice ? enlarge : undefined) : resize;
   throw new NodeError("VBD_SIZE_MISMATCH", { vbd, sizeBytes, foundBytes, ...(remedy && { remedy }) });
