@@ -20,6 +20,9 @@ export const MEMORY_PROTOCOL = "/sojourn/memory/1.0.0";
 /** The libp2p protocol id on which a VM's layers travel: its base images, CDs and kernels. */
 export const LAYERS_PROTOCOL = "/sojourn/layers/1.0.0";
 
+/** The libp2p protocol id on which a host fetches a layer, to mend its own. */
+export const LAYER_FETCH_PROTOCOL = "/sojourn/layer-fetch/1.0.0";
+
 /** The libp2p protocol id on which a host measures how fast it can send to another. */
 export const MEASURE_PROTOCOL = "/sojourn/measure/1.0.0";
 

@@ -1,5 +1,6 @@
 /** The errors about layers: base images, CDs and kernels. */
 
+import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";
 
 export const LAYER_ERRORS = {
@@ -10,6 +11,13 @@ export const LAYER_ERRORS = {
       `${path}, ${use} of ${domain}, has been written to, by this name or by the one that it had before Sojourn`,
     () =>
       "put its old contents back, from a backup or from the file of this name on another host: a disk is sound only on the base image on which it was written",
+  ),
+  LAYER_DAMAGED: entry<{ domain: string; path: string; use: string }>(
+    1,
+    "A base image, CD or kernel is damaged, although nothing has written to it.",
+    ({ domain, path, use }) => `${path}, ${use} of ${domain}, is damaged: it no longer has its SHA-256`,
+    ({ domain }) =>
+      `${toType`sojourn check ${domain}`} mends it from another host; if the error stays, replace this file by a sound copy, as from a backup`,
   ),
   LAYER_MISSING: entry<{ domain: string; path?: string; use: string }>(
     1,

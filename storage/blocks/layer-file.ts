@@ -8,6 +8,9 @@ import { constants, statSync } from "node:fs";
 import { type FileHandle, open, rename, rm } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import type { Layer } from "../../protocol/layers.ts";
+import { errnoOf } from "../errors.ts";
+import { alignedBuffer } from "../sums/sum-reader.ts";
+import { onBulkThread } from "./bulk-reader.ts";
 import { isZero } from "./digests.ts";
 import { otherFileOf } from "./qcow2-layout.ts";
 
@@ -65,6 +68,43 @@ export async function hashOf(source: LayerSource): Promise<Hash> {
   const hash = createHash("sha256");
   for await (const piece of piecesOf(source)) hash.update(piece);
   return hash;
+}
+
+/** `onRead` is called after each piece. It may wait, to limit the rate. */
+export type ReadPace = { signal?: AbortSignal; onRead?(bytes: number): void | Promise<void> };
+
+/**
+ * Returns the file's SHA-256; "" if its disk cannot read it. Reads past the page cache where the file system allows it,
+ * because a cached page would hide damage. `onPiece` must not keep the piece.
+ */
+export async function storedSha256(
+  path: string,
+  { signal, onRead, onPiece }: ReadPace & { onPiece?(offset: number, piece: Uint8Array): void } = {},
+): Promise<string> {
+  const buffer = alignedBuffer(PIECE_BYTES);
+  const hashWith = async (flags: number): Promise<string> => {
+    const file = await open(path, flags);
+    try {
+      const hash = createHash("sha256");
+      for (let position = 0, { size } = await file.stat(); position < size; ) {
+        signal?.throwIfAborted();
+        const { bytesRead } = await onBulkThread(() => file.read(buffer, { position }));
+        if (bytesRead === 0) break;
+        hash.update(buffer.subarray(0, bytesRead));
+        onPiece?.(position, buffer.subarray(0, bytesRead));
+        position += bytesRead;
+        await onRead?.(bytesRead);
+      }
+      return hash.digest("hex");
+    } finally {
+      await file.close();
+    }
+  };
+  return hashWith(constants.O_RDONLY | constants.O_DIRECT)
+    .catch((error: unknown) =>
+      errnoOf(error) === "EINVAL" ? hashWith(constants.O_RDONLY) : Promise.reject(error),
+    )
+    .catch((error: unknown) => (errnoOf(error) === "EIO" ? "" : Promise.reject(error)));
 }
 
 /** Writes a layer from its first byte to its last. Only one writer may have a path at a time. */

@@ -1,9 +1,11 @@
 /** The command's end of an import: reads a file from front to back, and checks each block that it hands out. */
 
 import { toType } from "../../../protocol/command-text.ts";
+import { useOf } from "../../../protocol/layers.ts";
 import type { ImportSource, Trailer } from "../../data/export/file-link.ts";
 import type { Contents, Ending, PieceHead } from "../../data/export/format.ts";
 import { badFile, toldOfFile } from "./file-errors.ts";
+import { LayerHashes } from "./layer-hashes.ts";
 import { PartedFile } from "./parted-file.ts";
 import { chained, type PlacedPiece, Records, type StoredRecord } from "./records.ts";
 
@@ -118,10 +120,20 @@ export class FileReader implements ImportSource {
     });
   }
 
-  /** Reads and checks all blocks. Throws COURIER_FILE. */
+  /** Reads and checks all blocks and layers. Throws COURIER_FILE. */
   async check(): Promise<void> {
+    const { contents } = await this.describe();
+    const hashes = new LayerHashes(contents);
     for (let pieces = await this.next(); !("isIntact" in pieces); pieces = await this.next())
-      for (const index of pieces.keys()) await this.data(index);
+      for (const [index, piece] of pieces.entries())
+        hashes.add(piece, (await this.data(index)) ?? new Uint8Array());
+    const layer = hashes.damaged();
+    if (layer === undefined) return;
+    throw badFile(
+      this.#records.file.path,
+      `${useOf(layer)} was damaged on ${contents.sourceName} when it was exported`,
+      `${toType`sojourn check ${contents.domain.name}`} mends it there; then export the VM to a new file`,
+    );
   }
 
   close(): Promise<void> {

@@ -80,11 +80,16 @@ export class Backups implements BackupSide {
       this.#instants.set(backup, instant);
       const changed =
         instant.changed ?? instant.vbds.map(({ store }) => BlockBitmap.full(blockCountOf(store.sizeBytes)));
-      const { config, layers, stores } = await openLayers(this.#deps.domains.layers, instant.domain, backup);
+      const {
+        config,
+        layers,
+        stores,
+        warning: damage,
+      } = await openLayers(this.#deps.domains.layers, instant.domain, backup);
       const socketPath = await this.#serve(backup, instant, { changed, layers: stores });
       const { id: domain, name, hypervisor, memoryBytes } = instant.domain;
       const leftOut = source === "copy" ? undefined : this.#deps.domains.saveWarnings.get(domain);
-      const warning = leftOut === undefined ? instant.warning : warningText(leftOut);
+      const warning = leftOut === undefined ? (instant.warning ?? damage) : warningText(leftOut);
       return {
         domain,
         name,

@@ -18,6 +18,11 @@ export class Reading<Outcome> {
     return this.#isEnding;
   }
 
+  /** Lets a long step give way to `end`. */
+  throwIfEnding(): void {
+    if (this.#isEnding) throw new Error("it was ended");
+  }
+
   /** Runs `work`, which acquires the resources. If it fails, releases those that it has acquired. */
   async open<T>(work: () => Promise<T>): Promise<T> {
     try {

@@ -292,16 +292,16 @@ export class HostDomains {
         // The survey has better words for a manager that does not answer.
         throw error instanceof HypervisorError ? error : obstacle;
       });
-      const saved = await this.#withLayers(record, config ?? record.config);
+      const saved = await this.#withLayers(record, config ?? record.config, { isToSave: true });
       this.saveWarnings.set(record.id, saveWarningOf(saved, obstacle));
       return saved;
     }
   }
 
   /** Like `#withSettings`, but first checks the VM's layers, and adds them to `config`. */
-  async #withLayers(record: DomainRecord, config: string): Promise<DomainRecord> {
+  async #withLayers(record: DomainRecord, config: string, { isToSave = false } = {}): Promise<DomainRecord> {
     const surveyed = { ...record, config };
-    const disks = diskLayersOf({ config: await this.layers.checked(record) });
+    const disks = diskLayersOf({ config: await this.layers.checked(record, { isToSave }) });
     const layers = [...disks, ...(await this.layers.fileLayers(surveyed))];
     return this.#withSettings(record, withLayers(surveyed.config, layers));
   }

@@ -7,7 +7,7 @@
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { BLOCK_SIZE_BYTES, blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
+import { blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -22,7 +22,7 @@ import {
 } from "../snapshot/take.ts";
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
 import type { Blocks } from "../transfer/copy.ts";
-import { layerPieces } from "./file-layers.ts";
+import { LayerPart, layerPieces } from "./file-layers.ts";
 import type { ExportTarget } from "./file-link.ts";
 import { blockDigests, layersInFile, type PieceHead } from "./format.ts";
 
@@ -44,7 +44,7 @@ export class ExportRun {
   /** Per disk: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
   /** By the `vbd` of its pieces: how much of a layer an earlier attempt has written. */
-  readonly #keptOfLayer = new Map<number, number>();
+  readonly #keptOfLayer = new Map<number, LayerPart>();
   /** The earliest time for the next progress report to the command. Infinite while the last report is unanswered. */
   #progressAtMs = 0;
 
@@ -102,9 +102,13 @@ export class ExportRun {
     }
     for (let kept = await this.#file.kept(); kept !== undefined; kept = await this.#file.kept()) {
       for (const piece of kept) {
-        const { vbd, runs } = piece;
+        const { vbd } = piece;
         if (vbd < stores.length) await this.#compare(piece, stores[vbd]!, lacking[vbd]!);
-        else this.#keptOfLayer.set(vbd, (runs[0]!.start + runs[0]!.count) * BLOCK_SIZE_BYTES);
+        else {
+          const part = this.#keptOfLayer.get(vbd) ?? new LayerPart();
+          part.add(piece);
+          this.#keptOfLayer.set(vbd, part);
+        }
       }
     }
     return lacking;

@@ -3,6 +3,7 @@
  * before the blocks of the real ones.
  */
 
+import { createHash, type Hash } from "node:crypto";
 import { layerName, useOf } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
@@ -12,33 +13,62 @@ import { NodeError } from "../../errors/errors.ts";
 import type { HostLayers } from "../domains/layers/host-layers.ts";
 import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
 import type { ImportSource, Trailer } from "./file-link.ts";
-import { layersInFile, PIECE_BYTES_MAX, type Piece, type PieceHead } from "./format.ts";
+import { blockDigests, layersInFile, PIECE_BYTES_MAX, type Piece, type PieceHead } from "./format.ts";
+
+/** The beginning of a layer as a file has it: where it ends, and a hash of its pieces. */
+export class LayerPart {
+  end = 0;
+  readonly #hash: Hash = createHash("sha256");
+
+  add({ runs: [run], digests }: Pick<PieceHead, "runs" | "digests">): void {
+    this.end = (run!.start + run!.count) * BLOCK_SIZE_BYTES;
+    this.#hash.update(`${this.end} `).update(digests);
+  }
+
+  equals(other: LayerPart): boolean {
+    return this.#hash.copy().digest().equals(other.#hash.copy().digest());
+  }
+}
 
 /**
- * Returns the pieces of the VM's layers; one without data stands for zeroes that the file leaves out. `kept`: by a piece's
- * `vbd`, the offset up to which an earlier attempt has written. Throws LAYER_MISSING, LAYER_CHANGED.
+ * Returns the pieces of the VM's layers; one without data stands for bytes that need not be written. `kept`: by a piece's
+ * `vbd`, what an earlier attempt has written. Throws LAYER_MISSING, LAYER_CHANGED, LAYER_DAMAGED.
  */
 export async function* layerPieces(
   { store }: Pick<HostLayers, "store">,
   domain: Pick<DomainDescription, "name" | "config" | "vbds">,
-  kept: ReadonlyMap<number, number>,
+  kept: ReadonlyMap<number, LayerPart>,
 ): AsyncGenerator<{ piece: Piece | undefined; leftBytes: number }> {
   const layers = layersInFile(domain);
   let leftBytes = layers.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
   for (const [index, layer] of layers.entries()) {
     const vbd = domain.vbds.length + index;
-    const facts = { domain: domain.name, use: useOf(layer) };
     const path = await store.find(layer);
-    if (path === undefined) throw new NodeError("LAYER_MISSING", facts);
-    let offset = Math.min(kept.get(vbd) ?? 0, layer.sizeBytes);
-    leftBytes -= offset;
-    for await (const data of piecesOf({ path }, { offset, pieceBytes: () => PIECE_BYTES_MAX })) {
+    if (path === undefined) throw store.lackOf(domain.name, layer);
+    const inFile = kept.get(vbd) ?? new LayerPart();
+    const expected = new LayerPart();
+    const hash = createHash("sha256");
+    let offset = 0;
+    for await (const data of piecesOf({ path }, { pieceBytes: () => PIECE_BYTES_MAX })) {
       const runs = [{ start: offset / BLOCK_SIZE_BYTES, count: blockCountOf(data.length) }];
+      const [isKept, hasData] = [offset < inFile.end, !isZero(data)];
+      hash.update(data);
+      if (isKept && hasData) expected.add({ runs, digests: blockDigests(data) });
       offset += data.length;
       leftBytes -= data.length;
-      yield { piece: isZero(data) ? undefined : { vbd, runs, zeroes: [], data }, leftBytes };
+      yield { piece: hasData && !isKept ? { vbd, runs, zeroes: [], data } : undefined, leftBytes };
     }
-    if (!(await store.has({ layer, path }))) throw new NodeError("LAYER_CHANGED", { ...facts, path });
+    if (hash.digest("hex") !== layer.sha256) {
+      await store.reread({ layer, path });
+      const code = store.sha256BeforeDamage(path) === undefined ? "LAYER_CHANGED" : "LAYER_DAMAGED";
+      throw new NodeError(code, { domain: domain.name, use: useOf(layer), path });
+    }
+    if (!inFile.equals(expected))
+      throw new NodeError("COURIER_FILE", {
+        file: "the file of the earlier attempt",
+        reason: `${useOf(layer)} was damaged when it was exported`,
+        remedy: "delete the file, and export the VM again",
+      });
   }
 }
 

@@ -50,7 +50,7 @@ type ExportRequest = Parameters<SeedingSide["export"]>[1];
 type ImportRequest = Parameters<SeedingSide["import"]>[1];
 
 /** These errors have their own remedy, so they are passed on unchanged. */
-const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "IMPORT_REFUSED"]);
+const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "LAYER_DAMAGED", "IMPORT_REFUSED"]);
 
 export class Seeding implements SeedingSide {
   readonly #deps: SeedingDeps;

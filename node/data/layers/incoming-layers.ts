@@ -22,15 +22,17 @@ import type { Placed } from "../domains/layers/layer-store.ts";
 import { BulkConnection } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { type ServingDeps, serveLayers } from "./layer-fetch.ts";
 import { type Answer, decodeJson, encodeJson, Offer } from "./layer-wire.ts";
 import { chunkDigests, chunksFrom, readChunk } from "./similar-file.ts";
 
-export type IncomingLayersDeps = Omit<CopiesDeps, "room"> & {
-  domains: Pick<HostDomains, "layers" | "hypervisorFor">;
-  room: ReceptionRoom;
-  link: { stallTimeoutMs: number };
-  log: Log;
-};
+export type IncomingLayersDeps = Omit<CopiesDeps, "room"> &
+  ServingDeps & {
+    domains: Pick<HostDomains, "layers" | "hypervisorFor">;
+    room: ReceptionRoom;
+    link: { stallTimeoutMs: number };
+    log: Log;
+  };
 
 type Piece = Awaited<ReturnType<typeof decodePiece>>;
 
@@ -38,8 +40,12 @@ type Piece = Awaited<ReturnType<typeof decodePiece>>;
 const SESSIONS_MAX = 64;
 const OFFER_TIMEOUT_MS = 60_000;
 
-/** Call this before the network starts. */
-export function receiveLayers(network: Pick<Network, "handle">, deps: IncomingLayersDeps): Promise<void> {
+/** Also lets other hosts fetch layers. Call this before the network starts. */
+export async function receiveLayers(
+  network: Pick<Network, "handle">,
+  deps: IncomingLayersDeps,
+): Promise<void> {
+  await serveLayers(network, deps);
   let sessions = 0;
   return network.handle(LAYERS_PROTOCOL, async (channel, connection) => {
     if (sessions >= SESSIONS_MAX) throw new Error("too many hosts send layers");

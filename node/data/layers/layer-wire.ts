@@ -48,7 +48,11 @@ export const Answer = z.discriminatedUnion("type", [
 ]);
 export type Answer = z.infer<typeof Answer>;
 
-export function encodeJson(message: Offer | Answer): Uint8Array {
+/** The request of layer-fetch.ts. */
+export const Fetch = z.object({ domain: z.string().max(64), sha256: Sha256, offset: Bytes });
+export type Fetch = z.infer<typeof Fetch>;
+
+export function encodeJson(message: Offer | Answer | Fetch): Uint8Array {
   return Buffer.from(JSON.stringify(message));
 }
 

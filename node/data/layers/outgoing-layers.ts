@@ -57,18 +57,27 @@ export type LayerOutcome =
 
 /**
  * Resolves when the host has the VM's layers, checked and on disk, where the VM needs them there. Makes no connection for
- * a VM without layers. Rejects with the signal's reason, with LAYER_MISSING, and with the network's error if the host has
- * never answered.
+ * a VM without layers. Rejects with the signal's reason, with LAYER_MISSING or LAYER_DAMAGED, and with the network's
+ * error if the host has never answered.
  */
 export async function sendLayers(deps: OutgoingLayersDeps, request: LayerRequest): Promise<LayerOutcome> {
   if (layersOf(request.domain).length === 0) return { kind: "there", sentBytes: 0 };
+  const { store } = deps.domains.layers;
   const sources = new Map<string, Source>();
   for (const layer of layersOf(request.domain)) {
-    const path = await deps.domains.layers.store.find(layer);
-    const missing = new NodeError("LAYER_MISSING", { domain: request.domain.name, use: useOf(layer) });
-    sources.set(layer.sha256, { path, sizeBytes: layer.sizeBytes, missing });
+    const missing = store.lackOf(request.domain.name, layer);
+    sources.set(layer.sha256, { path: await store.find(layer), sizeBytes: layer.sizeBytes, missing });
   }
-  return new LayerSending(deps, request, sources).run();
+  const outcome = await new LayerSending(deps, request, sources).run();
+  if (outcome.kind !== "refused" || outcome.code !== "PEER_MISBEHAVED") return outcome;
+  // The host may have got wrong bytes. The next attempt takes another file, or throws LAYER_DAMAGED.
+  for (const layer of layersOf(request.domain)) {
+    const { path } = sources.get(layer.sha256)!;
+    if (path === undefined || (await store.reread({ layer, path }, request))) continue;
+    if (store.sha256BeforeDamage(path) !== undefined) return sendLayers(deps, request);
+    throw new NodeError("LAYER_CHANGED", { domain: request.domain.name, use: useOf(layer), path });
+  }
+  return outcome;
 }
 
 /** `path`: undefined if this host lacks the layer. `missing` is thrown if the other host lacks it, too. */

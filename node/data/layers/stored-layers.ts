@@ -12,10 +12,10 @@ export type StoredLayersDeps = {
 };
 
 /**
- * Puts the layer in its place. Calls `read` only if this host has the contents nowhere; it yields the layer's bytes from
+ * Puts the layer in its place. Calls `read` only if this host has no sound file of it; it yields the layer's bytes from
  * `offset` on. Throws DESTINATION_FULL, `WrongLayer`.
  */
-export function storeLayer(
+export async function storeLayer(
   { domains: { layers }, room }: StoredLayersDeps,
   placed: Placed,
   read: (offset: number) => AsyncIterable<Uint8Array>,
@@ -28,7 +28,11 @@ export function storeLayer(
       await writer.write(bytes);
     }
   };
-  return layers.store.exclusive(placed.path, async () => {
-    if (!(await layers.store.put(placed))) await layers.store.write(placed, fill);
+  const { store } = layers;
+  await store.exclusive(placed.path, async () => {
+    // Read the files that `put` would trust by their times.
+    if (!(await store.reread(placed))) await store.findSound(placed.layer);
+    if (!(await store.put(placed))) await store.write(placed, fill);
   });
+  await store.replaceDamaged(placed);
 }

@@ -49,7 +49,7 @@ export async function fetchLayers(
     const { layer } = placed;
     const name = layerName(layer);
     async function* read(from: number): AsyncGenerator<Uint8Array> {
-      if (!offered.includes(name)) throw new Error(`${name} is no longer on this host`);
+      if (!offered.includes(name)) throw layers.store.lackOf(record.name, layer);
       for (let offset = from; offset < layer.sizeBytes; offset += PIECE_BYTES) {
         signal.throwIfAborted();
         yield await source.readLayer!(name, offset);
@@ -60,7 +60,9 @@ export async function fetchLayers(
     if (isLost) continue;
     await storeLayer(deps, placed, read).catch((error: unknown) => {
       throw error instanceof WrongLayer
-        ? new Error(`${name} in the backup is damaged: ${error.message}`)
+        ? new Error(
+            `${name} in the backup is damaged: ${error.message}; replace it by the file of this name in another backup or on another host`,
+          )
         : error;
     });
   }

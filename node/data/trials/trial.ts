@@ -86,6 +86,7 @@ export class Trial extends Reading<TrialOutcome> {
     const xenName = trial === "xen" ? xenTrialName(name, this.#guest) : undefined;
     const own = trial === "libvirt" ? this.#libvirtGuest(diskBytes) : adapter;
     const hypervisor = xenName === undefined ? own : this.#xenGuest(adapter, xenName);
+    await domains.layers.verify(snapshot.domain, { onRead: () => this.throwIfEnding() });
     const vbds = this.#export(snapshot, await domains.layers.placeBases(snapshot.domain));
     this.defer(await watchOver(placesOf(this.#deps), this.#guest, xenName));
     this.defer(() => hypervisor.destroy(this.#guest));

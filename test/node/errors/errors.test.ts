@@ -91,6 +91,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   HOST_DEAD: { host: "beta", status: "dead", seconds: 12 },
   HOST_HAS_DOMAINS: { host: "beta", domains: ["web (copies: alpha)", "db (no copy elsewhere)"] },
   HOST_AMBIGUOUS: { query: "12D3", matches: ["12D3a", "12D3b"] },
+  LAYER_DAMAGED: { domain: "web", path: "/images/layer", use: "a base image of vda" },
   LAYER_CHANGED: { domain: "web", path: "/images/layer", use: "a base image of vda" },
   LAYER_MISSING: { domain: "web", path: "/images/layer", use: "a base image of vda" },
   MIGRATION_UNKNOWN: { migration: "m-77" },

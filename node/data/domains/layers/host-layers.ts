@@ -19,7 +19,7 @@ import {
   withoutFileLayers,
 } from "../../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
-import { partOf } from "../../../../storage/blocks/layer-file.ts";
+import { partOf, type ReadPace } from "../../../../storage/blocks/layer-file.ts";
 import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
@@ -142,7 +142,8 @@ export class HostLayers {
   async fileLayers({ hypervisor, config }: Omit<LayeredDomain, "id">): Promise<FileLayer[]> {
     const layers: FileLayer[] = [];
     for (const { file, path } of (await this.#hypervisor(hypervisor).files?.list(config)) ?? []) {
-      const sha256 = await this.store.sha256Of({ path });
+      // Damage must not become a new layer, which would replace the sound ones of other hosts.
+      const sha256 = this.store.sha256BeforeDamage(path) ?? (await this.store.sha256Of({ path }));
       layers.push({ file, sha256, sizeBytes: statSync(path).size, format: "raw" });
     }
     return layers;
@@ -160,9 +161,10 @@ export class HostLayers {
 
   /**
    * Returns the settings of a VM of this host without the layers of disks that no longer have a backing file, as after
-   * `virsh blockpull`. Throws LAYER_CHANGED or LAYER_MISSING for one of the others.
+   * `virsh blockpull`. Throws LAYER_CHANGED, LAYER_MISSING or LAYER_DAMAGED for one of the others. With `isToSave`,
+   * damage is no error: replicas and backups have their own layers, and matter most when this host's disk fails.
    */
-  async checked(domain: LayeredDomain): Promise<string> {
+  async checked(domain: LayeredDomain, { isToSave = false } = {}): Promise<string> {
     if (diskLayersOf(domain).length === 0) return domain.config;
     const disks = await this.#deps.metadata.vbds.list(domain.id);
     const overlays = disks.filter(
@@ -172,9 +174,14 @@ export class HostLayers {
       "file" in layer || overlays.some(({ name }) => name === layer.disk);
     for (const disk of overlays) {
       const layers = diskLayersOf(domain, disk.name);
-      await this.#refuseChangedInUse(domain, disk, layers);
-      await this.#put(domain, chainAt(disk.path, layers).toReversed());
-      await this.#refuseOtherChain(domain, disk, layers);
+      try {
+        await this.#refuseChangedInUse(domain, disk, layers);
+        await this.#put(domain, chainAt(disk.path, layers).toReversed());
+        await this.#refuseOtherChain(domain, disk, layers);
+      } catch (error) {
+        if (!isToSave) throw error;
+        ignoreDamage(error);
+      }
     }
     return withLayers(domain.config, layersOf(domain).filter(isUsed));
   }
@@ -201,6 +208,17 @@ export class HostLayers {
       if (isOwn !== true) needed.unshift(placed);
     }
     return needed;
+  }
+
+  /**
+   * Reads the VM's base images on this host, whatever their times say. Another file of this host may replace a damaged
+   * one. Throws LAYER_DAMAGED, LAYER_CHANGED, LAYER_MISSING.
+   */
+  async verify(domain: LayeredDomain, pace?: ReadPace): Promise<void> {
+    const bases = await this.#placesOf(withoutFileLayers(domain));
+    for (const placed of bases)
+      if (!(await this.store.reread(placed, pace))) await this.store.findSound(placed.layer, pace);
+    await this.#put(domain, bases.toReversed());
   }
 
   /** Like `place`, for the base images alone. Returns their files by disk, each chain from the top. */
@@ -414,8 +432,12 @@ export class HostLayers {
       const { path, layer } = placed;
       if (await this.store.exclusive(path, () => this.store.put(placed))) continue;
       const facts = { domain, path, use: useOf(layer) };
-      throw new NodeError(existsSync(path) ? "LAYER_CHANGED" : "LAYER_MISSING", facts);
+      throw new NodeError(existsSync(path) ? this.#wrongContents(path) : "LAYER_MISSING", facts);
     }
+  }
+
+  #wrongContents(path: string): "LAYER_CHANGED" | "LAYER_DAMAGED" {
+    return this.store.sha256BeforeDamage(path) === undefined ? "LAYER_CHANGED" : "LAYER_DAMAGED";
   }
 
   /**
@@ -444,7 +466,7 @@ export class HostLayers {
       const { path, layer } = placed;
       if (overlays === undefined || !existsSync(path) || (await this.store.has(placed))) continue;
       if ((await overlays.chainOf(domain.config, disk.name)).hasOpen?.(path))
-        throw new NodeError("LAYER_CHANGED", { domain: domain.name, path, use: useOf(layer) });
+        throw new NodeError(this.#wrongContents(path), { domain: domain.name, path, use: useOf(layer) });
     }
   }
 
@@ -463,6 +485,13 @@ export class HostLayers {
     if (files.length === 0 || files.some(({ path }) => guest?.hasOpen?.(path) === false)) return;
     const [top] = await this.#overlays.layersFor(disk.name, readChain(disk.path, guest!.listed));
     if (top?.layer.sha256 === layers[0]!.sha256) return;
+    const damaged = files.find(({ path }) => this.store.sha256BeforeDamage(path) !== undefined);
+    if (damaged !== undefined)
+      throw new NodeError("LAYER_DAMAGED", {
+        domain: domain.name,
+        path: damaged.path,
+        use: useOf(layers[0]!),
+      });
     const reason = `libvirt's XML lists it below the disk ${disk.name}, and it or a file below it has other contents now`;
     const remedy = `take <backingStore> out with ${toType`virsh edit ${domain.name}`} and start the guest again: it then reads the layers, which have the old contents`;
     throw new NodeError("FILE_UNUSABLE", { path: files[0]!.path, reason, remedy });
@@ -475,6 +504,11 @@ export class HostLayers {
   #hypervisor(kind: string): Hypervisor {
     return this.#deps.hypervisors.get(kind)!;
   }
+}
+
+/** Throws the error again, unless it is LAYER_DAMAGED. */
+export function ignoreDamage(error: unknown): void {
+  if (!(error instanceof NodeError && error.code === "LAYER_DAMAGED")) throw error;
 }
 
 /** Returns the layers of new overlays, as the VM's settings list them. */

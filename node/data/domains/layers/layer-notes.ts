@@ -9,11 +9,16 @@ import type { Log } from "../../../system/log.ts";
 const Notes = z.object({
   /**
    * By path: the SHA-256 that a file had when it had this `identity`. With `over`, it is that of the file with a header
-   * that names this layer.
+   * that names this layer. `beforeDamage`: the SHA-256 that the file has lost, although nothing has written to it.
    */
   hashes: z.record(
     z.string(),
-    z.object({ identity: z.string(), sha256: z.string(), over: z.string().optional() }),
+    z.object({
+      identity: z.string(),
+      sha256: z.string(),
+      over: z.string().optional(),
+      beforeDamage: z.string().optional(),
+    }),
   ),
   /** By the path of a user's image: the backing file that its header named before it named `layer`. */
   headers: z.record(z.string(), z.object({ name: z.string(), format: z.string(), layer: z.string() })),

@@ -6,13 +6,22 @@
 import { existsSync, realpathSync, statSync } from "node:fs";
 import { link, mkdir, rm, symlink } from "node:fs/promises";
 import { basename, dirname } from "node:path";
-import { formatOfLayerName, type Layer, maskedHash, withHashes } from "../../../../protocol/layers.ts";
+import {
+  formatOfLayerName,
+  type Layer,
+  maskedHash,
+  type UsedLayer,
+  useOf,
+  withHashes,
+} from "../../../../protocol/layers.ts";
 import {
   hashOf,
   identityOf,
   type LayerSource,
   LayerWriter,
   piecesOf,
+  type ReadPace,
+  storedSha256,
   syncPath,
   WrongLayer,
 } from "../../../../storage/blocks/layer-file.ts";
@@ -23,7 +32,7 @@ import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import { KeyedLock } from "../../../../storage/turns.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
-import type { LayerNotes } from "./layer-notes.ts";
+import type { LayerNotes, Notes } from "./layer-notes.ts";
 
 /** A layer, and where this host needs it. `below`: the name of the next layer in its disk's chain. */
 export type Placed = { layer: Layer; path: string; below?: string | undefined };
@@ -56,19 +65,20 @@ export class LayerStore {
     const over = head && layerIn(head);
     return this.#hashing.run(path, async () => {
       const identity = identityOf(path);
-      const hashes = Object.entries(this.#notes.now.hashes);
+      const { hashes } = this.#notes.now;
       // Another name of the same file will do.
-      const [knownPath, known] =
-        hashes.find(([other, note]) => {
-          return note.identity === identity && note.over === over && isSameFile(other, path);
-        }) ?? [];
+      const knownPath = [path, ...Object.keys(hashes)].find((other) => {
+        const note = hashes[other];
+        return note?.identity === identity && note?.over === over && isSameFile(other, path);
+      });
+      const known = knownPath === undefined ? undefined : hashes[knownPath];
       if (known !== undefined && knownPath === path) return known.sha256;
       const sha256 = known?.sha256 ?? (await sha256Now(source));
       if (identityOf(path) !== identity) {
         const remedy = "try again when no program writes to it any more";
         throw new NodeError("FILE_UNUSABLE", { path, reason: "it changed while it was read", remedy });
       }
-      await this.#remember(path, { sha256, over });
+      await this.#remember(path, { ...known, sha256, over });
       return sha256;
     });
   }
@@ -86,6 +96,66 @@ export class LayerStore {
       if (sha256 === layer.sha256 && over === undefined && (await this.has({ layer, path }))) return path;
     }
     return undefined;
+  }
+
+  /** Like `has`, but reads the file whatever its time says. `has` and `find` then know the result, for all its names. */
+  async reread({ layer, path }: Placed, pace?: ReadPace): Promise<boolean> {
+    const identity = identityOf(path);
+    if (identity === undefined) return false;
+    const sha256 = await storedSha256(path, pace);
+    if (identityOf(path) !== identity) return this.has({ layer, path });
+    const isSound = sha256 === layer.sha256;
+    const outdatedIn = (hashes: Notes["hashes"]) =>
+      Object.entries(hashes).filter(
+        ([other, note]) =>
+          note.identity === identity &&
+          note.over === undefined &&
+          note.sha256 !== sha256 &&
+          isSameFile(other, path),
+      );
+    if (outdatedIn(this.#notes.now.hashes).length > 0)
+      await this.#notes.change(({ hashes }) => {
+        for (const [other] of outdatedIn(hashes))
+          hashes[other] = { identity, sha256, ...(!isSound && { beforeDamage: layer.sha256 }) };
+      });
+    return isSound;
+  }
+
+  /** Like `find`, but reads the file. */
+  async findSound(layer: Layer, pace?: ReadPace): Promise<string | undefined> {
+    for (;;) {
+      const path = await this.find(layer);
+      if (path === undefined || (await this.reread({ layer, path }, pace))) return path;
+    }
+  }
+
+  /** Returns the SHA-256 that the file should have, if `reread` has found it damaged. */
+  sha256BeforeDamage(path: string): string | undefined {
+    const note = this.#notes.now.hashes[path];
+    return note?.beforeDamage !== undefined && note.identity === identityOf(path)
+      ? note.beforeDamage
+      : undefined;
+  }
+
+  /** Returns the files that `reread` has found to be damaged copies of the layer. */
+  damagedFiles({ sha256 }: Layer): string[] {
+    return Object.keys(this.#notes.now.hashes).filter((path) => this.sha256BeforeDamage(path) === sha256);
+  }
+
+  /** Returns LAYER_DAMAGED or LAYER_MISSING, for a layer that `find` does not find. */
+  lackOf(domain: string, layer: UsedLayer): NodeError {
+    const [path] = this.damagedFiles(layer);
+    const facts = { domain, use: useOf(layer) };
+    return path === undefined
+      ? new NodeError("LAYER_MISSING", facts)
+      : new NodeError("LAYER_DAMAGED", { ...facts, path });
+  }
+
+  /** Gives a mended layer to the other folders that have shared its damaged file. Leaves the user's own files alone. */
+  async replaceDamaged(mended: Placed): Promise<void> {
+    for (const path of this.damagedFiles(mended.layer))
+      if (basename(path) === basename(mended.path))
+        await this.exclusive(path, () => this.put({ ...mended, path }, { path: mended.path }));
   }
 
   /** Completes the masked hashes of those layers that this host knows. For answers to `plan` only, never for a guest. */
@@ -165,11 +235,11 @@ export class LayerStore {
     await mkdir(path, { recursive: true, mode: 0o700 });
   }
 
-  #remember(path: string, { sha256, over }: { sha256: string; over: string | undefined }): Promise<void> {
+  #remember(path: string, note: Omit<Notes["hashes"][string], "identity">): Promise<void> {
     const identity = identityOf(path) ?? "";
     return this.#notes.change(({ hashes }) => {
       for (const other of Object.keys(hashes)) if (!existsSync(other)) delete hashes[other];
-      hashes[path] = { identity, sha256, ...(over !== undefined && { over }) };
+      hashes[path] = { ...note, identity };
     });
   }
 }

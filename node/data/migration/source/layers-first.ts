@@ -44,7 +44,7 @@ export class LayersFirst {
 
   /**
    * Resolves when the destination has the layers. `linkChanged` is called when the link is lost or is back. Throws
-   * MIGRATION_REFUSED, MIGRATION_FAILED, and the error with which the migration was taken off the queue.
+   * MIGRATION_REFUSED, MIGRATION_FAILED, LAYER_DAMAGED, and the error that took the migration off the queue.
    */
   async send(record: DomainRecord, linkChanged: () => void): Promise<void> {
     const { domains, hostName: host, clock } = this.#deps;
@@ -63,6 +63,7 @@ export class LayersFirst {
       },
       onProgress: (progress) => this.#see(progress, linkChanged),
     }).catch((error: unknown) => {
+      if (error instanceof NodeError && error.code === "LAYER_DAMAGED") throw error;
       const reason = `its layers were not sent: ${messageOf(error)}`;
       throw place.offWith ?? new NodeError("MIGRATION_FAILED", { domain, host, reason }, { cause: error });
     });

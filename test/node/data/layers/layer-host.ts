@@ -11,6 +11,7 @@ import {
   layersIn,
 } from "../../../../node/data/domains/layers/host-layers.ts";
 import { receiveLayers } from "../../../../node/data/layers/incoming-layers.ts";
+import { checkLayers, type LayerCheck } from "../../../../node/data/layers/layer-check.ts";
 import {
   type LayerOutcome,
   type LayerRequest,
@@ -87,6 +88,7 @@ export class LayerHost {
     return receiveLayers(this.network, {
       ...this.#deps,
       domains,
+      clock: systemClock,
       control: { doubtOfArrival: async () => undefined },
     });
   }
@@ -108,16 +110,29 @@ export class LayerHost {
     await this.layers.forget(id);
   }
 
-  send(domain: DomainRecord, host: string, more: Partial<LayerRequest> = {}): Promise<LayerOutcome> {
-    const deps = {
+  get #dialing() {
+    return {
       ...this.#deps,
       network: this.network,
       clock: systemClock,
       domains: { layers: this.layers },
-      addressOf: async () => `/memory/${host}/p2p/${host}`,
+      addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
     };
+  }
+
+  send(domain: DomainRecord, host: string, more: Partial<LayerRequest> = {}): Promise<LayerOutcome> {
     const limiter = new RateLimiter(systemClock, []);
-    return sendLayers(deps, { domain, host, limiter, signal: new AbortController().signal, ...more });
+    return sendLayers(this.#dialing, {
+      domain,
+      host,
+      limiter,
+      signal: new AbortController().signal,
+      ...more,
+    });
+  }
+
+  check(domain: DomainRecord, ...hosts: string[]): Promise<LayerCheck[]> {
+    return checkLayers(this.#dialing, domain, { hosts, signal: new AbortController().signal });
   }
 }
 

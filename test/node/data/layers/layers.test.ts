@@ -291,10 +291,10 @@ describe.skipIf(!isInstalled("qemu-img"))("a layer", () => {
 
   it("does not get its name if its source changes while it is sent", async () => {
     const record = await alpha.takeOver(overlay("top.qcow2"));
-    const outcome = await alpha.send(record, "beta", {
+    const sending = alpha.send(record, "beta", {
       onProgress: ({ doneBytes }) => void (doneBytes === 0 && writeFileSync(base, "changed", { flag: "r+" })),
     });
-    expect(outcome).toMatchObject({ kind: "refused", reason: expect.stringContaining("SHA-256") });
+    await expect(sending).rejects.toMatchObject({ code: "LAYER_CHANGED" });
     expect(layersAt(folderOnBeta(record))).toEqual([]);
   });
 
