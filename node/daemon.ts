@@ -451,7 +451,8 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
     },
     { start: () => deps.networks.start(), stop: () => deps.networks.stop() },
     { start: () => network.start(), stop: () => network.stop() },
-    // `set` starts the links. They stop before the network, which would fail their attempts.
+    // Only a stop is needed here, because `set` starts the links. Stop them before the network, which they dial
+    // through.
     { start: async () => undefined, stop: () => deps.networks.stop().then(() => deps.links.stop()) },
     {
       start: async () => {

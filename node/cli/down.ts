@@ -17,8 +17,8 @@ const ANSWER_TIMEOUT_MS = 10_000;
 type DownOptions = ApiOptions & { ifUnneeded?: boolean; all?: boolean };
 
 /**
- * `running`: the VMs that run on without the daemon. `waiting`: those among them whose disks the daemon serves. Their
- * reads and writes wait until a daemon runs again.
+ * The result of `sojourn down`. `running`: the VMs that run on without the daemon. `waiting`: those among them whose
+ * disks the daemon serves. Their reads and writes wait until a daemon runs again.
  */
 type DownReport = {
   host: string;

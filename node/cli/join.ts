@@ -30,7 +30,10 @@ type Done = {
   /** Whether a daemon runs; if not, the user must run `sojourn up` next. */
   running: boolean;
 };
-/** `namesakes`: the ids of other members with the same name. `config`: the file in which this host's name is. */
+/**
+ * The result of joining a cluster. `namesakes`: the ids of other members with the same name. `config`: the file in
+ * which this host's name is.
+ */
 type Joining = { done: Done; namesakes: readonly string[]; config: string };
 
 export function addJoin(program: Command): void {

@@ -232,7 +232,7 @@ function guestOf({ slowed, wasRestarted, bootNotes = [] }: HopReport): string | 
   return steps.length === 0 ? undefined : steps.join("; ");
 }
 
-/** After the handover, a guest cannot run on at its source however long the destination takes. */
+/** Explains a pause that was longer than its limit. That can happen after the handover, which cannot be undone. */
 function overLimit({ downtimeMs, downtimeMaxMs = downtimeMs }: HopReport): string {
   if (downtimeMs <= downtimeMaxMs) return "";
   return `, more than the limit of ${formatDuration(downtimeMaxMs)}: the handover could not be undone any more`;

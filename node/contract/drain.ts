@@ -148,7 +148,7 @@ export class HostDrain {
       return this.#untilLeft(job).catch((error: unknown) => failed(nodeErrorOf(error).message));
     const obstacle = this.#obstacleOf(row);
     if (obstacle !== undefined) return failed(obstacle);
-    // Hosts that shut down together must not pass a VM back and forth.
+    // Stop a VM that arrived during the shutdown, or hosts that shut down together would pass it back and forth.
     if (job.hasArrived && isHostStopping && !isOff(row))
       return this.#stop(job, "it arrived while this host was shutting down");
     if (!nearest && this.#destinationOf(row) === undefined) return this.#stop(job, row.restart?.says);

@@ -152,7 +152,7 @@ function serve(socket: Socket): void {
     try {
       if (client === socket) void obey(JSON.parse(line) as Order);
     } catch {
-      // The data process has died in the middle of a line.
+      // Ignore half a line, which a data process leaves when it dies.
     }
   });
 }

@@ -6,7 +6,7 @@ import { ioctl, xen } from "./calls.ts";
 import { isSoftdog, softdogNoWayOut } from "./softdog.ts";
 
 const TIMEOUT_SECONDS = 5;
-/** After a longer time another host may run the VM already (GUARD.md §23.9). */
+/** The longest watchdog timeout that is safe. After a longer time another host may run the VM already (GUARD.md §23.9). */
 const TIMEOUT_SECONDS_MAX = 8;
 const WDIOC_SETTIMEOUT = 0xc004_5706;
 const WDIOC_GETTIMEOUT = 0x8004_5707;
@@ -15,7 +15,7 @@ const IPMI_PARAMETERS = "/sys/module/ipmi_watchdog/parameters";
 const USE_SOFTDOG = "`modprobe softdog` makes another one, for restart.watchdogDevice";
 const SAY_SO = "put `options softdog nowayout=0` into /etc/modprobe.d/softdog.conf, and load softdog again";
 
-/** `seconds`: the device's timeout; undefined if it does not tell. */
+/** An open watchdog device. `seconds`: the device's timeout; undefined if it does not tell. */
 type Device = { path: string; fd: number; seconds: number | undefined };
 
 export class Watchdog {

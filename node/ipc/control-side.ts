@@ -11,7 +11,10 @@ import type { HeldPoints } from "./held-points.ts";
 import type { LinkSide } from "./link-side.ts";
 import type { ArrangingSide } from "./meeting-side.ts";
 
-/** `reason`: why the guest cannot move while it runs. `options`: those of the migration that follows its shutdown. */
+/**
+ * A request to move a busy VM by a shutdown and a boot. `reason`: why the guest cannot move while it runs. `options`:
+ * those of the migration that follows its shutdown.
+ */
 export type RestartRequest = {
   domain: { id: string; name: string };
   generation: number;

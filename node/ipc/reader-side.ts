@@ -73,8 +73,8 @@ export type TrialRequest = {
 export type BegunTrial = ReadPoint & { consoleSocket?: string };
 
 /**
- * `booted`: the expected text came. `failed`: it did not, or the guest crashed. `ended`: the test boot is over without
- * an expected text. `cut-short`: this host had to end it, which says nothing about the copy.
+ * How a test boot ended. `booted`: the expected text came. `failed`: it did not, or the guest crashed. `ended`: the
+ * test boot is over without an expected text. `cut-short`: this host had to end it, which says nothing about the copy.
  */
 export type TrialOutcome = {
   verdict: "booted" | "failed" | "ended" | "cut-short";

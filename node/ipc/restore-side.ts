@@ -32,7 +32,7 @@ export type RestoreTarget = { domain: string } | { name: string; isClone: boolea
 /** What a restore is going to do. `losses`: what the VM will no longer have. `config`: its settings afterwards. */
 export type RestorePlan = { config: string; losses: readonly string[]; notes: readonly string[] };
 
-/** `replaced`: the backup folder with the VM's state from before. */
+/** The result of a restore. `replaced`: the backup folder with the VM's state from before. */
 export type RestoreOutcome = {
   domain: string;
   replaced?: string;

@@ -12,7 +12,10 @@ import { join } from "node:path";
 /** The files from which the package is made. */
 const SOURCES = ["package.json", "package-lock.json", "node/**", "protocol/**", "storage/**"];
 
-/** `root`: the checkout, or the sources without their history. `release`: the version in package.json. */
+/**
+ * Returns the version of this build. `root`: the checkout, or the sources without their history. `release`: the version
+ * in package.json.
+ */
 export function buildVersion(root: string, release: string): string {
   // Debian marks a pre-release with a tilde: 1.0-rc.1 becomes 1.0~rc.1.
   const base = release.replaceAll("-", "~");

@@ -35,7 +35,10 @@ export class Refused extends Error {
 
 const ASK_TIMEOUT_MS = 15_000;
 
-/** `atMs`: when the daemon last answered. `lostSinceMs`: since when it has not answered; absent while it answers. */
+/**
+ * The page's contact with the daemon. `atMs`: when the daemon last answered. `lostSinceMs`: since when it has not
+ * answered; absent while it answers.
+ */
 export const contact = signal<{ atMs: number; lostSinceMs?: number }>({ atMs: Date.now() });
 
 /**

@@ -43,7 +43,7 @@ export class FrameQueue {
 
   #isToDrop(waitedMs: number, nowMs: number): boolean {
     if (waitedMs > WAIT_MAX_MS) return true;
-    // The last frame delays no other one.
+    // Do not drop the last frame in the queue, because it delays no other one.
     if (waitedMs < TARGET_MS || this.#waiting.length === 0) {
       this.#dropAtMs = undefined;
       this.#dropsInRow = 0;

@@ -123,7 +123,7 @@ function tick(): void {
   ticks += 1;
   if (ticks % REPORT_EVERY_TICKS === 0) report();
   idleTicks = daemons.size > 0 || links().length > 0 ? 0 : idleTicks + 1;
-  // No daemon could find this process once its folder is removed.
+  // Also exit if the folder was removed, because no daemon could find this process any more.
   if (idleTicks >= LINGER_TICKS || fstatSync(folderFd).nlink === 0) process.exit(0);
 }
 

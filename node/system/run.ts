@@ -45,7 +45,7 @@ export function runProgram(program: string, args: readonly string[], options: Ru
   return new Promise((resolve, reject) => {
     const child = execFile(file, words, settings, (cause, stdout, stderr) => {
       clearTimeout(timer);
-      // A program may answer SIGTERM with the exit code 0.
+      // Check `killed` too: a program that ran out of time may still exit with 0.
       if (cause === null && !child.killed) return resolve(stdout);
       if (shortageOf(cause) !== undefined) return reject(cause);
       const code = cause?.signal ?? cause?.code;
@@ -57,7 +57,7 @@ export function runProgram(program: string, args: readonly string[], options: Ru
       reject(Object.assign(new ProgramFailed(message, { cause }), { isMissing, isLate, stdout }));
     });
     const timer = setTimeout(() => child.kill("SIGKILL"), 2 * timeoutMs);
-    // A program may end without reading its input.
+    // Ignore write errors: a program may end without reading its input.
     child.stdin?.on("error", () => {}).end(input);
   });
 }

@@ -178,7 +178,7 @@ export class BackupFolder {
       vbds,
       retired: this.#retired(former),
     };
-    // Earlier versions ignore `next`. Without a recovery point, they read the whole disks again.
+    // Store no recovery point here. Earlier versions ignore `next`, and this makes them read the whole disks again.
     const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next };
     const intact = former.vbds.filter((image) => this.#isIntact(image));
     await this.#holdSpace(listText(pending).length + listText(former).length);
@@ -229,7 +229,7 @@ export class BackupFolder {
       if (!list.vbds.some(({ file }) => existsSync(this.#pathOf(file))) && list.point === undefined)
         await rm(this.#pathOf(LIST));
     } catch {
-      // The next backup deletes what is left. The error that has ended this one is more useful.
+      // Ignore this error, so that the caller sees the one that ended the backup. The next backup deletes the rest.
     } finally {
       this.#unlock();
     }

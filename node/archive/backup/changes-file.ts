@@ -17,7 +17,7 @@ import { PIECE_BYTES, type TakeSpace } from "../../data/backup/image-blocks.ts";
 
 const HEAD_BYTES = 16;
 
-/** `at`: where the data is in the file; undefined for zeroes. */
+/** A changed range of the image. `at`: where the data is in the file; undefined for zeroes. */
 type Change = ByteRange & { at: number | undefined };
 
 export class ChangesWriter {
@@ -31,7 +31,7 @@ export class ChangesWriter {
     this.#take = take;
   }
 
-  /** `contents` has at most `PIECE_BYTES`, and lies after all that was added before. */
+  /** Appends a change of at most `PIECE_BYTES`. Add changes in the order of their offsets. */
   add(offset: number, contents: Uint8Array): void {
     for (const { from, to, isZero } of zeroParts(contents)) {
       const head = Buffer.alloc(HEAD_BYTES);

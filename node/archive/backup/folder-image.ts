@@ -124,7 +124,7 @@ export class FolderImage {
 
   /** If the file system can clone the image, as btrfs and XFS can, patches the clone: that never touches the image. */
   async patchClone(): Promise<void> {
-    // A clone would inherit the permissions of another user's image.
+    // Do not clone another user's image: the clone would inherit its permissions.
     if (this.how === "new" || !this.#isOursAlone({ nlink: 1, uid: lstatSync(this.#path).uid })) return;
     if (!(await isCloned(this.#path, this.#newPath))) return;
     await this.#patch(this.#newPath, (image, changes) => changes.applyTo(image));

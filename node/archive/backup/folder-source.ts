@@ -32,7 +32,7 @@ type OpenImage = { vbd: RestoredState["vbds"][number]; path: string; store: Bloc
 
 const OTHER_BACKUP = "restore another backup";
 
-/** No backup can write to the folder until `later` closes it. `dataDir`: this host's. Throws RESTORE_FOLDER. */
+/** Opens the folder, and locks backups out until `later` closes it. `dataDir` is this host's. Throws RESTORE_FOLDER. */
 export async function openFolder(
   folder: string,
   later: CloseLater,
@@ -103,7 +103,7 @@ function isReplacedState(folder: string, dataDir: string | undefined): boolean {
   return vbds !== undefined && existsSync(vbds) && realpathSync(folder).startsWith(`${realpathSync(vbds)}/`);
 }
 
-/** With a link or a device, whoever can write to the folder could give the guest any data of this host. */
+/** Refuses links and devices. With one, a user who can write to the folder could give the guest any data of this host. */
 function refuseLinks(folder: string, { vbds, next }: BackupList): void {
   const images = (next?.vbds ?? vbds).map(({ file }) => join(folder, file));
   for (const path of [...images, ...(next ? images.flatMap(temporaryFilesOf) : [])]) {
@@ -143,7 +143,7 @@ function openImage(
       `${file} has only ${sizeBytes} of ${writtenBytes} bytes`,
       `copy it again, or ${OTHER_BACKUP}`,
     );
-  // The state that a restore has replaced may include a device that the VM no longer uses.
+  // Accept a device: the disks that an earlier restore has set aside may include one.
   const isDevice = statSync(path).isBlockDevice();
   const store = later(
     isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),

@@ -25,7 +25,7 @@ import { newSeal, PREAMBLE_BYTES } from "./seal.ts";
 
 export type WriterOptions = {
   isEncrypted: boolean;
-  /** `isNew`: the passphrase is chosen now. */
+  /** Asks for the passphrase. `isNew`: the user chooses one for a new file. */
   passphrase(isNew: boolean): Promise<string>;
   partBytesMax?: number | undefined;
   /**

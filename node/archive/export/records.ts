@@ -25,7 +25,7 @@ import { PREAMBLE_BYTES, readPreamble, type Seal, TAG_BYTES } from "./seal.ts";
 
 /** A piece in the file. `place`: the number to pass to `Seal.open` for its data. `at`: the offset of its data. */
 export type PlacedPiece = { head: PieceHead; stored: StoredPiece; place: number; at: number };
-/** `end`: where the next record begins. */
+/** A record as it was read from the file. `end`: where the next record begins. */
 export type StoredRecord = { head: Head; tag: Buffer; pieces: PlacedPiece[]; end: number };
 export type PackedPiece = Omit<StoredPiece, "bytes" | "tag"> & { octets: Uint8Array };
 

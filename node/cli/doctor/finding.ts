@@ -27,5 +27,5 @@ export type Finding = {
 export type Run = (command: string, args: readonly string[]) => Promise<string | undefined>;
 
 export const run: Run = (command, args) =>
-  // Another check may have LevelDB open.
+  // Close inherited descriptors: another check may have LevelDB's files open.
   runProgram(command, args, { timeoutMs: RUN_TIMEOUT_MS, closesDescriptors: true }).catch(() => undefined);

@@ -286,7 +286,7 @@ export async function examineVirtualHost(
 ): Promise<Finding[]> {
   const marks = await readdir(marksFolder(dataDir)).catch(() => []);
   if (marks.length === 0) return [];
-  // The program fails on a physical machine.
+  // On a physical machine this program fails, and `kind` is undefined.
   const kind = (await run("systemd-detect-virt", ["--vm"]))?.trim();
   const capabilities = await readFile(join(root, "proc/xen/capabilities"), "latin1").catch(() => "");
   if (!kind || (kind === "xen" && capabilities.includes("control_d"))) return [];

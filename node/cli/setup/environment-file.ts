@@ -3,7 +3,7 @@
  * `export`, and a comment behind a value is a part of the value.
  */
 
-/** `line`: the number of the line on which the assignment begins, from 1. */
+/** One variable's assignment in the file. `line`: the number of the line on which the assignment begins, from 1. */
 export type Assignment = { line: number; name: string; value: string };
 
 /** A line that systemd ignores. */

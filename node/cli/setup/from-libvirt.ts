@@ -11,7 +11,10 @@ import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
 
-/** `name`: the VM's name in Sojourn, if the user gives it another one than libvirt. */
+/**
+ * Reads the VM's definition from libvirt. `name`: the VM's name in Sojourn, if the user gives it another one than
+ * libvirt.
+ */
 export async function readLibvirtDomain(
   domain: string,
   name?: string,
@@ -19,7 +22,7 @@ export async function readLibvirtDomain(
 ): Promise<CreateParams> {
   const { uuid } = await findDomain(libvirt, domain);
   await examineDomain(libvirt, uuid).catch((error: unknown) => {
-    // This user may not read the VM's files. The daemon may, and examines the VM too.
+    // Go on if this user lacks permission to read the VM's files: the daemon makes the same check.
     if (!isForbidden(error)) throw error;
   });
   const xml = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });

@@ -120,7 +120,7 @@ async function isRunning(xl: string, name: string): Promise<boolean> {
   for (;;) {
     const list = await runProgram(xl, ["list", "-v"], { timeoutMs: SLOW_MS }).catch(
       (error: ProgramFailed) => {
-        // An xl that hangs does not show that the VM is off.
+        // Fail if xl hangs, because the VM may still be running.
         if (error.isLate) throw error;
         return "";
       },

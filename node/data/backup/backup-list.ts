@@ -76,7 +76,7 @@ export async function readList(folder: string): Promise<BackupList | "damaged" |
     return undefined;
   });
   if (found === undefined) return undefined;
-  // Reading a pipe would wait for ever.
+  // Read only a regular file: reading a pipe would wait for ever.
   if (!found.isFile() || found.size > LIST_BYTES_MAX) return "damaged";
   const bytes = readSmallFile(path, LIST_BYTES_MAX);
   try {
@@ -109,7 +109,7 @@ export function formatOf(file: string): "raw" | "qcow2" {
  * Keeps other backups and restores out of the folder. Returns a function that unlocks it; undefined if it is in use.
  */
 export async function lockFolder(folder: string): Promise<(() => void) | undefined> {
-  // A socket without a file is a lock that the kernel releases when this process ends, however it ends.
+  // Lock with an abstract unix socket, which the kernel releases however this process ends.
   const { dev, ino } = statSync(folder);
   const lock = createServer().listen(`\0sojourn-backup-${dev}-${ino}`).unref();
   return once(lock, "listening").then(

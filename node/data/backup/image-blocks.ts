@@ -11,7 +11,7 @@ export const PIECE_BYTES = 4 << 20;
 /** A store is asked for its holes in ranges of this size, which bounds the length of the answer. */
 const WINDOW_BYTES = 256 << 20;
 
-/** `layer`: the file name of the base image that a qcow2 image may name. */
+/** An image's format and size. `layer`: the file name of the base image that a qcow2 image may name. */
 export type ImageShape = { format: "raw" | "qcow2"; sizeBytes: number; layer?: string | undefined };
 
 /** Called before `bytes` are written. Throws if they do not fit. */

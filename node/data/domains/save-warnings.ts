@@ -8,7 +8,10 @@ import { HypervisorError } from "../../hypervisors/errors.ts";
 
 export type SaveWarning = NonNullable<DomainRow["saveWarnings"]>[number];
 
-/** `obstacle`: the error with which a migration of the VM is refused. */
+/**
+ * Returns the warning for a VM that was saved although it cannot migrate. `obstacle`: the error with which a migration
+ * of the VM is refused.
+ */
 export function saveWarningOf(saved: DomainRecord, obstacle: unknown): SaveWarning {
   const { reason, remedy } = obstacleOf(obstacle);
   const unsaved = unsavedDisks(saved);

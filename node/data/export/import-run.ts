@@ -24,7 +24,10 @@ import { PieceCursor } from "./file-layers.ts";
 import type { ImportSource } from "./file-link.ts";
 import type { Contents, Ending, Piece, PieceHead } from "./format.ts";
 
-/** `isWhole`: the copy now equals the file's recovery point. `writtenBytes`: the data that the copy lacked. */
+/**
+ * The result of an import. `isWhole`: the copy now equals the file's recovery point. `writtenBytes`: the data that the
+ * copy lacked.
+ */
 export type Imported = { isWhole: boolean; writtenBytes: number };
 
 type Wish = {

@@ -50,8 +50,8 @@ function edgeOf(logs: readonly number[], unknown: number): number {
 }
 
 /**
- * `halfWithin`: half of the forecasts were off by no more than this fraction. `worst`: the real time divided by the
- * forecast, where the two differed most.
+ * How accurate past forecasts were. `halfWithin`: half of the forecasts were off by no more than this fraction.
+ * `worst`: the real time divided by the forecast, where the two differed most.
  */
 export type Accuracy = { forecasts: number; halfWithin: number; worst: number };
 

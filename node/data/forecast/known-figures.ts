@@ -86,7 +86,7 @@ export function figuresOf(known: Known, journey: Journey, request: Wish): Figure
   const linkBytesPerMs = Math.min(bytesPerMsMax, link.bytesPerMs);
   const guest = guestFiguresOf(known, journey.domain, memorySizeBytes);
   const memoryBytesPerMs = Math.min(bytesPerMsMax, memoryRate(free, journey) ?? linkBytesPerMs);
-  // Small transfers do show how long another small one takes.
+  // Rates from small transfers are too uncertain only if this migration is large.
   const isLarge = guest.memoryBytes + (request.lackedBytes ?? 0) > 2 * STEADY.bytes;
   return {
     conditions: {
@@ -184,7 +184,7 @@ function memoryRate(
   moves: readonly EndedMove[],
   { domain, hypervisor, from, to }: Journey,
 ): number | undefined {
-  // The few pages of another, small guest say nothing about this one.
+  // Skip migrations of other VMs that sent too little memory to show a steady rate.
   const alike = moves.filter(
     (move) => move.hypervisor === hypervisor && (move.domain === domain || isSteady(move.outcome.memory)),
   );

@@ -7,7 +7,10 @@
 
 import type { Transfer } from "../../../storage/metadata/forecast-repository.ts";
 
-/** `settlingMs`: the τ of the formula above. Infinite for a guest that always writes to new places. */
+/**
+ * How fast a guest writes. `settlingMs`: the τ of the formula above. Infinite for a guest that always writes to new
+ * places.
+ */
 export type Writes = { bytesPerMs: number; settlingMs: number };
 
 export const NO_WRITES: Writes = { bytesPerMs: 0, settlingMs: Number.POSITIVE_INFINITY };

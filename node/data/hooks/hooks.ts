@@ -32,7 +32,7 @@ export type HookFacts = {
 
 export type HookOptions = { folder: string; timeoutMs: number };
 
-/** `absent`: the operator has no such hook. */
+/** How a hook ended. `absent`: the operator has no such hook. */
 export type HookResult = { outcome: "absent" | "done" } | { outcome: "failed"; reason: string };
 
 /** At most this many characters of a hook's stdout and stderr together are kept; the rest is dropped. */

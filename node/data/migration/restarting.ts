@@ -27,7 +27,7 @@ export class Restarting {
   /** `live` is the migration that has given up, for `reason`. Its figures are added to the report. */
   async run(place: MigrationPlace, live: OutgoingMigration, reason: string): Promise<HopReport> {
     const { domain: id, generation, destination, bandwidth, options } = place.record;
-    // The next boot would get the file that has the name now.
+    // Refuse if a disk's file was replaced while the guest ran: the restart would boot from the wrong file.
     this.#deps.domains.vbds.guestFiles(id)?.refuseDisplaced();
     const { memoryPass: _, leftSeconds: __, etaSeconds: ___, ...last } = live.summary()!;
     const entry = { summary: { ...last, phase: "restarting", connected: true } };

@@ -35,7 +35,10 @@ export type FreezeTimes = {
   retryMs: number;
 };
 
-/** `notFrozen`: why the file systems were not frozen during the whole snapshot; undefined if they were. */
+/**
+ * The result of work that should run while the guest's file systems are frozen. `notFrozen`: why the file systems were
+ * not frozen during the whole snapshot; undefined if they were.
+ */
 export type Quiesced<T> = { result: T; notFrozen: string | undefined };
 
 /** Users are promised a freeze of two seconds at most. `frozenMs` is shorter, to leave time for the thaw. */

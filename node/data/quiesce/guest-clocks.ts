@@ -68,7 +68,7 @@ export class GuestClocks {
     try {
       const { lagMs, roundTripMs } = await measureLag(agent);
       if (lagMs <= LAG_MS_MAX) return roundTripMs <= LAG_MS_MAX;
-      // The new time is old by the time that it arrives. Do not send it if that could set the clock back.
+      // The time is out of date when it reaches the guest. Do not send it if that could set the guest's clock back.
       if (roundTripMs >= lagMs) return false;
       await agent.ask("guest-set-time", ANSWER_MS, { time: Date.now() * 1e6 });
       this.#deps.log.info("a guest's clock was set forward after a pause", {

@@ -409,7 +409,7 @@ export class Replication {
       schedule.refusals = 0;
     } catch (error) {
       if (error instanceof PointRefused) schedule.refusals = (schedule.refusals ?? 0) + 1;
-      // The other host may have lost a layer, for example to a purge.
+      // Offer the layers again next time: the other host may have lost one, for example to a purge.
       schedule.layersThere = undefined;
       schedule.problem = await this.#reasonOf(error, schedule);
       if (!running.stop.signal.aborted)

@@ -50,7 +50,10 @@ export function isScheduled(record: ReplicationRecord): record is ScheduledRecor
   return record.everyMs !== undefined;
 }
 
-/** `sending`: the schedule's point that is being sent. `copies`: undefined while the VM's disks are closed. */
+/**
+ * Returns what users are shown of a schedule. `sending`: the schedule's point that is being sent. `copies`: undefined
+ * while the VM's disks are closed.
+ */
 export function lookOf(
   schedule: Schedule,
   sending: OutgoingPoint | undefined,

@@ -156,7 +156,7 @@ export class PendingRestores {
     // If an error has left the note behind, the VM may have run or migrated since. Then its files stay where they are.
     const isUntouched = switching === undefined || unused.length === moves.length;
     if (isUntouched) await removeReplaced(replacedFolder(paths, domain, stamp));
-    // An earlier restore that is unfinished still keeps the VM's manager from starting it.
+    // Let libvirt start the VM again, unless an earlier restore of it is still unfinished.
     if (isUntouched && switching && record?.owner === self && !domains.unfinishedRestores.has(domain)) {
       const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
       await domains.hypervisor(record.hypervisor).manager?.resting.stays(spec);
@@ -217,7 +217,7 @@ export class PendingRestores {
     try {
       if (vbd.path === staged) await this.#deps.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
     } catch (error) {
-      // The VM's record still names the temporary file.
+      // Rename the file back, because the VM's record still has its temporary name.
       if (!isFixed) await renameDurably(place, staged);
       throw error;
     }

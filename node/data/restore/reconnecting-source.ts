@@ -33,7 +33,7 @@ export async function reconnecting(
   };
   const keep: CloseLater = (resource) => {
     resources.push(resource);
-    // A dial may end after the restore has.
+    // Close a connection that was established after the restore ended.
     if (signal.aborted) void closeOldest();
     return resource;
   };
@@ -51,7 +51,7 @@ export async function reconnecting(
     const source = await open(state.point, keep);
     // Close the old connection only now: if it was merely silent, it has kept the point pinned.
     await closeOldest(stale);
-    // Without a connection the point was not pinned, and a name may be used again.
+    // Check that it is the same point: while the connection was lost, another point may have got its name.
     if (isDeepStrictEqual(await source.describe(), state)) return source;
     throw new Error(`point ${state.point} has changed on ${hostName} while the connection was lost`);
   };

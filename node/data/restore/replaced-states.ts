@@ -117,7 +117,7 @@ export async function replacedStates({
         .filter((file) => !isSharedLayer(file))
         .reduce((sum, file) => sum + occupiedBytes(file), 0);
       const called = record?.name ?? name;
-      // Only the VM's own host can restore over it.
+      // Suggest `--as` on other hosts, because only the VM's own host can restore over it.
       const undo =
         record === undefined || record.owner === self
           ? `${toType`sojourn restore ${called} --from ${path}`} brings it back`

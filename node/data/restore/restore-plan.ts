@@ -59,7 +59,10 @@ export type Plan = RestorePlan & {
   stamp: string;
 };
 
-/** `isPoint`: the state is a recovery point. A replica has only the VM's newest settings, so those are not restored. */
+/**
+ * What to restore, and where to. `isPoint`: from a recovery point, whose settings are not restored, because a replica
+ * has only the newest ones.
+ */
 type Wish = { state: RestoredState; target: RestoreTarget; isPoint: boolean };
 
 /** Throws RESTORE_REFUSED, DOMAIN_ELSEWHERE, HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
@@ -83,7 +86,7 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
       "restore another backup",
     );
   const disks = plan.disks.map((disk) => ({ ...disk, layer: baseNameOf(plan.record, disk.name) }));
-  // The host of a point says that itself.
+  // Warn only for a backup. For a recovery point, the host that keeps it gives this warning.
   const lack = isPoint ? undefined : unsavedWarning("the backup", state.settings);
   return {
     ...plan,
@@ -133,7 +136,7 @@ async function planNew(
   const original = isPoint ? await metadata.domains.get(state.domain) : undefined;
   const { hypervisor, memoryBytes, config: saved } = original ?? state.settings;
   const resting = domains.hypervisor(hypervisor).manager?.resting;
-  // The original may have been released, and still be a VM of this host's libvirt.
+  // Treat the new VM as a clone if this host's libvirt still has the original, as after `sojourn release`.
   const isBesideOriginal = isClone || (await resting?.namesakeOf(saved)) !== undefined;
   const { config, notes } = restoredSettings(
     { hypervisor, config: saved },

@@ -35,7 +35,7 @@ export function restoredSettings(
 ): { config: string; notes: string[] } {
   const config = CHANGES[hypervisor as HypervisorKind](saved, as);
   if (!as.isClone) return { config, notes: [] };
-  // Two network cards with one address would take each other's traffic.
+  // Give the clone new MAC addresses: two cards with the same one would take each other's traffic.
   const addresses = new Map<string, string>();
   const unique = config.replaceAll(MAC_ADDRESS, (address, vendor: string) => {
     const old = address.toLowerCase();

@@ -79,7 +79,7 @@ export class MigrationService implements MigrationSide {
     const record = await this.#deps.domains.mine(id);
     const hypervisor = this.#deps.domains.hypervisor(record.hypervisor);
     const { state } = await hypervisor.status(record.id);
-    // A VM that is off has needs too if its manager has settings that belong to a host.
+    // Check a libvirt VM even if it is off, because its definition may name things that only this host has.
     const hasNeeds = state === "running" || hypervisor.manager !== undefined;
     if (!hasNeeds) return undefined;
     // Store the layers of the VM's kernel and CDs first, or the other host would warn that it lacks these files. Ignore

@@ -43,7 +43,10 @@ export type SnapshotRequest = {
   atInstant?(atMs: number): readonly BlockBitmap[] | undefined;
 };
 
-/** `notFrozen`: why the guest's file systems were not frozen, although that was requested. */
+/**
+ * When and how a snapshot was taken. `notFrozen`: why the guest's file systems were not frozen, although that was
+ * requested.
+ */
 export type SnapshotFacts = { atMs: number; isFrozen: boolean; notFrozen?: string };
 
 export type Snapshot = SnapshotFacts & {
@@ -97,7 +100,7 @@ export function takeSnapshot(
     const { result: view, notFrozen } = freezes
       ? await freezer.around(domain, take)
       : { result: await take(), notFrozen: undefined };
-    // A disk may have been attached since the VM was described, which can be hours ago.
+    // Fail if the VM's disks have changed since its record was read, which can be hours ago.
     await managedDisks?.refuseChanged(domain).catch(async (error: unknown) => {
       await view.end();
       throw error;

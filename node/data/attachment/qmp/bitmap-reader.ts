@@ -125,7 +125,7 @@ async function startServer(
     await start();
   } catch (error) {
     if (!(error instanceof QmpError) || error.code !== "QMP_ERROR") throw error;
-    // libvirt starts the server and its backup job in one step, and adds its exports in the next.
+    // Do not stop the NBD server during a backup job of libvirt, even if it has no exports yet: libvirt adds them next.
     const isBackingUp = (await qmp.execute("query-jobs")).some(({ type }) => type === "backup");
     if (isBackingUp || (await isServerTaken(qmp))) throw error;
     await qmp.execute("nbd-server-stop");

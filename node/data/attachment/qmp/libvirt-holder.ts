@@ -59,7 +59,7 @@ export function libvirtHolding(options: LibvirtHolderOptions): Holding {
     hold: (qmp) => new LibvirtHolder(qmp, options),
     look: async (qmp) => {
       const graph = await readGraph(qmp, options.vbds);
-      // A guest that an earlier process has left on our exports waits for them, also if it has lost a disk since.
+      // Accept a missing disk if the guest is still on an earlier daemon's exports: its other disks have to be served.
       const disks = hasOurNodes(graph) ? graph.disks : allDisksOf(graph);
       return options.vbds.map(({ name, exportName }) => {
         const disk = disks.find((one) => one.name === name);
@@ -236,7 +236,7 @@ class LibvirtHolder implements VbdHolder {
   async #resize(node: string, size: number): Promise<void> {
     const resize = (): Promise<unknown> => this.#qmp.execute("block_resize", { "node-name": node, size });
     if (!lockedNodes((await this.#graph()).nodes).includes(node)) return void (await resize());
-    // Our lock refuses our own command too.
+    // Remove our lock node first, or QEMU would refuse our own resize too.
     await this.#qmp.execute("blockdev-del", { "node-name": lockOf(node) });
     await resize().finally(() => this.guardExports());
   }

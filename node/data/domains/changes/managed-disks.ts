@@ -37,7 +37,10 @@ type Deps = HostVbdsDeps & { isMoving(domain: string): boolean; changed(domain: 
 /** The members of `HostDomains` that this class needs. */
 type Host = { vbds: HostVbds; layers: HostLayers; locks: HostLocks };
 
-/** `other`: the manager's disks that are not recorded as they are. `former`: the records that fit none of its disks. */
+/**
+ * How libvirt's disks differ from the records. `other`: disks without a matching record. `former`: records without a
+ * matching disk.
+ */
 type Difference = { other: ManagedDisk[]; former: VbdRecord[] };
 
 type NewDisk = { vbd: VbdRecord; isQcow2: boolean; overlays: NewOverlay[] };
@@ -61,7 +64,7 @@ export class ManagedDisks {
   async follow(known: DomainRecord, { isHurried = false } = {}): Promise<DomainRecord> {
     if (this.#deps.isMoving(known.id)) return known;
     const hypervisor = hypervisorOf(this.#deps, known.hypervisor);
-    // The callers have their own words for a manager that does not answer.
+    // Change nothing if libvirt does not answer. The callers report that themselves.
     if (hypervisor.manager === undefined || (await hypervisor.status(known.id)).isSilent) return known;
     const { other, former } = await this.#difference(known);
     if (isHurried && other.some(({ path, isQcow2 }) => isQcow2 && headerOf(path)?.backing !== undefined))
@@ -107,7 +110,7 @@ export class ManagedDisks {
   /** Throws if the VM's disks are no longer those of `record`. Call this when a snapshot of them has been taken. */
   async refuseChanged(record: DomainRecord): Promise<void> {
     const difference = await this.#difference(record);
-    // A disk that was attached between `follow` and the survey counts as unsaved, but the next attempt can save it.
+    // Also fail for a disk that was attached just after `follow`, so that the next attempt includes it.
     const missed = this.#leftOut.has(record.id) ? undefined : difference.other[0]?.name;
     const disk = changedDisk(record, difference) ?? missed;
     if (disk !== undefined) throw new Error(`${record.hypervisor} has just changed the disk ${disk}`);
@@ -156,7 +159,7 @@ export class ManagedDisks {
     const overlays = disks.flatMap((disk) => disk.overlays);
     const vbds = await layers.takeOver(id, { overlays, vbds: disks.map(({ vbd }) => vbd), note });
     for (const vbd of vbds) await this.#markWritten(record, vbd);
-    // `purge` deletes the old copies of former disks. The user may have attached one of them again.
+    // Drop the record of a former disk whose file is attached again, or `purge` would delete that file.
     const files = vbds.map(({ path }) => nodeOfPath(path));
     const vbdsRemoved = (await metadata.vbds.list(id))
       .filter(({ name }) => record.vbds.every((vbd) => vbd.name !== name))
@@ -214,7 +217,8 @@ export class ManagedDisks {
   async #close(known: DomainRecord, former: readonly VbdRecord[]): Promise<void> {
     const { vbds } = this.#host;
     const hypervisor = hypervisorOf(this.#deps, known.hypervisor);
-    // A killed daemon may have left the guest on our exports. Only the old records lead it back to its files.
+    // A killed daemon may have left the guest on our NBD exports. Switch it back to its files now, while the old
+    // records exist.
     const isOn = !isOff((await hypervisor.status(known.id)).state);
     if (isOn && (await hypervisor.manager!.usesExports(vbds.spec(known, await vbds.vbdsOf(known)))))
       await vbds.leaveExports(
@@ -222,7 +226,7 @@ export class ManagedDisks {
         former.map(({ path }) => path),
       );
     else await vbds.close(known.id);
-    // The note would still name a former file that the user has deleted.
+    // Delete the note of the guest's files: it may name a former disk that the user has deleted.
     removeNote(this.#deps.paths.guestFiles(known.id));
   }
 }
@@ -239,7 +243,7 @@ function isRecordOf(
 ): boolean {
   if (name !== vbd.name || path !== vbd.path || isQcow2 !== qcow2Names(record).includes(name)) return false;
   const header = isQcow2 ? headerOf(path) : undefined;
-  // A missing or damaged image still needs its layers, for its restore.
+  // Treat a missing or damaged image as unchanged, so that its layers are kept for a restore.
   if (header === undefined) return true;
   const { length } = diskLayersOf(record, name);
   return header.backing === baseNameOf(record, name) && (depth ?? length) === length;

@@ -34,7 +34,7 @@ export type NewVbdDeps = {
   knowsFormats?: boolean;
   /** The disks whose existing files are used as qcow2 images: see `qcow2Among`. */
   qcow2?: readonly string[];
-  /** Those of them whose backing files become layers. */
+  /** The new disks whose backing files become layers. */
   overlays?: readonly NewOverlay[];
   /** Tells the user how the result differs from the request. */
   note?(text: string): void;

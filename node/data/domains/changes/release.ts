@@ -51,7 +51,7 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   await domains.vbds.close(id);
   for (const [index, place] of places.entries()) await nameAlso(vbds[index]!.path, place.path);
   const layerLines = await domains.layers.release(record, places);
-  // The command to type names the backing files that the disks have now.
+  // Build the user's command only now, because releasing the layers has changed the disks' backing files.
   const { lines } = hypervisor.release(withPresentChains(domains.vbds.spec(record, places)));
   await metadata.journal.commit({ vbds: places });
   if (file !== undefined) await replaceFile(file.path, file.text);

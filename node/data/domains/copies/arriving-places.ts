@@ -33,7 +33,7 @@ export async function placeOf(
 ): Promise<string> {
   const { hypervisor } = host;
   if (known !== undefined) {
-    // Only its operator can make a device again. A file in its place would lie in the host's memory.
+    // Do not reuse the path of a device that is gone: a file created in /dev would be stored in the host's memory.
     const isLostDevice = /^\/dev\/(?!shm\/)/.test(known) && !existsSync(known);
     if (!isLostDevice || storeOf([hypervisor], { domain: domain.id, name, path: known })) return known;
   }
@@ -42,7 +42,8 @@ export async function placeOf(
   if (store === undefined || qcow2Names(domain).includes(name) || existsSync(file)) return file;
   const { unitBytes, names } = await store.state();
   const volume = volumeNameOf(domain.id, name);
-  // The guest would see a volume that was rounded up. A volume without a record may hold a copy that was set aside.
+  // Use a file if the volume's size would be rounded up, which the guest would see. Also use one if the volume exists
+  // already: it may hold a copy that was set aside.
   return sizeBytes % unitBytes === 0 && !names.includes(volume) ? store.pathOf(volume) : file;
 }
 

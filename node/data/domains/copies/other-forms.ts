@@ -38,7 +38,7 @@ export async function disksOfOtherForm(host: Host, domain: DomainDescription): P
   const copies = await metadata.vbds.list(domain.id);
   return domain.vbds.filter(({ name, sizeBytes }) => {
     const copy = copies.find((each) => each.name === name);
-    // A disk that was detached on this host may have left its data there.
+    // A file may exist without a record, if a disk of this name was detached on this host.
     if (copy === undefined) return existsSync(newFileOf(host, domain, name));
     const isOther = known.vbds.some((vbd) => vbd.name === name)
       ? formOf(known, name) !== formOf(domain, name)

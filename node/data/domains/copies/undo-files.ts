@@ -28,7 +28,7 @@ export async function setAsideFolders(
   domain: string,
 ): Promise<string[]> {
   const folder = paths.domainFolder(domain);
-  // A disk's name may have the same prefix, but its files have a suffix.
+  // Match the whole name, so that the files of a disk whose name has the same prefix are not listed.
   const pattern = new RegExp(`^${SET_ASIDE_PREFIX}[0-9a-f-]{36}$`);
   const names = await readdir(folder).catch(() => []);
   return names.filter((name) => pattern.test(name)).map((name) => join(folder, name));

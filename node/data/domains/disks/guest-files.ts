@@ -28,10 +28,16 @@ export type FilesOfDomain = {
   notePath: string;
 };
 
-/** `ways`: per disk, a path that leads to the guest's file. `guest`: the process that a manager has started. */
+/**
+ * Where a guest's files were found. `ways`: for each disk, a path that leads to its file. `guest`: its process, if
+ * libvirt started it.
+ */
 export type Located = { ways: readonly string[]; guest?: ProcessFile };
 
-/** `files`: by path, the id of the file that was held. `guest`: the process, if another program has started it. */
+/**
+ * The stored note of a guest's files. `files`: each file's id, by its path. `guest`: its process, if another program
+ * started it.
+ */
 const Note = z.object({
   bootId: z.string(),
   guest: z.object({ pid: z.int(), startTime: z.string() }).optional(),
@@ -108,7 +114,7 @@ export class GuestFiles implements GuestBond {
       mkdirSync(dirname(notePath), { recursive: true, mode: 0o700 });
       writeFileSync(notePath, JSON.stringify(note));
     } catch {
-      // The file system is full. The guest must get its disks all the same, and an empty note counts as none.
+      // Ignore a full file system: the guest must still get its disks, and an empty note is read as no note.
     }
   }
 

@@ -83,7 +83,7 @@ async function endMigration(id: string, { metadata, domains, migrations }: Guest
   const record = outgoing && (await metadata.domains.get(id));
   if (outgoing === undefined || outgoing.isOff || record === undefined) return;
   const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(id);
-  // The next guest may run already.
+  // Check the files too: the state may be that of a new guest, started after ours ended.
   const hasEnded = domains.vbds.guestFiles(id)?.isOutdated || (!isSilent && isOff(state));
   if (!hasEnded) return;
   outgoing.guestEnded();

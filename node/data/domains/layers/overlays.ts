@@ -80,7 +80,7 @@ export class Overlays {
     // Note the old name first, so that no crash loses it.
     await this.#notes.change(({ headers }) => {
       const before = headers[image.path];
-      // A layer that replaces another one stands for the same file of the user's.
+      // If one layer replaces another, keep the name of the user's original backing file.
       headers[image.path] = {
         name: before?.layer === name ? before.name : name,
         format: top.layer.format,

@@ -119,7 +119,7 @@ export class FreezeJudge {
     const bytes = this.#nextWindow();
     const hasBacklog = offsets.producedBytes - offsets.takenBytes > bytes && !this.#isResting;
     if (hasBacklog || bytes > this.#windowBytes) this.#windowBytes = bytes;
-    // An idle guest makes no further pass, and has only waited for the memory in flight.
+    // Check again now: an idle guest makes no further pass that would cause a check.
     if (!this.#isReady) this.#lookAgain();
   }
 
@@ -168,7 +168,8 @@ export class FreezeJudge {
   get #handoverMs(): number {
     const { rules, gauge, switchMs } = this.#deps;
     const talkMs = HANDOVER_ROUND_TRIPS * gauge.roundTripMs;
-    // `switchMs` is a guess, which alone must not keep a guest from moving. Nor does a far link, without a limit.
+    // Count at most half of the goal for the handover, so that this guess alone never keeps a guest from moving. Only
+    // if the operator has set a limit do the round trips count in full.
     const guessMs = Math.min(switchMs + talkMs, rules.goalMs / 2);
     return rules.isLimitChosen ? Math.max(guessMs, talkMs) : guessMs;
   }
@@ -197,7 +198,7 @@ export class FreezeJudge {
   #note(pass: MemoryPass): void {
     const endOffset = this.#deps.offsets.producedBytes + (pass.bufferedBytes ?? 0);
     const passBytes = this.#pass?.remainingBytes ?? 0;
-    // During a freeze, hypervisors report passes before they have sent all that the last one left.
+    // Do not measure during a freeze: hypervisors then report a pass before they have sent all of the previous one.
     if (!this.#isFreezing && passBytes >= DENSITY.passBytesMin)
       this.#density = Math.min(1, Math.max(DENSITY.min, (endOffset - this.#endOffset) / passBytes));
     this.#endOffset = pass.bufferedBytes === undefined ? Math.max(this.#endOffset, endOffset) : endOffset;
@@ -206,7 +207,7 @@ export class FreezeJudge {
 
   #judge({ converged, isLast }: MemoryPass): void {
     const { slowdown, nowMs, offsets } = this.#deps;
-    // The cap was lifted while the link was down. Go on from where it was.
+    // Slow the guest again, as much as before: its CPU limit was lifted while the link was down.
     if (!slowdown.isCapped && slowdown.share !== undefined && !this.#fits) void slowdown.tighten(1);
     const round = this.#round;
     if (round !== undefined) round.hasConverged ||= converged;

@@ -59,7 +59,7 @@ export class MemoryCopy {
   #wantedAttempt: number | undefined;
   #stream: Stream | undefined;
   readonly #rules: PauseRules;
-  /** One for each stream, the present one last. */
+  /** The guest's slowdown during each memory stream, the present one last. */
   readonly #slowdowns: Slowdown[] = [];
   readonly #dial: MemoryDial;
   #connection: MemoryConnection | undefined;
@@ -90,7 +90,7 @@ export class MemoryCopy {
       },
     });
     this.#flushAhead = new FlushAhead(() => deps.attachment.flush());
-    // A guest that is off or paused stands still anyway, for however long its migration takes.
+    // Ignore the downtime limit for a guest that is off or paused: it does not run anyway.
     const isStill = deps.isOff || deps.isPaused;
     this.#rules = pauseRulesOf(
       isStill ? { freezeTimeoutMs: options.freezeTimeoutMs, ifBusy: ["stay"] } : options,
@@ -234,7 +234,7 @@ export class MemoryCopy {
   #stopped(agoMs: number): void {
     if (this.#stream === undefined || this.#freezeAttempt < 0) return;
     void this.#stream.judge.rest();
-    // The handover takes another round trip, during which the guest cannot be resumed.
+    // Count the handover's round trip against the operator's limit: the guest cannot be resumed during it.
     const handoverMs = this.#rules.isLimitChosen ? this.#stream.gauge.roundTripMs : 0;
     this.#standstill.begin(this.#stream.relay, agoMs + handoverMs);
   }
@@ -251,7 +251,7 @@ export class MemoryCopy {
     const durationMs = this.#slowdowns.reduce((ms, { cappedMs }) => ms + cappedMs, 0);
     const { isLimitChosen, limitMs } = this.#rules;
     return {
-      // A cap that was set only as the guest stopped has not slowed it.
+      // Report no slowdown if the CPU limit was set only as the guest stopped.
       ...(cpuShare !== undefined && durationMs > 0 && { slowed: { cpuShare, durationMs } }),
       ...(isLimitChosen && { downtimeMaxMs: limitMs }),
     };
@@ -339,7 +339,7 @@ export class MemoryCopy {
       const stream = this.#stream;
       // First let the link drain, and flush the disk. Otherwise the frozen guest would have to wait for both.
       const flushed = Promise.race([this.#flushAhead.once(), wait(FLUSH_PATIENCE_MS, stopping)]);
-      // A busy guest does not let the link drain, and would only write more meanwhile.
+      // Do not wait for the link to drain if the guest is busy: it would only write more meanwhile.
       const drained = stream?.judge.isUrgent ? undefined : stream?.relay.narrow(stopping);
       await Promise.all([drained, flushed, deps.lendLease?.(), this.#refuseLateChanges()]);
       if (!isWanted() || stream === undefined) return undefined;

@@ -15,7 +15,7 @@ const ATTEMPTS_MAX = 3;
 
 export type StandstillHooks = {
   tryAgain(error: Error): void;
-  /** `isTooBusy`: the cause is the amount of memory that the guest writes. */
+  /** Called when a freeze has taken too long. `isTooBusy`: the cause is the amount of memory that the guest writes. */
   inVain(reason: string, isTooBusy: boolean): void;
 };
 

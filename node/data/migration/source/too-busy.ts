@@ -5,7 +5,7 @@ import type { PauseRules } from "../../../../protocol/pause-policy.ts";
 import type { Slowdown } from "./slowdown.ts";
 
 export type TooBusy = {
-  /** How long the guest would have to stand still. */
+  /** How long the guest would have to be paused. */
   pauseMs: number;
   /** True if the operator did not allow slowing. */
   mayBeSlowed: boolean;

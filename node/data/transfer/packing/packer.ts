@@ -120,7 +120,7 @@ export class Packer {
     return this.mayTry && !isLimited ? link : undefined;
   }
 
-  /** `tookMs`: how long compression took; 0 if it was not tried. */
+  /** Compresses the frame if that saves time. `tookMs`: how long compression took; 0 if it was not tried. */
   async #compressed(
     frame: Frame,
     link: Pace | undefined,
@@ -177,7 +177,7 @@ export class Packer {
   #took(sizeBytes: number, { level, tookMs }: { level: number; tookMs: number }): void {
     const neededMs = millisecondsOf(sizeBytes, level) * this.#coreSlowness;
     this.#deps.cores.used(neededMs);
-    // The time of a small frame is mostly the wait for a thread.
+    // Do not measure small frames: most of their time is the wait for a thread.
     if (sizeBytes < FRAME_BYTES_MIN) return;
     this.#slowness = slownessAfter(this.#slowness, { tookMs, neededMs });
   }
