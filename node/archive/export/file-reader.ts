@@ -49,7 +49,7 @@ export class FileReader implements ImportSource {
       file = await PartedFile.open(path);
       const anew = /\.part\d+$/.test(path)
         ? "name the first part, which has no number"
-        : "check the name; or copy the file again, or export the domain again";
+        : "check the name; or copy the file again, or export the VM again";
       const opened = await Records.open(file, { ...options, anew });
       if (options.mustBeEncrypted && !opened.records.seal.isEncrypted)
         throw badFile(
@@ -144,7 +144,7 @@ export class FileReader implements ImportSource {
     this.#isIntact = false;
     const { path } = this.#records.file;
     if (!this.#options.isSalvage)
-      throw badFile(path, reason, `copy the file again, or export the domain again; or ${salvageOf(path)}`);
+      throw badFile(path, reason, `copy the file again, or export the VM again; or ${salvageOf(path)}`);
   }
 
   #told<T>(step: () => Promise<T>): Promise<T> {

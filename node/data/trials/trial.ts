@@ -141,7 +141,7 @@ export class Trial extends Reading<TrialOutcome> {
       this.defer(() => store.close());
       // Every QEMU of this host can reach the NBD socket, so give the export a name that cannot be guessed.
       const exportName = `${name}-trial-${randomBytes(16).toString("hex")}`;
-      const description = `vbd ${name} of a trial`;
+      const description = `disk ${name} of a test boot`;
       exports.add({
         name: exportName,
         store,
@@ -226,7 +226,7 @@ export async function diskSizesOf(
       domain: domain.name,
       host,
       reason,
-      remedy: "make it one file on the domain's host",
+      remedy: "make it one file on the VM's host",
     });
   });
   return Promise.all(sizes);

@@ -220,8 +220,7 @@ export class LayerStore {
   async #refuseDisk(path: string): Promise<void> {
     if (!(await this.#deps.isDisk?.(path))) return;
     const reason = "a layer needs this name, but a commit has made the file the disk of a VM";
-    const remedy =
-      "give that disk another file with `virsh blockcopy DOMAIN DISK FILE --transient-job --pivot`";
+    const remedy = "give that disk another file with `virsh blockcopy VM DISK FILE --transient-job --pivot`";
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
   }
 
