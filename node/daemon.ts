@@ -120,7 +120,7 @@ type Known = { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt
 /** Resolves when the daemon has stopped, after a signal or a `stop-daemon` request. */
 export async function runDaemon(config: NodeConfig, known: Known): Promise<void> {
   const host = await openHost(config);
-  for (const doubt of known.doubts) host.log.warn("a setting is doubtful", doubt);
+  for (const doubt of known.doubts) host.log.warn("a setting is probably a mistake", doubt);
   const deps = buildDeps(host);
   const api = buildApi(host, deps, known);
   await runUntil(host.stopped, inOrder(host, deps, api));
@@ -204,7 +204,11 @@ function buildDeps(host: Host): DaemonDeps {
       config,
       onChanged: (domain) => {
         placements.update(domain).catch((error) => log.error("placement", { domain, error }));
-        moves.changed(domain).catch((error) => log.error("audit of a move", { domain, error }));
+        moves
+          .changed(domain)
+          .catch((error) =>
+            log.error("a VM's move could not be written to the audit log", { domain, error }),
+          );
         failover.changed(domain);
         links.changed(domain);
         networks.changed();
@@ -378,7 +382,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       restarts.stop();
       commands.stop();
       taker.stop();
-      stopping.abort(new Error("this host stops"));
+      stopping.abort(new Error("this host's daemon is stopping"));
       await Promise.all([socket.stop(), http.stop()]);
       await visitors.idle();
     },
@@ -480,7 +484,11 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
     {
       // `findMissing` reads the audit log, which may be large, so the daemon's start does not wait for it.
       start: async () => {
-        deps.moves.findMissing().catch((error) => log.error("audit of arrivals", { error }));
+        deps.moves
+          .findMissing()
+          .catch((error) =>
+            log.error("the audit log could not be checked for missing arrivals of VMs", { error }),
+          );
       },
       stop: () => deps.moves.stop(),
     },

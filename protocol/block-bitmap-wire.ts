@@ -93,7 +93,8 @@ export function* decodeChunks(bytes: Uint8Array, blockCount: number): Generator<
     const index = next + skipped;
     if (index >= chunkCount) throw badField(FIELD, "beyond the last block");
     if (kind === KIND.full) {
-      if (previousFull && skipped === 0) throw badField(FIELD, "full chunks in a row given apart");
+      if (previousFull && skipped === 0)
+        throw badField(FIELD, "adjacent full chunks of the bitmap are not merged");
       const count = reader.varint(FIELD, chunkCount - index - 1) + 1;
       yield { index, count, chunk: "full" };
       next = index + count;
@@ -142,12 +143,13 @@ function decodeRuns(reader: ByteReader, sizeBlocks: number): ChunkBits {
     const start = end + 1 + reader.varint(FIELD, CHUNK_BLOCKS);
     const length = reader.varint(FIELD, CHUNK_BLOCKS) + 1;
     end = start + length;
-    if (end > sizeBlocks) throw badField(FIELD, "a run beyond its chunk");
+    if (end > sizeBlocks) throw badField(FIELD, "a range of blocks exceeds its chunk of the bitmap");
     edges.push(start, end);
     population += length;
   }
-  if (population === sizeBlocks) throw badField(FIELD, "a full chunk given as runs");
-  if (before - reader.remaining > sizeMax) throw badField(FIELD, "runs longer than the bits themselves");
+  if (population === sizeBlocks) throw badField(FIELD, "a full chunk of the bitmap is encoded as ranges");
+  if (before - reader.remaining > sizeMax)
+    throw badField(FIELD, "the bitmap is encoded as ranges where bits are shorter");
   const chunk = ChunkBits.ofRuns(edges);
   chunk.population = population;
   return chunk;
@@ -178,10 +180,11 @@ function decodeRaw(reader: ByteReader, sizeBlocks: number): ChunkBits {
     throw badField(FIELD, "bits beyond the last block");
   }
   if (population === 0 || population === sizeBlocks) {
-    throw badField(FIELD, "an empty or full chunk given as bits");
+    throw badField(FIELD, "an empty or full chunk of the bitmap is encoded as bits");
   }
   const chunk = ChunkBits.of(words);
-  if (encodeRuns(new ByteWriter(), chunk, sizeBlocks)) throw badField(FIELD, "bits where runs are shorter");
+  if (encodeRuns(new ByteWriter(), chunk, sizeBlocks))
+    throw badField(FIELD, "the bitmap is encoded as bits where ranges are shorter");
   chunk.population = population;
   return chunk;
 }

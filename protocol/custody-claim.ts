@@ -49,7 +49,7 @@ export function doubtOf(
   if (problem !== undefined) return problem;
   const chain = shown.map(({ certificate }) => certificate);
   const last = chain.at(-1);
-  if (last === undefined) return "it shows no certificate";
+  if (last === undefined) return "it shows no certificate of ownership";
   if (last.domain !== domain) return "its certificates are about another VM";
   if (last.generation !== claim.generation || last.to !== claim.owner) {
     return `its certificates end with generation ${last.generation} of ${last.to}`;
@@ -79,11 +79,12 @@ export function doubtOf(
         return `generation ${generation} was adopted by ${to}, which never had the VM`;
     } else {
       if (from !== holder)
-        return `generation ${generation} was given by ${from}, but only ${holder} could give it`;
-      if (kind === "taken back" && given?.from !== to) return `generation ${generation} was never ${to}'s`;
+        return `generation ${generation} was handed over by ${from}, but ${holder} owned the VM`;
+      if (kind === "taken back" && given?.from !== to) return `${to} never owned generation ${generation}`;
       // According to this certificate, the VM was handed over to this host, and its source then took it back. This host
       // has no record of such a handover, so refuse.
-      if (kind === "taken back" && from === self) return `generation ${generation} was never given back here`;
+      if (kind === "taken back" && from === self)
+        return `this host has no record of giving generation ${generation} back`;
       // This host knows another certificate (`rival`) for the same handover, which gave the VM to another host. No host
       // may give a VM away twice, so refuse. An adoption is an exception: an operator ordered it, and the host that had
       // the VM did not sign it.

@@ -242,7 +242,7 @@ function linkOf(
   if (after.domain !== latest.domain) problems.push(`${at}: it is about another VM`);
   const isNext = after.generation === latest.generation + 1;
   if (after.generation <= latest.generation || (!isNext && !isAdopted && after.previous !== "none")) {
-    problems.push(`${at}: generation ${latest.generation} comes before it`);
+    problems.push(`${at}: it is out of order, after generation ${latest.generation}`);
   }
   if (after.previous === "none") return { problems, isGap: true, cutOff: [] };
   const follows = indices.get(after.previous) ?? -1;

@@ -86,7 +86,7 @@ function rolledBack(
     // This host's daemon was restarted after it had sent `prepared`. The received blocks are on disk, but the list of
     // them was only in memory and is lost. So check again what the copies contain.
     const { migration, domain, generation } = begun;
-    const reason = "the destination was restarted while it was prepared";
+    const reason = "the destination was restarted just before the handover";
     return [
       { phase: "examining", begun, isAttached: true },
       [

@@ -301,7 +301,7 @@ function order(
       const { entries } = message;
       const last = entries[entries.length - 1]?.last ?? begun.generation - 1;
       if (last !== begun.generation - 1) {
-        const reason = `it ends at generation ${last}, and generation ${begun.generation} is the source's`;
+        const reason = `the log of changed blocks ends at generation ${last}, but the source is at generation ${begun.generation}`;
         throw new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "log.entries", reason });
       }
       return [

@@ -56,7 +56,7 @@ function sentenceOf(detail: ProtocolErrorDetail): string {
     case "PROTOCOL_FRAME_TRUNCATED":
       return `a message ends after ${detail.sizeBytes} of ${detail.neededBytes} bytes`;
     case "PROTOCOL_BAD_FIELD":
-      return `the field ${detail.field} is wrong: ${detail.reason}`;
+      return `a received message has an invalid field ${detail.field}: ${detail.reason}`;
     case "PROTOCOL_BAD_CHECKSUM":
       return `the message "${detail.message}" has a wrong checksum`;
     case "PROTOCOL_UNKNOWN_MESSAGE":

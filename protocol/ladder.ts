@@ -61,7 +61,7 @@ export function chooseSyncMethod({ copy, generation, since, untrusted, point }: 
     };
   }
   if (since === undefined) {
-    return { rung: "hashes", reason: `${replica}, but the generation log does not reach back to it` };
+    return { rung: "hashes", reason: `${replica}, but the log of changed blocks does not reach back to it` };
   }
   if (isSuspicious(since)) {
     return { rung: "hashes", reason: `${replica}, but every block counts as written since` };

@@ -243,7 +243,11 @@ export class PlacementTable {
     }
     const highest = Math.max(0, ...this.claims(domain).map((claim) => claim.generation));
     if (generation > highest + GENERATION_JUMP_MAX) {
-      return { by: host, kind: "generation-jump", reason: `from generation ${highest} to ${generation}` };
+      return {
+        by: host,
+        kind: "generation-jump",
+        reason: `a VM's generation jumps from ${highest} to ${generation}`,
+      };
     }
     const share = this.#hosts.get(host);
     const after = (share?.octets ?? 0) + octets.length - (known?.octets.length ?? 0);

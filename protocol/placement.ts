@@ -183,12 +183,13 @@ export function contradiction({
   disputes,
 }: Placement): string | undefined {
   if (generation < 1) return "a VM's generation is at least 1";
-  if (state === "gone" && (vbds.length > 0 || replicas.length > 0)) return "gone, but with disks or replicas";
+  if (state === "gone" && (vbds.length > 0 || replicas.length > 0))
+    return "a deleted VM still lists disks or replicas";
   if (replicas.some((replica) => replica.generation > generation)) return "a replica newer than the VM";
-  if (new Set(vbds.map(({ name }) => name)).size < vbds.length) return "two disks of one name";
+  if (new Set(vbds.map(({ name }) => name)).size < vbds.length) return "two disks have the same name";
   if (new Set(replicas.map((replica) => replica.host)).size < replicas.length)
     return "two replicas on one host";
-  if (disputes?.host === host) return "disputes its own claim";
+  if (disputes?.host === host) return "a host disputes its own claim to the VM";
   if (disputes !== undefined && disputes.generation <= generation)
     return "disputes a claim that is no newer than its own";
   return undefined;
@@ -196,7 +197,8 @@ export function contradiction({
 
 function read(octets: Uint8Array): Placement {
   const from = new FieldReader("placement", octets, NO_VBDS);
-  if (from.name("label", LABEL.length) !== LABEL) throw badField("placement.label", "not a placement");
+  if (from.name("label", LABEL.length) !== LABEL)
+    throw badField("placement.label", "not a record of a VM's location");
   const domain = from.name("domain", ID_LENGTH_MAX);
   // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the VM, and would blame the
   // hosts of earlier versions that relay such records.

@@ -203,10 +203,10 @@ export function decide({
   if (!isHandedOver && (elsewhere === mine.host || elsewhere === theirs.host)) {
     // The newest claim names one of these two hosts, but that host does not know it: its journal came from a backup.
     const left = alone(mine, Math.max(heard, generation!));
-    const because = `${elsewhere} had generation ${generation} of the VM, and its journal does not know that`;
+    const because = `${elsewhere} had generation ${generation} of the VM, and has no record of that any more`;
     if (left.do === "wait" && heard <= generation!) return { ...left, because, isOlder: true };
   }
-  return { do: "nothing", because: `generation ${generation} of the VM is ${elsewhere}'s: ask there` };
+  return { do: "nothing", because: `${elsewhere} owns the VM (generation ${generation}): run this there` };
 }
 
 /**
@@ -225,7 +225,8 @@ export function adoptionOf({
 }): { adoption: Adoption; because: string } | undefined {
   const decision = decide({ mine, theirs, heard });
   if (decision.do === "wait") return decision;
-  if (decision.do === "conflict") return { ...decision, because: "another host has the same generation" };
+  if (decision.do === "conflict")
+    return { ...decision, because: "another host claims the same generation of the VM" };
   const said = Math.max(heard, theirs === "unreachable" ? 0 : (theirs.claim?.generation ?? 0));
   return isOwner(mine) ? outdoing(mine, said) : undefined;
 }
@@ -243,7 +244,7 @@ function outdoing(mine: Testimony, said: Generation): { adoption: Adoption; beca
   const outdone = said > generation + GENERATION_JUMP_MAX ? generation : said;
   return {
     adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine), outdone + 1) },
-    because: `another host is said to have generation ${said}`,
+    because: `another host reportedly owns generation ${said} of the VM`,
   };
 }
 
@@ -293,7 +294,7 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
   return {
     do: "wait",
     isOlder: true,
-    because: `this host has generation ${claim!.generation} of the VM, and had generation ${had} later`,
+    because: `this host has generation ${claim!.generation} of the VM, but has already run the later generation ${had}`,
     adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine, theirs), had + 1) },
   };
 }
@@ -307,7 +308,7 @@ function theirOlderState(mine: Testimony, theirs: Testimony, heard: Generation):
   if (mine.claim.generation <= theirs.claim!.generation) return undefined;
   const left = alone(mine, heard);
   if (left.do !== "wait") return undefined;
-  const because = `${theirs.host} has generation ${theirs.claim!.generation} of the VM, and had generation ${mine.claim.generation} later`;
+  const because = `${theirs.host} has generation ${theirs.claim!.generation} of the VM, but has already run the later generation ${mine.claim.generation}`;
   return { ...left, because, isOlder: true };
 }
 
@@ -347,7 +348,7 @@ function handover(source: Testimony, destination: Testimony): Decision | undefin
       return { do: "take-back", at: source.host, migration, generation: claim.generation };
     }
     if (claim.generation > generation + 1) {
-      const because = `generation ${claim.generation} of the VM is ${claim.owner}'s`;
+      const because = `${claim.owner} owns the VM (generation ${claim.generation})`;
       return { do: "let-go", at: source.host, migration, because };
     }
     const answer = isOwner(destination) ? atOwner(destination) : undefined;
@@ -376,7 +377,7 @@ function doubtful(
   if (claim.owner === source.host) {
     // The destination says that it gave the VM back, but under a generation that cannot be true. Ignore that
     // generation, and use one above those that the source knows.
-    const because = `${host} says that it gave back generation ${claim.generation}, which it never can have had`;
+    const because = `${host} says that it gave back generation ${claim.generation}, which it cannot have owned`;
     return {
       do: "wait",
       because,
@@ -413,7 +414,7 @@ function atOwner({ host, guest, outgoing, isStopped }: Testimony): Decision {
       if (outgoing?.phase === "begun") {
         return { do: "nothing", because: "the migration is under way and can be cancelled" };
       }
-      return { do: "resume", at: host, because: "it is suspended, and no migration needs that any more" };
+      return { do: "resume", at: host, because: "it is still paused from a migration that has ended" };
     case "none":
       if (isStopped) return { do: "nothing", because: `it was shut down on ${host}; \`start\` runs it` };
       return {
@@ -451,7 +452,7 @@ function alone(mine: Testimony, heard: Generation): Decision {
     };
   }
   if (incoming?.phase === "prepared") {
-    const because = `it waits here for ${incoming.peer} to hand it over, which may be running it`;
+    const because = `it waits here for the handover from ${incoming.peer}, which may still be running it`;
     if (incoming.missingBlocks === 0) {
       return {
         do: "wait",

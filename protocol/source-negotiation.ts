@@ -156,7 +156,10 @@ function addAllocated(trip: Trip, { vbd, blocks }: Extract<SourceEvent, { type: 
   trip.sender.toSend[vbd]!.addRange(0, trip.sender.blockCounts[vbd]!);
   return {
     ...trip,
-    choices: trip.choices.with(vbd, everythingBecause("the store cannot tell holes from data")),
+    choices: trip.choices.with(
+      vbd,
+      everythingBecause("the source's storage does not report which blocks are allocated"),
+    ),
   };
 }
 

@@ -27,7 +27,7 @@ export function accepted(attempt: number, accept: Answer<"accept">, context: Sou
     throw new ProtocolError({
       code: "PROTOCOL_BAD_FIELD",
       field: "accept.copies",
-      reason: "not one per disk",
+      reason: "the list does not have one entry per disk",
     });
   }
   const { session, copies } = accept;

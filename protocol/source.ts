@@ -69,7 +69,7 @@ export function restore(record: SourceRecord, { isOwner = true }: { isOwner?: bo
   switch (record.phase) {
     case "begun":
       // Another host took the VM over while this daemon was off. The guest that is frozen here must never run again.
-      if (!isOwner) return abortWith([], "down", record, "the VM is another host's");
+      if (!isOwner) return abortWith([], "down", record, "another host owns the VM");
       // The guest may have been frozen when the daemon died. Nothing was handed over, so it continues here.
       return abortWith(
         [{ type: "unfence" }, { type: "unfreeze-domain" }],

@@ -195,7 +195,7 @@ export class Decoder<M extends TypedMessage> {
     const { type, flags, body } = this.#open(frame);
     const known = this.#bodies.get(type);
     if (this.#pieces.length > 0 && type !== this.#pieceType) {
-      throw badField("type", "another message before the end of the last one");
+      throw badField("type", "a new message began before the last one was complete");
     }
     if (known === undefined) {
       if ((type & OPTIONAL) !== 0) return undefined;
@@ -253,7 +253,8 @@ export class Decoder<M extends TypedMessage> {
     if (!isWhole) {
       const maySplit = codec.bitmapSets !== undefined && this.#vbds !== undefined;
       if (!maySplit) throw badField("flags", `${name} continued`);
-      if (sizeBytes !== FRAME_BODY_SIZE_MAX) throw badField("flags", "continued, but not full");
+      if (sizeBytes !== FRAME_BODY_SIZE_MAX)
+        throw badField("flags", "a frame that is not the last of its message is too short");
     }
     const totalBytes = this.#pieces.length * FRAME_BODY_SIZE_MAX + sizeBytes;
     const limitBytes = this.#sizeMax(codec);

@@ -23,7 +23,10 @@ export class Acknowledgements {
       schema: Stored,
       empty: { format: FORMAT, domains: {} },
       onDamage: (error) =>
-        log.warn("acknowledged notices are shown again", { path, reason: messageOf(error) }),
+        log.warn("the list of acknowledged notices cannot be read, so they are shown again", {
+          path,
+          reason: messageOf(error),
+        }),
     });
   }
 

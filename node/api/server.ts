@@ -129,7 +129,7 @@ class Connection {
     this.#caller = peerUser(deps.socket).then((user) => ({ kind: "user", ...user }));
     this.closed = new Promise((resolve) => {
       deps.socket.once("close", () => {
-        this.#gone.abort(new Error("the caller is gone"));
+        this.#gone.abort(new Error("the client has disconnected"));
         resolve();
       });
     });
@@ -137,7 +137,7 @@ class Connection {
     deps.socket.once("end", () => {
       // The client has ended its side. That means that it has gone: Sojourn's client never does so while it waits for
       // an answer.
-      this.#gone.abort(new Error("the caller is gone"));
+      this.#gone.abort(new Error("the client has disconnected"));
       deps.socket.end();
     });
     deps.socket.on("error", (cause) =>
@@ -146,7 +146,7 @@ class Connection {
   }
 
   async stop(): Promise<void> {
-    this.#gone.abort(new Error("the daemon stops"));
+    this.#gone.abort(new Error("the daemon is stopping"));
     await Promise.all(this.#running);
     this.#close();
     await this.closed;
@@ -239,7 +239,7 @@ async function removeStaleSocket(socketPath: string): Promise<void> {
     throw controlError({
       code: "CONTROL_BAD_SOCKET_PATH",
       socketPath,
-      reason: "a file of another kind is there",
+      reason: "a file that is not a socket has this path",
     });
   }
   const failure = await probe(socketPath);

@@ -38,7 +38,7 @@ function commands(text: string): HostCommand[] {
 
 async function allow(host: string | undefined, { only, withdraw, ...options }: AllowOptions): Promise<void> {
   if (withdraw && only !== undefined)
-    throw new UsageError("--withdraw takes back everything, without --only");
+    throw new UsageError("--withdraw removes all permissions, and cannot be combined with --only");
   if (host === undefined && (withdraw || only !== undefined)) throw new UsageError("which host?");
   await withClient(options, async (client) => {
     if (host === undefined) printResult(options, await client.call("allowed", {}), formatAllowed);
@@ -47,7 +47,7 @@ async function allow(host: string | undefined, { only, withdraw, ...options }: A
       printResult(
         options,
         done,
-        ({ hostName }) => `${printable(hostName)} may command nothing here any more\n`,
+        ({ hostName }) => `${printable(hostName)} may no longer run commands on this host\n`,
       );
     } else {
       const row = await client.call("allow", { host, ...(only !== undefined && { only }) });
@@ -59,7 +59,7 @@ async function allow(host: string | undefined, { only, withdraw, ...options }: A
 }
 
 function formatAllowed(rows: readonly AllowedHost[]): string {
-  if (rows.length === 0) return "no other host may command this one\n";
+  if (rows.length === 0) return "no other host may run commands on this one\n";
   return formatFittingTable(
     [
       { title: "HOST", cell: ({ hostName }) => hostName },

@@ -53,8 +53,10 @@ export function addBackup(program: Command): void {
       const { to, run, point, since } = options;
       if (to !== undefined && run !== undefined) throw new UsageError("use either --to or --run");
       if (to !== undefined && since !== undefined)
-        throw new UsageError("--to takes no --since: the folder names its point");
-      if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer is for --to");
+        throw new UsageError(
+          "--since cannot be combined with --to: the folder records its last backup itself",
+        );
+      if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer needs --to");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
       if (options.forget && [to, run, point, since].some((each) => each !== undefined))
         throw new UsageError("--forget makes no backup, so it takes no other option");

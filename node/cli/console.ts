@@ -42,7 +42,7 @@ async function theirConsole(command: string, ...args: readonly string[]): Promis
 
 async function serialConsole({ name, hypervisor, consoleSocket }: GuestHere): Promise<void> {
   if (consoleSocket === undefined) {
-    const reason = `${name} has no serial console: guests of ${hypervisor} have none, or QEMU was started by others`;
+    const reason = `${name} has no serial console: ${hypervisor} guests have none, or another program started its QEMU`;
     throw new NodeError("USAGE", { reason });
   }
   const socket = connect(consoleSocket);

@@ -98,7 +98,7 @@ export function addCreate(program: Command): void {
 async function create(name: string | undefined, options: CreateCliOptions): Promise<void> {
   const { fromXl, type } = options;
   if (fromXl === undefined && type !== undefined)
-    throw new UsageError('--type is for a VM that --from-xl takes over; others have "type" in --config');
+    throw new UsageError('--type needs --from-xl; for other VMs, set "type" in --config');
   const { params, notes = [], isUnnamed }: CreateRequest = await wishOf(name, options);
   await withClient(options, async (client) => {
     const { hypervisor = await realHypervisor(client, params.vbds) } = params;
@@ -120,7 +120,7 @@ async function create(name: string | undefined, options: CreateCliOptions): Prom
 async function wishOf(name: string | undefined, options: CreateCliOptions): Promise<CreateRequest> {
   const { fromXl, fromLibvirt } = options;
   if (fromXl !== undefined && fromLibvirt !== undefined)
-    throw new UsageError("--from-xl and --from-libvirt each take a whole VM: leave out one of them");
+    throw new UsageError("--from-xl and --from-libvirt cannot be combined: leave out one of them");
   if (fromXl !== undefined) return paramsFromXl(name, { ...options, fromXl });
   if (fromLibvirt === undefined) return wishFrom(name, options);
   refuseBeside("--from-libvirt", "libvirt", options);
@@ -173,7 +173,7 @@ function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRe
   if (params.hypervisor !== "wasm" || isAskedFor) return { params };
   const hasImage = params.vbds.some(({ image }) => image !== undefined);
   if (!hasImage) return { params, isUnnamed: true };
-  const note = `this is a test guest, which writes test data over its copy of the image. For the image's own machine: ${toType`sojourn destroy ${params.name}`}, then create it with --hypervisor qemu (or xen) and --memory`;
+  const note = `this is a test guest, which writes test data over its copy of the image. To boot the image instead: ${toType`sojourn destroy ${params.name}`}, then create it with --hypervisor qemu (or xen) and --memory`;
   return { params, notes: [note] };
 }
 
@@ -215,7 +215,7 @@ function refuseTestOptions(options: CreateCliOptions, disk: VbdRequest | undefin
   const found = Object.entries(flags).find(([, value]) => value !== undefined)?.[0];
   if (found === undefined) return;
   const why = options.hypervisor === undefined ? `, and ${disk?.path} is there already` : "";
-  throw new UsageError(`${found} is for the test guest${why}: say --hypervisor wasm, or leave ${found} out`);
+  throw new UsageError(`${found} is for the test guest${why}: add --hypervisor wasm, or leave ${found} out`);
 }
 
 /**
@@ -253,7 +253,7 @@ async function paramsFromXl(
   const file = fileNamed(fromXl);
   const { notes, config, ...domain } = await readXlDomain(file, { name, ...(type && { type }) });
   const params = { ...domain, hypervisor: "xen", config: JSON.stringify(config) };
-  const warning = `${toType`xl create ${file}`} would still boot it on the same disks, unseen: move that file away`;
+  const warning = `${toType`xl create ${file}`} would still boot it on the same disks, without Sojourn noticing: move that file away`;
   return { params: { ...params, name: name ?? domain.name }, notes: [...notes, warning] };
 }
 
@@ -286,7 +286,7 @@ function adapterConfig({ config, workload, seed, fill }: CreateCliOptions): stri
   if (config === undefined) return JSON.stringify(settings);
   if (Object.keys(settings).length > 0) {
     throw new UsageError(
-      "--config has all settings: put --workload, --seed and --fill into it, or leave out --config",
+      "--config replaces all settings: put --workload, --seed and --fill into it, or leave out --config",
     );
   }
   return settingsText(config);

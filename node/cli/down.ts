@@ -53,7 +53,11 @@ async function down(options: DownOptions): Promise<void> {
   const [domain] = reports.flatMap(({ leased = [] }) => leased);
   if (options.ifUnneeded && domain !== undefined) {
     const remedy = "`sojourn drain` moves it away first";
-    throw new NodeError("DOMAIN_GUARDED", { domain, reason: "would be ended without this daemon", remedy });
+    throw new NodeError("DOMAIN_GUARDED", {
+      domain,
+      reason: "its guest would be powered off once this daemon has left",
+      remedy,
+    });
   }
   for (const [index, { pid }] of reports.entries()) {
     const isRunning = watched(pid);
@@ -156,6 +160,6 @@ function toText({ hostName, running, waiting, leased }: DownReport): string {
   const ends =
     leased === undefined
       ? ""
-      : `unless \`sojourn up\` follows within seconds, the fencing process ends ${leased.join(", ")}, for a failover to another host\n`;
+      : `unless \`sojourn up\` follows within seconds, the fencing process powers off ${leased.join(", ")}, for a failover to another host\n`;
   return `${ended}still running without it: ${running.join(", ")}${waits}\n${ends}`;
 }

@@ -57,7 +57,7 @@ export async function planned(
 ): Promise<Plan> {
   const { to: query, nearest, all } = options;
   if (nearest && (query !== undefined || host !== undefined))
-    throw new UsageError("--nearest empties this host, and excludes --to");
+    throw new UsageError("--nearest cannot be combined with --to, and drains only this host");
   if (all && !nearest && query === undefined)
     throw new UsageError("--all moves every VM: say where, with --to or --nearest");
   const from = await drainedHost(client, host);
@@ -107,7 +107,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
   await tellingWhatGoesOn(
     () =>
       "the daemon goes on with the VMs that it was asked to move or to shut down, and the others stay as they are: " +
-      "`sojourn list` shows them all, and the same `sojourn drain` takes up the rest",
+      "`sojourn list` shows them all, and the same `sojourn drain` continues with the rest",
     () => work.run(),
   );
   printRows(options, work.vms, from.none);

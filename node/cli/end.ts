@@ -52,7 +52,9 @@ export function endingWords(what: string, given: readonly string[], { address, j
   const ending = ENDINGS.find(({ names }) => names.includes(what));
   if (ending === undefined) {
     const known = ENDINGS.map(({ names }) => names[0]).join(", ");
-    throw new UsageError(`${what} cannot be ended; these can: ${known}. \`sojourn stop VM\` shuts a VM down`);
+    throw new UsageError(
+      `\`sojourn end\` does not know ${what}; it can end: ${known}. \`sojourn stop VM\` shuts a VM down`,
+    );
   }
   const needed = ending.usage.filter((word) => !word.startsWith("[")).length;
   if (given.length < needed || given.length > ending.usage.length)

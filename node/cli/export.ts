@@ -23,7 +23,7 @@ type ExportOptions = ApiOptions & { encrypt?: boolean; quiesce?: boolean; partSi
 type ImportOptions = ApiOptions & { check?: boolean; salvage?: boolean; encrypted?: boolean };
 
 const NOT_ENCRYPTED =
-  "the file is not encrypted, so no passphrase proves who wrote it; --encrypted refuses such a file";
+  "the file is not encrypted, so its origin cannot be verified; --encrypted refuses such a file";
 
 export function addExportAndImport(program: Command): void {
   addApiCommand(program, "export", {
@@ -167,7 +167,8 @@ async function callWithFile<Method extends "export" | "import">(
 }
 
 function pathOf(given: string): string {
-  if (given === "-" || given === "") throw new UsageError("name a file: a pipe could not be continued");
+  if (given === "-" || given === "")
+    throw new UsageError("name a regular file: a transfer through a pipe could not be resumed");
   return resolve(given);
 }
 

@@ -39,7 +39,7 @@ function patience(text: string): number {
 /** Throws if `--witness` or `--patience` is given without `--failover`. */
 export function checkRestartOptions({ failover, witness, patience: factor }: RestartOptions): void {
   if (failover !== true && (witness !== undefined || factor !== undefined))
-    throw new UsageError("--witness and --patience belong to --failover");
+    throw new UsageError("--witness and --patience need --failover");
 }
 
 export function changeRestart(

@@ -93,11 +93,12 @@ export function addHistory(program: Command): void {
 async function history(domain: string | undefined, options: HistoryOptions): Promise<void> {
   const { chain, verify } = options;
   if (chain !== undefined) {
-    if (domain !== undefined) throw new UsageError("--chain names a file, and stands without a VM");
+    if (domain !== undefined)
+      throw new UsageError("--chain checks a file, and cannot be combined with a VM's name");
     printChain(options, await chainOf(chain));
     return;
   }
-  if (domain === undefined) throw new UsageError("which VM? or --chain with a file");
+  if (domain === undefined) throw new UsageError("name a VM, or a file with --chain");
   await withClient(options, async (client) => {
     if (verify) printChain(options, await client.call("custody", { domain }));
     else printResult(options, await client.call("history", { domain }), formatStays);
@@ -122,7 +123,7 @@ function formatStays(rows: readonly HistoryRow[]): string {
     ...(elsewhere.length === 0
       ? []
       : [
-          `the cost of these migrations is unknown, because their source did not tell it: ${elsewhere.join(", ")}`,
+          `the cost of these migrations is unknown, because their source did not report it: ${elsewhere.join(", ")}`,
         ]),
   ];
   const table = formatFittingTable(COLUMNS, rows);
@@ -151,7 +152,7 @@ function formatCustody(report: CustodyChain & Partial<CustodyReport>): string {
     ...verdictOf(report),
     ...problems.map((problem) => `NOT SOUND: ${problem}`),
     ...(incomplete.length === 0 ? [] : [`not countersigned yet: generation ${incomplete.join(", ")}`]),
-    ...gaps.map((generation) => `nobody vouches for what was before generation ${generation}`),
+    ...gaps.map((generation) => `the history before generation ${generation} cannot be verified`),
     ...(cutOff.length === 0 ? [] : [`cut off by an adoption: generation ${cutOff.join(", ")}`]),
     ...(seenBy === undefined ? [] : [`as ${seenBy} has it`]),
     ...(unreached === undefined ? [] : [`${unreached}, the VM's host, does not answer and may know more`]),
@@ -165,7 +166,9 @@ function verdictOf({ certificates, problems, incomplete }: CustodyChain): string
   if (problems.length > 0) return [];
   if (first === undefined) return ["no handover yet: the VM is where it was created"];
   const signed =
-    incomplete.length === 0 ? "is signed by whom it names" : "bears no signature but of whom it names";
+    incomplete.length === 0
+      ? "is signed by the hosts that it names"
+      : "has only signatures of the hosts that it names";
   return [
     `sound from generation ${first.generation} on: every certificate ${signed} and follows the one before it`,
   ];

@@ -66,7 +66,7 @@ export async function prepareHost(options: HostOptions) {
   const wanted = merge(existing, options);
   const config = parseConfig({ ...wanted, dataDir }, existing === undefined ? "the command line" : file);
   if (existing !== undefined && !isDeepStrictEqual(wanted, existing)) {
-    throw new UsageError(`${file} exists and says something else than the command line: edit it instead`);
+    throw new UsageError(`${file} exists and differs from the command line: edit it instead`);
   }
   const tooLong = tooLongForDomains(dataDir);
   if (tooLong !== undefined) printWarning(tooLong);

@@ -26,7 +26,9 @@ export function addInvite(program: Command): void {
 async function invite({ expires, uses, list, withdraw, ...options }: InviteOptions): Promise<void> {
   const isNew = expires !== undefined || uses !== undefined;
   if ([isNew, list === true, withdraw !== undefined].filter(Boolean).length > 1) {
-    throw new UsageError("--list and --withdraw make no token: give one of them alone");
+    throw new UsageError(
+      "--list and --withdraw cannot be combined with each other, or with options for a new token",
+    );
   }
   await withClient(options, async (client) => {
     if (list) {
@@ -63,7 +65,7 @@ function formatReach({ isPrivate, relays }: Pick<Invitation, "isPrivate" | "rela
     return "Only hosts that reach this private network can use it: no member with a public address is connected. For a host behind another router, forward TCP 4701 and 4702 to a member and set its control.announce and data.announce, or set router.openPorts there\n";
   }
   if (relays === undefined) return "";
-  return `This host is behind NAT, so the new one reaches it through ${printable(relays.join(" or "))}; a Sojourn that cannot do so refuses the token\n`;
+  return `This host is behind NAT, so the new one reaches it through ${printable(relays.join(" or "))}; a Sojourn before 0.4.0 refuses the token\n`;
 }
 
 function formatInvitations(rows: readonly InvitationRow[]): string {

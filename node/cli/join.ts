@@ -92,7 +92,7 @@ async function allow(
     const { allowLocally } = await import("../control/cluster/local.ts");
     await allowLocally(dataDir, { host, by: ownName() });
   } catch (cause) {
-    const remedy = "this host has joined the cluster; `sojourn allow HOST` here does the rest";
+    const remedy = "this host has joined the cluster; `sojourn allow HOST` here sets the permission";
     throw new ApiError({ ...nodeErrorOf(cause).toBody(), remedy }, { cause });
   }
 }

@@ -28,7 +28,7 @@ const VERBS = [
     summary: "end a VM at once, like a power cut; its disks stay, unless --purge removes them",
     past: "destroyed",
     goesOn: (domain: string) =>
-      `${domain} is ended nevertheless: ${toType`sojourn show ${domain}`} says when it is off`,
+      `${domain} is still being powered off: ${toType`sojourn show ${domain}`} says when it is off`,
   },
 ] as const;
 
@@ -62,7 +62,7 @@ export function addLifecycle(program: Command): void {
       .action((domain: string, options: DestroyOptions) =>
         withClient(options, async (client) => {
           if (options.purge === true) return purge(client, domain, options);
-          if (options.onlyCopy === true) throw new UsageError("--only-copy confirms a --purge");
+          if (options.onlyCopy === true) throw new UsageError("--only-copy needs --purge");
           const done: { name: string } & Started = await tellingWhatGoesOn(
             () => goesOn(domain),
             async () =>

@@ -24,7 +24,7 @@ export function vbdRequest(text: string): VbdRequest {
   if (value.startsWith(COPY)) return { name, image: fileNamed(value.slice(COPY.length)) };
   if (value.includes("/")) return { name, path: fileNamed(value) };
   if (parseSize(value) === undefined && existsSync(value)) {
-    throw new InvalidArgumentError(`A file is named with its folder: ${name}=./${value}`);
+    throw new InvalidArgumentError(`Give the file with its folder: ${name}=./${value}`);
   }
   return { name, sizeBytes: vbdSize(value) };
 }
@@ -65,7 +65,7 @@ export function settingsText(config: string): string {
   const [twice] = repeated;
   if (twice !== undefined)
     throw new UsageError(
-      `${what} has ${twice.path.join(".")} twice, in lines ${twice.lines.join(" and ")}: leave one of them`,
+      `${what} has ${twice.path.join(".")} twice, in lines ${twice.lines.join(" and ")}: delete one of them`,
     );
   return lastOnly === undefined && isJson(text) ? text : JSON.stringify(value);
 }

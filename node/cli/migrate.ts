@@ -91,7 +91,7 @@ The VM may be on any host that lets this one command it (see \`sojourn allow\`).
           `to which host? ${toType`sojourn plan ${domain}`} lists them, with what each would cost`,
         );
       if (options.to !== undefined && options.to !== to)
-        throw new UsageError(`to ${to} or to ${options.to}? name one host`);
+        throw new UsageError(`two destinations were given, ${to} and ${options.to}: name one host`);
       return withClient(options, (client) => migrate(client, { domain, to, options }));
     });
 }

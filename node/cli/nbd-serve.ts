@@ -55,7 +55,8 @@ function warnOfPort(file: string, { readOnly }: { readOnly: boolean }): void {
   printWarning({
     found: "a port of 127.0.0.1 is open to every user and program of this host",
     costs: `any of them can read ${readOnly ? "" : "and change "}${file} until this command ends`,
-    remedy: "--unix PATH lets in only you; --secret-name lets in only who has the printed address",
+    remedy:
+      "--unix PATH admits only your user; --secret-name admits only clients that know the printed address",
   });
 }
 
@@ -63,6 +64,6 @@ function explainBusy(error: { code?: string; detail?: { path?: string; holder?: 
   if (error.code !== "STORAGE_BUSY") throw error;
   const { path, holder } = error.detail!;
   throw new UsageError(
-    `${path} is in use by ${holder}: stop its VM first, or serve it with --read-only as it is at each moment`,
+    `${path} is in use by ${holder}: stop its VM first, or serve it with --read-only, which may show inconsistent data`,
   );
 }

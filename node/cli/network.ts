@@ -73,11 +73,13 @@ async function network(
   { address, json, ...given }: ApiOptions & Given,
 ): Promise<void> {
   if (!Object.hasOwn(ACTIONS, word))
-    throw new UsageError(`a network has no ${word}: use create, attach, detach, remove or list`);
+    throw new UsageError(
+      `\`sojourn network\` has no action ${word}: use create, attach, detach, remove or list`,
+    );
   const action = word as Action;
   const taken: readonly string[] = ACTIONS[action];
   const stray = Object.keys(given).find((option) => !taken.includes(option));
-  if (stray !== undefined) throw new UsageError(`network ${action} has no --${stray}`);
+  if (stray !== undefined) throw new UsageError(`network ${action} has no option --${stray}`);
   if ((action === "list") !== (name === undefined))
     throw new UsageError(`network ${action} ${name === undefined ? "needs a" : "takes no"} name`);
   const options = { ...(address !== undefined && { address }), ...(json && { json }) };

@@ -75,7 +75,7 @@ async function openKey(file: string, { mayCreate }: { mayCreate: boolean }) {
   if (!existsSync(file) && mayCreate) {
     const passphrase = await readPassphrase("a passphrase for the new key (empty: none): ");
     if (process.stdin.isTTY && (await readPassphrase("the same again: ")) !== passphrase) {
-      throw new UsageError("these are two passphrases; no key was made");
+      throw new UsageError("the two passphrases differ; no key was made");
     }
     createOperatorKey(file, passphrase);
     return new OperatorKey(file, passphrase);
@@ -106,7 +106,7 @@ function formatReport({ key, waiting, unaware }: OperatorReport): string {
       (name) =>
         [
           "not bound",
-          `${name} runs an earlier version, and still goes by what members say: upgrade it`,
+          `${name} runs an earlier version, which ignores the operator's key: upgrade it`,
         ] as const,
     ),
   ]);

@@ -162,7 +162,7 @@ function busyOf(
 
 function unmeasuredOf(rows: readonly PlanRow[], measurable: string | undefined): string[] {
   const reasons = rows.flatMap(({ hostName, noForecast }) =>
-    noForecast === undefined ? [] : [`${hostName}: no time is known: ${noForecast}`],
+    noForecast === undefined ? [] : [`${hostName}: no forecast: ${noForecast}`],
   );
   if (reasons.length === 0 || measurable === undefined) return reasons;
   return [...reasons, `${toType`sojourn plan ${measurable} --measure`} measures a link in 2 s`];

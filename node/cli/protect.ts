@@ -66,7 +66,7 @@ With --failover nobody has to type that.
           `${toType`sojourn protect ${domain} --on HOST`} keeps a replica there; --off HOST ends that; --failover adds automatic failover`,
         );
       if (off !== undefined && hasSchedule(options))
-        throw new UsageError("--off takes none of --every, --keep, --quiesce and --bandwidth");
+        throw new UsageError("--off cannot be combined with --every, --keep, --quiesce or --bandwidth");
       return withClient(options, async (client) => {
         const done =
           on === undefined
@@ -103,9 +103,9 @@ function protect(
  */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
   const { on, off } = options;
-  if (off !== undefined) throw new UsageError("--off stands without --failover and --no-failover");
+  if (off !== undefined) throw new UsageError("--off cannot be combined with --failover or --no-failover");
   if (on === undefined && hasSchedule(options))
-    throw new UsageError("--every and --bandwidth belong to --on HOST, like --keep and --quiesce");
+    throw new UsageError("--every, --bandwidth, --keep and --quiesce need --on HOST");
   if (on !== undefined) await protect(client, domain, on, options);
   printResult(options, await changeRestart(client, domain, options), formatRestarting);
 }

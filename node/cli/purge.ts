@@ -40,7 +40,7 @@ export function formatLeftOvers(files: readonly LeftOver[]): string {
 }
 
 export function formatLeftOver({ domain, name, path, bytes, generation, reason, stays }: LeftOver): string {
-  const what = generation === 0 ? "no whole replica" : `generation ${generation}`;
+  const what = generation === 0 ? "not a complete replica" : `generation ${generation}`;
   const effect = stays ? "forgets it, and leaves the file" : "deletes it";
   const remedy = `${toType`sojourn purge ${name === domain ? domain.slice(0, 8) : name}`} ${effect}`;
   return printable(`${path}, ${formatSize(bytes)}, ${what}: ${reason}; ${remedy}`);

@@ -48,10 +48,10 @@ export function addRecover(program: Command): void {
 async function recover(domain: string, options: RecoverOptions): Promise<void> {
   const { adopt = false, reason, althoughAlive, althoughOlder, point } = options;
   if (adopt !== (reason !== undefined))
-    throw new InvalidArgumentError("--adopt and --reason belong together");
+    throw new InvalidArgumentError("--adopt and --reason must be given together");
   if ((althoughAlive || althoughOlder) && !adopt)
-    throw new InvalidArgumentError("--although-alive and --although-older belong to --adopt");
-  if (point !== undefined && !adopt) throw new InvalidArgumentError("--point belongs to --adopt");
+    throw new InvalidArgumentError("--although-alive and --although-older need --adopt");
+  if (point !== undefined && !adopt) throw new InvalidArgumentError("--point needs --adopt");
   // Only daemons of earlier versions read this name. Later ones ask the kernel which user has connected.
   const user = ownName();
   await withClient(options, async (client) => {

@@ -27,14 +27,14 @@ export function addRepair(program: Command): void {
 
 function formatReport({ copy, domains, unreadable }: RepairReport): string {
   const lines = [
-    `repaired; as it was before it is ${copy}`,
+    `repaired; a copy from before the repair is in ${copy}`,
     ...unreadable.map((key) => `cannot be read  ${key}`),
-    ...domains.map((name) => `nobody's now    ${name}`),
+    ...domains.map((name) => `no owner now    ${name}`),
   ];
   if (domains.length > 0) {
     lines.push(
-      "What was read back may be older than the truth. After `sojourn up`, `sojourn list` says which of them another",
-      "host has. One that is nowhere else runs here again with `sojourn recover VM --adopt --reason TEXT`.",
+      "The repaired records may be out of date. After `sojourn up`, `sojourn list` shows which of these VMs another",
+      "host has. To run one that no other host has, type `sojourn recover VM --adopt --reason TEXT`.",
     );
   }
   return `${lines.map(printable).join("\n")}\n`;

@@ -55,8 +55,8 @@ export function addRestore(program: Command): void {
       const { from, point, on, as, force } = options;
       if ((from === undefined) === (point === undefined))
         throw new UsageError("say what to restore: either --from FOLDER, or --point POINT");
-      if (on !== undefined && point === undefined) throw new UsageError("--on is for --point");
-      if (options.bandwidth && point === undefined) throw new UsageError("--bandwidth is for --point");
+      if (on !== undefined && point === undefined) throw new UsageError("--on needs --point");
+      if (options.bandwidth && point === undefined) throw new UsageError("--bandwidth needs --point");
       if (from === "") throw new UsageError("--from is empty");
       const params = {
         id: randomUUID(),
@@ -100,11 +100,11 @@ async function restore(client: ControlClient, { params, options, later }: Restor
   if (result.isDone || options.dryRun) return printResult(options, result, () => resultText(result, plan));
   if (!canAsk)
     throw new UsageError(
-      `${plan.name} would lose ${plan.losses[0]}; nothing was changed, and --yes restores it`,
+      `${plan.name} would lose ${plan.losses[0]}; nothing was changed. Add --yes to restore it`,
     );
   throw new NodeError("RESTORE_REFUSED", {
     domain: plan.name,
-    reason: "the answer was no",
+    reason: "you did not confirm it",
     remedy: "nothing was changed",
   });
 }

@@ -42,7 +42,8 @@ export function addRevoke(program: Command): void {
 
 async function revoke(client: ControlClient, host: string, options: RevokeOptions): Promise<void> {
   const { reason, force, operatorKey } = options;
-  if (options.withAdmitted && options.only) throw new UsageError("--with-admitted or --only, not both");
+  if (options.withAdmitted && options.only)
+    throw new UsageError("use either --with-admitted or --only, not both");
   const withAdmitted = await choose(client, host, options);
   const done = await client.call("revoke", {
     host,
@@ -80,7 +81,7 @@ async function choose(
     throw error;
   });
   if (admitted.length === 0) return withAdmitted;
-  process.stdout.write(`${printable(host)} had admitted these hosts, or one of them had:\n`);
+  process.stdout.write(`${printable(host)} had admitted these hosts, directly or indirectly:\n`);
   process.stdout.write(formatAdmitted(admitted));
   const isToLeave = await isYes(`Exclude ${admitted.length === 1 ? "it" : "them"}, too?`);
   if (withAdmitted && !isToLeave) throw new UsageError("nothing was changed; --only keeps these hosts");

@@ -92,7 +92,7 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
     } catch (cause) {
       const { code, message } = cause as NodeJS.ErrnoException;
       if (code !== "EACCES" && code !== "EPERM" && code !== "EROFS") throw cause;
-      throw new UsageError(`the host's folders are root's to change: ${message}`, { cause });
+      throw new UsageError(`only root may change this host's system folders: ${message}`, { cause });
     }
     for (const words of commands.after) await run(words);
   }
@@ -103,7 +103,8 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   }
   const isMember = existsSync(clusterFile(join(root, dataDir)));
   process.stdout.write(`${isNothing ? nothingLeft(options) : whatNext(options, { isDone, isMember })}\n`);
-  if (advice.length > 0) process.stdout.write(`\nYours to change on this host:\n${formatFindings(advice)}`);
+  if (advice.length > 0)
+    process.stdout.write(`\nChange these settings of this host yourself:\n${formatFindings(advice)}`);
 }
 
 /** Throws SETUP_IN_USE if a VM runs on this host, or if libvirt's hook keeps one from starting here. */
@@ -148,7 +149,9 @@ async function adviceFor(dataDir: string): Promise<Finding[]> {
 function programOf({ program, root }: SetupOptions): string[] {
   if (program !== undefined) return [program];
   if (resolve(root) !== THIS_HOST)
-    throw new UsageError("--program says where this program is below --root, such as /usr/local/bin/sojourn");
+    throw new UsageError(
+      "--root needs --program: the path of this program below that root, such as /usr/local/bin/sojourn",
+    );
   return [process.execPath, realpathSync(process.argv[1]!)];
 }
 

@@ -30,7 +30,7 @@ export function addStatus(program: Command): void {
         throw new UsageError("--acknowledge excludes --mute and --unmute");
       const domain = mute ?? unmute ?? acknowledge;
       if (domain !== undefined && only !== undefined)
-        throw new UsageError(`about ${only} or about ${domain}? name one VM`);
+        throw new UsageError(`two VMs were given, ${only} and ${domain}: name one VM`);
       if (acknowledge !== undefined) return endNotices(options, acknowledge);
       if (domain !== undefined) return remind(options, { domain, back: unmute !== undefined });
       return withClient(options, async (client) => {

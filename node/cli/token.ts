@@ -47,7 +47,9 @@ export function addToken(program: Command): void {
       if (action === "list") return list(options);
       if (action === "sessions") return sessions(options);
       if (!Object.hasOwn(WITH_NAME, action)) {
-        throw new UsageError(`a token has no ${action}: use create, list, remove, sessions or end`);
+        throw new UsageError(
+          `\`sojourn token\` has no action ${action}: use create, list, remove, sessions or end`,
+        );
       }
       if (name === undefined) {
         const what = action === "end" ? "a session, or all: `sojourn token sessions` lists them" : "a name";
@@ -58,7 +60,8 @@ export function addToken(program: Command): void {
 }
 
 function create(name: string, { role, ...options }: TokenOptions): Promise<void> {
-  if (role !== "view" && role !== "operate") throw new UsageError(`--role is view or operate, not ${role}`);
+  if (role !== "view" && role !== "operate")
+    throw new UsageError(`--role must be view or operate, not ${role}`);
   return withClient(options, async (client) => {
     const created = await client.call("token-create", { name, role });
     printResult(options, created, ({ token }) => `${token}\n`);

@@ -93,7 +93,7 @@ function checkOptions(domain: string | undefined, options: TryOptions): void {
   if (options.off) refuse("--off takes no", ["point", "expect", "for", "bridge", "every"]);
   if (options.expect?.trim() === "") throw new UsageError("--expect is empty");
   if (options.every === undefined) return;
-  refuse("--every tries the newest point without a network, and takes no", ["point", "bridge"]);
+  refuse("--every test-boots the newest point without a network, and takes no", ["point", "bridge"]);
   if (options.expect === undefined)
     throw new UsageError('--every needs the text that a booted guest prints, such as --expect "login:"');
 }
@@ -171,10 +171,10 @@ function formatSchedule({ name, hostName, schedule }: TriedCopy): string {
 
 function formatTried(rows: readonly TriedCopy[]): string {
   if (rows.length > 0) return formatFittingTable(COLUMNS, rows);
-  return `no replica was tried; ${toType`sojourn try VM --on HOST --expect TEXT`} boots one\n`;
+  return `no replica has had a test boot; ${toType`sojourn try VM --on HOST --expect TEXT`} boots one\n`;
 }
 
 function resultOf({ last, problem }: TriedCopy): string {
   const result = last && (last.hasBooted ? "booted" : `failed: ${last.reason}`);
-  return [result, problem && `could not be tried now: ${problem}`].filter(Boolean).join("; ");
+  return [result, problem && `could not be test-booted now: ${problem}`].filter(Boolean).join("; ");
 }

@@ -52,7 +52,7 @@ async function undrain(
   for (const { id, name } of crashed) wanted.set(id, { domain: id, name });
   const rows: Row[] = [];
   await tellingWhatGoesOn(
-    () => "the VM whose turn it was is still being started; the same `sojourn undrain` starts the others",
+    () => "one VM is still being started; the same `sojourn undrain` starts the others",
     async () => {
       for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, self }));
     },
@@ -76,7 +76,9 @@ async function startAgain(
     ));
   });
   const risks = [
-    ...(unheard.length > 0 ? [`look whether it runs on ${unheard.join(" or ")}, too: no answer`] : []),
+    ...(unheard.length > 0
+      ? [`check that it does not also run on ${unheard.join(" or ")}, which did not answer`]
+      : []),
     ...warnings,
   ];
   const isElsewhere = failure !== undefined && ELSEWHERE.has(failure.code);

@@ -47,7 +47,7 @@ async function problemOf(words: readonly string[]): Promise<Error | undefined> {
     if (words[0] === "drain") await withClient(options, (client) => refuseOthers(client, host, options));
     // `undrain` needs no host name, and the daemon may not be up yet to check one. So refuse any name.
     else if (host !== undefined)
-      throw new UsageError(`it names a host, ${host}, and this host needs no name`);
+      throw new UsageError(`it names the host ${host}, but it always applies to this host`);
     return undefined;
   } catch (cause) {
     const error = cause as Error & { code?: string };
@@ -71,14 +71,14 @@ async function warn(given: readonly string[], problem: Error): Promise<void> {
   const variable = isDrain ? "DRAIN_OPTIONS" : "UNDRAIN_OPTIONS";
   const value = process.env[variable] ?? words.join(" ");
   const reason =
-    problem instanceof CommanderError ? `these are no options of \`${command}\`` : problem.message;
+    problem instanceof CommanderError ? `these are not options of \`${command}\`` : problem.message;
   const right = isDrain ? await rightOptions(value, words) : "--crashed";
   printWarning({
     found: `${variable}, which ${SETTINGS_FILE} sets to ${JSON.stringify(value)}, cannot be used: ${reason}`,
     costs: isDrain
       ? "this host's VMs are shut down, and not moved"
       : "only the VMs that `drain` has shut down are started",
-    remedy: `write this line there, and nothing behind it: ${variable}="${right}"`,
+    remedy: `write this line there, and nothing after it: ${variable}="${right}"`,
   });
 }
 

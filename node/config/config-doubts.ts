@@ -32,7 +32,7 @@ export function doubtsOf(settings: Settings, repeated: readonly Repeated[]): Dou
 
 function doubtOfRepeated({ path, lines: [first, second] }: Repeated): Doubt {
   return {
-    found: `${path.join(".")} stands twice in config.json, in lines ${first} and ${second}`,
+    found: `${path.join(".")} appears twice in config.json, in lines ${first} and ${second}`,
     costs: "only the last one counts",
     remedy: "delete one of the two",
   };
@@ -61,12 +61,12 @@ const RATE_DOUBTED = 1024;
 const COSTS: Readonly<Record<string, { unit: string; costs: string }>> = {
   "migration.bandwidthMaxBytesPerSecond": {
     unit: "MiB",
-    costs: "migrations out of this host almost stand still",
+    costs: "migrations out of this host are extremely slow",
   },
   "migration.freeBytesMin": { unit: "GiB", costs: "arriving VMs may fill this host's disk" },
   "migration.keptMemoryBytesMax": {
     unit: "GiB",
-    costs: "no memory of a VM that leaves this host is kept",
+    costs: "this host keeps no memory of VMs that leave, so their return sends more",
   },
 };
 
@@ -75,7 +75,7 @@ function doubtsOfSizes({ value, schema }: Settings): Doubt[] {
     if (!flag.endsWith(" <size>")) return [];
     const said = valueAt(value, path);
     const name = path.join(".");
-    const { unit, costs } = COSTS[name] ?? { unit: "MiB", costs: "that is too little for anything" };
+    const { unit, costs } = COSTS[name] ?? { unit: "MiB", costs: "that value is too small to be useful" };
     const leastBytes = name.includes("PerSecond") ? RATE_DOUBTED : BYTES_DOUBTED;
     if (said === undefined || doubtUnit(String(said), { leastBytes, unit }) === undefined) return [];
     const number = String(said).trim();
@@ -96,8 +96,8 @@ function doubtsOfAddresses({ control, data, discovery }: NodeConfig): Doubt[] {
   return told
     .filter(([, address]) => !canBeDialled(address))
     .map(([name, address]) => ({
-      found: `${name} has the address ${address}, which names no machine and TCP port`,
-      costs: "no host can dial it",
+      found: `${name} has the address ${address}, which lacks a host or a TCP port`,
+      costs: "no host can connect to it",
       remedy: "write it as /ip4/10.0.0.5/tcp/4701",
     }));
 }
@@ -106,7 +106,7 @@ function doubtsOfNetworks({ migration: { networksAllowed = [] } }: NodeConfig): 
   return networksAllowed
     .filter((network) => /^(?!stream:).*[;,]/.test(network))
     .map((network) => ({
-      found: `migration.networksAllowed has ${network}, which is one name`,
+      found: `migration.networksAllowed has ${network}, which is read as a single network's name`,
       costs: "VMs with a card in these networks cannot arrive",
       remedy: 'write each network with its kind: "bridge:br0, bridge:br1"',
     }));
@@ -116,7 +116,7 @@ function doubtOfSocket({ api: { socketPath }, dataDir }: NodeConfig): Doubt[] {
   if (isAbsolute(socketPath)) return [];
   return [
     {
-      found: `api.socketPath is ${socketPath}, without a folder to begin from`,
+      found: `api.socketPath is ${socketPath}, which is a relative path`,
       costs: `only commands that are typed in ${process.cwd()} find the daemon`,
       remedy: `write the whole path, such as ${resolve(dataDir, socketPath)}`,
     },

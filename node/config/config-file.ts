@@ -46,9 +46,9 @@ export async function loadConfig(
     value = lastOnly;
     config = parse(value);
     doubts.push({
-      found: `a section stands twice in config.json, and the first one has a mistake: ${messageOf(error)}`,
+      found: `a section appears twice in config.json, and the first one has a mistake: ${messageOf(error)}`,
       costs: "only the last one counts",
-      remedy: "make one section of the two",
+      remedy: "merge the two sections into one",
     });
   }
   const { dataDir: _named, ...others } = flags;
@@ -65,7 +65,7 @@ async function doubtOfName(file: string): Promise<Doubt[]> {
   const path = join(dirname(file), found);
   return [
     {
-      found: `${path} is not read, because of its name`,
+      found: `${path} is ignored, because only config.json is read`,
       costs: "all settings have their defaults",
       remedy: toType`mv ${path} ${file}`,
     },

@@ -14,7 +14,7 @@ type Issue = z.core.$ZodIssue;
 const REMOVED: ReadonlyMap<string, string> = new Map([
   [
     "peers",
-    "hosts are no longer listed: delete this setting, run `sojourn invite` on a member of the cluster, and " +
+    "hosts are no longer listed in config.json: delete this setting, run `sojourn invite` on a member of the cluster, and " +
       "`sojourn join` here",
   ],
 ]);

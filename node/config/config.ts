@@ -403,7 +403,7 @@ export const NodeConfigSchema = z
           .string()
           .min(1)
           .max(NAME_LENGTH_MAX)
-          .refine((name) => !/\p{Cc}/u.test(name), "a name has no tab or line break"),
+          .refine((name) => !/\p{Cc}/u.test(name), "must not contain a tab or a line break"),
       ).default(hostname),
       {
         description: "this host's name",
@@ -490,7 +490,7 @@ function crossCheck(config: Omit<Parsed, never>, context: z.RefinementCtx): void
   const address = parseListen(http.listen);
   if (address !== undefined && !isLoopback(address) && http.tls === undefined) {
     const remedy = "set http.tls, or listen on 127.0.0.1 behind a proxy or an ssh tunnel";
-    refuse(["http", "listen"], `others could read the tokens on their way: ${remedy}`);
+    refuse(["http", "listen"], `without TLS, others on the network could read the tokens: ${remedy}`);
   }
   if (control.listen === data.listen && parseListen(data.listen)?.port !== 0) {
     refuse(["data", "listen"], "must differ from control.listen: each needs its own port");
@@ -505,12 +505,13 @@ function crossCheck(config: Omit<Parsed, never>, context: z.RefinementCtx): void
         `needs a fixed port and 0.0.0.0 or an IPv4 address of the LAN in ${name}.listen`,
       );
     }
-    if (announce?.length === 0) refuse(["router", "openPorts"], `has no use while ${name}.announce is none`);
+    if (announce?.length === 0)
+      refuse(["router", "openPorts"], `has no effect while ${name}.announce is none`);
   }
   if (config.libvirt.volumeGroup !== undefined && config.libvirt.zfsDataset !== undefined) {
     refuse(
       ["libvirt", "zfsDataset"],
-      "cannot be set beside libvirt.volumeGroup: arriving disks go to one place",
+      "cannot be set together with libvirt.volumeGroup: arriving disks go to one place",
     );
   }
   if (migration.reconnectDelayMs.min > migration.reconnectDelayMs.max) {

@@ -67,8 +67,8 @@ class Reader {
     const next = this.#sign();
     if (next === "") return value;
     if (next === "{") this.#fail("a second { } begins: put its settings into the first one");
-    if (next === ":") this.#fail("a { is missing before the first setting, and a } behind the last one");
-    return this.#fail(`something follows the end: ${this.#shown()}`);
+    if (next === ":") this.#fail("a { is missing before the first setting, and a } after the last one");
+    return this.#fail(`unexpected text after the end of the JSON: ${this.#shown()}`);
   }
 
   #value(path: readonly string[]): unknown {
@@ -91,7 +91,7 @@ class Reader {
       const line = this.#line();
       if (this.#sign() !== '"') this.#failKey();
       const key = this.#string();
-      if (!this.#has(":")) this.#fail(`a colon is missing behind "${key}"`);
+      if (!this.#has(":")) this.#fail(`a colon is missing after "${key}"`);
       const here = [...path, key];
       const value = this.#value(here);
       const isTwice = found.has(key);
@@ -121,7 +121,8 @@ class Reader {
         throw new SyntaxError(`line ${begin}: its ${end === "}" ? "{" : "["} is never closed with ${end}`);
       if (hasComma && count === 0) this.#fail("a value is missing before the comma");
       if (!hasComma && count > 0) {
-        if (/[\]}:]/.test(this.#sign())) this.#fail(`${this.#sign()} stands where a comma or ${end} belongs`);
+        if (/[\]}:]/.test(this.#sign()))
+          this.#fail(`found ${this.#sign()} where a comma or ${end} is expected`);
         throw new SyntaxError(`line ${endOfLast}: a comma is missing before ${this.#shown()}`);
       }
       read();
@@ -130,7 +131,7 @@ class Reader {
 
   #string(): string {
     const text = this.#take(TEXT);
-    if (text === undefined) return this.#fail("a text without its closing quote");
+    if (text === undefined) return this.#fail("a string lacks its closing quote");
     this.#refuseLost(text);
     try {
       return JSON.parse(text) as string;
@@ -139,7 +140,7 @@ class Reader {
       const isControl = /\p{Cc}/u.test(text);
       return this.#fail(
         isControl
-          ? `a tab or another control character stands in ${text}`
+          ? `${text} contains a tab or another control character`
           : `in ${text} write \\\\ for each \\`,
       );
     }
@@ -173,7 +174,8 @@ class Reader {
 
   #failKey(): never {
     const word = this.#match(WORD);
-    if (word !== undefined && /^\d/.test(word)) this.#fail("a number has a decimal point: 0.5 and not 0,5");
+    if (word !== undefined && /^\d/.test(word))
+      this.#fail("write numbers with a decimal point: 0.5 and not 0,5");
     return this.#failWord(word?.replace(/[:=].*/, ""), "the name of a setting is missing");
   }
 
@@ -182,8 +184,8 @@ class Reader {
     if (word === undefined) return this.#fail(missing);
     this.#refuseLost(word);
     const [quote] = /^```/.test(word) ? [] : (QUOTE.exec(word) ?? []);
-    if (quote !== undefined) this.#fail(`${quote} stands where JSON has a straight double quote (")`);
-    if (word.startsWith("```")) this.#fail("delete the lines with ```, which are no JSON");
+    if (quote !== undefined) this.#fail(`found ${quote} where JSON needs a straight double quote (")`);
+    if (word.startsWith("```")) this.#fail("delete the lines with ```, which are not JSON");
     if (word.startsWith("#")) this.#fail("comments begin with // and not with #");
     if (/^(?:true|yes|on)$/i.test(word)) this.#fail(`write true in place of ${word}`);
     if (/^(?:false|no|off)$/i.test(word)) this.#fail(`write false in place of ${word}`);

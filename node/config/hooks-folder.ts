@@ -70,7 +70,7 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
     return [
       {
         found: `hooks.folder names ${folder}, which ${what}`,
-        costs: "no hook runs, and so none prevents a migration",
+        costs: "no hook runs, not even a pre-migrate check",
         remedy: "create the folder, or correct hooks.folder in config.json",
       },
     ];
@@ -79,7 +79,7 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
     if (meant === undefined || found.includes(meant)) return [];
     return [
       {
-        found: `${join(folder, name)} is no hook, because of its name`,
+        found: `${join(folder, name)} does not have the name of a hook`,
         costs: "it never runs",
         remedy: toType`mv ${join(folder, name)} ${join(folder, meant)}`,
       },

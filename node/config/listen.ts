@@ -29,7 +29,7 @@ export function isLoopback({ host }: ListenAddress): boolean {
 /** The same address as a multiaddr for libp2p. `text` must be valid for `parseListen`. */
 export function listenMultiaddr(text: string): string {
   const address = parseListen(text);
-  if (address === undefined) throw new TypeError(`${text} is no address to listen on`);
+  if (address === undefined) throw new TypeError(`${text} is not a valid address to listen on`);
   return `/ip${isIP(address.host)}/${address.host}/tcp/${address.port}`;
 }
 

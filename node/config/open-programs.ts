@@ -29,8 +29,8 @@ export async function doubtsOfPrograms({ qemu, xen }: Settings): Promise<Doubt[]
     doubts.push({
       found: `${setting} depends on ${openness.path}, which every user can change`,
       costs: isKernel
-        ? "each of them controls the VMs that boot from there; new VMs with a kernel from there are refused"
-        : "each of them controls this host",
+        ? "any local user could take over the VMs that boot from there; new VMs with a kernel from there are refused"
+        : "any local user could take over this host",
       remedy: openness.remedy,
     });
   }

@@ -41,7 +41,7 @@ export function tooLongForDomains(
   if (sizeBytes <= DATA_FOLDER_BYTES_MAX) return undefined;
   return {
     found: `the data folder's path is ${sizeBytes} bytes long: ${dataDir}`,
-    costs: `no VM starts here: there the path may have ${DATA_FOLDER_BYTES_MAX}, as unix sockets lie in the folder`,
+    costs: `no VM starts here: the folder holds unix sockets, so its path may have at most ${DATA_FOLDER_BYTES_MAX} bytes`,
     remedy:
       "name a shorter folder with --data-dir; a folder in use may be moved there while its daemon is down",
   };

@@ -168,7 +168,7 @@ export class HostDrain {
   #obstacleOf(row: DomainRow): string | undefined {
     const { from, includesSuspended, isHostStopping } = this.#plan;
     if (row.state === "suspended" && !includesSuspended) return "it is suspended";
-    if (row.state === "undecided") return "it is not decided on which host it is";
+    if (row.state === "undecided") return "it is not yet decided which host has it";
     if (row.state === "incoming") return "it is still arriving";
     // A host that shuts down tries to stop its VMs, even if it could not find out their states.
     if (row.state !== "unknown" || (from.self && isHostStopping)) return undefined;
@@ -249,7 +249,7 @@ export class HostDrain {
     vm.to = hostName;
     return to === undefined || to.hostName === hostName
       ? undefined
-      : `another command took it to ${hostName}`;
+      : `another command moved it to ${hostName}`;
   }
 
   async #move(job: Job, row: DomainRow): Promise<string | undefined> {

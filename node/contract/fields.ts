@@ -15,7 +15,7 @@ export const path = z
   .string()
   .max(PATH_LENGTH_MAX)
   .startsWith("/", "must be an absolute path")
-  .refine((value) => !value.includes("\0"), "must not hold a zero byte");
+  .refine((value) => !value.includes("\0"), "must not contain a NUL character");
 export const sizeBytes = z.int().min(1);
 
 export const noParams = z.strictObject({});

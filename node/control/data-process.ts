@@ -148,11 +148,11 @@ export class DataProcess {
       this.#options.onProgress(domain, progress),
     );
     // This event means that the process could not be started. Only log it here, because a "close" event follows.
-    child.on("error", (error) => this.#log.error("the data process", { error }));
+    child.on("error", (error) => this.#log.error("the data process reported an error", { error }));
     // Wait for "close", not for "exit": after "exit", the process's last message may still be unread.
     child.once("close", (code, signal) => {
       ready.reject(
-        new NodeError("INTERNAL", { reason: `the data process ended at its start (${signal ?? code})` }),
+        new NodeError("INTERNAL", { reason: `the data process exited while starting (${signal ?? code})` }),
       );
       this.#ended(child, `${signal ?? code}`);
     });
@@ -185,10 +185,13 @@ export class DataProcess {
     if (this.#child !== child || this.#stopping || this.#rpc === undefined) return;
     this.#failures += 1;
     this.#restarts += 1;
-    this.#log.error("the data process died; guests wait for the next one", { how, failures: this.#failures });
+    this.#log.error("the data process died; disk I/O through the daemon waits for its restart", {
+      how,
+      failures: this.#failures,
+    });
     if (this.#failures > RESTARTS_MAX) {
       this.#options.onFailure(
-        new NodeError("INTERNAL", { reason: "the data process cannot be kept running" }),
+        new NodeError("INTERNAL", { reason: "the data process keeps crashing, and is not restarted again" }),
       );
       return;
     }
@@ -202,7 +205,7 @@ export class DataProcess {
     // Normally the end of the process, its "close" event, causes the next restart. Here the system could not even
     // create the process, so there will be no such event. Act as if the process had ended, so that there is a next
     // attempt.
-    if (this.#child === before) this.#ended(before, "it could not be begun");
+    if (this.#child === before) this.#ended(before, "it could not be started");
   }
 }
 

@@ -160,7 +160,7 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
     for (const folder of states.reopenFolders())
       log.info("a closed folder of libvirt was opened", { folder });
   } catch (error) {
-    log.warn("the modes of libvirt's folders were not checked", { reason: messageOf(error) });
+    log.warn("the permissions of libvirt's folders could not be checked", { reason: messageOf(error) });
   }
   const stays = new EarlierStays(paths.dataDir);
   const shared = { libvirt, qmp, sockets, elsewhere, states, stays, arriving, endWindow: deps.window.end };

@@ -14,7 +14,7 @@ export const BACKUP_ERRORS = {
     1,
     "A backup ended before it was complete.",
     ({ domain, reason }) => `the backup of ${domain} was cut short: ${reason}; the VM is unharmed`,
-    () => "do not use what was read, and run the backup again",
+    () => "do not use this incomplete backup, and run the backup again",
   ),
   BACKUP_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(
     1,

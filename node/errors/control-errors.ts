@@ -116,7 +116,7 @@ function explain(detail: ControlErrorDetail): Explanation {
     case "CONTROL_UNKNOWN_METHOD":
       return { message: `this daemon has no method ${JSON.stringify(detail.method)}`, exitCode: 2 };
     case "CONTROL_BAD_PARAMS":
-      return { message: `${detail.method} refuses its parameters: ${detail.reason}`, exitCode: 2 };
+      return { message: `invalid parameters for ${detail.method}: ${detail.reason}`, exitCode: 2 };
     case "CONTROL_TOO_MANY_REQUESTS":
       return { message: `more than ${detail.requestsMax} requests at once`, remedy: "try again in a moment" };
     case "CONTROL_STOPPING":

@@ -21,7 +21,7 @@ import { TRIAL_ERRORS } from "./trial-errors.ts";
 const WORDS = {
   USAGE: entry<{ reason: string }>(
     2,
-    "The command cannot be understood.",
+    "The command line is not valid.",
     ({ reason }) => reason,
     () => "see `sojourn help`",
   ),
@@ -36,7 +36,7 @@ const WORDS = {
     "A file that `setup` would write exists, and Sojourn did not write it.",
     ({ paths }) => `${paths.join(", ")}: there already, and not written by sojourn; nothing was changed`,
     ({ paths }) =>
-      `look at ${paths.length === 1 ? "it" : "them"}, move out of the way what you do not need, and run this again`,
+      `look at ${paths.length === 1 ? "it" : "them"}, move away what you do not need, and run this again`,
   ),
   XL_CONFIG: entry<{ file: string; problems: readonly string[] }>(
     2,
@@ -55,7 +55,7 @@ const WORDS = {
   XL_RUNNING: entry<{ name: string }>(
     1,
     "A VM of this name runs already, started by xl.",
-    ({ name }) => `xl runs ${name} now, and a second copy of it would write to the same disks`,
+    ({ name }) => `${name} is running under xl, and a second copy of it would write to the same disks`,
     ({ name }) =>
       `${toType`xl shutdown -w ${name}`} (with -F if the guest has no PV drivers), and run this again: Sojourn then boots ${name}`,
   ),
@@ -76,7 +76,7 @@ const WORDS = {
     2,
     "This host's configuration does not allow fault points.",
     ({ spec }) => `"${spec}" would make this daemon fail on purpose, which its configuration does not allow`,
-    () => 'set "faults": true on a test cluster; never where VMs matter',
+    () => 'set "faults": true on a test cluster; never in production',
   ),
 } as const;
 
@@ -110,7 +110,7 @@ const DOMAINS_AND_HOSTS = {
   ),
   DOMAIN_AMBIGUOUS: entry<{ query: string; matches: readonly string[] }>(
     1,
-    "Several VMs have this name, or an id that begins so.",
+    "Several VMs have this name, or an id that begins with this text.",
     ({ query, matches }) => `"${query}" fits several VMs: ${matches.join(", ")}`,
     () =>
       "give the whole id; if two VMs have one name, `sojourn set ID --name NEWNAME` on its host renames one",
@@ -134,7 +134,7 @@ const DOMAINS_AND_HOSTS = {
     "The VM is on another host, and only that host can do this.",
     ({ domain, host, command, isLost }) => {
       if (isLost) return `${domain} is on ${host}, which is down or no longer a member`;
-      return `${domain} is on ${host}${command === undefined ? "" : ", whose version takes no commands from other hosts"}`;
+      return `${domain} is on ${host}${command === undefined ? "" : ", whose version accepts no commands from other hosts"}`;
     },
     ({ domain, host, command, isLost }) => {
       if (isLost) return `${toType`sojourn recover ${domain}`} says how to run it again`;
@@ -143,8 +143,9 @@ const DOMAINS_AND_HOSTS = {
   ),
   DOMAIN_REPLACED: entry<{ name: string; domain: string; successor: string; host: string }>(
     1,
-    "A restore has made another VM with this one's MAC addresses, so the two must not both run.",
-    ({ name, host }) => `this copy of ${name} stays off: since a restore, the same machine is on ${host}`,
+    "A restore has made another VM with this VM's MAC addresses, so the two must not both run.",
+    ({ name, host }) =>
+      `this copy of ${name} stays off: it was restored from a backup, and is now on ${host}`,
     ({ domain, successor, host }) =>
       `${toType`sojourn show ${domain}`} names this copy's disks. To run it instead, first type ${toType`sojourn destroy ${successor}`} and ${toType`sojourn destroy ${successor} --purge --only-copy`} on ${host}, which deletes the VM there`,
   ),
@@ -207,19 +208,19 @@ const DOMAINS_AND_HOSTS = {
     1,
     "The VM has changed hosts since the caller looked at it.",
     ({ domain, asked, generation }) =>
-      `this was meant for generation ${asked} of ${domain}, which has generation ${generation} now; nothing was done`,
+      `${domain} has moved meanwhile: the request was for generation ${asked}, and it is at generation ${generation}; nothing was done`,
     ({ domain }) => `${toType`sojourn show ${domain}`} says where it is`,
   ),
   NOT_OWNER: entry<{ domain: string; owner: string; generation: number; isHere?: true }>(
     1,
-    "By this host's journal, another host owns the VM.",
+    "According to this host's journal, another host owns the VM.",
     ({ domain, owner, generation, isHere }) =>
       isHere
-        ? `${owner} still counts ${domain} as its own (generation ${generation}), and takes nothing of it from another host`
+        ? `${owner} still counts ${domain} as its own (generation ${generation}), and does not accept it from another host`
         : `this host may not run ${domain}: ${owner} owns it (generation ${generation})`,
     ({ domain, owner, isHere }) =>
       isHere
-        ? `if that lasts, type ${toType`sojourn recover ${domain}`} on ${owner}`
+        ? `if that persists, type ${toType`sojourn recover ${domain}`} on ${owner}`
         : `run this on ${owner}`,
   ),
   OWNERSHIP_UNCERTAIN: entry<{ domain: string; reason: string }>(
@@ -260,7 +261,7 @@ const DOMAINS_AND_HOSTS = {
     1,
     "The destination lacks something without which the VM cannot run there.",
     ({ host, reasons }) => `the VM cannot run on ${host}: ${reasons.join("; ")}`,
-    ({ host }) => `set it up on ${host}, or choose another host; nothing was copied`,
+    ({ host }) => `set up what is missing on ${host}, or choose another host; nothing was copied`,
   ),
   RELEASE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
@@ -272,13 +273,13 @@ const DOMAINS_AND_HOSTS = {
     1,
     "The host to be revoked still has VMs.",
     ({ host, domains }) =>
-      `${host} has ${domains.join(", ")}: they would run on there, and no other host could reach them`,
+      `${host} has ${domains.join(", ")}: they would keep running there, and no other host could reach them`,
     ({ host }) =>
       `\`sojourn drain --all --to HOST\` on ${host} moves them away; if ${host} is lost or no longer trusted, add --force`,
   ),
   HOST_AMBIGUOUS: entry<{ query: string; matches: readonly string[]; self?: string }>(
     1,
-    "Several hosts have this name, or an id that begins so.",
+    "Several hosts have this name, or an id that begins with this text.",
     ({ query, matches, self }) =>
       `"${query}" fits several hosts: ${matches.map((host) => (host === self ? `${host} (this host)` : host)).join(", ")}`,
     () => "give the whole id; `sojourn hosts` shows the address of each",
@@ -286,7 +287,7 @@ const DOMAINS_AND_HOSTS = {
 } as const;
 
 function reservedWords(bytes = 0): string {
-  return bytes > 0 ? `, of which it keeps ${bytes} for its own guests and for other arrivals` : "";
+  return bytes > 0 ? `, of which it keeps ${bytes} for its own guests and for other incoming VMs` : "";
 }
 
 /** Errors that say why a destination refuses a VM, or why a host refuses a virtual disk. */
@@ -304,11 +305,11 @@ const REFUSALS = {
     ({ host, neededBytes, freeBytes, reservedBytes }) =>
       `the guest needs ${neededBytes} bytes of memory, and ${host} has ${freeBytes} free${reservedWords(reservedBytes)}`,
     ({ host }) =>
-      `end a guest on ${host}, or choose another host; where guests never use all of their memory, set migration.checkMemory to false there`,
+      `stop a VM on ${host}, or choose another host; if guests never use all of their memory, set migration.checkMemory to false there`,
   ),
   OWNERSHIP_UNPROVED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,
-    "The destination has a replica of the VM, and the source has not proved that the VM is its own.",
+    "The destination has a replica of the VM, and the source has not proved that it owns the VM.",
     ({ domain, host, reason }) => `${host} does not let ${domain} overwrite its replica: ${reason}`,
     ({ remedy }) => remedy,
   ),
@@ -319,7 +320,7 @@ const REFUSALS = {
     allowed: readonly string[];
   }>(
     1,
-    "The destination lets no VM of another host join this network.",
+    "The destination does not allow incoming VMs on this network.",
     ({ domain, host, networks }) => `${host} does not let ${domain} join ${networks.join(", ")}`,
     ({ host, allowed }) =>
       `to allow it, set migration.networksAllowed to ${JSON.stringify(allowed)} in the config.json of ${host}, and restart its daemon`,
@@ -336,7 +337,7 @@ const REFUSALS = {
     "A disk's file has shrunk, or grew during the command.",
     ({ vbd, sizeBytes, foundBytes }) =>
       foundBytes < sizeBytes
-        ? `${vbd} has lost its end: it had ${sizeBytes} bytes, and ${foundBytes} are left; nothing was written to it`
+        ? `${vbd} has shrunk: it had ${sizeBytes} bytes, and ${foundBytes} are left; nothing was written to it`
         : `${vbd} has grown from ${sizeBytes} to ${foundBytes} bytes just now`,
     ({ vbd, sizeBytes, foundBytes }) =>
       foundBytes < sizeBytes
@@ -380,7 +381,7 @@ const REFUSALS = {
     1,
     "Another VM or program uses the disk, or this host itself.",
     ({ vbd, holder }) => `${vbd} is in use by ${holder}`,
-    ({ domain, remedy = "end that use first" }) =>
+    ({ domain, remedy = "stop whatever uses it, and try again" }) =>
       domain === undefined
         ? remedy
         : `choose another file; or, if ${domain} is not needed any more, ${toType`sojourn destroy ${domain} --purge`} releases this one`,
@@ -395,11 +396,11 @@ const REFUSALS = {
     1,
     "The destination does not have the VM's hypervisor.",
     ({ host, hypervisor }) => `${host} cannot run VMs of hypervisor "${hypervisor}"`,
-    () => "set it up there, or choose another host",
+    () => "set the hypervisor up there, or choose another host",
   ),
   HYPERVISOR_FAILED: entry<{ reason: string }>(
     1,
-    "The hypervisor, or the kernel for it, refused or failed.",
+    "The hypervisor or the kernel refused an operation, or failed.",
     // A guest that ignores a shutdown is no failure of its hypervisor.
     ({ reason }) => (reason.startsWith("the guest did not ") ? reason : `the hypervisor failed: ${reason}`),
     () => "the daemon's log, and guest.log in the VM's folder below `run/`, say more",
@@ -408,7 +409,7 @@ const REFUSALS = {
     1,
     "The running VM uses something that cannot move to another host.",
     ({ reason }) => `this VM cannot be moved as it is: ${reason}`,
-    ({ remedy }) => `${remedy}. The VM runs on where it is, and nothing was copied`,
+    ({ remedy }) => `${remedy}. The VM keeps running where it is, and nothing was copied`,
   ),
   DOMAIN_SPEC: entry<{ field: string; reason: string }>(
     2,

@@ -11,7 +11,7 @@ export const FAILOVER_ERRORS = {
   ),
   DOMAIN_GUARDED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
-    "The VM has automatic failover, and its voters stand in the way of the command.",
+    "The VM has automatic failover, and that does not allow the command now.",
     ({ domain, reason }) => `${domain} has automatic failover, and ${reason}`,
     ({ remedy }) => remedy,
   ),

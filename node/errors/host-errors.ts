@@ -31,16 +31,16 @@ const CLUSTER = {
   ),
   OPERATOR_KEY_NEEDED: entry<{ key: string }>(
     1,
-    "The cluster follows an operator's key, which has to sign this.",
+    "The cluster requires the operator's key to sign this change.",
     ({ key }) => `the operator's key ${key} has to sign this; nothing was changed`,
     () => "add `--operator-key FILE`, with the file that holds the key",
   ),
   OPERATOR_KEY_OTHER: entry<{ key: string; given: string }>(
     1,
-    "The cluster follows another operator's key.",
-    ({ key, given }) => `this host follows the operator's key ${key}, not ${given}`,
+    "The cluster uses a different operator's key.",
+    ({ key, given }) => `this host trusts the operator's key ${key}, not ${given}`,
     () =>
-      "use that key's file; if it is lost, `sojourn operator-key FILE --replace` on each host makes them follow a new one",
+      "use that key's file; if it is lost, `sojourn operator-key FILE --replace` on each host makes them trust a new one",
   ),
   OPERATOR_KEY_UNUSABLE: entry<{ file: string; reason: string }>(
     2,
@@ -76,8 +76,8 @@ const STORED = {
   DOMAIN_OUTDATED: entry<{ domain: string; states: string }>(
     4,
     "This host has an older state of the VM than it had before, for example from a backup of its data folder.",
-    ({ domain, states }) => `${domain} stays as it is here: ${states}`,
-    ({ domain }) => `${toType`sojourn recover ${domain}`} says how to choose one`,
+    ({ domain, states }) => `${domain} is out of date on this host, and was left unchanged: ${states}`,
+    ({ domain }) => `${toType`sojourn recover ${domain}`} says how to choose a copy`,
   ),
   DATA_FOLDER_CORRUPT: entry<{ reason: string }>(1, "The data folder is damaged.", ({ reason }) => reason),
   DATA_FOLDER_VERSION: entry<{ reason: string }>(
@@ -99,12 +99,12 @@ const STORED = {
     1,
     "The data folder was moved or copied while its guests were running.",
     ({ domains, before, now }) =>
-      `the data folder is ${now}, and was ${before} when ${domains.join(", ")} started: these guests run on, and still use the disks below ${before}`,
+      `the data folder has moved from ${before} to ${now} since ${domains.join(", ")} started: these guests keep running, and still use the disks below ${before}`,
     ({ remedy }) => remedy,
   ),
   FILE_MISSING: entry<{ path: string }>(
     1,
-    "A file or device does not exist; mostly it is a disk's.",
+    "A file or device does not exist, usually that of a disk.",
     ({ path }) => `there is no ${path}`,
     () =>
       "put it back, or mount its file system; `sojourn replicas` shows which hosts have an older replica of a lost disk",
@@ -133,7 +133,7 @@ const STORED = {
     1,
     "Another user of this machine can change the data folder, or a folder above it.",
     ({ path, reason }) =>
-      `${path} ${reason}, who could take over this daemon: it trusts its settings, keys, hooks and folders`,
+      `${path} ${reason}, who could take over this daemon: the daemon trusts the settings, keys and hooks there`,
     ({ remedy }) =>
       `${remedy}; if it has to stay as it is, name another data folder with --data-dir, or start with \`sojourn up --trust-folder\``,
   ),
@@ -146,7 +146,7 @@ const STORED = {
   HOST_KEY_MISSING: entry<{ file: string }>(
     2,
     "The data folder of a service has no host's key, for example because its file system is not mounted.",
-    ({ file }) => `there is no ${file}, and without it this machine would become another host`,
+    ({ file }) => `there is no ${file}, and without it this machine would start as a new host`,
     () =>
       "mount the data folder's file system, or set up a new host with `sojourn init` or `sojourn join`; then `systemctl start sojourn sojourn-domains`",
   ),
@@ -182,9 +182,9 @@ const OURSELVES = {
   ),
   HTTP_PORT_TAKEN: entry<{ address: string }>(
     1,
-    "Another program has the port of this host's HTTP interface, which waits for it.",
+    "Another program uses the port of this host's HTTP interface, which waits for it.",
     ({ address }) =>
-      `another program has ${address}, and gets the tokens that scripts send there; the page and the HTTP interface wait for the port`,
+      `another program listens on ${address}, and gets the tokens that scripts send there; the page and the HTTP interface wait for the port`,
     () =>
       "`ss -ltnp` shows which program it is: stop it, or change `http.listen` in config.json; replace tokens that it may have got (`sojourn token remove`)",
   ),
@@ -196,9 +196,9 @@ const OURSELVES = {
   ),
   FAULT_INJECTED: entry<{ point: string }>(
     1,
-    "An armed fault point threw.",
-    ({ point }) => `the fault point ${point} was armed to fail here, and did`,
-    () => "nothing to do: a test armed this fault",
+    "A fault that a test has injected was triggered.",
+    ({ point }) => `a test has injected a failure at ${point}`,
+    () => "nothing to do: a test injected this fault",
   ),
   DATA_PROCESS_DOWN: entry<Record<string, never>>(
     1,
@@ -210,7 +210,8 @@ const OURSELVES = {
     1,
     "The daemon's data process does not answer, mostly because it waits for a disk.",
     () => "the daemon's data process does not answer; it may wait for a disk that is frozen or hangs",
-    () => "running VMs go on when the disk does, and `sojourn list` shows them; then run this again",
+    () =>
+      "running VMs continue when the disk responds again, and `sojourn list` shows them; then run this again",
   ),
   STOPPING: entry<Record<string, never>>(
     1,

@@ -13,8 +13,8 @@ export const LEASE_ERRORS = {
   ),
   FUSE_FAILED: entry<{ domain: string; reason: string }>(
     1,
-    "This host could not end the VM's guest for certain when its lease is over.",
+    "This host cannot guarantee to stop the VM when its failover lease expires.",
     ({ domain, reason }) => `${domain} cannot have automatic failover, because it could run twice: ${reason}`,
-    () => "mend that, and run this again; the VM is as it was",
+    () => "fix that, and run this again; the VM is unchanged",
   ),
 } as const;

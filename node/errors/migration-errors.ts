@@ -86,7 +86,7 @@ export const MIGRATION_ERRORS = {
     ({ domain, host }) =>
       `the data process died while ${domain} was on its way to ${host}: it is not known yet on which of the two hosts the VM is`,
     ({ domain }) =>
-      `${toType`sojourn show ${domain}`} tells it in a moment, when the new data process has read the journal`,
+      `${toType`sojourn show ${domain}`} shows where it is in a moment, when the new data process has read the journal`,
   ),
   MIGRATION_UNDECIDED: entry<{ domain: string; host: string; reason: string; isOff?: boolean }>(
     4,

@@ -14,13 +14,13 @@ export const NETWORK_ERRORS = {
     1,
     "The cluster has a network of this name already.",
     ({ network }) => `there is a network ${network} already; nothing was changed`,
-    () => "`sojourn network attach NAME --lan BRIDGE` ties a further host of its LAN",
+    () => "`sojourn network attach NAME --lan BRIDGE` attaches another host to its LAN",
   ),
   NETWORK_UNCHANGED: entry<{ network: string; host: string; reason: string; remedy: string }>(
     1,
     "A network cannot be created, changed or removed as asked. The host's own network is as it was.",
     ({ network, host, reason }) =>
-      `${host} cannot do that with the network ${network}: ${reason}; nothing was changed`,
+      `${host} cannot set up or change the network ${network}: ${reason}; nothing was changed`,
     ({ remedy }) => remedy,
   ),
 } as const;

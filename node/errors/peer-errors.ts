@@ -26,14 +26,14 @@ export const PEER_ERRORS = {
   ),
   COMMANDS_NOT_TAKEN: entry<{ host: string; from: string; command: string }>(
     1,
-    "The VM's host does not take this command from this host.",
+    "The VM's host does not accept this command from this host.",
     ({ host, from, command }) => `${host} does not let ${from} ${command} its VMs; nothing was done`,
     ({ host, from }) => `${toType`sojourn allow ${from}`} on ${host} allows it; or run this on ${host}`,
   ),
   COMMAND_UNANSWERED: entry<{ host: string; reason: string }>(
     4,
     "The connection was lost before the other host had answered; it may have carried out the command.",
-    ({ host, reason }) => `${host} did not say whether it has done this (${reason})`,
+    ({ host, reason }) => `${host} did not confirm whether it ran the command (${reason})`,
     () => "`sojourn list` shows the VM's state and host; look before you repeat the command",
   ),
   PEER_MISBEHAVED: entry<{ reason: string }>(

@@ -74,7 +74,7 @@ function hypervisorFailure(code: string, detail: Facts): Told | undefined {
     case "HYPERVISOR_NO_SUCH_DOMAIN":
       return ["DOMAIN_STATE", { domain, state: "shutoff", wanted: "running" }];
     case "HYPERVISOR_BAD_STATE":
-      return ["HYPERVISOR_FAILED", { reason: `no ${operation} while the VM is ${state}` }];
+      return ["HYPERVISOR_FAILED", { reason: `${operation} is not possible while the VM is ${state}` }];
     default:
       if (!code.startsWith("HYPERVISOR_") && code !== "DEVICE_FAILED") return undefined;
       return ["HYPERVISOR_FAILED", { reason }];
@@ -98,7 +98,7 @@ function storageFailure(code: string, detail: Facts): Told | undefined {
     case "EPERM":
       return ["FILE_UNUSABLE", { path, reason: "the daemon may not open it" }];
     case "STORAGE_EXISTS":
-      return ["FILE_UNUSABLE", { path, reason: "it is there already, and is left alone" }];
+      return ["FILE_UNUSABLE", { path, reason: "it already exists, and was not changed" }];
     case "STORAGE_SIZE_MISMATCH":
       return ["VBD_RESIZED", { vbd: path, sizeBytes: expectedBytes, foundBytes: sizeBytes }];
     case "STORAGE_IO":

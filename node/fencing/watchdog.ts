@@ -12,7 +12,7 @@ const WDIOC_SETTIMEOUT = 0xc004_5706;
 const WDIOC_GETTIMEOUT = 0x8004_5707;
 const CLASS = "/sys/class/watchdog";
 const IPMI_PARAMETERS = "/sys/module/ipmi_watchdog/parameters";
-const USE_SOFTDOG = "`modprobe softdog` makes another one, for restart.watchdogDevice";
+const USE_SOFTDOG = "`modprobe softdog` adds a software watchdog; name it in restart.watchdogDevice";
 const SAY_SO = "put `options softdog nowayout=0` into /etc/modprobe.d/softdog.conf, and load softdog again";
 
 /** An open watchdog device. `seconds`: the device's timeout; undefined if it does not tell. */
@@ -49,7 +49,7 @@ export class Watchdog {
 
   #feedXen(): void {
     const result = xen().watchdog(this.xenTimer, TIMEOUT_SECONDS);
-    if (result < 0) throw new Error("Xen has no free timer for dom0");
+    if (result < 0) throw new Error("Xen has no free watchdog timer for dom0");
     this.xenTimer ||= result;
   }
 
@@ -57,9 +57,9 @@ export class Watchdog {
     this.#device ??= openDevice(path);
     const { fd, seconds } = this.#device;
     writeSync(fd, ".");
-    if (seconds === undefined) throw new Error(`${path} does not tell how long it waits; ${USE_SOFTDOG}`);
+    if (seconds === undefined) throw new Error(`${path} does not report its timeout; ${USE_SOFTDOG}`);
     if (seconds > TIMEOUT_SECONDS_MAX)
-      throw new Error(`${path} waits for ${seconds} s, which is too long; ${USE_SOFTDOG}`);
+      throw new Error(`${path} has a timeout of ${seconds} s, which is too long; ${USE_SOFTDOG}`);
   }
 
   /** Turns the device off. If it were closed without the letter "V", it would reset the host. */
@@ -84,10 +84,10 @@ function openDevice(path: string): Device {
     );
   if (noWayOut !== "0" && noWayOut !== "N")
     throw new Error(
-      `${path} cannot be turned off, so it would reset the host after the last guest with failover; load its module with nowayout=0`,
+      `${path} cannot be turned off, so it would reset the host when the last VM with failover has stopped; load its module with nowayout=0`,
     );
   if (setting("action") === "none")
-    throw new Error(`${path} does nothing when its time is up; load ipmi_watchdog with action=reset`);
+    throw new Error(`${path} does nothing when it times out; load ipmi_watchdog with action=reset`);
   const fd = openSync(path, constants.O_WRONLY | constants.O_NONBLOCK);
   // Ignore the result: a device with a fixed timeout refuses to set another one.
   ioctl(fd, WDIOC_SETTIMEOUT, new Int32Array([TIMEOUT_SECONDS]));

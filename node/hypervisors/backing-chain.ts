@@ -40,16 +40,15 @@ export function readChain(image: string, listed: ListedChain = NOT_LISTED): Lowe
     }
     if (named === undefined) return chain;
     if (given === undefined && PROTOCOL.test(named.name))
-      refuse(`the backing file of ${upper.path} is no file of this host: ${named.name}`);
+      refuse(`the backing file of ${upper.path} is not a local file: ${named.name}`);
     const path = given?.path ?? resolved(upper.path, named.name);
     const facts = statSync(path, { throwIfNoEntry: false });
     if (facts === undefined)
       return refuse(`${upper.path} needs its backing file ${path}, which is missing`, "put that file back");
-    if (!facts.isFile()) refuse(`the backing file of ${upper.path} is no plain file: ${path}`);
+    if (!facts.isFile()) refuse(`the backing file of ${upper.path} is not a regular file: ${path}`);
     if ([image, ...chain.map((lower) => lower.path)].some((seen) => nodeOfPath(seen) === nodeOfPath(path)))
-      refuse(`${path} is its own backing file`, `${toType`qemu-img rebase -u`} names the right one`);
-    if (chain.length === CHAIN_LENGTH_MAX)
-      refuse(`${image} has more than ${CHAIN_LENGTH_MAX} files below it`);
+      refuse(`${path} is its own backing file`, `${toType`qemu-img rebase -u`} sets the right backing file`);
+    if (chain.length === CHAIN_LENGTH_MAX) refuse(`${image} has more than ${CHAIN_LENGTH_MAX} backing files`);
     const format = given?.format || named.format || guessedFormat(path);
     const why = whyNoLayer(path, format);
     if (why !== undefined) refuse(`${path}, the backing file of ${upper.path}, ${why}`);
@@ -76,7 +75,7 @@ function guessedFormat(path: string): string {
 
 function whyNoLayer(path: string, format: string): string | undefined {
   if (format === "raw") return undefined;
-  if (format !== "qcow2") return `has the format ${format}, and only raw and qcow2 move`;
+  if (format !== "qcow2") return `has the format ${format}, and only raw and qcow2 can migrate`;
   const image = readQcow2Header(path);
   if (image === undefined) return "is not a qcow2 image";
   if (image.isEncrypted) return "is encrypted";

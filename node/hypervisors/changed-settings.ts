@@ -56,7 +56,7 @@ export function changedCards(
   for (const mac of removedNics.map(plainMac)) {
     if (!changed.some((card) => card.mac === mac)) {
       const others = before.map((card) => card.mac).join(", ") || "none";
-      throw badSpec("nics", `the VM has no network card ${mac}, but ${others}`);
+      throw badSpec("nics", `the VM has no network card ${mac}; it has ${others}`);
     }
     changed = changed.filter((card) => card.mac !== mac);
   }

@@ -32,7 +32,7 @@ function sentenceOf(detail: HypervisorErrorDetail): string {
     case "HYPERVISOR_NO_SUCH_DOMAIN":
       return `the VM ${detail.domain} does not run`;
     case "HYPERVISOR_BAD_STATE":
-      return `no ${detail.operation} while the VM is ${detail.state}`;
+      return `${detail.operation} is not possible while the VM is ${detail.state}`;
     case "HYPERVISOR_BAD_SPEC":
       return `the VM's ${detail.field} cannot be used: ${detail.reason}`;
     case "HYPERVISOR_IMMOVABLE":

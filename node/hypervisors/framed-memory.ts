@@ -59,7 +59,7 @@ export class FramedIncomingMemory implements IncomingMemory {
       await this.#fail(badStream("it is longer than announced"));
     }
     if (this.#failure === undefined && !this.#isWhole)
-      await this.#fail(badStream("it ends before it is complete"));
+      await this.#fail(badStream("the memory stream ends before it is complete"));
     if (this.#failure !== undefined) throw this.#failure;
     this.#finishing = this.#finish();
     await this.#finishing;
@@ -67,7 +67,7 @@ export class FramedIncomingMemory implements IncomingMemory {
   }
 
   async discard(): Promise<void> {
-    this.#failure ??= badStream("it was discarded");
+    this.#failure ??= badStream("the memory stream was discarded");
     this.#changed.resolve();
     await this.#taker.discard();
   }
@@ -81,7 +81,7 @@ export class FramedIncomingMemory implements IncomingMemory {
   }
 
   async #pass(data: Uint8Array): Promise<void> {
-    if (this.#isWhole) throw badStream("it goes on after its end");
+    if (this.#isWhole) throw badStream("more data follows the end of the memory stream");
     await this.#taker.pass(data);
   }
 

@@ -80,7 +80,7 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
     consoleCommand: ["xl", "console"],
     consoleLog: {
       path: (guestName) => `/var/log/xen/console/guest-${guestName}.log`,
-      remedy: "xenconsoled keeps one with XENCONSOLED_TRACE=guest",
+      remedy: "xenconsoled keeps a console log with XENCONSOLED_TRACE=guest",
     },
   },
 };

@@ -91,7 +91,7 @@ export class FrameReader {
       else if (type === FRAME_TYPE.whole && length === 0) yield { type: "whole" };
       else if (type === FRAME_TYPE.again && length === 0) yield { type: "again" };
       else {
-        throw badStream(`a frame of type ${type} with ${length} bytes`);
+        throw badStream(`the memory stream has an invalid frame (type ${type}, ${length} bytes)`);
       }
     }
   }

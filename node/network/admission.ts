@@ -79,7 +79,7 @@ export class Admission {
     if (!this.#allows(remotePeer)) return "not on the list of allowed hosts";
     if (this.#keys === undefined) return undefined;
     const key = keyOf(connection);
-    if (key === undefined) return "no key was agreed on";
+    if (key === undefined) return "the two hosts share no cluster secret or invitation";
     const reason = this.#keys.refusal(remotePeer.toString(), key);
     if (reason !== undefined) return reason;
     return protocol === undefined || key.allows(protocol) ? undefined : `its key does not allow ${protocol}`;

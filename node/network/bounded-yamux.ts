@@ -39,7 +39,9 @@ export function boundedYamux(init: YamuxMuxerInit, { frameSizeMax, farWindowSize
       // can end the connection before yamux starts to collect the frame.
       connection.addEventListener("message", ({ data }) => {
         if (lengths.longestIn(data) <= frameSizeMax) return;
-        connection.abort(new Error(`a yamux frame above ${frameSizeMax} bytes`));
+        connection.abort(
+          new Error(`the other host sent a network frame above the limit of ${frameSizeMax} bytes`),
+        );
       });
       const muxer = createStreamMuxer(connection);
       return withEarlyStreams(thrifty(muxer, () => (isFar(connection) ? farWindowSize : 0)));

@@ -97,8 +97,8 @@ export class MemoryChannel implements Channel {
 
   abort(error: Error): void {
     this.#in.clear();
-    this.#in.fail({ reader: error, writer: this.#lost("the peer gave up") });
-    this.#out.fail({ reader: this.#lost("the peer gave up"), writer: error });
+    this.#in.fail({ reader: error, writer: this.#lost("the other host aborted the transfer") });
+    this.#out.fail({ reader: this.#lost("the other host aborted the transfer"), writer: error });
   }
 
   /** Call this when the connection is lost. A direction that had ended before stays ended, without an error. */

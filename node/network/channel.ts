@@ -210,7 +210,7 @@ export class StreamChannel implements Channel {
       this.#failure ??= new NetworkError(detail, { cause: event.error });
     }
     if (!this.#peerEnded || (event.error !== undefined && !this.#complete)) {
-      this.#failure ??= this.#lost("the connection was cut or the peer gave up", event.error);
+      this.#failure ??= this.#lost("the connection was cut, or the other host aborted it", event.error);
     }
     this.#wake?.();
   }

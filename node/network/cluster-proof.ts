@@ -57,7 +57,7 @@ function readExactly(tls: TLSSocket, size: number, signal: AbortSignal | undefin
       if (bytes === null) return;
       forget();
       if (bytes.byteLength === size) resolve(bytes);
-      else reject(new Error("short proof of membership"));
+      else reject(new Error("the other host's proof of membership is incomplete"));
     };
     const onGone = (): void => {
       forget();

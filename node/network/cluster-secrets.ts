@@ -68,7 +68,8 @@ export class SecretSet {
    */
   add(secret: ClusterSecret): boolean {
     const newest = this.#secrets[0]?.epoch ?? secret.epoch;
-    if (secret.epoch > newest + EPOCH_JUMP_MAX) throw badField("cluster-secret.epoch", "far ahead of ours");
+    if (secret.epoch > newest + EPOCH_JUMP_MAX)
+      throw badField("cluster-secret.epoch", "far ahead of this host's cluster secret");
     return this.#insert(secret);
   }
 

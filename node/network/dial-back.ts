@@ -163,7 +163,7 @@ export class DialBackNetwork implements Network {
       first = await Promise.race([dialling, better.catch(() => dialling)]);
       return first;
     } finally {
-      done.abort(new Error("the dial has ended"));
+      done.abort(new Error("the connection attempt is already over"));
       for (const each of [dialling, better])
         each
           .then((connection) => (connection === first ? undefined : connection.close()))
@@ -173,7 +173,8 @@ export class DialBackNetwork implements Network {
 
   async #met(host: HostId, signal: AbortSignal | undefined): Promise<Connection> {
     try {
-      if (this.#meet === undefined) throw new Error("this network meets no hosts");
+      if (this.#meet === undefined)
+        throw new Error("relays and hole punching are not available for this connection");
       return await this.#meet(host, signal);
     } catch (cause) {
       if (signal?.aborted) throw signal.reason;
@@ -194,7 +195,7 @@ export class DialBackNetwork implements Network {
     try {
       return await arrival.promise;
     } catch (cause) {
-      const reason = `it has no address, and did not dial back: ${messageOf(cause)}`;
+      const reason = `it has no address, and did not connect to this host when asked: ${messageOf(cause)}`;
       throw new NetworkError({ code: "NETWORK_UNREACHABLE", address: nowhere(host), reason }, { cause });
     } finally {
       bounded.removeEventListener("abort", onAbort);
@@ -207,7 +208,7 @@ export class DialBackNetwork implements Network {
     const expected = this.#expected.get(keyOf(channel.peer, nonce));
     if (expected === undefined) {
       await connection.close();
-      throw new Error("nobody asked this host to dial back");
+      throw new Error("a host connected back although this host had not asked it to");
     }
     await channel.close(AbortSignal.timeout(SAY_TIMEOUT_MS));
     expected(connection);

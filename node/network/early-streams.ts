@@ -39,7 +39,7 @@ function propose(stream: Stream, protocol: string): void {
     answer.append(data);
     const size = Math.min(answer.byteLength, proposal.length);
     if (!proposal.subarray(0, size).equals(answer.subarray(0, size))) {
-      stream.abort(new UnsupportedProtocolError(`the peer does not agree to ${protocol}`));
+      stream.abort(new UnsupportedProtocolError(`the peer does not support ${protocol}`));
       return;
     }
     if (size < proposal.length) return;

@@ -49,7 +49,7 @@ export class NetworkError extends Error {
 function sentenceOf(detail: NetworkErrorDetail): string {
   switch (detail.code) {
     case "NETWORK_BAD_ADDRESS":
-      return `${detail.address} is no address that can be dialled`;
+      return `${detail.address} is not a valid address to connect to`;
     case "NETWORK_LISTEN_FAILED":
       return `this host cannot listen on ${plainAddress(detail.addresses)}: ${plainReason(detail.reason)}`;
     case "NETWORK_UNREACHABLE":
@@ -59,7 +59,7 @@ function sentenceOf(detail: NetworkErrorDetail): string {
     case "NETWORK_REFUSED":
       return `the host at ${plainAddress(detail.address)} refused the connection: ${detail.reason}`;
     case "NETWORK_WRONG_PEER":
-      return `another host answers at ${plainAddress(detail.address)}`;
+      return `another host answers at ${plainAddress(detail.address)}, not the expected one`;
     case "NETWORK_NO_PROTOCOL":
       return `the other host does not speak ${detail.protocol}`;
     case "NETWORK_LOST":
@@ -69,7 +69,7 @@ function sentenceOf(detail: NetworkErrorDetail): string {
     case "NETWORK_FRAME_TOO_LARGE":
       return `a frame has ${detail.sizeBytes} bytes, and ${detail.limitBytes} are allowed`;
     case "NETWORK_FRAME_TRUNCATED":
-      return `the other host ended in the middle of a frame of ${detail.sizeBytes} bytes`;
+      return `the other host disconnected in the middle of a message of ${detail.sizeBytes} bytes`;
   }
 }
 
@@ -84,7 +84,7 @@ function plainAddress(addresses: string): string {
 const ERRNOS: Readonly<Record<string, string>> = {
   EADDRINUSE: "something else listens there",
   EADDRNOTAVAIL: "this host does not have that address",
-  EACCES: "the daemon does not have the right",
+  EACCES: "the daemon lacks the permission",
   ECONNREFUSED: "connection refused",
   ECONNRESET: "reset by the other end",
   EHOSTUNREACH: "no route to the host",

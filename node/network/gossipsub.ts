@@ -137,7 +137,10 @@ export class GossipsubGossip implements Gossip {
     try {
       return RESULT[await judge({ author: author.toString(), from: from.toString(), data })];
     } catch (error) {
-      this.#deps.log.warn("gossip was not judged", { peer: from.toString(), error });
+      this.#deps.log.warn("a cluster message from another host could not be checked", {
+        peer: from.toString(),
+        error,
+      });
       return TopicValidatorResult.Ignore;
     }
   }
@@ -146,7 +149,7 @@ export class GossipsubGossip implements Gossip {
     for (const peer of pubsub.getPeers()) {
       const score = (pubsub as unknown as OpenPubsub).score.score(peer.toString());
       if (score >= GRAYLIST_SCORE) continue;
-      const reason = "it brought messages that no honest host passes on";
+      const reason = "it forwarded invalid cluster messages";
       this.#options.onOffence(peer.toString(), "ignored", { reason });
     }
   }
@@ -313,9 +316,12 @@ class GossipRegistrar {
     budget.govern(stream, {
       onOversized: (sizeBytes) => {
         this.#options.onOffence(peer, "oversized", { sizeBytes });
-        this.#deps.cut(connection, `a message of ${sizeBytes} bytes`);
+        this.#deps.cut(connection, `it sent an oversized message of ${sizeBytes} bytes`);
       },
-      onFlood: () => this.#options.onOffence(peer, "flood", { reason: "it gossips more than it may" }),
+      onFlood: () =>
+        this.#options.onOffence(peer, "flood", {
+          reason: "it sends more cluster messages than its rate limit allows",
+        }),
     });
   }
 }
@@ -337,7 +343,7 @@ function bounded(connection: Connection): Connection {
 async function ended(stream: Stream | undefined): Promise<void> {
   await stream?.close({ signal: AbortSignal.timeout(OPEN_TIMEOUT_MS) }).catch(() => undefined);
   // Now abort the stream. The peer may keep its side open, and gossipsub opens no new stream while it has this one.
-  stream?.abort(new Error("the stream leads nowhere"));
+  stream?.abort(new Error("the stream to the other host is no longer usable"));
 }
 
 function settings(topics: readonly string[]): Partial<GossipsubOpts> {

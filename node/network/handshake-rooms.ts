@@ -80,7 +80,7 @@ export class HandshakeRooms {
     const cut = (reason: string): void => raw.abort(new Error(reason));
     const place: Place = { source, socket, cut, sinceMs: performance.now(), hasKey: false };
     let room = isKnown ? this.#members : this.#strangers;
-    if (!room.take(place)) throw new Error("too many handshakes at once: dial again");
+    if (!room.take(place)) throw new Error("too many handshakes at once: try again");
     places.set(raw.timeline, {
       keyNamed: () => {
         if (place.hasKey || !room.has(place)) return;
@@ -88,7 +88,7 @@ export class HandshakeRooms {
         room = this.#members;
         place.hasKey = true;
         place.sinceMs = performance.now();
-        if (!room.take(place)) cut("too many handshakes of members at once: dial again");
+        if (!room.take(place)) cut("too many handshakes of members at once: try again");
       },
     });
     const forget = limitBytes(raw, socket);
@@ -117,7 +117,7 @@ class Room {
       const given = this.#givenUpFor(place.source);
       if (given === undefined) return false;
       this.#places.delete(given);
-      given.cut("another host took its place: it was silent or slow in its handshake");
+      given.cut("the connection was dropped for a newer one, because its handshake was too slow");
     }
     this.#places.add(place);
     return true;
@@ -147,7 +147,10 @@ function limitBytes(raw: MultiaddrConnection, socket: Socket): () => void {
   const { onData } = connection;
   connection.onData = (data) => {
     if (socket.bytesRead <= HANDSHAKE_SIZE_MAX) onData.call(connection, data);
-    else connection.abort(new Error(`over ${HANDSHAKE_SIZE_MAX} bytes before the end of the handshake`));
+    else
+      connection.abort(
+        new Error(`the other host sent over ${HANDSHAKE_SIZE_MAX} bytes before the end of the handshake`),
+      );
   };
   return () => {
     connection.onData = onData;

@@ -59,7 +59,7 @@ export async function loadIdentity(file: string): Promise<Identity | undefined> 
 function parseKey(file: string, text: string): Ed25519PrivateKey {
   const match = new RegExp(`^${FORMAT} ([A-Za-z0-9+/]+=*)\\n$`).exec(text);
   if (match === null)
-    throw new NodeError("HOST_KEY_CORRUPT", { file, reason: `it does not read "${FORMAT} …"` });
+    throw new NodeError("HOST_KEY_CORRUPT", { file, reason: `it does not begin with "${FORMAT} …"` });
   try {
     const key = privateKeyFromProtobuf(Buffer.from(match[1]!, "base64"));
     if (key.type === "Ed25519") return key;

@@ -90,7 +90,7 @@ type Octets = { read(size: number): Promise<Uint8Array>; write(encoded: Uint8Arr
 
 async function asDialler(encoded: Octets, offered: readonly AdmissionKey[]): Promise<AgreedKey> {
   const ids = offered.slice(0, KEYS_OFFERED_MAX).map(({ id }) => id);
-  if (ids.length === 0) throw new AdmissionRefused("we have no key for this host: it is no member");
+  if (ids.length === 0) throw new AdmissionRefused("the other host is not a member of this cluster");
   const offer = Buffer.concat([Uint8Array.of(ids.length), ...ids]);
   await encoded.write(offer);
   const taken = await encoded.read(KEY_ID_SIZE).catch((cause: unknown) => {
@@ -100,14 +100,16 @@ async function asDialler(encoded: Octets, offered: readonly AdmissionKey[]): Pro
     throw new AdmissionRefused(reason, { cause });
   });
   const key = offered.find(({ id }) => sameBytes(id, taken));
-  if (key === undefined) throw new AdmissionRefused("the peer took a key that was not offered");
+  if (key === undefined)
+    throw new AdmissionRefused("the other host chose a cluster secret that was not offered");
   return { key, binding: bindingOf(key, offer) };
 }
 
 async function asListener(encoded: Octets, ring: KeyRing): Promise<AgreedKey> {
   const head = await encoded.read(1);
   const count = head[0]!;
-  if (count < 1 || count > KEYS_OFFERED_MAX) throw new AdmissionRefused(`${count} keys offered`);
+  if (count < 1 || count > KEYS_OFFERED_MAX)
+    throw new AdmissionRefused(`the other host offered an invalid number of keys: ${count}`);
   const ids = await encoded.read(count * KEY_ID_SIZE);
   const named = Array.from({ length: count }, (_, index) =>
     ids.subarray(index * KEY_ID_SIZE, (index + 1) * KEY_ID_SIZE),

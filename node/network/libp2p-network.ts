@@ -355,7 +355,7 @@ export class Libp2pNetwork implements KeyedNetwork {
         return;
       }
       runHandler(handler, channel, connection).catch((error: unknown) => {
-        this.#log.warn("channel handler failed", { protocol, peer: channel.peer, error });
+        this.#log.warn("a request from another host failed", { protocol, peer: channel.peer, error });
         channel.abort(toError(error));
       });
     };

@@ -197,6 +197,9 @@ function chosenMuxer(
   const { alpnProtocol } = tls;
   if (alpnProtocol === ALPN_LIBP2P) return undefined;
   const muxer = typeof alpnProtocol === "string" ? muxers.get(alpnProtocol) : undefined;
-  if (muxer === undefined) throw new InvalidCryptoExchangeError(`no muxer by ALPN: ${alpnProtocol}`);
+  if (muxer === undefined)
+    throw new InvalidCryptoExchangeError(
+      `the TLS handshake chose no supported stream multiplexer: ${alpnProtocol}`,
+    );
   return muxer;
 }

@@ -24,7 +24,7 @@ export async function roundTrip(
     // code waits for `answer`, which rejects as well.
     answer.catch(() => undefined);
     stream.send(question);
-    if (!question.equals(await answer)) throw new Error("the peer echoed something else");
+    if (!question.equals(await answer)) throw new Error("the other host sent a wrong answer to a ping");
     const elapsedMs = performance.now() - sentAt;
     await stream.close({ signal });
     return elapsedMs;
@@ -42,7 +42,7 @@ function echoOf(stream: Stream, signal: AbortSignal, sizeBytes: number): Promise
       if (received.byteLength >= sizeBytes) resolve(received.subarray());
     });
     stream.addEventListener("close", (event: StreamCloseEvent) =>
-      reject(event.error ?? new Error("closed without an echo")),
+      reject(event.error ?? new Error("the connection closed before a ping was answered")),
     );
     if (signal.aborted) reject(signal.reason);
     signal.addEventListener("abort", () => reject(signal.reason), { once: true });

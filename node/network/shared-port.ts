@@ -80,6 +80,6 @@ export class SharedPort {
   #take(raw: MultiaddrConnection, socket: Socket, hello: Buffer): void {
     if (socket.destroyed) return;
     if (this.#onHello(renewed(socket), hello)) this.#taken.add(raw);
-    raw.abort(new Error("an unknown or expired ticket for a meeting"));
+    raw.abort(new Error("a connection presented an unknown or expired relay ticket"));
   }
 }

@@ -30,7 +30,8 @@ export async function takeOver(raw: AbstractMultiaddrConnection, socket: Socket)
     // Wait for a microtask: then the new listener has received the bytes that were already buffered.
     await Promise.resolve();
     raw.removeEventListener("message", collect);
-    if (raw.readBufferLength > 0) throw new Error("could not recover the bytes before the handshake");
+    if (raw.readBufferLength > 0)
+      throw new Error("data that arrived before the TLS handshake could not be passed to TLS");
   }
   // Remove all "data" listeners. At this point there is only the TCP connection's own one.
   socket.removeAllListeners("data");
@@ -116,7 +117,7 @@ export class TlsConnection extends AbstractMultiaddrConnection {
     raw.sendReset = () => void this.#tls.destroy();
     raw.sendClose = (options) => this.close(options);
     raw.sendData = () => {
-      throw new Error("the raw connection belongs to TLS");
+      throw new Error("the TCP connection cannot be used directly once TLS has started");
     };
     raw.sendPause = () => {};
     raw.sendResume = () => {};

@@ -36,7 +36,7 @@ export class ClaimTable<Holder> {
   add(holder: Holder, claim: Claim): void {
     const claims = this.#byHolder.get(holder) ?? new Map<number, Claim>();
     if (claims.size >= CLAIMS_MAX && !claims.has(claim.mac))
-      throw new Error(`a host has claimed more than ${CLAIMS_MAX} addresses`);
+      throw new Error(`a host has claimed more than ${CLAIMS_MAX} MAC addresses`);
     this.#byHolder.set(holder, claims.set(claim.mac, claim));
     this.#decide(claim.mac);
   }

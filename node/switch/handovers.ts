@@ -16,7 +16,8 @@ export async function receiveLink(connection: Socket): Promise<ReceivedLink> {
   const fds: number[] = [];
   try {
     for (let tries = 0; fds.length < 2; tries++) {
-      if (tries === TRIES_MAX) throw new Error("the daemon has sent no descriptors");
+      if (tries === TRIES_MAX)
+        throw new Error("the daemon did not pass the link's socket and tap to the switch process");
       const fd = descriptorCalls()?.receive(descriptorOf(connection));
       if (fd === undefined) await pause(1);
       else fds.push(fd);

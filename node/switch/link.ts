@@ -124,7 +124,7 @@ export class Link {
     this.#socket.write(urgent);
     // Let the socket report this later: the caller may be in the middle of changing its claims.
     if (this.#socket.writableLength > UNSENT_BYTES_MAX)
-      this.#socket.destroy(new Error("the other host does not read"));
+      this.#socket.destroy(new Error("the other host has stopped reading from the network link"));
   }
 
   tick(isWanted: boolean): void {

@@ -37,7 +37,7 @@ export function readClaim(body: Buffer): Claim {
   const domain = body.subarray(MAC_BYTES + GENERATION_BYTES);
   // The lowest bit of the first byte marks a group address, which no card has.
   if (domain.length === 0 || domain.length > DOMAIN_BYTES_MAX || (body[0]! & 1) !== 0)
-    throw new Error("the other host has sent an invalid claim");
+    throw new Error("the other host has sent an invalid claim of a MAC address");
   return {
     mac: body.readUIntBE(0, MAC_BYTES),
     generation: body.readUIntBE(MAC_BYTES, GENERATION_BYTES),
@@ -53,7 +53,7 @@ export function releaseRecord(mac: number): Buffer {
 
 /** Returns the released MAC address. Throws if the body has none. */
 export function readRelease(body: Buffer): number {
-  if (body.length < MAC_BYTES) throw new Error("the other host has sent an invalid release");
+  if (body.length < MAC_BYTES) throw new Error("the other host has sent an invalid release of a MAC address");
   return body.readUIntBE(0, MAC_BYTES);
 }
 
@@ -99,6 +99,6 @@ export class RecordReader {
 /** Returns the size of the record at `at`, with its head. */
 function sizeOf(bytes: Buffer, at: number): number {
   const size = bytes.readUIntBE(at + 1, 3);
-  if (size > BODY_BYTES_MAX) throw new Error(`the other host has sent a record of ${size} bytes`);
+  if (size > BODY_BYTES_MAX) throw new Error(`the other host has sent an oversized message of ${size} bytes`);
   return HEAD_BYTES + size;
 }

@@ -42,7 +42,7 @@ export class SwitchedNetwork implements LinkEvents {
   obey(order: NetworkOrder): void {
     const isSamePlace = order.isTied === this.#order.isTied && order.bridge === this.#order.bridge;
     this.#order = order;
-    if (!isSamePlace) this.close("this host's bridge or its tie to the LAN has changed");
+    if (!isSamePlace) this.close("this host's bridge or its attachment to the LAN has changed");
     for (const link of [...this.#links.values()])
       if (!order.admitted.includes(link.peer)) link.close("the other host is no longer in the network");
     // If two guests of this host have one address, one claim stands for both.
@@ -59,7 +59,7 @@ export class SwitchedNetwork implements LinkEvents {
   refusalOf({ peer, bridge, isTied, isPeerTied }: NewLink): string | undefined {
     if (!this.#order.admitted.includes(peer)) return "the other host is not in the network";
     if (isTied !== this.#order.isTied || bridge !== this.#order.bridge) return "the network has just changed";
-    return isTied && isPeerTied ? "both hosts are tied to the LAN, which joins them already" : undefined;
+    return isTied && isPeerTied ? "both hosts are attached to the same LAN, so they need no link" : undefined;
   }
 
   /** Adds a link for which `refusalOf` has no reason. It replaces an older link with the same host. */
@@ -153,7 +153,7 @@ export class SwitchedNetwork implements LinkEvents {
       .sort((one, other) => distanceOf(one) - distanceOf(other));
     if (nearest === undefined) return;
     // Close the silent link first, so that two never carry frames at once. `onClose` then chooses again.
-    if (uplink !== undefined) uplink.close("another tied host has taken its place");
+    if (uplink !== undefined) uplink.close("another host now provides the link to the LAN");
     else {
       nearest.send(record(RECORD.chosen));
       this.#carry(nearest);

@@ -23,7 +23,7 @@ export function beginDaemonProcess(fields: { process: "control" | "data"; host: 
 function outliveStrayErrors(log: Pick<Log, "error">): void {
   process.on("uncaughtException", (error, origin) => {
     if (mayGoOn(error, origin)) {
-      log.error("an error that nothing waited for", { error });
+      log.error("an unhandled error in a background task", { error });
       return;
     }
     process.stderr.write(`${printableLines(`${error instanceof Error ? error.stack : error}`)}\n`);

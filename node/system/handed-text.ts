@@ -70,7 +70,7 @@ export function lostLetterAt(text: string): number | undefined {
 }
 
 export const LOST_LETTER =
-  "a letter that is not UTF-8: save the file as UTF-8, or `iconv -f WINDOWS-1252 -t UTF-8 FILE`";
+  "a character is not valid UTF-8: save the file as UTF-8, or `iconv -f WINDOWS-1252 -t UTF-8 FILE`";
 
 /**
  * Finds the encoding of a text from its first two bytes: one of them is zero if the text is UTF-16. This works because

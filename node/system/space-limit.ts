@@ -17,7 +17,7 @@ export function whyNoSpace(limit: SpaceLimit, limits = limitsOfThisProcess()): E
   const [, bytes] = /^Max file size +(\d+) /m.exec(limits) ?? [];
   if (bytes === undefined) {
     return {
-      reason: "the file system takes no file of that size",
+      reason: "the file system does not support a file of that size",
       remedy: "keep the disks on another file system: `df -T` says which kind this one is",
     };
   }

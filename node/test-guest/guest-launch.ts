@@ -47,7 +47,10 @@ export async function launchGuest(
   const line = await readAll(child.stdio[READY_FD] as Readable);
   if (line === "") {
     const tail = (await readFile(folder.logPath, "utf8").catch(() => "")).slice(-LOG_TAIL_CHARS);
-    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason: `it did not begin: ${tail}` });
+    throw new HypervisorError({
+      code: "HYPERVISOR_PROCESS_FAILED",
+      reason: `the test guest did not start: ${tail}`,
+    });
   }
   const answer = JSON.parse(line) as Launched & { ok: boolean; error?: HypervisorErrorDetail };
   if (!answer.ok) throw new HypervisorError(answer.error!);

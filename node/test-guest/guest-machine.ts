@@ -81,10 +81,12 @@ export class GuestMachine {
     const reject = (reason: string): never => {
       throw badStream(reason);
     };
-    if (this.#get(L.S_MAGIC) !== L.GUEST_MAGIC) reject("no guest in it");
-    if (this.#get(L.S_VERSION) !== L.GUEST_VERSION) reject("a guest of another version");
-    if (this.#get(L.S_MEMORY_BYTES) !== this.memory.length) reject("a guest of another memory size");
-    if (this.#get(L.S_VBD_COUNT) !== vbds.length) reject("a guest with another number of disks");
+    if (this.#get(L.S_MAGIC) !== L.GUEST_MAGIC) reject("the received memory contains no test guest");
+    if (this.#get(L.S_VERSION) !== L.GUEST_VERSION) reject("the received test guest is of another version");
+    if (this.#get(L.S_MEMORY_BYTES) !== this.memory.length)
+      reject("the received test guest has another memory size");
+    if (this.#get(L.S_VBD_COUNT) !== vbds.length)
+      reject("the received test guest has another number of disks");
     for (const [index, vbd] of vbds.entries()) {
       if (this.#vbdSizeBytes(index) !== vbd.sizeBytes) reject(`disk ${index} has another size`);
     }
@@ -98,7 +100,7 @@ export class GuestMachine {
   growVbds(sizesBytes: readonly number[]): boolean {
     const known = sizesBytes.map((_, vbd) => this.#vbdSizeBytes(vbd));
     if (sizesBytes.length !== this.vbdCount || sizesBytes.some((size, vbd) => size < known[vbd]!))
-      throw badSpec("vbds", "no disk becomes smaller");
+      throw badSpec("vbds", "a disk cannot be shrunk");
     for (const [vbd, sizeBytes] of sizesBytes.entries()) {
       const at = L.VBD_RECORDS + vbd * L.VBD_RECORD_BYTES + L.V_SIZE_BYTES;
       this.#view.setBigUint64(at, BigInt(sizeBytes), true);
@@ -214,7 +216,7 @@ export class GuestMachine {
     // The memory may come from another host, so check that the request stays within its own disk and buffer.
     const isOurs = buffer === L.BUFFERS + slot * L.CHUNK_BYTES && length <= L.CHUNK_BYTES;
     if (!operation || !isOurs || vbd >= this.vbdCount || offset + length > this.#vbdSizeBytes(vbd)) {
-      throw new Error(`slot ${slot} holds no valid request`);
+      throw new Error(`the test guest made an invalid disk request in slot ${slot}`);
     }
     const data = this.memory.subarray(buffer, buffer + length);
     return { slot, cookie: this.#get(at + L.R_COOKIE), operation, vbd, offset, length, data };
@@ -237,11 +239,13 @@ function checkVbds(config: GuestConfig, vbds: readonly VbdAttachment[]): void {
   const reject = (reason: string): never => {
     throw badSpec("vbds", reason);
   };
-  if (vbds.length > L.VBDS_MAX) reject(`more than ${L.VBDS_MAX}`);
+  if (vbds.length > L.VBDS_MAX) reject(`more than ${L.VBDS_MAX} disks`);
   const names = new Set(vbds.map((vbd) => vbd.name));
-  if (names.size < vbds.length) reject("two of one name");
-  for (const name of config.imageVbds) if (!names.has(name)) reject(`no disk ${name} for imageVbds`);
+  if (names.size < vbds.length) reject("two disks have the same name");
+  for (const name of config.imageVbds)
+    if (!names.has(name)) reject(`imageVbds names the unknown disk ${name}`);
   for (const vbd of vbds) {
-    if (!Number.isSafeInteger(vbd.sizeBytes) || vbd.sizeBytes < 0) reject(`size of ${vbd.name}`);
+    if (!Number.isSafeInteger(vbd.sizeBytes) || vbd.sizeBytes < 0)
+      reject(`the size of ${vbd.name} is not supported`);
   }
 }

@@ -176,7 +176,7 @@ export class GuestRunner {
 
   #issue(request: GuestRequest): void {
     const client = this.#clients[request.vbd];
-    if (!client) throw new Error(`no client of disk ${request.vbd}`);
+    if (!client) throw new Error(`the test guest's disk ${request.vbd} is not connected`);
     const run = this.#run;
     if (request.operation === "read") {
       // Do not read into guest memory: the answer may come when the guest already runs on another host.

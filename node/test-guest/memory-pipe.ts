@@ -74,7 +74,7 @@ export async function receiveMemory({
     () => {},
   );
   void one.closed.then(() => {
-    failure ??= badStream("it ended too early");
+    failure ??= badStream("the memory stream ended too early");
     notify();
   });
   return {
@@ -82,7 +82,7 @@ export async function receiveMemory({
       while (!failure && decoder.totalBytes < memoryBytes) await changed.promise;
       if (failure && !(decoder.isWhole && decoder.totalBytes === memoryBytes)) throw failure;
       if (decoder.totalBytes > memoryBytes) throw badStream("it is longer than announced");
-      if (!decoder.isWhole) throw badStream("it ends before it is complete");
+      if (!decoder.isWhole) throw badStream("the memory stream ends before it is complete");
     },
     get totalBytes() {
       return decoder.totalBytes;

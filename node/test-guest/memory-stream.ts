@@ -228,7 +228,7 @@ export class MemoryDecoder {
 
   #header(bytes: Buffer): void {
     if (bytes.readUInt32BE(0) !== STREAM_MAGIC) reject("not a memory stream");
-    if (bytes.readUInt32BE(4) !== STREAM_VERSION) reject("a stream of another version");
+    if (bytes.readUInt32BE(4) !== STREAM_VERSION) reject("the memory stream is of another version");
     if (bytes.readBigUInt64BE(8) !== BigInt(this.#memory.length)) reject("a memory of another size");
     this.#headerSeen = true;
   }
@@ -239,7 +239,8 @@ export class MemoryDecoder {
     const mask = bytes[1]!;
     const count = bytes.readUInt16BE(2);
     const length = bytes.readUInt32BE(8);
-    if (length !== expectedBodyBytes(bytes[0]!, { mask, count })) reject("a record of a wrong length");
+    if (length !== expectedBodyBytes(bytes[0]!, { mask, count }))
+      reject("a record in the memory stream has a wrong length");
     return RECORD_HEADER_BYTES + length;
   }
 
@@ -252,9 +253,10 @@ export class MemoryDecoder {
       this.#end(bytes.subarray(RECORD_HEADER_BYTES));
       return;
     }
-    if (page + count > this.#pages) reject("a page outside of memory");
+    if (page + count > this.#pages) reject("a received page lies outside the guest's memory");
     for (let index = page; index < page + count; index++) {
-      if (isLogPage(index, this.#pages)) reject("a page of the dirty log");
+      if (isLogPage(index, this.#pages))
+        reject("a received page lies in the guest's dirty log, which is never sent");
       this.#digest.touch(index);
     }
     const start = page * PAGE_BYTES;
@@ -273,9 +275,10 @@ export class MemoryDecoder {
   }
 
   #end(body: Buffer): void {
-    if (body.readBigUInt64BE(DIGEST_BYTES) !== BigInt(this.#takenBytes)) reject("bytes of it are missing");
+    if (body.readBigUInt64BE(DIGEST_BYTES) !== BigInt(this.#takenBytes))
+      reject("a part of the memory stream is missing");
     if (this.#digest.digest().compare(body, 0, DIGEST_BYTES) !== 0)
-      reject("its digest is not that of the memory");
+      reject("the received memory does not match its checksum");
     this.#endedAtBytes = this.#takenBytes;
   }
 }
@@ -283,20 +286,20 @@ export class MemoryDecoder {
 function expectedBodyBytes(type: number, { mask, count }: { mask: number; count: number }): number {
   switch (type) {
     case RECORD_TYPE.data:
-      if (count < 1 || count > DATA_PAGES_MAX) reject("a run of too many pages");
+      if (count < 1 || count > DATA_PAGES_MAX) reject("a record in the memory stream has too many pages");
       return count * PAGE_BYTES;
     case RECORD_TYPE.zero:
-      if (count < 1) reject("an empty run");
+      if (count < 1) reject("a record in the memory stream has no pages");
       return 0;
     case RECORD_TYPE.delta:
-      if (count !== 1) reject("a delta of several pages");
+      if (count !== 1) reject("a delta record in the memory stream covers several pages");
       return bitsOf(mask) * SECTOR_BYTES;
     case RECORD_TYPE.round:
       return 0;
     case RECORD_TYPE.end:
       return END_BODY_BYTES;
     default:
-      return reject("an unknown record");
+      return reject("the memory stream has a record of an unknown type");
   }
 }
 

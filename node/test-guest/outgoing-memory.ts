@@ -105,5 +105,5 @@ export class WasmOutgoingMemory implements OutgoingMemory {
 }
 
 function gone(): HypervisorError {
-  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason: "the VM's stream ended" });
+  return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason: "the VM's memory stream ended" });
 }

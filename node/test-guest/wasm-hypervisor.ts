@@ -153,7 +153,10 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
     const folder = this.#folder(spec.id);
     const control = await this.#connect(folder);
     if (!control || streamPath === undefined) {
-      throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason: "it ended at once" });
+      throw new HypervisorError({
+        code: "HYPERVISOR_PROCESS_FAILED",
+        reason: "the test guest exited right after its start",
+      });
     }
     return WasmIncomingMemory.begin({
       control,
@@ -219,7 +222,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
     const file = await folder.process();
     if (!file) return { state: "shutoff" };
     const isSilent = isAlive(file);
-    const what = isSilent ? "does not answer" : "ended without a word";
+    const what = isSilent ? "does not answer" : "exited without giving a reason";
     return { state: "crashed", detail: `guest process ${file.pid} ${what}`, ...(isSilent && { isSilent }) };
   }
 
@@ -256,7 +259,7 @@ export function changedGuestSettings(spec: DomainSpec, change: SettingsChange): 
   const { cpus, nics, removedNics, formerVbds } = change;
   if (cpus !== undefined && cpus !== 1) throw badSpec("cpus", "the test guest has one processor");
   if (nics.length + removedNics.length > 0) throw badSpec("nics", "the test guest has no network cards");
-  if (spec.vbds.length > VBDS_MAX) throw badSpec("vbds", `the test guest has at most ${VBDS_MAX}`);
+  if (spec.vbds.length > VBDS_MAX) throw badSpec("vbds", `the test guest can have at most ${VBDS_MAX} disks`);
   checkMemoryBytes(spec.memoryBytes);
   const settings = mergedSettings(spec.config, change);
   const { imageVbds } = parseGuestConfig(JSON.stringify(settings));

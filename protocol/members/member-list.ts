@@ -105,7 +105,8 @@ export class MemberList {
   constructor(genesis: Uint8Array, crypto: StatementCrypto) {
     const signed = openSigned(genesis, crypto);
     const { statement } = signed;
-    if (statement.kind !== "genesis") throw badField("member-statement.kind", "not a genesis");
+    if (statement.kind !== "genesis")
+      throw badField("member-statement.kind", "not the founding record of a cluster");
     this.#crypto = crypto;
     this.#genesis = { ...signed, statement };
     this.cluster = clusterIdOf(signed, crypto);
@@ -240,8 +241,8 @@ export class MemberList {
     const signed = openSigned(bytes, this.#crypto);
     const { statement, id } = signed;
     if (this.#byId.has(id) || this.#waiting.has(id)) return undefined;
-    if (statement.kind === "genesis") throw about(statement.by, "another cluster's genesis");
-    if (statement.cluster !== this.cluster) throw about(statement.by, "of another cluster");
+    if (statement.kind === "genesis") throw about(statement.by, "the founding record of another cluster");
+    if (statement.cluster !== this.cluster) throw about(statement.by, "it belongs to another cluster");
     return signed;
   }
 
@@ -267,7 +268,7 @@ export class MemberList {
     if (this.#waiting.size >= LIMITS.waiting)
       throw about(
         signed.statement.by,
-        "its author is unknown here, and too many statements of unknown hosts are waiting",
+        "its author is unknown here, and too many membership records of unknown hosts are waiting",
       );
     this.#waiting.set(signed.id, signed);
   }
@@ -303,11 +304,15 @@ export class MemberList {
     { grown, isNew }: { grown: Author; isNew: boolean },
   ): void {
     const { by } = statement;
-    if (grown.statements > LIMITS.authorStatements) throw about(by, "too many statements of this host");
-    if (grown.bytes > LIMITS.authorBytes) throw about(by, "too many bytes of statements of this host");
-    if (isNew && this.#byId.size >= LIMITS.statements) throw about(by, "the cluster has too many statements");
+    if (grown.statements > LIMITS.authorStatements)
+      throw about(by, "too many membership records from this host");
+    if (grown.bytes > LIMITS.authorBytes)
+      throw about(by, "the membership records from this host are too large");
+    if (isNew && this.#byId.size >= LIMITS.statements)
+      throw about(by, "the cluster has too many membership records");
     const growth = grown.bytes - (this.#authors.get(by)?.bytes ?? 0);
-    if (this.#bytes + growth > LIMITS.bytes) throw about(by, "the cluster has too many bytes of statements");
+    if (this.#bytes + growth > LIMITS.bytes)
+      throw about(by, "the cluster's membership records are too large");
     const admits = statement.kind === "admit" && !this.#known.has(statement.host);
     if (admits && this.#known.size >= LIMITS.knownHosts) throw about(by, "the cluster has too many hosts");
   }

@@ -65,7 +65,7 @@ export function openOperatorStatement(
   if (hosts.some((host, index) => index > 0 && host <= hosts[index - 1]!)) {
     throw from.wrong("hosts", "not in ascending order");
   }
-  if (!verify(key, body, bytes.subarray(body.length))) throw from.wrong("signature", `not by ${key}`);
+  if (!verify(key, body, bytes.subarray(body.length))) throw from.wrong("signature", `not signed by ${key}`);
   return { kind, cluster, key, hosts };
 }
 
@@ -124,7 +124,8 @@ export class OperatorList {
     if (this.#statements.has(id)) return false;
     const { kind, cluster, key, hosts } = openOperatorStatement(bytes, this.#crypto);
     if (cluster !== this.cluster) throw badField("operator-statement.cluster", "another cluster's");
-    if (key !== this.key) throw badField("operator-statement.key", `of another operator's key, ${key}`);
+    if (key !== this.key)
+      throw badField("operator-statement.key", `signed with another operator's key, ${key}`);
     if (this.#statements.size >= STATEMENTS_MAX) throw badField("operator-statement", "too many");
     for (const host of hosts) (kind === "allow" ? this.#allowed : this.#revoked).add(host);
     // Copy the bytes: `bytes` may be a view of a received frame.

@@ -169,7 +169,7 @@ export function openSigned(bytes: Uint8Array, { hash, verify }: StatementCrypto)
   const body = bytes.subarray(0, bytes.length - SIGNATURE_SIZE);
   const statement = decodeBody(body);
   if (!verify(statement.by, body, bytes.subarray(body.length))) {
-    throw badField("member-statement.signature", `not by ${statement.by}`);
+    throw badField("member-statement.signature", `not signed by ${statement.by}`);
   }
   // Copy the bytes: `bytes` may be a view of a received frame.
   return { statement, id: statementId(body, hash), bytes: bytes.slice() };
@@ -208,7 +208,7 @@ function readRest(
       const keeps = readList(from, "keeps", { countMax: KEEPS_MAX, lengthMax: HOST_ID_LENGTH_MAX });
       for (const [index, kept] of keeps.entries()) {
         if (index > 0 && kept <= keeps[index - 1]!) throw from.wrong("keeps", "not in ascending order");
-        if (kept === host) throw from.wrong("keeps", "keeps the host that it revokes");
+        if (kept === host) throw from.wrong("keeps", "the same host is both revoked and kept");
       }
       return { kind, cluster, by, host, reason, keeps };
     }

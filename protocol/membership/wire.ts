@@ -236,7 +236,11 @@ function updateOf(from: ByteReader): Update {
   // The status must agree with the member's own record: a member that says that it has left counts as `left`,
   // whatever other hosts accuse it of, and no other member does.
   const fits = status === "left" ? record.state === "left" : record.state === "alive";
-  if (!fits) throw badField("update.status", `${status} with a record that says ${record.state}`);
+  if (!fits)
+    throw badField(
+      "update.status",
+      `the status ${status} contradicts the host's own record, which says ${record.state}`,
+    );
   return { record, status, accusations: accusationsOf(from, status, record) };
 }
 
@@ -261,11 +265,12 @@ function recordOf(octets: Uint8Array, after: ByteReader): MemberRecord {
 function accusationsOf(from: ByteReader, status: Update["status"], { host }: MemberRecord): Accusation[] {
   if (status === "alive" || status === "left") return [];
   const count = status === "dead" ? 1 : from.varint("accusations", ACCUSATIONS_MAX);
-  if (count === 0) throw badField("accusations", "suspect without an accuser");
+  if (count === 0) throw badField("accusations", "a host is marked as suspect, but no host has reported it");
   const accusations: Accusation[] = [];
   for (let left = count; left > 0; left--) {
     const kind = kindOf(from.u8());
-    if (status === "dead" && kind !== "dead") throw badField("accusation.kind", "dead by a mere suspicion");
+    if (status === "dead" && kind !== "dead")
+      throw badField("accusation.kind", "a host is marked as dead, but was only reported as suspect");
     const accuser = nameOf(from, "accusation.from");
     if (accuser === host) throw badField("accusation.from", "accuses itself");
     if (accusations.some((other) => other.from === accuser)) throw badField("accusation.from", "twice");

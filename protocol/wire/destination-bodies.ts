@@ -97,7 +97,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
         max: DIGESTS_PER_MESSAGE_MAX * DIGEST_SIZE_BYTES,
       });
       const count = digests.length / DIGEST_SIZE_BYTES;
-      if (!Number.isInteger(count)) throw from.wrong("digests", "not whole digests");
+      if (!Number.isInteger(count)) throw from.wrong("digests", "the length is not a whole number of hashes");
       if (start + count > digestCountOf(shape, level))
         throw from.wrong("digests", "beyond the end of the disk");
       return { type: "hashes", vbd, level, start, digests };
@@ -129,7 +129,8 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
     read(from) {
       const max = DIGESTS_PER_MESSAGE_MAX * DIGEST_SIZE_BYTES;
       const digests = from.rest("digests", { min: DIGEST_SIZE_BYTES, max });
-      if (digests.length % DIGEST_SIZE_BYTES !== 0) throw from.wrong("digests", "not whole digests");
+      if (digests.length % DIGEST_SIZE_BYTES !== 0)
+        throw from.wrong("digests", "the length is not a whole number of hashes");
       return { type: "known-pages", digests };
     },
   },

@@ -116,7 +116,7 @@ export class FieldReader {
     if (this.#vbds !== undefined) return this.#vbds;
     throw new ProtocolError({
       code: "PROTOCOL_UNEXPECTED_MESSAGE",
-      phase: "before the disks are known",
+      phase: "it arrived before the VM's disks were described",
       message: this.#message,
     });
   }

@@ -34,7 +34,8 @@ export function writePerVbd<T>(to: FieldWriter, items: readonly T[], write: (ite
 
 export function readPerVbd<T>(from: FieldReader, field: string, read: () => T): T[] {
   const count = from.vbds.length;
-  if (from.integer(field) !== count) throw from.wrong(field, "not one for each disk");
+  if (from.integer(field) !== count)
+    throw from.wrong(field, "the list does not have one entry for each disk");
   return Array.from({ length: count }, read);
 }
 

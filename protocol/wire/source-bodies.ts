@@ -140,7 +140,8 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     read(from) {
       const offset = from.integer("offset");
       const data = from.rest("data", { min: 0, max: LONG_CHUNK_SIZE_MAX });
-      if (!Number.isSafeInteger(offset + data.length)) throw from.wrong("offset", "beyond any stream");
+      if (!Number.isSafeInteger(offset + data.length))
+        throw from.wrong("offset", "the offset is too large for a memory stream");
       return { type: "memory", offset, data };
     },
   },
@@ -326,7 +327,7 @@ function readDomain(from: FieldReader): DomainDescription {
   const known = from.knownVbds;
   const sizesBytes = vbds.map(({ sizeBytes }) => sizeBytes);
   if (known !== undefined && !haveSizes(known, sizesBytes)) {
-    throw from.wrong("domain.vbds", "not as in the first begin");
+    throw from.wrong("domain.vbds", "the disks differ from those at the migration's start");
   }
   return { id, name, hypervisor, memoryBytes, config, vbds };
 }
@@ -352,7 +353,7 @@ function readBlocksHead(from: FieldReader): BlocksHead & { shape: VbdShape } {
   const zeroes = from.runs("zeroes", shape, BLOCKS_LIMITS);
   const blocks = blocksOf(runs) + blocksOf(zeroes);
   if (blocks === 0 || blocks > BLOCKS_PER_MESSAGE_MAX) throw from.wrong("runs", `${blocks} blocks`);
-  if (overlap(runs, zeroes)) throw from.wrong("zeroes", "a block both with data and zero");
+  if (overlap(runs, zeroes)) throw from.wrong("zeroes", "a block is sent both as data and as zeroes");
   return { ticket, purpose, vbd, runs, zeroes, shape };
 }
 

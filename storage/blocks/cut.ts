@@ -286,7 +286,7 @@ export function openNameless(path: string, sizeBytes: number): FileBlockStore {
     ftruncateSync(fd, sizeBytes);
     return FileBlockStore.open(path);
   } catch (error) {
-    throw storageErrorOf(error, "open the aside file");
+    throw storageErrorOf(error, "open the snapshot's temporary file");
   } finally {
     closeSync(fd);
     rmSync(path, { force: true });

@@ -83,7 +83,7 @@ export abstract class FdBlockStore implements BlockStore {
   grow(sizeBytes: number): void {
     const foundBytes = this.roomBytes();
     if (sizeBytes < this.#sizeBytes || sizeBytes > foundBytes) {
-      const reason = `from ${this.#sizeBytes} to ${sizeBytes} bytes, where ${foundBytes} are there`;
+      const reason = `cannot grow from ${this.#sizeBytes} to ${sizeBytes} bytes: the file or device has ${foundBytes}`;
       throw new StorageError({ code: "STORAGE_IO", operation: "grow", reason });
     }
     this.#sizeBytes = sizeBytes;

@@ -165,11 +165,12 @@ export class LayerWriter {
    */
   async finish(below: string | undefined): Promise<void> {
     const { sha256, format } = this.#layer;
-    if (this.#hash.digest("hex") !== sha256) await this.#discard("its SHA-256 is another one");
+    if (this.#hash.digest("hex") !== sha256) await this.#discard("its SHA-256 does not match");
     // The file is still too short if it ends with a hole.
     await this.#file.truncate(this.offset);
     const other = format === "qcow2" ? otherFileOf(partOf(this.#path), below) : undefined;
-    if (other !== undefined) await this.#discard(`it names a ${other} that is none of the VM's layers`);
+    if (other !== undefined)
+      await this.#discard(`it names a ${other} that is not among the VM's base images`);
     await this.#file.sync();
     await rename(partOf(this.#path), this.#path);
     // Only now: after a crash, a daemon that is not root could not open a read-only temporary file again.

@@ -361,7 +361,7 @@ export class DirtyLog {
     if (header.state === "making") return "its creation was interrupted";
     if (header.state === "failed") return "a write to its disk failed";
     if (this.#owners !== "any" && !this.#owners.includes(header.owner))
-      return `only ${header.owner} knew of the last writes, and it is gone`;
+      return `the last writes were tracked only by ${header.owner}, which is gone`;
     this.#owner = header.owner;
     const { blockCount } = header;
     const added = this.blockCount - blockCount;
@@ -369,9 +369,9 @@ export class DirtyLog {
     if (typeof written === "string") return written;
     if (header.state === "open" && header.bootId !== this.#bootId) {
       const regions = this.#activity.load(this.#generation);
-      if (regions === undefined) return "its activity is damaged";
+      if (regions === undefined) return "its list of recently written regions is damaged";
       const isInside = addRegions(written, regions, this.#regionBlocks);
-      if (!isInside) return "its activity names a region beyond the last block";
+      if (!isInside) return "its list of recently written regions reaches beyond the last block";
       // Mark all blocks of the active regions in the map. The list of active regions is not needed after that.
       this.#map.store(written, { needsMap: false });
       // If the log had to give up the map, the header must say so before the list of active regions is cleared.

@@ -81,10 +81,10 @@ export function encodeLogHeader(header: LogHeader): Uint8Array {
 /** Decodes the header of a log. If the bytes are no valid header of this kind of log, returns the reason as a text. */
 export function decodeLogHeader(sector: Uint8Array, magic: string): LogHeader | string {
   const bytes = Buffer.from(sector);
-  if (bytes.toString("latin1", 0, 8) !== magic) return "it is not such a log";
+  if (bytes.toString("latin1", 0, 8) !== magic) return "it is not a log of the expected kind";
   const version = bytes.readUInt32LE(8);
   if (version < VERSIONS.plain || version > VERSIONS.withTail)
-    return `it has version ${version}, and this is version ${VERSIONS.withTail}`;
+    return `it has format version ${version}, and this Sojourn reads up to version ${VERSIONS.withTail}`;
   const sum = bytes.readUInt32LE(12);
   bytes.writeUInt32LE(0, 12);
   if (crc32(bytes) !== sum) return "its header is damaged";

@@ -83,7 +83,7 @@ export class LogMap {
     const [fileBytes, sizeBytes] = [this.#file.size(), this.#place.mapOffset + this.#map.sizeBytes];
     if (fileBytes < sizeBytes) return `it has ${fileBytes} bytes and not ${sizeBytes}`;
     const written = this.#map.load({ hasIndex });
-    if (written === undefined) return "its map has bits beyond the last block";
+    if (written === undefined) return "its bitmap has bits beyond the last block";
     written.grow(blockCount, { isSet: true });
     return written;
   }

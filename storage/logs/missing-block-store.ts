@@ -219,7 +219,7 @@ export class MissingBlockStore implements BlockStore {
 
   async #close(): Promise<void> {
     this.#waits.rejectAll(
-      new StorageError({ code: "STORAGE_PULL_FAILED", operation: "close", reason: "the store was closed" }),
+      new StorageError({ code: "STORAGE_PULL_FAILED", operation: "close", reason: "the disk was closed" }),
     );
     await Promise.all([this.#superseding.allReleased(), this.#arriving.allReleased(), this.#flushes.idle()]);
     try {
@@ -407,7 +407,7 @@ export class MissingBlockStore implements BlockStore {
     if (lengthSum === data.length) return;
     throw new StorageError({
       code: "STORAGE_BAD_ARRIVAL",
-      reason: `${data.length} bytes for ${lengthSum}`,
+      reason: `${data.length} bytes arrived, and ${lengthSum} were expected`,
     });
   }
 

@@ -121,22 +121,25 @@ export class PresenceLog {
     const areas = areasOf(file, header.blockCount);
     const begun = readBeginning(file, { header, ...areas });
     const beginning = header.state === "open" ? undefined : begun;
-    if (header.state !== "open" && begun === undefined) throw corrupt("its beginning is not whole");
+    if (header.state !== "open" && begun === undefined)
+      throw corrupt("its initial list of missing blocks is incomplete");
     // No block becomes missing again, so the maps have bits only for blocks that were missing or unflushed at first.
     const candidates = begun && candidatesOf(begun);
     const durable = beginning?.missing.clone() ?? areas.durable.load(candidates);
-    if (durable === undefined) throw corrupt("its durable map has bits beyond the last block");
+    if (durable === undefined)
+      throw corrupt("its synced bitmap of missing blocks reaches beyond the last block");
     if (beginning !== undefined) durable.union(beginning.unflushed);
     if (header.bootId === bootId) {
       // The daemon may have been killed during a flush, after it wrote the durable map but before the map was on
       // disk. So put it on disk now.
       await file.fdatasync();
       const missing = header.state === "begun" ? beginning!.missing : areas.volatile.load(candidates);
-      if (missing === undefined) throw corrupt("its volatile map has bits beyond the last block");
+      if (missing === undefined)
+        throw corrupt("its unsynced bitmap of missing blocks reaches beyond the last block");
       const unflushed = durable.clone();
       unflushed.subtract(missing);
       if (unflushed.population + missing.population !== durable.population) {
-        throw corrupt("a block is missing in its volatile map and present in its durable map");
+        throw corrupt("its two bitmaps of missing blocks contradict each other");
       }
       return { header, missing, unflushed };
     }

@@ -160,7 +160,7 @@ function refuseDisorder(domain: string, entries: readonly { first: number; last:
   let lastEnd = -1;
   for (const { first, last } of entries) {
     if (first <= lastEnd || last < first) {
-      const reason = `generations ${first} to ${last} overlap or go back`;
+      const reason = `generations ${first} to ${last} overlap or are out of order`;
       throw invalidChunk(keyOf("generation", domain, first), reason);
     }
     lastEnd = last;

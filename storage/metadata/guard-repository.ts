@@ -25,7 +25,7 @@ const Guard = z.strictObject({
     .array(Id)
     .min(3)
     .max(VOTERS_MAX)
-    .refine((voters) => new Set(voters).size === voters.length, "a host votes twice")
+    .refine((voters) => new Set(voters).size === voters.length, "a host is listed twice as a voter")
     .readonly(),
   patience: z.int().min(1).max(PATIENCE_MAX),
 });

@@ -62,7 +62,7 @@ function messageOf(detail: MetadataErrorDetail): string {
     case "METADATA_FULL":
       return `the file system of ${detail.folder} is full: make room there, ${toType`df -h ${detail.folder}`} shows how much is left`;
     case "METADATA_UNAVAILABLE":
-      return `${detail.folder} cannot be used (${detail.reason}): check that it exists, its rights and its disk`;
+      return `${detail.folder} cannot be used (${detail.reason}): check that it exists, its permissions and its disk`;
     case "METADATA_SCHEMA_NEWER":
       return (
         `${detail.folder} was written by a newer sojourn (schema ${detail.found}; this one knows up to ` +
@@ -82,7 +82,7 @@ function messageOf(detail: MetadataErrorDetail): string {
         `to ${detail.offered}`
       );
     case "METADATA_CLOSED":
-      return "the metadata of this host is closed";
+      return "this host's database is closed";
   }
 }
 

@@ -53,7 +53,7 @@ export async function bringToSchema(store: KeyValueStore, options: SchemaOptions
   }
   for (let version = found.version; version < schema.version; version++) {
     const step = schema.steps.find(({ from }) => from === version);
-    if (step === undefined) throw new Error(`no step leads from schema ${version}`);
+    if (step === undefined) throw new Error(`the database cannot be upgraded from schema ${version}`);
     onSchemaStep?.(step);
     const operations = await step.operations(store);
     await store.write([...operations, records.put(["schema"], { version: version + 1 })], { sync: true });

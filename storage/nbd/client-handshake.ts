@@ -82,7 +82,10 @@ export class ByteReader {
   }
 
   #closed(): void {
-    this.#lost = new NbdError({ code: "NBD_CONNECTION_LOST", reason: "closed in the negotiation" });
+    this.#lost = new NbdError({
+      code: "NBD_CONNECTION_LOST",
+      reason: "the connection closed during the handshake",
+    });
     this.#serve();
   }
 
@@ -111,10 +114,11 @@ export async function negotiate(
 ): Promise<NbdExportInfo> {
   const greeting = await reader.take(18);
   if (greeting.readBigUInt64BE(0) !== NBD_MAGIC || greeting.readBigUInt64BE(8) !== NBD_IHAVEOPT) {
-    throw protocolError("not an NBD server of the newstyle");
+    throw protocolError("the server does not use NBD's newstyle handshake");
   }
   const serverFlags = greeting.readUInt16BE(16);
-  if ((serverFlags & NBD_FLAG_FIXED_NEWSTYLE) === 0) throw protocolError("no fixed newstyle");
+  if ((serverFlags & NBD_FLAG_FIXED_NEWSTYLE) === 0)
+    throw protocolError("the server does not support the fixed newstyle handshake");
   const clientFlags = Buffer.alloc(4);
   const noZeroes = (serverFlags & NBD_FLAG_NO_ZEROES) === 0 ? 0 : NBD_FLAG_C_NO_ZEROES;
   clientFlags.writeUInt32BE(NBD_FLAG_C_FIXED_NEWSTYLE | noZeroes);
@@ -157,7 +161,7 @@ async function readReplies(reader: ByteReader, option: number): Promise<OptionRe
     if (length > REPLY_SIZE_BYTES_MAX) throw protocolError("an option reply that is too large");
     replies.push({ type, data: Buffer.from(await reader.take(length)) });
     if (type === NBD_REP.ACK || type >= NBD_REP.ERR_UNSUP - 1) return replies;
-    if (replies.length > REPLIES_MAX) throw protocolError("option replies without end");
+    if (replies.length > REPLIES_MAX) throw protocolError("too many replies to one option");
   }
 }
 
@@ -185,6 +189,6 @@ function exportInfo(
     }
   }
   if (about === undefined || !Number.isSafeInteger(about.sizeBytes))
-    throw protocolError("no size of the export");
+    throw protocolError("the server did not send the export's size");
   return { ...about, blockSizes };
 }

@@ -119,7 +119,8 @@ export class ReplyReader<Pending extends PendingReply> {
   #simpleReply(pending: Pending, errno: number): void {
     pending.errno = errno;
     if (pending.command === NBD_CMD.READ && errno === 0) {
-      if (this.#structuredReplies) throw protocolError("a simple reply to a read");
+      if (this.#structuredReplies)
+        throw protocolError("a read got a simple reply instead of a structured one");
       this.#payload = { kind: "data", type: 0, left: pending.length, at: 0, done: true };
       return;
     }
@@ -131,7 +132,7 @@ export class ReplyReader<Pending extends PendingReply> {
     const type = header.readUInt16BE(6);
     const left = header.readUInt32BE(16);
     if (type === NBD_REPLY_TYPE.NONE) {
-      if (left !== 0 || !done) throw protocolError("a chunk of nothing that is not the last");
+      if (left !== 0 || !done) throw protocolError("an empty reply chunk is not marked as the last");
       this.#finish();
       return;
     }
@@ -154,7 +155,7 @@ export class ReplyReader<Pending extends PendingReply> {
       return;
     }
     if ((type & ERROR_BIT) !== 0) {
-      if (bytes.length < 6) throw protocolError("an error without its number");
+      if (bytes.length < 6) throw protocolError("an error reply has no error number");
       pending.errno = bytes.readUInt32BE(0) || NBD_ERRNO.EIO;
     } else if (type === NBD_REPLY_TYPE.OFFSET_HOLE && pending.target !== undefined && bytes.length === 12) {
       const length = bytes.readUInt32BE(8);
@@ -196,7 +197,7 @@ export class ReplyReader<Pending extends PendingReply> {
     this.#pending = undefined;
     this.#payload = undefined;
     if (pending.command === NBD_CMD.READ && pending.errno === 0 && pending.receivedBytes !== pending.length) {
-      throw protocolError("a read that ended short");
+      throw protocolError("a read returned too little data");
     }
     this.#sink.answered(pending, this.#high, this.#low);
   }
@@ -206,7 +207,7 @@ function blockStatus(pending: PendingReply, bytes: Buffer): void {
   if (bytes.length < 12 || (bytes.length - 4) % 8 !== 0)
     throw protocolError("a block status of a bad length");
   const id = bytes.readUInt32BE(0);
-  if (pending.extents.has(id)) throw protocolError("a context that is answered twice");
+  if (pending.extents.has(id)) throw protocolError("a metadata context is answered twice");
   const extents: StatusExtent[] = [];
   for (let at = 4; at < bytes.length; at += 8) {
     const length = bytes.readUInt32BE(at);

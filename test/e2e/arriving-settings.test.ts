@@ -68,7 +68,7 @@ describe.skipIf(!CAN_RUN_QEMU)("if the destination cannot take a domain's settin
       const forbidden = await refusedBy({ arguments: ["-device", "virtio-rng-pci"] });
       expect(forbidden.cause).toBe("DOMAIN_SPEC");
       expect(forbidden.reason).toContain(
-        'beta takes no "arguments"; `qemu.extraArguments` in beta\'s config.json',
+        'beta does not accept extra QEMU "arguments"; `qemu.extraArguments` in beta\'s config.json',
       );
       const impossible = await refusedBy({});
       expect(impossible.cause).toBe("HYPERVISOR_FAILED");

@@ -89,7 +89,8 @@ describe("the embedded guest", () => {
     const moved = migrate({ downtimeMaxMs: 1_000 });
     await until(
       "the limit is over",
-      async () => (await readFile(alpha.logPath, "utf8")).includes("not prepared after 900 ms") || undefined,
+      async () =>
+        (await readFile(alpha.logPath, "utf8")).includes("not ready to run the VM after 900 ms") || undefined,
     );
     await until(
       "it runs on",

@@ -86,7 +86,7 @@ describe.skipIf(!mayMount())("when a journal's disk is full (needs the right to 
     const { code, stderr } = await asked;
     expect(code, stderr).toBe(1);
     expect(stderr).toContain("web stays on alpha");
-    expect(stderr).toContain(`alpha cannot write down where the VM is: the file system of ${metadata}`);
+    expect(stderr).toContain(`alpha cannot record where the VM is: the file system of ${metadata}`);
     await expectUnharmed(alpha, "web");
     await rm(ballast);
     await alpha.call("migrate", { domain: "web", to: "beta" });
@@ -98,7 +98,7 @@ describe.skipIf(!mayMount())("when a journal's disk is full (needs the right to 
     await createDomain(alpha, "web");
     const { asked, ballast } = await migrateIntoFullDisk(beta, "destination-handover-received");
     const { code, stderr } = await asked;
-    const reason = `beta cannot write down where the VM is: the file system of ${metadata}`;
+    const reason = `beta cannot record where the VM is: the file system of ${metadata}`;
     expect(code, stderr).toBe(4);
     expect(stderr).toContain(reason);
     for (const host of [alpha, beta]) {

@@ -186,7 +186,7 @@ test("a host keeps its domain despite a hostile member's false report and certif
   expect(await linesOf(alpha)).toContainEqual(
     expect.objectContaining({
       level: "error",
-      message: "a claim of a VM of this host is not believed",
+      message: "another host claims a VM of this host without proof, and is ignored",
       by: evil.id,
       doubt: expect.stringContaining("never had the VM"),
     }),

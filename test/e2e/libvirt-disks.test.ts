@@ -261,7 +261,7 @@ describe.skipIf(LACK !== undefined)(
       expect(await expectBackup(alpha)).toContain("without its disk sdb");
       expect(await expectBackup(beta)).toContain("lacks what the guest wrote to sdb");
       expect(await sojourn(alpha, `restore ${vm} --from /var/tmp/${vm} --yes --force`)).toMatch(
-        /no undo brings that back.*the backup lacks what the guest wrote to sdb.*kept only in part/s,
+        /undoing the restore does not bring it back.*the backup lacks what the guest wrote to sdb.*kept only in part/s,
       );
     });
 

@@ -16,7 +16,7 @@ test("a long migration replaces its connection several times while the domain ru
     await createDomain(alpha, "web", { vbdBytes: 64 * MIB, fillBytes: 48 * MIB });
     const report = await alpha.call("migrate", { domain: "web", to: "beta" });
     await expectUnharmed(beta, "web");
-    const renewals = readFileSync(alpha.logPath, "utf8").match(/a new connection follows/g) ?? [];
+    const renewals = readFileSync(alpha.logPath, "utf8").match(/the connection is renewed/g) ?? [];
     expect(renewals.length).toBeGreaterThanOrEqual(4);
     // When a connection is replaced, only the data in flight may be sent again: at most 2 MiB for each replacement.
     expect(report.diskBytesSent).toBeLessThan(50 * MIB + renewals.length * 2 * MIB);

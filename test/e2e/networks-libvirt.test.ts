@@ -57,7 +57,9 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     );
     expect(await addressesAt("beta")).toContain("192.168.122.1");
     expect(await Promise.all(HOSTS.map(spanningTreeAt))).toEqual(["0", "1"]);
-    expect(await lab.sojourn("alpha", "plan", "web")).toContain("beta: virbr0 there is another LAN");
+    expect(await lab.sojourn("alpha", "plan", "web")).toContain(
+      "beta: virbr0 on that host is a different LAN",
+    );
 
     await lab.sojourn("beta", "network", "attach", "virbr0");
     expect(await addressesAt("beta")).toBe("");

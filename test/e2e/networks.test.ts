@@ -156,10 +156,10 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     ]);
     expect(said).toEqual(
       [
-        "name its bridge br0",
+        "name the bridge br0",
         "it has no bridge br1",
         "neither all nor default",
-        "it has a bridge br0 of its own",
+        "it already has a bridge br0 that Sojourn did not make",
         "its route to 192.168.1.0/24 overlaps",
         '"far"',
         'no network "office"',
@@ -237,9 +237,9 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     await sojourn("a1", "network create lab --hosts a2 --subnet 10.77.0.0/24");
     await expect.poll(() => rolesAt("far", "lab")).toEqual({ a1: "gateway", a2: "bridge" });
     await expect(run("far", "ip", "link", "show", "lab")).rejects.toThrow("does not exist");
-    expect(await refusal("far", "network remove lab")).toContain("this host is not in it");
+    expect(await refusal("far", "network remove lab")).toContain("this host is not a member of the network");
     await createVm("a2", "db", "lab", "52:54:00:00:00:02");
-    expect(await refusal("a2", "migrate db far")).toContain("--hosts has left it out");
+    expect(await refusal("a2", "migrate db far")).toContain("it was not named in --hosts");
 
     plug("g2", "a2", "lab", "52:54:00:00:01:02");
     cluster.sites.ip("g2", ["route add default dev eth0"]);
@@ -310,7 +310,9 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     await cluster.host("a1").call("destroy", { domain: "shop" });
     await sojourn("a1", "set shop --nic br0");
     const plan = await sojourn("a1", "plan shop");
-    expect(plan).toContain("far: br0 there is another LAN: it has a bridge br0 of its own");
+    expect(plan).toContain(
+      "far: br0 on that host is a different LAN: it already has a bridge br0 that Sojourn did not make",
+    );
     expect(plan).not.toContain("a2: br0 there");
   });
 

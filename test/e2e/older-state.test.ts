@@ -67,7 +67,7 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   // Start the domain at once, as a boot of the host does. Alpha has to ask before, because its own records know of no
   // other host that had the domain.
   expect(await refused("start", "web")).toMatch(
-    /here is of generation 1, last written .*had generation 3 later; beta has a replica of generation 2, of/,
+    /here is of generation 1, last written .*has already run the later generation 3; beta has a replica of generation 2, of/,
   );
   await refused("backup", "web", "--to", `${backup}-disks`);
   await refused("export", "web", `${backup}.export`);

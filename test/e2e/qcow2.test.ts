@@ -77,7 +77,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     await qemuImg("create", "-f", "qcow2", "-u", "-b", "nbd://server/base", "-F", "raw", top, "1M");
     await qemuImg("create", "-f", "qcow2", "-o", `data_file=${split}.data`, split, "1M");
     expect(await refusal(alpha, create("top", top), "DOMAIN_IMMOVABLE")).toMatchObject({
-      message: expect.stringContaining("is no file of this host"),
+      message: expect.stringContaining("is not a local file"),
       remedy: expect.stringContaining(`qemu-img rebase -f qcow2 -b '' ${top}`),
     });
     expect((await refusal(alpha, create("split", split), "FILE_UNUSABLE")).message).toContain("data file");

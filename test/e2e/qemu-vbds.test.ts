@@ -69,7 +69,7 @@ describe.skipIf(!CAN_RUN_QEMU)("disks of QEMU domains", () => {
     await worksNatively(beta);
     expect(await migrate(beta, "alpha")).toMatchObject({
       rung: "hashes",
-      reason: expect.stringContaining("knew of the last writes"),
+      reason: expect.stringContaining("the last writes were tracked only by"),
     });
     await worksNatively(alpha);
   });

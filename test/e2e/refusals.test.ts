@@ -101,7 +101,7 @@ describe("when a request is wrong", () => {
     await rm(path);
     const mistakes: [args: string[], exitCode: number, said: RegExp][] = [
       [["stop", "lent"], 1, /: lent is off, and has to be running for this \(DOMAIN_STATE\)/],
-      [["resize", "web", "root", "4KiB"], 2, /not made smaller.*\n {2}remedy: see `sojourn resize --help`/],
+      [["resize", "web", "root", "4KiB"], 2, /cannot be shrunk.*\n {2}remedy: see `sojourn resize --help`/],
       [["start", "lent"], 1, /: there is no \S+lent.img \(FILE_MISSING\)\n {2}remedy: put it back/],
       [create("x", "--vbd", `root=${cluster.folder}`), 1, /: \S+ cannot be used: .*file nor a block device/],
       [create("x", "--workload", "nope"), 2, /: the VM's settings cannot be used: workload: .*"web"/],

@@ -94,7 +94,7 @@ test("the domain of a lost host boots on the host with its copy, and the old own
   expect(certificates).toMatchObject([{ kind: "adopted", fromName: "alpha", toName: "beta" }]);
   expect(certificates[0]!.votedBy?.toSorted()).toEqual(["beta", "gamma"]);
   expect((await beta.call("status", {})).wants.map(({ says }) => says)).toContain(
-    "2 of 3 voters of web answer, so one more loss suspends it",
+    "2 of 3 voters of web answer, so the loss of one more suspends the VM",
   );
 
   await alpha.start();

@@ -354,7 +354,7 @@ test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
       async () => (await rowOn(beta))?.sizeBytes === 2 * DISK_BYTES || undefined,
     );
     expect((await sojourn(alpha, "resize", "pc", "root", `${DISK_BYTES}`)).stderr).toContain(
-      "is not made smaller",
+      "cannot be shrunk",
     );
     await alpha.call("migrate", { domain, to: "beta" });
     await beta.call("migrate", { domain, to: "alpha" });

@@ -47,7 +47,7 @@ test("a domain with a new name, more memory, a larger and a new disk migrates ba
   const smaller = await sojourn(alpha, "set", "web", "--memory", "16MiB", "--vbd", "root=16MiB");
   expect({ code: smaller.code, stderr: smaller.stderr }).toEqual({
     code: 2,
-    stderr: expect.stringContaining("is not made smaller"),
+    stderr: expect.stringContaining("cannot be shrunk"),
   });
   expect(await alpha.call("show", { domain: "web" })).toMatchObject({ memoryBytes: 8 * MIB });
 

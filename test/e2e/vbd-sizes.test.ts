@@ -80,12 +80,12 @@ test("`resize` also works while the domain is off; after enlarging the file by h
 
 test("`resize` never makes a vbd smaller, and a truncated vbd can be neither started nor migrated", async () => {
   const { code, stderr } = await sojourn(beta, "resize", "web", "root", `${VBD_BYTES}`);
-  expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining("is not made smaller") });
+  expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining("cannot be shrunk") });
   const path = await vbdPath(beta, "web");
   await beta.call("stop", { domain: "web" });
   truncateSync(path, 40 * MIB);
   const start = await refusal(beta, ["start", "web"], "VBD_RESIZED");
-  expect(start.message).toContain(`lost its end: it had ${80 * MIB} bytes, and ${40 * MIB} are left`);
+  expect(start.message).toContain(`shrunk: it had ${80 * MIB} bytes, and ${40 * MIB} are left`);
   expect(statSync(path).size).toBe(40 * MIB);
   truncateSync(path, 80 * MIB);
   await beta.call("start", { domain: "web" });

@@ -46,7 +46,7 @@ describe("when a migration waits for its turn", () => {
     const db = alpha.call("migrate", { domain: "db", to: "beta", options });
     const isTakenOff = expect(db).rejects.toMatchObject({
       code: "MIGRATION_FAILED",
-      message: expect.stringContaining("the VM ended while it waited"),
+      message: expect.stringContaining("the VM stopped while its migration was queued"),
       remedy: expect.stringContaining("sojourn start db"),
     });
     await until("db waits", async () => ((await phaseOf("db")) === "waiting 2" ? true : undefined));

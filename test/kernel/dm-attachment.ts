@@ -273,7 +273,7 @@ describe("when the kernel uses a vbd directly, without the daemon", () => {
       "oflag=direct",
     ]);
     await attachment.beginWindow();
-    expect(attachment.startRounds()[1]?.untrusted).toMatch(/something else than the VM wrote/);
+    expect(attachment.startRounds()[1]?.untrusted).toMatch(/something other than the VM wrote/);
   });
 
   test("the host's LVM does not activate a volume group that the guest made on a vbd", {

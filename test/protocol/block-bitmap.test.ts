@@ -372,7 +372,9 @@ describe("wire form of a block-bitmap", () => {
   });
 
   it("decoding a bitmap is refused with runs where bits would be shorter", () => {
-    expect(() => BlockBitmap.decode(Uint8Array.of(1, 1, 0, 0, 3, 0), 19)).toThrow(/longer than the bits/);
+    expect(() => BlockBitmap.decode(Uint8Array.of(1, 1, 0, 0, 3, 0), 19)).toThrow(
+      /as ranges where bits are shorter/,
+    );
   });
 
   it("decoding a bitmap is refused once it takes more memory than the receiver allows", () => {

@@ -79,11 +79,11 @@ describe("a claim to this host's domain is refused", () => {
     ],
     ["with an adoption by a host that never had the VM", [...known, signed(byMallory)], /never had/],
     ["with an adoption that another host signed", [...known, signed(adopted, "M")], /signature is not B's/],
-    ["with a chain that does not begin with this host", [signed(fromMallory)], /only A could give it/],
+    ["with a chain that does not begin with this host", [signed(fromMallory)], /but A owned the VM/],
     [
       "with a sound chain that is continued after a gap",
       [...known, signed({ ...fromMallory, to: "B" })],
-      /only A could give it/,
+      /but A owned the VM/,
     ],
     [
       "with a handover by a host that had already given the VM to this one",
@@ -93,7 +93,7 @@ describe("a claim to this host's domain is refused", () => {
     [
       "with a certificate that this host gave the VM back, which it never did",
       [...known, signed(next(back, { kind: "taken back", to: "B", from: "A" }))],
-      /never given back here/,
+      /no record of giving generation \d+ back/,
       { known: [known[0]!], hadIt: [] },
     ],
     [

@@ -48,7 +48,7 @@ describe("chain of custody", () => {
   it.each([
     ["the source has not signed", chain.with(1, signed(second, "to")), /has not signed/],
     ["a certificate is missing in the middle", chain.toSpliced(1, 1), /does not follow/],
-    ["two certificates are in the wrong order", [chain[1]!, chain[0]!], /comes before/],
+    ["two certificates are in the wrong order", [chain[1]!, chain[0]!], /out of order/],
     [
       "another host signed in place of the source",
       chain.with(1, { ...chain[1]!, fromSignature: signatureOf("C", second) }),
@@ -68,7 +68,7 @@ describe("chain of custody", () => {
     [
       "a generation is skipped",
       [...chain, signed(next(third, { generation: 9 }), "from", "to")],
-      /comes before/,
+      /out of order/,
     ],
     ["a signature is malformed", chain.with(0, { ...chain[0]!, toSignature: "zz" }), /not B's/],
   ])("a chain of custody is not sound if %s", (_, broken, problem) => {

@@ -11,7 +11,10 @@ test.each([
   [new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason: "why", remedy: "how" }), "why; how"],
   [new StorageError({ code: "STORAGE_BUSY", path: "/a", holder: "qemu" }), "/a is in use by qemu"],
   [new NbdError({ code: "NBD_SOCKET_IN_USE", path: "/a" }), "another server listens on /a"],
-  [new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "a", reason: "0" }), "the field a is wrong: 0"],
+  [
+    new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "a", reason: "0" }),
+    "a received message has an invalid field a: 0",
+  ],
 ])("%s is a sentence", (error, sentence) => {
   expect(messageOf(error)).toBe(sentence);
 });

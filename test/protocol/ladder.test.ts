@@ -22,7 +22,7 @@ describe("ladder: how the source finds the blocks to send", () => {
       chooseSyncMethod({ copy: replica, generation: 6, since: undefined, untrusted: undefined }),
     ).toEqual({
       rung: "hashes",
-      reason: "replica of generation 3, but the generation log does not reach back to it",
+      reason: "replica of generation 3, but the log of changed blocks does not reach back to it",
     });
   });
 

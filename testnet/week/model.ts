@@ -142,7 +142,7 @@ export class Model {
    * folder has undone a resize. The `resize` that it names is typed as a remedy.
    */
   meetsLargerCopy(message: string): boolean {
-    return this.wasFolderRestored && /`sojourn resize [^`]+` makes/.test(message);
+    return this.wasFolderRestored && /`sojourn resize [^`]+` enlarges/.test(message);
   }
 
   /**

@@ -28,7 +28,11 @@ export class BackupRecords {
     this.#file = new JsonFile(path, {
       schema: Stored,
       empty: { format: FORMAT, records: [] },
-      onDamage: (error) => log.warn("the record of backups is lost", { path, reason: messageOf(error) }),
+      onDamage: (error) =>
+        log.warn("the list of past backups cannot be read, and starts empty", {
+          path,
+          reason: messageOf(error),
+        }),
     });
   }
 

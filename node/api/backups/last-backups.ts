@@ -320,6 +320,6 @@ export function withNewerBackup(
   );
   if (times.length === 0 || times.some((atMs = 0) => atMs >= takenAtMs)) return report;
   const is = times.includes(undefined) ? "may be" : "is";
-  const warning = `The last backup, made on ${backup.hostName} and of ${timeOf(takenAtMs)}, ${is} newer than every replica: ${restoreAdvice(report.name)}`;
+  const warning = `The last backup, made on ${backup.hostName} with the state of ${timeOf(takenAtMs)}, ${is} newer than every replica: ${restoreAdvice(report.name)}`;
   return { ...report, advice: [report.advice ?? [], warning].flat().join(". ") };
 }

@@ -32,7 +32,7 @@ export async function replicaAge(
   const ownerName = hostNameOf(deps, owner);
   const ageMs = Math.max(0, Date.now() - newest.atMs);
   const age = `${roughly(ageMs / 1000)} old`;
-  const anyway = `${toType`--point ${newest.name}`} backs up this old state all the same`;
+  const anyway = `${toType`--point ${newest.name}`} backs up this old state anyway`;
   const refuse = (reason: string, remedy: string): never => {
     throw new NodeError("BACKUP_REFUSED", { domain: name, host, reason, remedy });
   };

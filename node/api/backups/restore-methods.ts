@@ -35,7 +35,8 @@ export function restoreHandlers(
   return {
     restore: async (params, call) => {
       const { id } = params;
-      if (waiting.has(id)) throw new NodeError("USAGE", { reason: `the id ${id} is in use` });
+      if (waiting.has(id))
+        throw new NodeError("USAGE", { reason: `another operation already uses the id ${id}` });
       const { restores } = deps.data();
       const { promise: answer, resolve } = Promise.withResolvers<boolean>();
       waiting.set(id, resolve);
@@ -73,7 +74,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   const takenAt = new Date(state.atMs).toISOString();
   const age = roughly(Math.max(0, Date.now() - state.atMs) / 1000);
   const written = `all that it has written since ${takenAt.slice(0, 19).replace("T", " ")} UTC, ${age} ago`;
-  const ending = `it runs now, and is ${params.force ? "powered off" : "shut down"} when the data is here`;
+  const ending = `it runs now, and is ${params.force ? "powered off" : "shut down"} once the restored data has been copied`;
   const plan: Restored = {
     ...(domain !== undefined && { domain }),
     name,
@@ -166,7 +167,7 @@ async function pointOrigin(deps: ApiDeps, { params, pointsOf }: Run, point: stri
     keepers.find(({ host }) => host === self) ??
     keepers[0] ??
     refuse(
-      `no host that answers keeps a point ${point}`,
+      `no reachable host has a recovery point ${point}`,
       `${toType`sojourn points ${params.domain}`} lists its points`,
     );
   if (keepers.some(({ host, at }) => host !== first.host && at !== first.at))

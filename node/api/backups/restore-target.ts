@@ -64,7 +64,7 @@ export async function makeWayFor(deps: ApiDeps, name: string, state: RestoredSta
     throw new NodeError("RESTORE_REFUSED", {
       domain: name,
       reason,
-      remedy: `${toType`sojourn show ${name}`} says how it is`,
+      remedy: `${toType`sojourn show ${name}`} shows its state`,
     });
   }
   for (const { id } of lost) {

@@ -38,7 +38,7 @@ export function allowHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       // Search the allowed hosts first: one of them may have left the cluster, and `hostCalled` would not find it.
       const named = known.filter(({ host, hostName: name }) => host === query || name === query);
       if (named.length === 0) {
-        const reason = `${hostCalled(deps, query).hostName} may command nothing here`;
+        const reason = `${hostCalled(deps, query).hostName} has no permission to run commands on this host`;
         throw new NodeError("USAGE", { reason });
       }
       const row = namedHost(named, query);
@@ -66,7 +66,7 @@ async function takenCommands(deps: ApiDeps, query: string): Promise<TakenCommand
     return { ...there, commands, reason: message.replace("; nothing was done", ""), remedy };
   } catch (error) {
     if (error instanceof TakesNoCommands) {
-      const reason = `the version of ${there.hostName} takes no commands from other hosts`;
+      const reason = `the Sojourn version on ${there.hostName} is too old to accept commands from other hosts`;
       return { ...there, commands: [], reason, remedy: `install this version on ${there.hostName}` };
     }
     const { message, remedy } = nodeErrorOf(error);

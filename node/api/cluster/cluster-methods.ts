@@ -87,7 +87,7 @@ async function revoke(
   }
   const { host } = hostCalled(deps, query);
   if (host === self)
-    throw new NodeError("USAGE", { reason: "a host does not revoke itself: run this on another member" });
+    throw new NodeError("USAGE", { reason: "a host cannot revoke itself: run this on another member" });
   const name = peers.nameOf(host);
   const domains = domainsOf(deps, host);
   if (domains.length > 0 && !force) {

@@ -41,7 +41,8 @@ async function hostMap(deps: ApiDeps): Promise<readonly HostHears[]> {
       return {
         ...row,
         hears: [],
-        silence: error instanceof HostRefusal ? "its version does not tell" : messageOf(error),
+        silence:
+          error instanceof HostRefusal ? "its Sojourn version is too old to report this" : messageOf(error),
       };
     }
   });

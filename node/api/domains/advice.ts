@@ -24,7 +24,7 @@ export function alarmOf(
   const { conflict, name } = row;
   const older = olderText(row);
   if (older !== undefined)
-    return `OLDER STATE: ${older}; ${toType`sojourn recover ${name}`} says how to choose one`;
+    return `OLDER STATE: ${older}; ${toType`sojourn recover ${name}`} says how to choose a copy`;
   if (conflict !== undefined) {
     const claims = conflict
       .map(({ hostName, generation }) => `${hostName} generation ${generation}`)

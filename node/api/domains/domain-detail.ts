@@ -35,7 +35,7 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
     const views = placements.views().filter(({ claim }) => claim.domain === query || claim.name === query);
     const rows = await Promise.all(views.map((view) => placedRow(deps, view)));
     const placement = rowCalled(rows, query, self);
-    const advice = `it is on ${placement.hostName}, as ${placement.seenBy} says; ask there for more`;
+    const advice = `it is on ${placement.hostName}, according to ${placement.seenBy}; run this on the VM's host for details`;
     const stateDetail = await deps
       .data()
       .status.problemOf(placement.id)

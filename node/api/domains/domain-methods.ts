@@ -182,7 +182,7 @@ async function replacedDisks(
   for (const vbd of await deps.metadata.vbds.list(domain)) {
     if (!(await isReplaced(vbd).catch(() => false))) continue;
     notes.push(
-      `another program wrote the disk ${vbd.name} while the VM was off; if an older state came back, ${hostNameOf(deps, newest.host)} has a replica of generation ${newest.generation}, of ${at}`,
+      `another program wrote the disk ${vbd.name} while the VM was off; if that brought back old data, ${hostNameOf(deps, newest.host)} has a replica of generation ${newest.generation}, of ${at}`,
     );
   }
   return notes;

@@ -59,7 +59,7 @@ export function olderStates({ domains }: { domains: readonly DomainRow[] }): Wan
       domain: name,
       host: hostName,
       says: `${name} is not up to date on ${hostName}: ${text}`,
-      remedy: `${toType`sojourn recover ${name}`} says how to choose one`,
+      remedy: `${toType`sojourn recover ${name}`} says how to choose a copy`,
     };
   });
 }

@@ -41,7 +41,7 @@ export async function purge(
   const { id, name } = record;
   const loss = onlyCopy ? undefined : lossOf(deps, record);
   if (loss !== undefined) {
-    const remedy = "`--only-copy` removes it nevertheless";
+    const remedy = "`--only-copy` removes it anyway";
     throw new NodeError("PURGE_REFUSED", { domain: name, reason: loss, remedy });
   }
   if (record.owner === self) await refuseStray(deps, record);
@@ -79,7 +79,7 @@ export async function release(deps: PurgeDeps, id: string): Promise<Released> {
     const remedy = `${toType`sojourn protect ${record.name} --no-failover`} ends that; then release it`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
-      reason: "would be restarted beside the released guest",
+      reason: "another host would start a second copy of it after the release",
       remedy,
     });
   }

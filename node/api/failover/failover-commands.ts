@@ -12,7 +12,11 @@ import { withRestart } from "./failover-rows.ts";
 /** Tells the voters that the VM was shut down. Returns a warning if no majority has heard that. */
 export async function toldOff({ failover }: ApiDeps, id: string): Promise<{ notes?: string[] }> {
   if (await failover.told(id)) return {};
-  return { notes: ["no majority of its voters has heard that yet, so another host may still restart it"] };
+  return {
+    notes: [
+      "a majority of its voters has not confirmed the shutdown yet, so another host may still restart it",
+    ],
+  };
 }
 
 /** Tells the voters that the VM was started. Returns a warning if no majority has heard that. */
@@ -37,7 +41,7 @@ export async function refuseLeaseless(
   if (record === undefined || host === deps.self) return;
   const { obstacle } = await deps.failover.fitness(host, record);
   if (obstacle === undefined) return;
-  const other = `${toType`sojourn protect ${record.name} --no-failover`} lets it go there without a lease`;
+  const other = `${toType`sojourn protect ${record.name} --no-failover`} turns failover off, so that it can move there`;
   throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
 }
 
@@ -52,7 +56,7 @@ export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Prom
     const remedy = "`sojourn drain` moves it away first";
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
-      reason: "would be ended without this daemon",
+      reason: "its guest would be powered off once this daemon has left",
       remedy,
     });
   }
@@ -71,8 +75,8 @@ export function refuseLastVoter(deps: ApiDeps, host: string): void {
     if (domain === undefined) continue;
     throw new NodeError("DOMAIN_GUARDED", {
       domain,
-      reason: `without ${hostNameOf(deps, host)} no majority of its voters is up, so it could run nowhere`,
-      remedy: `on its host, ${toType`sojourn protect ${domain} --failover --witness HOST`} chooses other voters; --force revokes the host nevertheless`,
+      reason: `without ${hostNameOf(deps, host)} no majority of its voters is up, so no host could run it`,
+      remedy: `on its host, ${toType`sojourn protect ${domain} --failover --witness HOST`} chooses other voters; --force revokes the host anyway`,
     });
   }
 }

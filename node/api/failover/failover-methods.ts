@@ -40,10 +40,10 @@ async function guard(
   const witnesses = names.map((name) => hostCalled(deps, name).host);
   if (witnesses.includes(self))
     throw new NodeError("USAGE", {
-      reason: `${deps.hostName} has ${record.name}, and votes anyway; a witness is another host`,
+      reason: `${deps.hostName} runs ${record.name}, and is a voter already; name another host as the witness`,
     });
   if (peers.views().filter(({ host }) => host !== self).length < 2) {
-    const reason = "that takes three hosts, because a second one cannot tell a lost host from a cut cable";
+    const reason = "that takes three hosts, because two cannot tell a lost host from a cut cable";
     throw refused(
       record,
       reason,
@@ -136,7 +136,10 @@ async function votersOf(
     else reasons.push(silence);
   }
   if (voters.size === count) return [...voters];
-  const reason = [`${count} hosts have to vote, and only ${voters.size} can now`, ...reasons].join("; ");
+  const reason = [
+    `failover needs ${count} voting hosts, and only ${voters.size} are available`,
+    ...reasons,
+  ].join("; ");
   throw refused(record, reason, "`sojourn members` shows which hosts are up; nothing was changed");
 }
 

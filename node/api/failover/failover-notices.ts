@@ -116,7 +116,7 @@ export function failoverWants({ domains, failovers = [], now }: Facts): Want[] {
     const { name, host, hostName } = row;
     const { from, fromName, isTold } = failover;
     const where = isTold ? ` on ${hostName}` : "";
-    const back = `${toType`sojourn migrate ${name} ${fromName}`} on ${hostName} moves it back, once ${fromName} is well; `;
+    const back = `${toType`sojourn migrate ${name} ${fromName}`} on ${hostName} moves it back, once ${fromName} is healthy; `;
     return [
       {
         code: "DOMAIN_RESTARTED",

@@ -42,7 +42,7 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
     wants.push({ ...want, says: `The failover of ${name} has a problem: ${problem}` });
   if (silent.length > 0 && state !== "paused") {
     const answering = voters.length - silent.length;
-    const risk = 2 * (answering - 1) < voters.length ? ", so one more loss suspends it" : "";
+    const risk = 2 * (answering - 1) < voters.length ? ", so the loss of one more suspends the VM" : "";
     wants.push({
       ...want,
       says: `${answering} of ${voters.length} voters of ${name} answer${risk}`,
@@ -76,7 +76,7 @@ function withoutRoom(domains: readonly DomainRow[]): Want[] {
         host,
         domains: names.slice(0, 100),
         says: `${host} has ${formatSize(freeBytes)} of memory free, and would need ${formatSize(neededBytes)} to take over ${named(names)}`,
-        remedy: `end a guest on ${host}, or give a VM another replica: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
+        remedy: `stop a VM on ${host}, or give a VM another replica: ${toType`sojourn protect ${names[0]!} --on HOST`}`,
       },
     ];
   });

@@ -60,8 +60,8 @@ function atHolder(look: HolderStatus, about: About): Told {
     return {
       ...known,
       state: "cut-off",
-      says: `${why}; it goes on with the next one, unless another host has taken over`,
-      remedy: `look at the network; if the other voters are certainly off, ${adopt} on ${here} lets it run without them`,
+      says: `${why}; the VM resumes when it gets a lease, unless another host has taken over`,
+      remedy: `check the network; if the other voters are certainly off, ${adopt} on ${here} lets it run without them`,
     };
   }
   if (row.state === "crashed" && look.isExhausted) {
@@ -82,7 +82,7 @@ function clockProblemOf({ fastClocks }: HolderStatus, { claim, nameOf }: About):
   if (fastClocks.length === 0) return undefined;
   const hosts = named(fastClocks.map(({ host }) => nameOf(host)));
   const percent = Math.round(100 * (Math.max(...fastClocks.map(({ rate }) => rate)) - 1));
-  return `time runs ${percent} % faster on ${hosts} than on ${nameOf(claim.owner)}, so leases are shorter; look at the clocks and time services of these hosts`;
+  return `time runs ${percent} % faster on ${hosts} than on ${nameOf(claim.owner)}, so leases are shorter; check the clocks and time services of these hosts`;
 }
 
 function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): Told {
@@ -99,7 +99,7 @@ function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): 
       reasons.push(`${takesOver} ${lack}`);
       lacksMemory ??= takesOver;
     } else if (point === undefined || Number.parseInt(point.name, 10) < claim.since)
-      reasons.push(`${takesOver} has no point yet`);
+      reasons.push(`${takesOver} has no recovery point yet`);
     else {
       const says = `${takesOver} would take over, and the last ${roughly(point.ageSeconds)} would be lost`;
       return {
@@ -117,12 +117,12 @@ function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): 
       state: "no-copy",
       says: `no host could take over now: ${reasons.join("; ")}`,
       ...(lacksMemory !== undefined && {
-        remedy: `end a guest on ${lacksMemory}, or give the VM another replica: ${another}`,
+        remedy: `stop a VM on ${lacksMemory}, or give the VM another replica: ${another}`,
       }),
     };
   }
   const remedy = `${toType`sojourn protect ${row.name} --failover`} chooses a host for one`;
-  return { state: "no-copy", says: "no host could take over, because the VM is replicated to none", remedy };
+  return { state: "no-copy", says: "no host could take over, because the VM is not replicated", remedy };
 }
 
 function atWatcher(
@@ -138,7 +138,7 @@ function atWatcher(
   if (claim.wish !== "on") {
     if (placements.view(row.id)?.claim.state !== "running") return STOPPED;
     if (silentMs === undefined) return PAUSED;
-    return { state: "waits", says: `${owner} fell silent while failover was paused`, remedy };
+    return { state: "waits", says: `${owner} stopped answering while failover was paused`, remedy };
   }
   if (silentMs === undefined) {
     const published = placements.view(row.id)?.claim;
@@ -146,10 +146,10 @@ function atWatcher(
       return { state: "restarting", says: `${owner} was elected, and boots it`, takesOver: owner };
     const [first] = claim.copies.map(nameOf);
     if (first === undefined)
-      return { state: "no-copy", says: "no host could take over, because the VM is replicated to none" };
+      return { state: "no-copy", says: "no host could take over, because the VM is not replicated" };
     return { state: "ready", says: `${first} would take over from ${owner}`, takesOver: first };
   }
-  const silent = `${owner} has asked for no lease for ${roughly(silentMs / 1000)}`;
+  const silent = `${owner} has not renewed its lease for ${roughly(silentMs / 1000)}`;
   const obstacle =
     successors.includes(self) && copy !== undefined && "obstacle" in copy ? copy.obstacle : undefined;
   const mayWin = (host: string): boolean =>
@@ -171,7 +171,7 @@ function atWatcher(
     obstacle !== undefined
       ? `${nameOf(self)} cannot take over: ${obstacle}`
       : next === undefined
-        ? "no host with a replica of what ran last is up"
+        ? "no host with a current replica is up"
         : reachesVoters && hasQuorum
           ? `${nameOf(next)} has not been elected: it cannot start its replica, or other voters still hear ${owner}`
           : "no majority of the voters answers";

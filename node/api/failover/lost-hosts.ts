@@ -76,7 +76,7 @@ function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: reado
   const names = domains.map(({ name }) => name);
   const since = state === "dead" ? "" : "at least ";
   const were = names.length === 0 ? "no VM is there" : `${named(names)} ${was(names)} there`;
-  const look = `look at ${hostName} and its network; \`sojourn members\` says who misses it`;
+  const look = `check ${hostName} and its network; \`sojourn members\` shows which hosts cannot reach it`;
   return {
     code: "HOST_SILENT",
     isUrgent: names.length > 0,
@@ -119,7 +119,7 @@ function prospectsOf(domains: readonly DomainRow[], condition: string): string[]
 /** Returns the command that recovers a VM. It names only one VM, because it is the same for the others. */
 function whatIsLeft(domains: readonly DomainRow[]): string {
   const first = domains.find(hasCopy);
-  const others = domains.length === 1 ? "" : ", and so for each VM that was there";
+  const others = domains.length === 1 ? "" : ", and likewise for each VM that was there";
   if (first !== undefined)
     return `${toType`sojourn recover ${first.name}`} says which host can run it from a replica${others}`;
   return `${toType`sojourn recover ${domains[0]!.name}`} asks the other hosts for a replica${others}; if there is none, ${toType`sojourn restore ${domains[0]!.name} --from FOLDER`} brings it back from a backup`;

@@ -73,7 +73,10 @@ export function httpApp(deps: AppDeps): App {
   app.use(async (c, next) => {
     checkSource(c, deps);
     if (meter.running >= REQUESTS_MAX)
-      throw meter.refused("limit", new HttpError("HTTP_BUSY", "try again soon"));
+      throw meter.refused(
+        "limit",
+        new HttpError("HTTP_BUSY", "the server has too many requests; try again soon"),
+      );
     meter.running += 1;
     try {
       await next();
@@ -111,7 +114,7 @@ function checkSource(c: Asking, { names, meter }: AppDeps): void {
     const remedy = "use localhost, or add the name to http.names in config.json";
     throw meter.refused(
       "host",
-      new HttpError("HTTP_HOST", "this server does not answer to that name", remedy),
+      new HttpError("HTTP_HOST", "this server does not accept the host name in the request", remedy),
     );
   }
   // Requests that come from pages of other sites are refused, with one exception: other sites may link to the page
@@ -133,7 +136,7 @@ function visitorOf(c: Asking, { visitors, meter }: AppDeps): Visitor {
   const remedy = "`sojourn ui` opens the page; `sojourn token create NAME` makes a token for a program";
   const error =
     token !== "" && visitors.isFlooded
-      ? new HttpError("HTTP_TOKENS_WRONG", "wait a second")
+      ? new HttpError("HTTP_TOKENS_WRONG", "too many wrong tokens; wait a second")
       : new HttpError(
           "HTTP_TOKEN",
           token === "" ? "the request has no token" : "the token is not valid",
@@ -222,7 +225,7 @@ function check<Schema extends z.ZodType>(schema: Schema, value: unknown, what: s
   throw new HttpError(
     "HTTP_REQUEST",
     `${what}: ${explainIssues(parsed.error)}`,
-    "/openapi.json describes it",
+    "see /openapi.json for the valid requests",
   );
 }
 
@@ -231,7 +234,7 @@ class NoSuchMethod extends HttpError {
 
   constructor(lines: readonly Route[]) {
     const allow = lines.map(({ verb }) => verb.toUpperCase()).join(", ");
-    super("HTTP_METHOD", `it has ${allow}`);
+    super("HTTP_METHOD", `the allowed methods are ${allow}`);
     this.allow = allow;
   }
 }
@@ -266,7 +269,7 @@ function read(incoming: IncomingMessage): Promise<Buffer> {
     incoming.on("data", (chunk: Buffer) => {
       sizeBytes += chunk.length;
       if (sizeBytes <= BODY_SIZE_MAX) chunks.push(chunk);
-      else reject(new HttpError("HTTP_BODY_LARGE", `at most ${BODY_SIZE_MAX} bytes are read`));
+      else reject(new HttpError("HTTP_BODY_LARGE", `the body may have at most ${BODY_SIZE_MAX} bytes`));
     });
     incoming.once("end", () => resolve(Buffer.concat(chunks)));
     const cutShort = (): void => reject(new HttpError("HTTP_REQUEST", "the body ended early"));

@@ -152,6 +152,6 @@ function begin(request: Wish, call: Asked["call"]): Promise<string> {
 
 async function migrationOf(id: string, call: Asked["call"]): Promise<MigrationRow> {
   const found = (await call("migrations", {})).find((migration) => migration.id === id);
-  if (found === undefined) throw new HttpError("HTTP_NOT_FOUND", "this host knows no migration of this id");
+  if (found === undefined) throw new HttpError("HTTP_NOT_FOUND", "this host knows no migration with this id");
   return found;
 }

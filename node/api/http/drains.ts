@@ -43,7 +43,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
   const drains = new Map<string, Begun>();
   const find = (id = ""): Begun => {
     const found = drains.get(id);
-    if (found === undefined) throw new HttpError("HTTP_NOT_FOUND", "this host knows no drain of this id");
+    if (found === undefined) throw new HttpError("HTTP_NOT_FOUND", "this host knows no drain with this id");
     return found;
   };
   return [
@@ -111,7 +111,10 @@ async function drainFor(
   // With `nearest`, each VM goes to the host that already has most of its data. Only the VM's present host knows which
   // host that is, so refuse `nearest` if another host is to be emptied.
   if (nearest && (to !== undefined || !drained.self))
-    throw new HttpError("HTTP_REQUEST", "`nearest` is for the host that is asked, and without `to`");
+    throw new HttpError(
+      "HTTP_REQUEST",
+      "`nearest` works only for the host that gets the request, and cannot be combined with `to`",
+    );
   if (to !== undefined && memberCalled(members, to).host === drained.host)
     throw new HttpError(
       "HTTP_REQUEST",

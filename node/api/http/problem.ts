@@ -21,15 +21,15 @@ export type Problem = z.infer<typeof Problem>;
 /** Errors that only the HTTP interface has; the control API does not know these codes. */
 export const HTTP_PROBLEMS = {
   HTTP_HOST: [421, "The request was sent to a name that is not this server's."],
-  HTTP_ORIGIN: [403, "A page of another site may not ask this server."],
+  HTTP_ORIGIN: [403, "Requests from pages of other sites are refused."],
   HTTP_TOKEN: [401, "A valid token is needed."],
   HTTP_TOKENS_WRONG: [429, "Too many wrong tokens were sent to this server."],
   HTTP_ROLE: [403, "The token's role does not allow this."],
   HTTP_NOT_FOUND: [404, "There is no such resource."],
-  HTTP_METHOD: [405, "The resource does not have this method."],
+  HTTP_METHOD: [405, "The resource does not support this method."],
   HTTP_BODY_TYPE: [415, "The body has to be JSON."],
   HTTP_BODY_LARGE: [413, "The body is too large."],
-  HTTP_REQUEST: [400, "The request is not as the interface's description says."],
+  HTTP_REQUEST: [400, "The request does not match the API's description."],
   HTTP_BUSY: [503, "Too many requests at once."],
 } as const satisfies Record<string, readonly [status: number, title: string]>;
 type HttpCode = keyof typeof HTTP_PROBLEMS;
@@ -94,7 +94,7 @@ export function problemOf(error: unknown, instance: string): Problem {
   }
   const body = error instanceof CallError ? error.body : undefined;
   if (body === undefined || body.code === "INTERNAL") {
-    const title = "An unexpected failure; the daemon's log has the request's name.";
+    const title = "An unexpected failure; the daemon's log has the request's id.";
     return problem({ code: "INTERNAL", status: 500, title, instance });
   }
   const { code, message: detail, remedy, exitCode } = body;

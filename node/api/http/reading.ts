@@ -208,7 +208,7 @@ function recordRoutes(list: List): Route[] {
       run: async ({ call, path: { migration } }) => {
         const found = (await call("migrations", {})).find(({ id }) => id === migration);
         if (found === undefined)
-          throw new HttpError("HTTP_NOT_FOUND", "this host knows no migration of this id");
+          throw new HttpError("HTTP_NOT_FOUND", "this host knows no migration with this id");
         return ok(found);
       },
     }),

@@ -78,7 +78,7 @@ export class HttpServer {
     const { names, tls } = options;
     for (const name of names) {
       if (!isOurHost(name, [name]))
-        log.warn("no browser can reach a name in http.names: it is no host name", { name });
+        log.warn("an entry of http.names is not a valid host name, so no browser can use it", { name });
     }
     const { signal: stopping } = this.#stopping;
     const caller = { kind: "token", name: "the event stream" } as const;
@@ -115,7 +115,8 @@ export class HttpServer {
       // the client could miss the answer.
       autoCleanupIncoming: false,
       // Called when the request's first line or its headers contain no valid address.
-      errorHandler: () => problemResponse(problemOf(new HttpError("HTTP_REQUEST", "it cannot be read"), "/")),
+      errorHandler: () =>
+        problemResponse(problemOf(new HttpError("HTTP_REQUEST", "the request cannot be parsed"), "/")),
     }) as RequestListener;
     this.#hasTokens = () => deps.visitors.tokens().length > 0;
     this.#log = log;
@@ -158,7 +159,10 @@ export class HttpServer {
     this.#takenAddress = `${host.includes(":") ? `[${host}]` : host}:${port}`;
     const fields = { address: this.#takenAddress };
     if (this.#hasTokens())
-      this.#log.error("another program has the port of the HTTP interface, which waits for it", fields);
+      this.#log.error(
+        "another program uses the port of the HTTP interface, which stays off until the port is free",
+        fields,
+      );
     else {
       await this.#listen(0);
       this.#log.warn("another program has the port of the HTTP interface", { ...fields, now: this.url });
@@ -178,7 +182,10 @@ export class HttpServer {
     if (this.#server.listening) {
       if (!this.#hasTokens()) return false;
       this.#server.close();
-      this.#log.error("the HTTP interface waits for its port, because a program has a token now", {});
+      this.#log.error(
+        "the HTTP interface stays off until its configured port is free, because an API token exists now",
+        {},
+      );
     }
     const isOurs = await this.#listen(this.#options.port).catch(() => false);
     if (isOurs && this.#stopping.signal.aborted) this.#server.close();

@@ -32,7 +32,8 @@ export function sessionRoutes({ visitors, audit }: SessionDeps): Route[] {
         // Check the code before the rate limit, so that other clients' wrong codes cannot block a valid one.
         const session = visitors.enter(code, from);
         if (session === undefined) {
-          if (visitors.isFlooded) throw new HttpError("HTTP_TOKENS_WRONG", "wait a second");
+          if (visitors.isFlooded)
+            throw new HttpError("HTTP_TOKENS_WRONG", "too many wrong tokens; wait a second");
           const remedy = "`sojourn ui` makes a new link";
           throw new HttpError("HTTP_TOKEN", "the code was used already, or is older than 5 minutes", remedy);
         }

@@ -25,7 +25,7 @@ export function watchedKeyPair(
       createSecureContext(pair);
       use(pair);
     } catch (cause) {
-      const reason = `it is no certificate with its key in ${key} (${(cause as Error).message})`;
+      const reason = `it is not a certificate that matches the key in ${key} (${(cause as Error).message})`;
       const remedy = "correct http.tls in config.json";
       throw new NodeError("FILE_UNUSABLE", { path: certificate, reason, remedy }, { cause });
     }
@@ -36,7 +36,7 @@ export function watchedKeyPair(
       read();
       log.info("HTTP uses the new certificate", { certificate });
     } catch (error) {
-      log.error("HTTP keeps the certificate that it has", { error });
+      log.error("the new TLS certificate cannot be used, so HTTP keeps the previous one", { error });
     }
   };
   const files = [certificate, key];

@@ -33,7 +33,8 @@ export class TokenFile {
       this.#file.read();
     } catch (cause) {
       const remedy = "move it away, and make new tokens with `sojourn token create`";
-      const reason = cause instanceof z.ZodError ? "it holds no tokens of sojourn" : (cause as Error).message;
+      const reason =
+        cause instanceof z.ZodError ? "it is not a token file of Sojourn" : (cause as Error).message;
       throw new NodeError("FILE_UNUSABLE", { path, reason, remedy }, { cause });
     }
   }
@@ -49,7 +50,7 @@ export class TokenFile {
         throw new NodeError("USAGE", { reason: `there is a token ${record.name} already` });
       }
       if (tokens.length >= TOKENS_MAX)
-        throw new NodeError("USAGE", { reason: `there are ${TOKENS_MAX} tokens` });
+        throw new NodeError("USAGE", { reason: `the limit of ${TOKENS_MAX} tokens is reached` });
       return [...tokens, record];
     });
   }
@@ -70,7 +71,7 @@ export class TokenFile {
       tokens.map((token) => (token.name === name ? { ...token, lastUsedAt } : token));
     this.#file.assume({ format: FORMAT, tokens: mark(this.tokens()) });
     this.#change(mark).catch((error: unknown) =>
-      this.#log.warn("a token's last use was not written", { error }),
+      this.#log.warn("the time of a token's last use could not be saved", { error }),
     );
   }
 

@@ -77,7 +77,7 @@ export class AskedMigrations {
       migrations.settled(id, { state: "completed", domainIs: "at-destination" });
     } else if (this.#now() - since >= FORGOTTEN_AFTER_MS) {
       const name = placements.view(domain)?.claim.name ?? domain;
-      const reason = `the daemon of ${fromName} ended meanwhile`;
+      const reason = `the daemon of ${fromName} stopped during the migration`;
       const { code, message, remedy } = new NodeError("MIGRATION_FAILED", {
         domain: name,
         host: fromName,

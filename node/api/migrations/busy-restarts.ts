@@ -242,7 +242,9 @@ export class BusyRestarts {
     if (note === undefined) {
       // The answer to an earlier request may have been lost.
       const runs = record.owner === self && !isOffState(record.state);
-      return runs ? { outcome: "done" } : { outcome: "failed", reason: "no restart of it is expected there" };
+      return runs
+        ? { outcome: "done" }
+        : { outcome: "failed", reason: "the destination was not told to expect a restart of this VM" };
     }
     const boot = await bootOf(this.#call("start", { domain, generation: generation + 1 }, peer));
     if (boot.outcome !== "later") await this.#notes.remove(note);

@@ -70,7 +70,8 @@ function onNetworks(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNe
       const { isThere } = deps.networks.livenessIn(id);
       const exits = parts.filter((part) => isExit(part) && isThere(part.host)).map((part) => part.host);
       if (exits.includes(host)) return keeps;
-      if (exits.length === 0) return { ...keeps, says: `${keeps.says}, which has no way to the outside now` };
+      if (exits.length === 0)
+        return { ...keeps, says: `${keeps.says}, which has no route to other networks now` };
       const { exit, roundTripMs } = await nearestOf(deps, exits, host);
       const through = hostNameOf(deps, exit);
       const says = `${keeps.says}; its traffic goes through ${through}`;
@@ -110,14 +111,14 @@ function lackOf(deps: ApiDeps, { network, isInLan }: Used, host: string): HostDi
     if (part?.lan?.bridge === bridge) return undefined;
     const remedy = `${toType`sojourn set VM --nic MAC=${name}`} puts the card on the network`;
     return {
-      text: `its bridge ${bridge} is not tied to ${name}, and may be another LAN; ${remedy}`,
+      text: `its bridge ${bridge} is not attached to ${name}, and may be another LAN; ${remedy}`,
       isFatal: false,
     };
   }
   const obstacle = part === undefined ? absenceOf(deps, network, host) : part.obstacle;
   if (obstacle === undefined) return undefined;
   const { reason, remedy, isOtherLan = false } = obstacle;
-  const fact = isOtherLan ? `${name} there is another LAN` : `it lacks the network ${name}`;
+  const fact = isOtherLan ? `${name} on that host is a different LAN` : `it lacks the network ${name}`;
   return { text: `${fact}: ${reason} (${remedy})`, isFatal: !isOtherLan };
 }
 

@@ -23,7 +23,7 @@ function namesakes(networks: readonly NetworkRow[]): Want[] {
       code: "NETWORK_TWICE",
       isUrgent: true,
       says: `${all.length} separate networks are called ${name}: one on ${sides.join(", and one on ")}`,
-      remedy: `${toType`sojourn network remove ${name}`} on a host of the one that is not needed; its hosts then join the other`,
+      remedy: `run ${toType`sojourn network remove ${name}`} on a host of the network that you do not need; its hosts then join the other`,
     };
   });
 }
@@ -65,7 +65,7 @@ function linksDown({ name, hosts, links }: NetworkRow): Want[] {
           isUrgent: others.some((other) => other.isAlive && domains + other.domains > 0),
           host: hostName,
           says: `In the network ${name}, ${hostName} has no link to ${named(fresh)}${reason === undefined ? "" : `: ${reason}`}`,
-          remedy: "the hosts try again by themselves; `sojourn doctor` on both checks what is in the way",
+          remedy: "the hosts try again by themselves; `sojourn doctor` on both looks for the cause",
         },
       ];
     });

@@ -53,7 +53,7 @@ export function absenceOf(deps: ApiDeps, { id, definition, hosts }: NetworkView,
   const { networks } = deps;
   if (hosts !== undefined && !hosts.has(host))
     return {
-      reason: "--hosts has left it out",
+      reason: "it was not named in --hosts",
       remedy: `${toType`sojourn network attach ${definition.name} --hosts ${hostNameOf(deps, host)}`} lets it in`,
     };
   if (networks.records.isUnaware(host))
@@ -74,7 +74,7 @@ export function absenceOf(deps: ApiDeps, { id, definition, hosts }: NetworkView,
     };
   return {
     reason: "it has not answered since the network was created",
-    remedy: "it follows when it is back",
+    remedy: "it joins the network when it is back",
   };
 }
 

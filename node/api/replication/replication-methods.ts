@@ -29,7 +29,7 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       if (one === undefined) await deps.failover.end(domain);
       const ended = await deps.data().replication.unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
-        throw new NodeError("USAGE", { reason: `${one.hostName} gets no points of ${name}` });
+        throw new NodeError("USAGE", { reason: `${name} is not replicated to ${one.hostName}` });
       return { domain, name, protection: await protectionOf(deps, domain) };
     },
     points: ({ domain }) => points(deps, domain),

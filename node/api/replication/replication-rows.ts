@@ -75,6 +75,6 @@ function lateText(look: ReplicaStatus): string | undefined {
   const writtenBytesPerSecond = ((behindBytes ?? 0) * 1000) / ageMs;
   // The rates are only the reason if the link needs most of an interval for what the guest writes in one.
   if (sentBytesPerSecond === undefined || writtenBytesPerSecond < sentBytesPerSecond / 2)
-    return `the next point takes longer than that${left}`;
+    return `the next recovery point takes longer than the interval${left}`;
   return `${ratesText(writtenBytesPerSecond, sentBytesPerSecond)}${left}`;
 }

@@ -20,7 +20,11 @@ export class SingleCopyDomains {
     this.#file = new JsonFile(path, {
       schema: Kept,
       empty: { format: FORMAT, domains: [] },
-      onDamage: (error) => log.warn("muted reminders are shown again", { path, reason: messageOf(error) }),
+      onDamage: (error) =>
+        log.warn("the list of muted reminders cannot be read, so they are shown again", {
+          path,
+          reason: messageOf(error),
+        }),
     });
     this.#domains = new Set(this.#file.read().domains);
   }

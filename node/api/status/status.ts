@@ -165,7 +165,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         says:
           state === "suspended"
             ? `${name} is frozen on ${hostName} for ${roughly(stateSeconds(id))}${awaited}`
-            : `It is not known for ${roughly(stateSeconds(id))} on which host ${name} is`,
+            : `For ${roughly(stateSeconds(id))}, it has been unclear which host has ${name}`,
         remedy: toType`sojourn recover ${name}`,
       };
     }),
@@ -177,7 +177,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         isUrgent: true,
         domain: name,
         host: hostName,
-        says: `${name} crashed on ${hostName}; its disks are whole`,
+        says: `${name} crashed on ${hostName}; its disks are intact`,
         remedy: `${toType`sojourn start ${name}`} on ${hostName}`,
       };
     }),
@@ -211,7 +211,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         code: "DOMAINS_UNLISTED",
         isUrgent: false,
         host: hostName,
-        says: `Other hosts list ${DOMAINS_PER_HOST_MAX} of the ${own} VMs of ${hostName}`,
+        says: `Other hosts list only ${DOMAINS_PER_HOST_MAX} of the ${own} VMs of ${hostName}`,
         remedy: `${toType`sojourn list`} on ${hostName} shows all`,
       },
     ];
@@ -284,7 +284,7 @@ function takenPort({ hostName, http }: StatusFacts): Want[] {
   if (http.url === undefined) {
     return [{ ...want, isUrgent: true, says: `${message[0]?.toUpperCase()}${message.slice(1)}`, remedy }];
   }
-  const says = `Another program has ${http.takenAddress}, so the page of ${hostName} is at ${http.url}`;
+  const says = `Another program uses ${http.takenAddress}, so the page of ${hostName} is at ${http.url}`;
   return [{ ...want, isUrgent: false, says }];
 }
 
@@ -298,8 +298,8 @@ function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
   const isAlone = names.length === 1;
   const other = members.find(({ state, self }) => state === "alive" && !self);
   const mends = other
-    ? `${toType`sojourn migrate ${first} ${other.hostName}`} mends`
-    : `${toType`sojourn stop ${first}`} and ${toType`sojourn start ${first}`} mend`;
+    ? `${toType`sojourn migrate ${first} ${other.hostName}`} fixes`
+    : `${toType`sojourn stop ${first}`} and ${toType`sojourn start ${first}`} fix`;
   return [
     {
       code: "DOMAIN_ENDS_AT_REBOOT",
@@ -322,7 +322,7 @@ function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): Want[] {
       code: "PATH_NARROW",
       isUrgent: false,
       host: hostName,
-      says: `Large packets from ${hostName} to ${named(narrowPaths)} get lost on the way, and no router says so; migrations use smaller ones`,
+      says: `Large packets from ${hostName} to ${named(narrowPaths)} get lost on the way, without an ICMP error; migrations use smaller ones`,
       remedy:
         'let ICMP\'s "fragmentation needed" through the firewalls on the way, or set the MTU of the network cards to what the path carries',
     },

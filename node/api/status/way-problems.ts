@@ -12,8 +12,8 @@ const OPEN_PORTS =
   "forward TCP 4701 and 4702 to one of them and set its control.announce and data.announce, or set router.openPorts there";
 const REMEDIES: ReadonlyMap<string, string> = new Map([
   ["earlier-version", `update Sojourn on both; or ${OPEN_PORTS}`],
-  ["not-carried", `look at relay.carries and relay.bytesPerMonthMax on the relay; or ${OPEN_PORTS}`],
-  ["unreachable", `look at the firewalls between them; behind NAT, ${OPEN_PORTS}`],
+  ["not-carried", `check relay.carries and relay.bytesPerMonthMax on the relay; or ${OPEN_PORTS}`],
+  ["unreachable", `check the firewalls between them; behind NAT, ${OPEN_PORTS}`],
 ]);
 
 /** Reports living hosts between which no VM can move. Both hosts of a pair may have told it; it is named once. */
@@ -27,7 +27,7 @@ export function missingWays({ weakWays = [] }: Facts): Want[] {
         code: "NO_WAY",
         isUrgent: true,
         host: from,
-        says: `There is no way from ${from} to ${named(all.map(({ hostName }) => hostName))} for migrations and replicas: ${reason}`,
+        says: `There is no route from ${from} to ${named(all.map(({ hostName }) => hostName))} for migrations and replicas: ${reason}`,
         remedy: REMEDIES.get(all[0]!.obstacle) ?? OPEN_PORTS,
       }),
     );
@@ -58,7 +58,7 @@ export function closedPorts({ hostName, portsProblem }: Facts): Want[] {
       host: hostName,
       says: `${hostName} cannot open its ports in its router: ${portsProblem}`,
       remedy:
-        "allow UPnP in the router, or forward the two ports by hand; if another member can be dialled, remove router.openPorts from config.json",
+        "allow UPnP in the router, or forward the two ports by hand; if another member is reachable from outside, remove router.openPorts from config.json",
     },
   ];
 }

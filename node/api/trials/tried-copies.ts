@@ -20,7 +20,7 @@ export async function triedHere({ metadata, self, hostName }: ApiDeps): Promise<
   for (const { domain, schedule, ...stored } of await metadata.trials.list()) {
     const record = await metadata.domains.get(domain);
     const isHere = record?.owner === self;
-    const { last, problem } = isHere ? { last: undefined, problem: "the VM itself is there" } : stored;
+    const { last, problem } = isHere ? { last: undefined, problem: "the VM itself is on that host" } : stored;
     if (record === undefined || record.state === "gone" || !(schedule ?? last)) continue;
     const { atMs = 0, ...outcome } = last ?? { point: "", hasBooted: false, reason: "" };
     rows.push({
@@ -100,7 +100,7 @@ export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
     const copy = `The replica of ${name} on ${host}`;
     if (last?.hasBooted === false) {
       const says = `${copy} did not boot on ${last.at.slice(0, 10)}: ${last.reason}`;
-      const remedy = `${toType`sojourn try ${name} --on ${host}`} shows its console; a test boot with --expect that passes ends this`;
+      const remedy = `${toType`sojourn try ${name} --on ${host}`} shows its console; a test boot with --expect that passes clears this notice`;
       return [
         { code: "COPY_DOES_NOT_BOOT", isUrgent: schedule !== undefined, domain: name, host, says, remedy },
       ];
@@ -112,7 +112,7 @@ export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
         isUrgent: false,
         domain: name,
         host,
-        says: `${copy} could not be tried: ${problem}`,
+        says: `${copy} could not be test-booted: ${problem}`,
       },
     ];
   });
@@ -130,8 +130,8 @@ function endedTrials(
   if (tried.some((copy) => copy.domain === id && copy.hostName !== host && copy.schedule)) return [];
   const other = (protection[0] ?? replicas[0])?.hostName ?? "HOST";
   const again = toType`sojourn try ${name} --on ${other} --expect=${expect} --every ${everySeconds}s --for ${forSeconds}s`;
-  const says = `No replica of ${name} is tried any more: the VM has moved to ${host}, which tried its replica`;
-  const remedy = `${again} tries another replica; ${toType`sojourn try ${name} --off`} on ${host} ends this`;
+  const says = `Scheduled test boots of ${name} have stopped: the VM has moved to ${host}, the host that ran them`;
+  const remedy = `${again} schedules them for another replica; ${toType`sojourn try ${name} --off`} on ${host} clears this notice`;
   return [{ code: "COPY_NOT_TRIED", isUrgent: false, domain: name, host, says, remedy }];
 }
 
@@ -149,7 +149,7 @@ export function untriedRestarts({ domains, tried = [], self }: GuardedFacts): Wa
     if (host === undefined || owner !== self) return [];
     if (tried.some((copy) => copy.domain === id && copy.hostName === host && copy.last !== undefined))
       return [];
-    const says = `${name} would fail over to its replica on ${host}, which was never tried`;
+    const says = `${name} would fail over to its replica on ${host}, which has never had a test boot`;
     const remedy = `${toType`sojourn try ${name} --expect TEXT`} on ${host} boots it, and looks for TEXT on its console`;
     return [{ code: "COPY_NOT_TRIED", isUrgent: false, domain: name, host, says, remedy }];
   });

@@ -46,6 +46,6 @@ export function singleRelayText({ hostName, relayName, domains }: SingleRelay): 
   const witness = toType`sojourn protect ${domains[0] ?? "VM"} --failover --witness HOST`;
   return {
     says: `The loss of ${relayName} alone would suspend ${named(domains)}: ${hostName} reaches a majority of the voters only through that relay`,
-    remedy: `let a second member be dialled (forward TCP 4701 and 4702 to it), or choose a voter that ${hostName} reaches without ${relayName}: ${witness}`,
+    remedy: `make a second member reachable from outside (forward TCP 4701 and 4702 to it), or choose a voter that ${hostName} reaches without ${relayName}: ${witness}`,
   };
 }

@@ -51,7 +51,7 @@ const SYSTEM_ERRORS: Readonly<Record<string, readonly [string, string]>> = {
   EROFS: ["its disk is mounted read-only", "mount it for writing, or name another folder"],
   EACCES: ["this user may not write there", "check the permissions of the folder and its files"],
   EPERM: ["this user may not write there", "check the permissions of the folder and its files"],
-  ENOTDIR: ["a file has its name, or that of a folder above it", "name another folder"],
+  ENOTDIR: ["its path, or a part of it, is a file and not a folder", "name another folder"],
   EIO: ["its disk reports an input/output error", "check the disk and its cable, or name another folder"],
 };
 
@@ -81,7 +81,8 @@ export class BackupFolder {
       refuse(path, reason, remedy);
     }
     const unlock =
-      (await lockFolder(path)) ?? refuse(path, "another backup or a restore uses it now", "wait for that");
+      (await lockFolder(path)) ??
+      refuse(path, "another backup or a restore uses it now", "wait until that has finished");
     const folder = new BackupFolder(path, unlock);
     try {
       await folder.#load();
@@ -285,7 +286,7 @@ export class BackupFolder {
     const addedPaths = added.map(({ file }) => this.#pathOf(file));
     for (const path of [...addedPaths, ...addedPaths.flatMap(temporaryFilesOf)])
       if (lstatSync(path, { throwIfNoEntry: false }))
-        refuse(this.path, `${path} is there already, and is no backup`);
+        refuse(this.path, `${path} already exists, and is not a backup`);
     for (const path of images.map(({ file }) => this.#pathOf(file))) {
       const found = lstatSync(path, { throwIfNoEntry: false });
       if (found === undefined || found.isFile()) continue;
@@ -305,7 +306,7 @@ export class BackupFolder {
     return (bytes) => {
       if (reserveBytes === 0 || meter.take(bytes)) return;
       throw new FolderFailure(
-        `it would fill the file system that this host's guests write to, where ${formatSize(reserveBytes)} stay free`,
+        `it would fill the file system that this host's guests write to, where ${formatSize(reserveBytes)} must stay free`,
         "check that the backup's disk is mounted, or make room",
       );
     };
@@ -321,8 +322,8 @@ export class BackupFolder {
   #contents(): string {
     const { point, takenAt, next } = this.#list ?? {};
     if (next !== undefined)
-      return `; the backup of ${next.takenAt} is whole there, but until the next backup has merged it into the images, only \`sojourn restore\` can read it`;
-    return point === undefined ? "" : `; the backup of ${takenAt} is still whole there`;
+      return `; the backup of ${next.takenAt} is complete there, but until the next backup has merged it into the images, only \`sojourn restore\` can read it`;
+    return point === undefined ? "" : `; the backup of ${takenAt} is still intact there`;
   }
 
   #isIntact({ file, asWritten }: BackupList["vbds"][number]): boolean {
@@ -351,11 +352,14 @@ function imagesOf({ vbds }: Backup): (Backup["vbds"][number] & { file: string })
 function systemErrorOf(error: unknown): readonly [reason: string, remedy: string] | undefined {
   if (error instanceof FolderFailure) return [error.message, error.remedy];
   if (spaceLimitOf(error) === "EFBIG")
-    return ["its file system takes no file as large as the image, as FAT does", "use exFAT, ext4 or XFS"];
+    return [
+      "its file system does not support a file as large as the image (FAT, for example)",
+      "use exFAT, ext4 or XFS",
+    ];
   if (isDiskFull(error))
     return [
       "its disk is full",
-      "make room there for twice what has changed, or the first time for the disks' data",
+      "free enough space there: twice the size of the changes, or for a first backup the size of the disks' data",
     ];
   // Errors of the NBD connection have no such code: the daemon reports why it has ended the backup.
   const known = SYSTEM_ERRORS[errnoOf(error) ?? ""];

@@ -211,7 +211,7 @@ export class FolderImage {
     const fd = openFile(file, constants.O_RDWR | constants.O_NOFOLLOW | constants.O_NONBLOCK);
     try {
       if (!this.#isOursAlone(fstatSync(fd)))
-        throw new Error(`${file} was linked or replaced during the backup`);
+        throw new Error(`${file} was replaced or hard-linked by another program during the backup`);
       await closing((later) => work(fd, `/proc/self/fd/${fd}`, later));
     } finally {
       closeSync(fd);

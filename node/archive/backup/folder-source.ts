@@ -52,7 +52,8 @@ async function open(folder: string, later: CloseLater, dataDir: string | undefin
     refuse(folder, "it does not exist", "check the name, and that its disk is mounted");
   if (!statSync(folder).isDirectory()) refuse(folder, "it is not a folder", nameIt);
   const unlock =
-    (await lockFolder(folder)) ?? refuse(folder, "a backup or another restore uses it now", "wait for that");
+    (await lockFolder(folder)) ??
+    refuse(folder, "a backup or another restore uses it now", "wait until that has finished");
   later({ close: unlock });
   const list = (await readList(folder)) ?? refuse(folder, `it has no ${LIST}`, nameIt);
   if (list === "damaged") refuse(folder, `its ${LIST} is not Sojourn's, or is damaged`, OTHER_BACKUP);
@@ -149,7 +150,7 @@ function openImage(
     isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),
   );
   const isChanged = asWritten !== undefined && asWritten !== stampOf(path);
-  const note = `${file} has another time or size than the backup gave it: it is a copy, or another program has changed it`;
+  const note = `${file} has a different time or size than when the backup wrote it: it is a copy, or another program has changed it`;
   return {
     vbd: { name, format: formatOf(file), sizeBytes, isPadded: false },
     path,

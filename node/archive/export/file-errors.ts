@@ -8,16 +8,16 @@ export function badFile(file: string, reason: string, remedy: string): NodeError
   return new NodeError("COURIER_FILE", { file, reason, remedy });
 }
 
-const GO_ON = "run the same command again: it continues";
+const GO_ON = "run the same command again: it continues where it stopped";
 const NAME_A_FILE = "name a file on the mounted disk, such as /mnt/usb/web.sojourn";
 const FULL = `make room, or move the file and its parts to a larger disk; then ${GO_ON}`;
 
 const SYSTEM_ERRORS: Readonly<Record<string, readonly [reason: string, remedy: string]>> = {
   ENOENT: ["it or its folder does not exist", "check the name, and that the disk is mounted"],
-  ENOTDIR: ["its folder is a file", NAME_A_FILE],
+  ENOTDIR: ["a part of its path is a file, not a folder", NAME_A_FILE],
   EISDIR: ["it is a folder", NAME_A_FILE],
   ENODEV: ["it is a device or a pipe", NAME_A_FILE],
-  ELOOP: ["it is a symbolic link, and an export writes through none", "name the file itself"],
+  ELOOP: ["it is a symbolic link, which an export does not follow", "name the file itself"],
   EEXIST: ["another file of this name is in the way", `move that file away, and ${GO_ON}`],
   EACCES: ["this user may not open it", "check the permissions of the file and its folder"],
   EROFS: ["its disk is mounted read-only", "mount it for writing, or choose another disk"],

@@ -109,7 +109,7 @@ export class FileWriter implements ExportTarget {
       );
     }
     if (isEncrypted && !records.seal.isEncrypted)
-      throw badFile(path, "it was begun without a passphrase", ANEW);
+      throw badFile(path, "it is an unfinished export that was begun without a passphrase", ANEW);
     this.#records = records;
     this.#chain = chained("", first.tag);
     this.#keptUntil = first.end;
@@ -121,11 +121,20 @@ export class FileWriter implements ExportTarget {
       if (this.#records === undefined) return this.#create(contents);
       const was = this.#records.contents;
       const { name, id, vbds } = was.domain;
-      if (id !== contents.domain.id) throw badFile(this.#path, `it has another VM: ${name}, ${id}`, ANEW);
+      if (id !== contents.domain.id)
+        throw badFile(this.#path, `it is an export of another VM: ${name}, ${id}`, ANEW);
       if (!isDeepStrictEqual(vbds, contents.domain.vbds))
-        throw badFile(this.#path, `it was begun when ${name} had other disks, or other sizes of them`, ANEW);
+        throw badFile(
+          this.#path,
+          `it is an unfinished export from when ${name} had other disks or disk sizes`,
+          ANEW,
+        );
       if (!isDeepStrictEqual(layersInFile(was.domain), layersInFile(contents.domain)))
-        throw badFile(this.#path, `it was begun when ${name} had other base images or CDs`, ANEW);
+        throw badFile(
+          this.#path,
+          `it is an unfinished export from when ${name} had other base images or CDs`,
+          ANEW,
+        );
       this.#file!.limitParts(this.#options.partBytesMax ?? Infinity);
     });
   }
@@ -143,7 +152,7 @@ export class FileWriter implements ExportTarget {
       const stray = await PartedFile.open(file.nextPath).catch(() => undefined);
       await stray?.close();
       if (stray !== undefined)
-        throw Object.assign(new Error("in the way"), { code: "EEXIST", path: stray.path });
+        throw Object.assign(new Error("another file has this name"), { code: "EEXIST", path: stray.path });
       await this.#write({ octets: Buffer.concat([preamble, octets]), tag });
       await file.sync();
     } catch (error) {

@@ -56,7 +56,7 @@ export class Records {
   ): Promise<{ records: Records; first: StoredRecord }> {
     const { path } = file;
     const preamble = readPreamble(await file.read(0, PREAMBLE_BYTES));
-    if (preamble.kind === "foreign") throw badFile(path, "it is not a file of `sojourn export`", anew);
+    if (preamble.kind === "foreign") throw badFile(path, "it was not written by `sojourn export`", anew);
     if (preamble.kind === "newer") {
       const reason = `it has version ${preamble.version} of the format, which this Sojourn does not know`;
       throw badFile(path, reason, "install the version of Sojourn that has exported it");

@@ -42,7 +42,7 @@ export async function examineDom0Memory(xl: string, { run, root }: Deps): Promis
   const found = `${isFixed ? "fixed by dom0_mem" : "all that Xen has"}, autoballoon is "${said}"`;
   if (isFixed && !mayShrink) return { what, state: "ok", found };
   const costs = mayShrink
-    ? "while a VM arrives xl takes memory from dom0, and the daemon with it, and no other VM can start or arrive"
+    ? "while a VM arrives, xl shrinks dom0, where the daemon runs, and no other VM can start or arrive"
     : "no memory is left for VMs";
   const remedy =
     'autoballoon="off" in /etc/xen/xl.conf, and dom0_mem=2G,max:2G on Xen\'s command line (GRUB_CMDLINE_XEN_DEFAULT in /etc/default/grub, then `update-grub` and a reboot)';

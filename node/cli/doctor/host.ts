@@ -106,7 +106,9 @@ export function examineNode(version: string): Finding {
   if (major >= NODE_MAJOR) return { what, state: "ok", found: version };
   const remedy = `Node ${NODE_MAJOR}, which comes as the npm package \`node\` with \`npm ci\``;
   const isTooOld = major < NODE_MAJOR_MIN;
-  const costs = isTooOld ? "no daemon starts here" : `not tested: the tests run on Node ${NODE_MAJOR}`;
+  const costs = isTooOld
+    ? "the daemon cannot start on this host"
+    : `not tested: the tests run on Node ${NODE_MAJOR}`;
   return { what, state: isTooOld ? "missing" : "limited", found: version, costs, remedy, isNeeded: isTooOld };
 }
 
@@ -126,7 +128,7 @@ async function readConfig(dataDir: string): Promise<{ config: NodeConfig; findin
   } catch (error) {
     const found = error instanceof NodeError ? error.message : String(error);
     const remedy = "correct the file; `sojourn init --reference` explains every option";
-    const costs = "no daemon starts here";
+    const costs = "the daemon cannot start on this host";
     const finding: Finding = { what, state: "missing", found, costs, remedy, isNeeded: true };
     return { config: parseConfig({ dataDir }, "defaults"), findings: [finding] };
   }
@@ -154,7 +156,7 @@ export async function examineClock(ask: Run): Promise<Finding> {
     state: "limited",
     found: systemd === "no" ? `${now}, not synchronised` : `${now}; no service here says whether it is right`,
     costs:
-      "invitations expire too early or too late, and times differ from host to host; more than ten minutes off, `sojourn list` lacks this host's VMs on the others, and theirs here; more than a day ahead, the others do not see this host at all. Who runs a VM does not go by it",
+      "invitations expire too early or too late. With a clock over ten minutes off, `sojourn list` misses VMs of other hosts; over a day ahead, other hosts do not see this one. A VM's ownership does not depend on the clock",
     remedy: "timedatectl set-ntp true, or chrony",
   };
 }
@@ -169,7 +171,7 @@ export async function examinePort(
   const isLocal = host.startsWith("127.") || host === "::1";
   const reason = isUp ? undefined : await listenError({ host, port });
   const remedy = `set ${option} in config.json to an address of this host and a free port`;
-  const costs = "no daemon starts here";
+  const costs = "the daemon cannot start on this host";
   if (reason === "EADDRINUSE") {
     const found = `${listen} is in use, and not by this folder's daemon`;
     return { what, state: "missing", found, costs, remedy, isNeeded: true };
@@ -205,7 +207,7 @@ async function examineMdns({ isOn }: { isOn: boolean }): Promise<Finding> {
   const isLinked = Object.values(networkInterfaces())
     .flatMap((addresses) => addresses ?? [])
     .some(({ internal, family }) => !internal && family === "IPv4");
-  const reason = isLinked ? await multicastError() : "no network but this machine's own";
+  const reason = isLinked ? await multicastError() : "this host has only a loopback interface";
   if (reason === undefined) return { what, state: "ok", found: "on" };
   const costs = "this host does not find members on the local network by itself";
   const remedy = "let UDP port 5353 through; or name members with discovery.seeds";
@@ -255,7 +257,7 @@ export async function examineFarLinks({ isFar, root }: { isFar: boolean; root: s
       what,
       state: "limited",
       found,
-      costs: "a migration to this host from far away does not use a fast link",
+      costs: "migrations from distant hosts cannot use the full speed of a fast link",
       remedy: `sysctl -w ${SETTING}="${WANTED}"; a file in /etc/sysctl.d keeps it`,
     },
   ];

@@ -101,7 +101,7 @@ export async function examineQemu(
       what,
       state: "missing",
       found: `${executable} cannot be run`,
-      costs: "no VMs of kind qemu",
+      costs: "QEMU VMs cannot run here",
       remedy: await install(),
     };
   }
@@ -109,23 +109,29 @@ export async function examineQemu(
   const found = `${name} (${executable}), qemu.acceleration is ${acceleration}`;
   const tooOld = whyTooOld(version, { isEmulating: acceleration !== "kvm" });
   if (tooOld !== undefined) {
-    const costs = `no VMs of kind qemu: ${tooOld}`;
+    const costs = `QEMU VMs cannot run here: ${tooOld}`;
     return { what, state: "missing", found, costs, remedy: await install() };
   }
   if (acceleration === "kvm") {
     if (isKvmUsable && isOlder(version, QEMU_TESTED_MIN)) {
-      const costs = "Sojourn's own tests have moved no guest with a version before 7.2";
-      return { what, state: "limited", found, costs, remedy: "move a VM that you can spare first" };
+      const costs = "migration is untested with QEMU versions before 7.2";
+      return {
+        what,
+        state: "limited",
+        found,
+        costs,
+        remedy: "test the migration with an unimportant VM first",
+      };
     }
     if (isKvmUsable) return { what, state: "ok", found };
-    const costs = "no VM of kind qemu starts without KVM";
-    const remedy = 'follow the remedy of the line KVM, or set qemu.acceleration to "tcg"';
+    const costs = "QEMU VMs cannot start without KVM";
+    const remedy = 'follow the remedy in the KVM line of this report, or set qemu.acceleration to "tcg"';
     return { what, state: "missing", found, costs, remedy };
   }
   const costs = "guests run many times slower than on a processor with virtualization";
   const remedy = isKvmUsable
     ? 'KVM works here: set "acceleration": "kvm"'
-    : "follow the remedy of the line KVM";
+    : "follow the remedy in the KVM line of this report";
   return { what, state: "limited", found, costs, remedy };
 }
 
@@ -137,7 +143,7 @@ export async function examineKvm({ paths }: Pick<Deps, "paths">): Promise<Findin
     ({ code }: NodeJS.ErrnoException) => code,
   );
   if (reason === "EACCES") {
-    const remedy = "add the daemon's user to the group kvm, and start it anew";
+    const remedy = "add the daemon's user to the group kvm, and restart the daemon";
     return { what, state: "missing", found: `${paths.kvm} may not be opened by this user`, costs, remedy };
   }
   if (reason !== undefined) {
@@ -153,7 +159,7 @@ export async function examineKvm({ paths }: Pick<Deps, "paths">): Promise<Findin
     what,
     state: "limited",
     found: `${paths.kvm} is there, and the processor has neither vmx nor svm (a software KVM such as PVM)`,
-    costs: "guests with a kernel of their distribution do not boot under it",
+    costs: "guests with a standard distribution kernel do not boot under it",
     remedy: 'set qemu.acceleration to "tcg" unless your guests are known to run',
   };
 }
@@ -174,11 +180,11 @@ async function examineQemuImg({ run }: Pick<Deps, "run">): Promise<Finding> {
 export async function examineXen(xl: string, { run, paths }: Deps): Promise<Finding> {
   const what = "Xen";
   const role = xenRole(paths.xenCapabilities);
-  const costs = "no VMs of kind xen";
+  const costs = "Xen VMs cannot run here";
   if (role !== "dom0") {
     const found =
       role === undefined ? "this host does not run on Xen" : "this is a guest of Xen, not its dom0";
-    const remedy = "apt-get install xen-system-amd64, and boot it, on a host whose VMs are Xen's";
+    const remedy = "to run Xen VMs here: apt-get install xen-system-amd64, and reboot";
     return { what, state: "missing", found, costs, remedy };
   }
   const info = await run(xl, ["info"]);
@@ -194,7 +200,7 @@ export async function examineXen(xl: string, { run, paths }: Deps): Promise<Find
     what,
     state: "limited",
     found,
-    costs: "seen in tests between nested hosts only",
+    costs: "tested only on nested Xen hosts",
     remedy: "testnet/xen/README.md",
   };
 }
@@ -217,13 +223,13 @@ export async function examineXenQemu({ run, paths }: Deps): Promise<Finding[]> {
     const version = /version (\S+)/.exec((await run(path, ["--version"])) ?? "")?.[1];
     if (version !== undefined) return [{ what, state: "ok", found: `${version} (${path})` }];
   }
-  const costs = "no HVM guests, and none whose disks are qdisks";
+  const costs = "HVM guests, and guests with qdisk disks, cannot run here";
   return [{ what, state: "missing", found: "none", costs, remedy: "apt-get install qemu-system-xen" }];
 }
 
 const MODULES = [
-  { name: "nbd", use: "disks on Xen's block devices during a migration" },
-  { name: "dm_mod", use: "live exchange of what is below a block device of Xen" },
+  { name: "nbd", use: "the disks of Xen VMs cannot be served during a migration" },
+  { name: "dm_mod", use: "the disks of a running Xen VM cannot be switched for a migration" },
 ] as const;
 
 /** The first kernel with `bpf_loop`, a function that the tracker of guests' writes needs. */
@@ -242,12 +248,12 @@ export async function examineTracker({
 }): Promise<Finding> {
   const what = "write tracking";
   const costs =
-    "disks of kind xen stay on our NBD export between migrations: slower, and a guest's I/O waits while the daemon restarts";
+    "Xen VMs' disk I/O goes through the daemon also between migrations: slower, and a guest's I/O waits while the daemon restarts";
   const release = (await readFile(`${root}proc/sys/kernel/osrelease`, "utf8").catch(() => "")).trim();
   const [major = 0, minor = 0] = release.split(".").map((part) => Number.parseInt(part, 10));
   const least = TRACKER_KERNEL_MIN;
   if (major < least.major || (major === least.major && minor < least.minor)) {
-    const remedy = `a kernel of ${least.major}.${least.minor} or newer`;
+    const remedy = `install kernel ${least.major}.${least.minor} or newer`;
     return { what, state: "limited", found: `kernel ${release} is too old`, costs, remedy };
   }
   const hasTypes = await access(`${root}sys/kernel/btf/vmlinux`).then(
@@ -255,8 +261,8 @@ export async function examineTracker({
     () => false,
   );
   if (!hasTypes) {
-    const found = `kernel ${release} does not tell its types`;
-    return { what, state: "limited", found, costs, remedy: "a kernel with CONFIG_DEBUG_INFO_BTF" };
+    const found = `kernel ${release} has no BTF type information`;
+    return { what, state: "limited", found, costs, remedy: "install a kernel with CONFIG_DEBUG_INFO_BTF" };
   }
   try {
     library();
@@ -283,8 +289,14 @@ async function examineModule(name: string, { use, root }: { use: string; root: s
       return { what, state: "ok", found: `there, loaded when it is needed (${list})` };
     }
   }
-  const remedy = "a kernel that has it, where VMs of kind xen live on block devices";
-  return { what, state: "missing", found: `kernel ${release} has none`, costs: `without it: ${use}`, remedy };
+  const remedy = "to run Xen VMs on block devices, install a kernel with this module";
+  return {
+    what,
+    state: "missing",
+    found: `kernel ${release} lacks this module`,
+    costs: `without it: ${use}`,
+    remedy,
+  };
 }
 
 const PACKAGE = "qemu-system-x86";
@@ -313,7 +325,7 @@ export async function howToInstallQemu(
     return `${needed}: ${[...steps, toType`apt-get install -t ${suite} ${PACKAGE}`].join(", ")}; or ${OTHERWISE}`;
   }
   if (own !== undefined && isOlder(own, least))
-    return `${needed}, and this release's own is ${textOf(own)}; ${OTHERWISE}`;
+    return `${needed}, and this distribution ships ${textOf(own)}; ${OTHERWISE}`;
   return `${needed}: ${toType`apt-get install ${PACKAGE}`}; or ${OTHERWISE}`;
 }
 
@@ -335,15 +347,17 @@ export async function examineSandbox(
     const hasReason = error instanceof HypervisorError && "reason" in error.detail;
     const found = hasReason ? error.detail.reason : String(error);
     const remedy = "correct qemu.user in config.json";
-    return { what, state: "missing", found, costs: "no VMs of kind qemu", remedy };
+    return { what, state: "missing", found, costs: "QEMU VMs cannot run here", remedy };
   }
   const { guard, lacks, remedy = "" } = guarding;
   if (lacks !== undefined) {
-    const costs = "a guest that breaks out of its QEMU may do more on this host than it has to";
+    const costs = "a guest that breaks out of QEMU has more access to this host than necessary";
     return { what, state: "limited", found: `QEMU runs without ${lacks}`, costs, remedy };
   }
   if (guard === undefined) return { what, state: "ok", found: "QEMU runs as the daemon's user" };
   const who = qemu.user === undefined ? "a user of its own for each VM" : `the user ${qemu.user}`;
-  const limits = canLimitQemu() ? "and limits of memory" : "no limits: cgroups of version 2 have none here";
+  const limits = canLimitQemu()
+    ? "and limits of memory"
+    : "no memory limits: cgroups v2 does not offer them here";
   return { what, state: "ok", found: `${who}, seccomp, ${limits}` };
 }

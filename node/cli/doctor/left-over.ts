@@ -23,7 +23,7 @@ export async function examineLeftOver(socketPath: string): Promise<Finding[]> {
     const names = [...new Set(files.map(({ name }) => name))].join(", ");
     const found = `files of ${names} that no VM uses, ${formatSize(bytes)}`;
     const remedy = "`sojourn purge` lists them, and `sojourn purge VM` deletes those of one VM";
-    return [{ what: "left over", state: "limited", found, costs: "their disk space", remedy }];
+    return [{ what: "left over", state: "limited", found, costs: "they take disk space", remedy }];
   } catch {
     return [];
   }

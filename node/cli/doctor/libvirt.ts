@@ -86,8 +86,8 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
       what: "libvirt's images",
       state: "missing",
       found: `there is no ${imageFolder}`,
-      costs: "no VM of libvirt can arrive",
-      remedy: "create the folder, or name that of a pool with libvirt.imageFolder",
+      costs: "libvirt VMs cannot migrate to this host",
+      remedy: "create the folder, or set libvirt.imageFolder to a storage pool's folder",
     },
   ];
 }
@@ -102,8 +102,8 @@ async function examineVolumes(options: VolumeOptions): Promise<Finding[]> {
   } catch (error) {
     if (!(error instanceof HypervisorError) || !("reason" in error.detail)) throw error;
     const setting = options.volumeGroup === undefined ? "libvirt.zfsDataset" : "libvirt.volumeGroup";
-    const costs = "no VM of libvirt with a raw disk can arrive";
-    const remedy = `run this as root; mend ${store.title}, or name another with ${setting}`;
+    const costs = "libvirt VMs with a raw disk cannot migrate to this host";
+    const remedy = `run this as root; repair ${store.title}, or name another with ${setting}`;
     return [{ what, state: "missing", found: error.detail.reason, costs, remedy }];
   }
 }
@@ -142,7 +142,7 @@ async function obstacleOf(
     const reason = qemu && whyTooOld(qemu, { isEmulating: now.type !== "kvm" });
     if (reason === undefined) return undefined;
     const costs = `${name} cannot move while it runs`;
-    return { reason, costs, remedy: "install a newer QEMU, and start the VM anew" };
+    return { reason, costs, remedy: "install a newer QEMU, and restart the VM" };
   } catch (error) {
     if (error instanceof LibvirtError && !isRefusal(error)) throw error;
     if (error instanceof HypervisorError && error.detail.code === "HYPERVISOR_IMMOVABLE") return error.detail;

@@ -61,7 +61,7 @@ function examineNetwork(network: OwnNetwork): Finding {
       what,
       state: "missing",
       found: `${name}: ${problem}`,
-      costs: "its VMs cannot come here",
+      costs: "VMs on this network cannot move to this host",
       remedy,
     };
   if (problem !== undefined) {

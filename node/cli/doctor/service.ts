@@ -33,13 +33,13 @@ export async function examineSetup(
   const { missing, old } = outdatedEntries(unit, root, { forXen });
   const remedy = forXen ? "`sojourn setup --xen --yes`" : "`sojourn setup --service --yes`";
   if (old.length > 0) {
-    const found = `${old.join(", ")}: of an earlier version`;
-    const costs = "what later versions mend there, such as VMs that are not ended in order at a shutdown";
+    const found = `${old.join(", ")}: from an earlier version of Sojourn`;
+    const costs = "later fixes are missing, such as the orderly shutdown of VMs with the host";
     return { what, state: "limited", found, costs, remedy };
   }
   const all = forXen ? "units, block script and rules" : "the units";
   if (missing.length === 0) return { what, state: "ok", found: `${all} are in place` };
-  const costs = `VMs do not end and start with this host${forXen ? ", and dom0 looks into their disks" : ""}`;
+  const costs = `VMs do not stop and start with this host${forXen ? ", and dom0 looks into their disks" : ""}`;
   return { what, state: "limited", found: `there is no ${missing.join(", ")}`, costs, remedy };
 }
 
@@ -57,9 +57,8 @@ async function examinePackaged(unit: UnitOptions, root: string): Promise<Finding
     what,
     state: "limited",
     found: `${paths}: changed here, and used instead of the Debian package's`,
-    costs: "what later versions of the package change there",
-    remedy:
-      "`systemctl edit sojourn.service` keeps single settings of yours; then the file in /etc can be deleted",
+    costs: "package updates do not change these files",
+    remedy: "put your changes into `systemctl edit sojourn.service`, and then delete the file in /etc",
   };
 }
 
@@ -71,15 +70,15 @@ export async function examineSettings(root: string): Promise<Finding[]> {
   const { moves, slips } = await readServiceSettings(root);
   const findings = slips.map(({ line, text, setting, reason, remedy }): Finding => {
     const found = `${SETTINGS_FILE}, line ${line}: ${text}: ${reason}`;
-    const costs = setting === undefined ? "what this line should do" : COSTS[setting];
+    const costs = setting === undefined ? "this line has no effect" : COSTS[setting];
     return { what, state: "limited", found, costs, remedy };
   });
   if (!moves) return findings;
   const { limitEntries } = await import("../setup/shutdown-limits.ts");
   const missing = limitEntries(root).filter(({ path }) => !existsSync(join(root, path)));
   if (missing.length === 0) return [...findings, { what, state: "ok", found: "moves the VMs away first" }];
-  const found = "moves the VMs away first, and systemd forces its end after 30 minutes";
-  const costs = "VMs that still move then lose power";
+  const found = "moves the VMs away first, and systemd forces the shutdown after 30 minutes";
+  const costs = "VMs that are still migrating then are powered off";
   const remedy = "`sojourn setup --service --yes` gives them more time";
   return [...findings, { what, state: "limited", found, costs, remedy }];
 }

@@ -74,7 +74,14 @@ async function probe(folder: string): Promise<Finding[]> {
     const found = `${folder} cannot be written to (${(error as NodeJS.ErrnoException).code})`;
     const remedy = "run the daemon as the folder's owner, or name another with --data-dir";
     return [
-      { what: "its files", state: "missing", found, costs: "no daemon starts here", remedy, isNeeded: true },
+      {
+        what: "its files",
+        state: "missing",
+        found,
+        costs: "the daemon cannot start on this host",
+        remedy,
+        isNeeded: true,
+      },
     ];
   }
   try {
@@ -98,7 +105,7 @@ async function examineHoles(file: FileHandle): Promise<Finding> {
       what,
       state: "limited",
       found: "the native library koffi does not load here",
-      costs: "freed blocks keep their space, and whole disks are read where holes would do",
+      costs: "discarded blocks keep their space, and sparse disks are read in full",
       remedy: "npm ci on this machine, so that koffi is installed for it",
     };
   }
@@ -118,8 +125,8 @@ async function examineHoles(file: FileHandle): Promise<Finding> {
     found: `holes of files are not ${lacking} on this file system`,
     costs: seesHole
       ? "a guest's discard gives no space back"
-      : "a first visit reads the whole disk, not what is allocated",
-    remedy: "ext4, xfs or btrfs below the data folder",
+      : "a first migration reads the whole disk, not only its allocated blocks",
+    remedy: "put the data folder on ext4, xfs or btrfs",
   };
 }
 
@@ -136,8 +143,8 @@ async function examineFlush(file: FileHandle): Promise<Finding> {
   const medianMs = times.sort((a, b) => a - b)[FLUSHES / 2]!;
   const found = `4 KiB are on the disk after ${medianMs.toFixed(1)} ms (median of ${FLUSHES})`;
   if (medianMs <= FLUSH_MS_MAX) return { what, state: "ok", found };
-  const costs = "the pause of every migration to or from here has several of them in a row";
-  const remedy = "a disk with a write cache that survives a power cut, or one without other work";
+  const costs = "each migration to or from here waits for several such flushes while the guest is paused";
+  const remedy = "use a less busy disk, or one with a write cache that survives a power cut";
   return { what, state: "limited", found, costs, remedy };
 }
 
@@ -152,7 +159,7 @@ async function examineDirect(path: string): Promise<Finding> {
       state: "limited",
       found: `refused (${(error as NodeJS.ErrnoException).code})`,
       costs: "guests cannot use their disks without the host's page cache",
-      remedy: "a file system on a disk, not in memory or on an overlay",
+      remedy: "use a file system on a disk, not tmpfs or overlayfs",
     };
   }
 }
@@ -177,11 +184,18 @@ async function examineMetadata(metadataFolder: string, folder: string): Promise<
         what,
         state: "limited",
         found,
-        costs: "a daemon starts with the space that it holds back, if any",
+        costs: "the daemon can start only by using its reserved space, if it has any",
       };
     }
     const remedy = "restore the folder, or `sojourn repair`";
-    return { what, state: "missing", found, costs: "no daemon starts here", remedy, isNeeded: true };
+    return {
+      what,
+      state: "missing",
+      found,
+      costs: "the daemon cannot start on this host",
+      remedy,
+      isNeeded: true,
+    };
   } finally {
     if (scratch !== undefined) await rm(scratch, { recursive: true, force: true });
   }

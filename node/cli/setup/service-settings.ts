@@ -55,7 +55,7 @@ export async function readServiceSettings(root: string): Promise<ServiceSettings
     const reason =
       name === setting
         ? `${toType`sojourn ${COMMANDS[setting]}`} gets \`${wordsOf(value).join(" ")}\`${INVISIBLE.test(value) ? ", with an invisible character," : ""} and cannot use it`
-        : `nothing reads ${name}`;
+        : `Sojourn has no setting ${name}`;
     const whole = text.split(/\r\n|\r|\n/)[line - 1]!.trim();
     slips.push({ line, text: whole, setting, reason, remedy: await remedyFor(setting, value) });
   }

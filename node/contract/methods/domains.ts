@@ -80,7 +80,10 @@ const config = z
 const vbds = z
   .array(vbd)
   .max(VBDS_MAX)
-  .refine((all) => new Set(all.map((entry) => entry.name)).size === all.length, "two disks of one name")
+  .refine(
+    (all) => new Set(all.map((entry) => entry.name)).size === all.length,
+    "two disks have the same name",
+  )
   .readonly();
 
 const create = z.strictObject({

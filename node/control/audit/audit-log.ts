@@ -83,7 +83,8 @@ export class AuditLog {
     const caller = callerKey(entry.caller);
     const leftOut = this.#leftOut.get(caller);
     if (isMinor && !this.#minor.take(caller)) {
-      if (leftOut === undefined) this.#log.warn("the audit log leaves out refused changes", { caller });
+      if (leftOut === undefined)
+        this.#log.warn("too many refused commands: the audit log skips some of them", { caller });
       this.#leftOut.set(caller, (leftOut ?? 0) + 1);
       void this.#writeSoon();
       return;
@@ -142,7 +143,10 @@ export class AuditLog {
       const { message: reason } = error as Error;
       this.#refused = all.slice(-REFUSED_MAX);
       if (lines.length > 0)
-        this.#log.warn("the audit log cannot be written to; its lines wait", { reason, lines });
+        this.#log.warn("the audit log cannot be written to; its entries are kept in memory meanwhile", {
+          reason,
+          lines,
+        });
     }
     // Write the list of unfinished changes last. If the daemon dies before that, a change may appear twice in the
     // log, but none is lost.

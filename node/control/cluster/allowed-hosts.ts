@@ -32,8 +32,8 @@ export class AllowedHosts {
   /** Reads the file, if there is one. If it cannot be read, no other host may run commands on this one. */
   constructor(path: string, log: Pick<Log, "error">) {
     const onDamage = (error: unknown): void => {
-      const reason = error instanceof z.ZodError ? "it is no list of allowed hosts" : messageOf(error);
-      log.error("no other host may command this one: the list of those that may cannot be read", {
+      const reason = error instanceof z.ZodError ? "it is not a list of allowed hosts" : messageOf(error);
+      log.error("the list of allowed hosts cannot be read, so no other host may run commands here", {
         file: path,
         reason,
         remedy: "`sojourn allow HOST` begins a new list",
@@ -90,7 +90,7 @@ export async function allowMembersOnly(
   const { cluster, membership, log } = deps;
   const withdraw = (isGone: (host: string) => boolean): Promise<void> =>
     allowed.withdraw(isGone).catch((error: unknown) => {
-      log.error("the list of hosts that may command this one was not written", { error });
+      log.error("the list of hosts that may run commands here could not be saved", { error });
     });
   const withdrawOthers = (): Promise<void> => {
     const members = new Set(cluster.members().map(({ host }) => host));

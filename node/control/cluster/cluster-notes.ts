@@ -44,7 +44,7 @@ export class ClusterNotes {
   static async load(clusterFile: string, log: Log): Promise<ClusterNotes> {
     const file = clusterFile.replace(/(?:\.json)?$/, "-notes.json");
     const found = await readPrivate(file, Notes).catch(({ message }: Error) => {
-      log.warn("the notes about the cluster are begun anew", { reason: message });
+      log.warn("the notes on invitations and members cannot be read, and start empty", { reason: message });
       return undefined;
     });
     const { invitations = {}, heardAtMs = {} } = found ?? {};

@@ -67,8 +67,9 @@ export class ClusterWriter {
       await this.write(state, change);
       return undefined;
     } catch (cause) {
-      const reason = `the change is in force, but is not stored in ${file} yet: ${messageOf(cause)}`;
-      if (this.#unwritten === undefined) log.error("the cluster's file was not written", { reason });
+      const reason = `the change has taken effect, but is not stored in ${file} yet: ${messageOf(cause)}`;
+      if (this.#unwritten === undefined)
+        log.error("the cluster's member list could not be saved", { reason });
       this.#unwritten = { state, operator: change.operator === true || this.#unwritten?.operator === true };
       clearTimeout(this.#timer);
       if (!this.#isClosed) this.#timer = setTimeout(() => void this.#retry(), RETRY_MS).unref();

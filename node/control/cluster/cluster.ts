@@ -191,11 +191,11 @@ export class Cluster {
         state = { list, secrets, invitations: [], operator };
       } catch (cause) {
         if (!(cause instanceof ProtocolError)) throw cause;
-        throw refuse(`its answer is wrong: ${cause.message}`);
+        throw refuse(`its answer is invalid: ${cause.message}`);
       }
       const { list } = state;
-      if (list.cluster !== expected.cluster) throw refuse("its cluster is not the one of the token");
-      if (!list.members().has(expected.inviter)) throw refuse("it is no member of its cluster itself");
+      if (list.cluster !== expected.cluster) throw refuse("it belongs to a different cluster than the token");
+      if (!list.members().has(expected.inviter)) throw refuse("it is not a member of that cluster itself");
       if (!list.members().has(this.self)) throw refuse("it did not make this host a member");
       if (this.#state?.list.cluster === expected.cluster) {
         list.add(this.#state.list.statements());
@@ -312,7 +312,8 @@ export class Cluster {
       const keeps = options.withAdmitted ? [] : list.admittedBy(host).slice(0, KEEPS_MAX);
       if (operator !== undefined) refuseUnsigned(operator, { host, self: this.self }, options.signed);
       else if (host !== this.self && !list.membersWithout(host, keeps).has(this.self)) {
-        const reason = "this host is a member by that host's admission: revoke it without --with-admitted";
+        const reason =
+          "that host admitted this one, which would be revoked too: revoke it without --with-admitted";
         throw new NodeError("USAGE", { reason });
       }
       const { cluster } = list;
@@ -340,11 +341,15 @@ export class Cluster {
       const state = this.#needed();
       const kept = replace ? undefined : state.operator;
       const operator = kept ?? followed(statements, { cluster: state.list.cluster, self: this.self });
-      if (operator === undefined) return { refused: ["no operator's statement allows this host"] };
+      if (operator === undefined)
+        return { refused: ["this host has not been allowed with the operator's key"] };
       const { added, refused } = operator.add(statements);
       if (added === 0) return { refused };
       if (kept === undefined)
-        this.#deps.log.warn("this host follows an operator's key", { key: operator.key, from });
+        this.#deps.log.warn("from now on, only the operator's key can admit and revoke hosts", {
+          key: operator.key,
+          from,
+        });
       state.list.follow(operator);
       const change = { news: [], from, secrets: false, operator: true };
       const failure = await this.#enforce({ ...state, operator }, change);
@@ -382,7 +387,9 @@ export class Cluster {
       const { bytes } = await this.#sign({ kind: "renew", ...facts, name, addresses });
       const { refused } = list.add([bytes]);
       if (refused.length > 0) {
-        this.#deps.log.warn("our own addresses are not listed", { reason: refused[0] });
+        this.#deps.log.warn("this host's addresses could not be added to the member list", {
+          reason: refused[0],
+        });
         return;
       }
       await this.#commit(this.#state, { news: [bytes], from: undefined, secrets: false });
@@ -508,7 +515,11 @@ function logStatement(
   if (statement.kind !== "revoke") return;
   const fields = { member: statement.host, by: statement.by, reason: statement.reason, from };
   if (!list.revoked().has(statement.host))
-    log.warn("a member revoked a host, and the operator did not", fields);
-  else if (statement.host === self) log.error("this host was revoked: nobody speaks to it any more", fields);
+    log.warn(
+      "a member's revocation of a host is ignored, because the operator's key has not signed it",
+      fields,
+    );
+  else if (statement.host === self)
+    log.error("this host was revoked: other hosts no longer accept its connections", fields);
   else log.warn("a host was revoked", fields);
 }

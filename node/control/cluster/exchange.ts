@@ -112,9 +112,9 @@ export class Exchange {
           break;
         }
         case "items":
-          if (this.#isFlood(channel.peer)) throw new Error("too many pushes");
+          if (this.#isFlood(channel.peer)) throw new Error("the other host sends too many updates");
           refused += (await this.#topic.learn(frame.items, channel.peer)).refused.length;
-          if (refused > REFUSED_MAX) throw new Error(`${refused} items refused`);
+          if (refused > REFUSED_MAX) throw new Error(`${refused} of the other host's records were refused`);
           break;
         case "want":
           for (const each of itemFrames(itemsOf(set, frame.ids))) await send(channel, each, signal);
@@ -134,7 +134,7 @@ export class Exchange {
       if (frame.type === "end") return;
       if (frame.type !== "items") throw new Error(`unexpected ${frame.type}`);
       refused += (await this.#topic.learn(frame.items, from)).refused.length;
-      if (refused > REFUSED_MAX) throw new Error(`${refused} items refused`);
+      if (refused > REFUSED_MAX) throw new Error(`${refused} of the other host's records were refused`);
     }
   }
 
@@ -147,7 +147,10 @@ export class Exchange {
     }
     seen.count += 1;
     if (seen.count !== PUSHES_PER_SECOND_MAX + 1) return seen.count > PUSHES_PER_SECOND_MAX;
-    this.#log.warn("a member pushes too much", { peer, protocol: this.#topic.protocol });
+    this.#log.warn("a member sends too many updates, so some are dropped", {
+      peer,
+      protocol: this.#topic.protocol,
+    });
     return true;
   }
 }
@@ -158,7 +161,8 @@ async function send(channel: Channel, frame: ExchangeFrame, signal: AbortSignal)
 
 async function next(frames: AsyncGenerator<Uint8Array>): Promise<ExchangeFrame> {
   const { value, done } = await frames.next();
-  if (done === true) throw new Error("the peer ended the exchange");
+  if (done === true)
+    throw new Error("the other host closed the connection while cluster records were compared");
   return decodeExchange(value);
 }
 

@@ -79,7 +79,7 @@ export class HostCluster {
     const revoked = cluster.list()?.revoked().get(cluster.self);
     if (revoked !== undefined) {
       const { by, reason } = revoked;
-      log.error("this host was revoked: it comes back with a new key and a new token only", { by, reason });
+      log.error("this host was revoked: to join again, it needs a new key and a new token", { by, reason });
     }
     return new HostCluster(deps, cluster);
   }
@@ -212,7 +212,7 @@ export class HostCluster {
     this.introduce(peers);
     if (this.#seated !== this.#invitationIds()) {
       this.#leaveSeats().catch((error: unknown) =>
-        this.#deps.log.warn("the relays got no invitations", { error }),
+        this.#deps.log.warn("the open invitations could not be sent to the relays", { error }),
       );
     }
   }
@@ -229,7 +229,9 @@ export class HostCluster {
 
   #renewNow(): void {
     this.#renewal = undefined;
-    this.announce().catch((error: unknown) => this.#deps.log.warn("our addresses were not told", { error }));
+    this.announce().catch((error: unknown) =>
+      this.#deps.log.warn("this host's addresses could not be announced to the cluster", { error }),
+    );
   }
 
   #described(): Described {

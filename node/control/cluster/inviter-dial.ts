@@ -63,7 +63,7 @@ export class InviterDial {
 
   /** Ends all attempts and connections. */
   async stop(): Promise<void> {
-    this.#stopping.abort(new Error("the join has ended"));
+    this.#stopping.abort(new Error("the attempt to join is already over"));
     await Promise.allSettled(this.#attempts);
     await Promise.all(this.#networks.map((network) => network.stop()));
   }
@@ -82,6 +82,6 @@ function invitationKey({ secret, inviter }: Token): KeyRing {
   return {
     offer: (peer) => (peer === inviter ? [key] : []),
     find: () => undefined,
-    refusal: (peer) => (peer === inviter ? undefined : "not the inviter"),
+    refusal: (peer) => (peer === inviter ? undefined : "not the host that made the token"),
   };
 }

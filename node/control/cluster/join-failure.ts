@@ -60,9 +60,9 @@ export function whyUnreachable(
   if (addresses.length === 0) return undefined;
   if (isLocal(addresses)) {
     return {
-      reason: `the token names only ${ipsOf(addresses)}, which each machine has for itself: the host that made it had no network then, or listens on no other address`,
+      reason: `the token names only ${ipsOf(addresses)}, which is a loopback address: the host that made it had no network then, or listens on no other address`,
       remedy:
-        "once `sojourn info` there shows an address of its network, `sojourn invite` there again; if both hosts are on this machine, start that host's daemon",
+        "run `sojourn invite` there again once `sojourn info` there shows a network address; if both hosts are on this machine, start that host's daemon",
     };
   }
   if (here.size === 0) {

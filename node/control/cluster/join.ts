@@ -86,7 +86,7 @@ export async function serveJoins(
       for (const frame of answerFrames(membership)) await channel.send(frame, signal);
     } catch (error) {
       const { message } = nodeErrorOf(error);
-      log.warn("a host may not join", { peer: channel.peer, reason: message });
+      log.warn("a host's request to join was refused", { peer: channel.peer, reason: message });
       const text = new FieldWriter();
       text.integer(REFUSED);
       text.text(error instanceof NodeError && error.code === "JOIN_REFUSED" ? reasonOf(error) : message);
@@ -105,7 +105,7 @@ export async function requestMembership(
   { identity, log, described }: { identity: Identity; log: Log; described: Described },
 ): Promise<Membership> {
   if (token.inviter === identity.hostId) {
-    const copied = "if this is that machine, it was copied from the one with the token after `sojourn init`";
+    const copied = "if this is the other machine, it was cloned from the inviting host after `sojourn init`";
     const reason = `this host's own key made that token: use it on the other machine; ${copied}: ${NEW_KEY}`;
     throw new NodeError("USAGE", { reason });
   }
@@ -189,7 +189,7 @@ async function itemsUntilEnd(
   for (;;) {
     const { value, done } = await frames.next();
     if (done === true && mayBeAbsent && items.length === 0) return [];
-    if (done === true) throw badField("join.answer", "it ends early");
+    if (done === true) throw badField("join.answer", "the answer is incomplete");
     const frame = decodeExchange(value);
     if (frame.type === "end") return items;
     if (frame.type !== "items") throw badField("join.answer", `unexpected ${frame.type}`);

@@ -45,7 +45,7 @@ export function refuseUnsigned(
     return each.kind === "revoke" && each.cluster === cluster && each.hosts.includes(host);
   });
   if (statements.some(({ hosts }) => hosts.includes(self))) {
-    throw new NodeError("USAGE", { reason: "a host does not revoke itself: run this on another member" });
+    throw new NodeError("USAGE", { reason: "a host cannot revoke itself: run this on another member" });
   }
   if (!isSigned) throw new NodeError("OPERATOR_KEY_NEEDED", { key });
 }

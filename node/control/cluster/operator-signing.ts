@@ -43,11 +43,11 @@ export class OperatorKey {
     try {
       this.#key = createPrivateKey({ key: pem, passphrase });
     } catch (cause) {
-      const reason = isEncrypted(file) ? "the passphrase is wrong" : "it is no private key in PEM form";
+      const reason = isEncrypted(file) ? "the passphrase is wrong" : "it is not a private key in PEM form";
       throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason }, { cause });
     }
     if (this.#key.asymmetricKeyType !== "ed25519") {
-      throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason: "it is no Ed25519 key" });
+      throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason: "it is not an Ed25519 key" });
     }
     const { x } = createPublicKey(this.#key).export({ format: "jwk" });
     this.id = peerIdFromPublicKey(publicKeyFromRaw(Buffer.from(x!, "base64url"))).toString();

@@ -40,7 +40,9 @@ function parse<T>(file: string, text: string, schema: z.ZodType<T>): T {
   } catch (error) {
     // Leave out the error's text: it may quote secrets from the file.
     const reason =
-      error instanceof z.ZodError ? `wrong at ${error.issues[0]?.path.join(".")}` : "it is not JSON";
+      error instanceof z.ZodError
+        ? `the field ${error.issues[0]?.path.join(".")} is invalid`
+        : "it is not JSON";
     throw new NodeError("CLUSTER_FILE_CORRUPT", { file, reason });
   }
 }

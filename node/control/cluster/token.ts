@@ -72,13 +72,13 @@ export function parseToken(text: string): Token {
   if (body === undefined) {
     const hasPart =
       words.join("").length <= TOKEN_LENGTH_MAX && words.some(({ length }) => length >= PART_LENGTH);
-    throw invalid(hasPart ? "a part of it is missing or was changed" : "it is not one");
+    throw invalid(hasPart ? "a part of it is missing or was changed" : "it is not an invitation token");
   }
   if (others.length > 0) throw invalid("there are several tokens in this text");
   try {
     return read(body);
   } catch (cause) {
-    throw invalid("it is of another version", cause);
+    throw invalid("it was made by another version of Sojourn", cause);
   }
 }
 

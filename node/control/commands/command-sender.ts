@@ -79,7 +79,7 @@ export class CommandSender {
 
   /** Stops waiting for answers. The other hosts continue their work on the commands. */
   stop(): void {
-    this.#stopping.abort(new Error("this host stops"));
+    this.#stopping.abort(new Error("this host's daemon is stopping"));
   }
 
   async #untilAnswered(host: string, command: Do, onEvent: (event: unknown) => void): Promise<Said> {
@@ -152,7 +152,8 @@ export class CommandSender {
 
   #errorOf(host: string, said: Said): Error {
     if (said.say === "forgotten") return this.#unanswered(host, "its daemon was restarted");
-    if (said.say !== "error") return new NodeError("PEER_MISBEHAVED", { reason: `it says ${said.say}` });
+    if (said.say !== "error")
+      return new NodeError("PEER_MISBEHAVED", { reason: `it sent an unexpected answer: ${said.say}` });
     const error = new ApiError(said.error);
     if (error.code === "CONTROL_STOPPING") return this.#unanswered(host, "its daemon stopped");
     return said.movedTo === undefined ? error : new MovedOn(error, said.movedTo);

@@ -97,7 +97,7 @@ export class CommandTaker {
   }
 
   stop(): void {
-    this.#stopping.abort(new Error("this host stops"));
+    this.#stopping.abort(new Error("this host's daemon is stopping"));
   }
 
   async #answer(channel: Channel, frame: Uint8Array): Promise<void> {

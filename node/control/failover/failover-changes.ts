@@ -44,7 +44,7 @@ export async function beginGuard(
       TIMES.renewMs,
     );
     refuseUnsettled(deps, domain, record);
-    if (!isHeard) throw unanswered(record, "this host reaches no majority of its voters");
+    if (!isHeard) throw unanswered(record, "this host cannot reach a majority of its voters");
   }
   await deps.mayRun(record.id);
   const guard = { ...wish, ...nextGuardOf(domain.state, record.generation) };
@@ -76,7 +76,7 @@ export async function endGuard(deps: ChangeDeps, domain: FailoverDomain): Promis
   refuseUnsettled(deps, domain, record);
   await domain.act({ type: "end" });
   if (!(await domain.until(() => presentGuard(domain) === undefined, timesOf(present).suspendMs)))
-    throw unanswered(record, "that ends only when a majority of its voters has answered");
+    throw unanswered(record, "failover can be turned off only when a majority of its voters answers");
   await deps.feed.feed();
 }
 
@@ -127,12 +127,12 @@ function refuseUnsettled(
   if (owner !== self)
     throw new NodeError("DOMAIN_GUARDED", {
       ...facts,
-      reason: `its voters have given it to ${nameOf(owner)}`,
+      reason: `its voters have elected ${nameOf(owner)} to run it`,
     });
   if (!mayChange(state, { journal: record, movingTo }))
-    throw new NodeError("DOMAIN_GUARDED", { ...facts, reason: "it is being handed over" });
+    throw new NodeError("DOMAIN_GUARDED", { ...facts, reason: "a migration is just handing it over" });
   if (domain.isPaused || !feed.hasLease(record.id, TIMES.renewMs))
-    throw unanswered(record, "this host reaches no majority of its voters");
+    throw unanswered(record, "this host cannot reach a majority of its voters");
 }
 
 async function invite(
@@ -154,8 +154,8 @@ async function invite(
 /** Turns the error of a failed request to the host `name` into a sentence for the user. */
 export function silenceOf(error: unknown, name: string): string {
   if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
-    return `${name} runs an earlier version of Sojourn, which knows no leases; install this version there, too`;
-  return `${name} does not take part: ${wordsOf(name, messageOf(error))}`;
+    return `${name} runs an earlier version of Sojourn, which has no failover; install this version there, too`;
+  return `${name} cannot take part in its failover: ${wordsOf(name, messageOf(error))}`;
 }
 
 function refused({ name }: DomainRecord, reason: string, remedy: string): NodeError {

@@ -206,7 +206,7 @@ export class FailoverDomain {
     try {
       return await this.#turns.run(() => this.#step(event));
     } catch (error) {
-      this.#deps.log.error("the failover of a VM cannot use the journal", {
+      this.#deps.log.error("the failover state of a VM cannot be read or saved", {
         domain: this.id,
         reason: messageOf(error),
       });
@@ -317,7 +317,7 @@ export class FailoverDomain {
     if (answer.isYes && request.type === "ask") this.#grantedAtMs.set(to, nowMs());
     const vote = { host: to, signature: answer.signature ?? "" };
     if (answer.isYes && request.type === "stand" && !isVote(this.#ballot(request, self), vote))
-      return log.warn("a vote has a false signature", { domain: this.id, peer: to });
+      return log.warn("a failover vote has an invalid signature", { domain: this.id, peer: to });
     // A lease counts from the time its request was sent. Backdate that time if the voter's clock is fast, because its
     // promise then ends early.
     const earlierMs = request.type === "ask" ? link.clocks.earlierMs(to, timesIn(state).promiseMs) : 0;

@@ -80,7 +80,9 @@ export class Failover {
     const { metadata, nowMs, copies, self, log } = this.#deps;
     if (await metadata.guards.areRestored()) {
       await metadata.guards.doubt((record) => repaired(record, self));
-      log.warn("the data folder is a backup or a copy: this host votes when it has heard the other voters");
+      log.warn(
+        "the data folder was restored or copied, so this host votes in failovers only after it has reached the other voters",
+      );
     }
     this.#startedAtMs = nowMs();
     for (const { domain, ...record } of await metadata.guards.list()) this.#add(domain, record);
@@ -211,7 +213,7 @@ export class Failover {
   /** Resolves when the destination of the VM's migration has a lease of its own. */
   async lendLease(id: string, destination: string): Promise<void> {
     const { link, nameOf } = this.#deps;
-    if (this.#changing.has(id)) throw new Error("its failover is being changed");
+    if (this.#changing.has(id)) throw new Error("the VM's failover settings are being changed");
     const domain = this.#domains.get(id);
     if (domain === undefined) return;
     domain.lendingTo = destination;
@@ -220,7 +222,7 @@ export class Failover {
       const { state } = domain;
       if (presentGuard(domain) === undefined || !isGuarded(state)) return;
       if (!domain.isHolder || state.record.claim.heir !== destination)
-        throw new Error("this host has no lease to hand on");
+        throw new Error("this host has no failover lease for the VM, so it cannot hand the VM over");
       await link.leased(destination, id, timesIn(state).suspendMs).catch((cause: unknown) => {
         throw new Error(`${nameOf(destination)} gets no lease from a majority of the VM's voters`, {
           cause,
@@ -258,8 +260,8 @@ export class Failover {
       }
       const name = (await metadata.domains.get(id))?.name ?? id;
       const reason = answers.some(({ isBound }) => isBound)
-        ? `the lease of ${nameOf(claim.owner)} is not over yet`
-        : `its voters are about to give it to ${nameOf(next!.host)}`;
+        ? `the lease of ${nameOf(claim.owner)} has not expired yet`
+        : `its voters are about to fail it over to ${nameOf(next!.host)}`;
       throw new NodeError("DOMAIN_GUARDED", {
         domain: name,
         reason,
@@ -375,7 +377,7 @@ export class Failover {
   #of(id: string): FailoverDomain {
     const known = this.#domains.get(id);
     if (known === undefined && this.#domains.size >= DOMAINS_MAX)
-      throw new Error(`it votes on ${DOMAINS_MAX} VMs already`);
+      throw new Error(`it is a failover voter for ${DOMAINS_MAX} VMs already, which is the limit`);
     return known ?? this.#add(id, undefined);
   }
 
@@ -435,13 +437,13 @@ export class Failover {
     const isOwn = record?.owner === self;
     const isOthers = claimant !== undefined && claimant.host !== by && claimant.generation >= guard.born;
     if (isOwn || isOthers)
-      throw new Error(`it knows that ${nameOf(isOwn ? self : claimant!.host)} has the VM`);
+      throw new Error(`according to its records, ${nameOf(isOwn ? self : claimant!.host)} has the VM`);
     const [domain, invitation] = [this.#of(id), { domain: id, guard, by }];
     // The VM may have come to the inviting host a moment ago.
     const endMs = nowMs() + OBJECTION_MS + OUTLOOK_WITHIN_MS;
     while (!(await domain.mayInvite(by))) {
       if (!this.#isRunning || nowMs() >= endMs)
-        throw new Error(`it is not certain that ${nameOf(by)} has the VM`);
+        throw new Error(`it cannot confirm that ${nameOf(by)} has the VM`);
       await pause(INVITER_CHECK_MS);
     }
     await metadata.guards.invite(invitation);
@@ -463,7 +465,7 @@ export class Failover {
     // The owner's request that names this host as the heir (the migration's destination) may still be on its way.
     await domain.until(() => domain.isHeir, TIMES.suspendMs);
     const { suspendMs } = isGuarded(domain.state) ? timesIn(domain.state) : TIMES;
-    if (!(await domain.until(hasLease, suspendMs))) throw new Error("it has no lease");
+    if (!(await domain.until(hasLease, suspendMs))) throw new Error("it has no failover lease for the VM");
   }
 
   async #outlook(id: string): Promise<Outlook> {

@@ -138,7 +138,10 @@ export class LeaseFeed {
     for (const [domain, change] of changes) {
       if (this.#leftAlone.has(domain)) continue;
       await change().catch((error: unknown) =>
-        log.warn("the fencing process does not take a VM", { domain, reason: messageOf(error) }),
+        log.warn("a VM could not be registered with the fencing process", {
+          domain,
+          reason: messageOf(error),
+        }),
       );
     }
   }

@@ -63,7 +63,7 @@ export class OwnCopies {
 
   async fitness(domain: FailoverCandidate): Promise<Fitness> {
     const { leases, data, restarts, shutdown } = this.#deps;
-    if (restarts.look(domain.id).isUnable) return { obstacle: "it has lately failed to boot the VM" };
+    if (restarts.look(domain.id).isUnable) return { obstacle: "it has recently failed to boot the VM" };
     const obstacle = shutdown.obstacle ?? (await leases().obstacle(domain));
     if (obstacle !== undefined) return { obstacle };
     const freeMemoryBytes = await data().migrations.freeMemory(domain.hypervisor);
@@ -92,11 +92,15 @@ export class OwnCopies {
     const [found, mine] = [await data().recovery.find(domain), await data().recovery.testify(domain)];
     const adoption = adoptionOf({ mine, theirs: "unreachable", heard: 0 })?.adoption;
     if (found === undefined || adoption === undefined || "refused" in adoption)
-      return { obstacle: "it has no whole replica" };
+      return { obstacle: "it has no complete replica" };
     const generation =
       adoption.from === "replica" ? adoption.replica : (mine.outgoing ?? mine.incoming)?.generation;
-    if (generation === undefined) return { obstacle: "it does not know what its replica contains" };
-    if (generation < claim.since) return { obstacle: "its replica is not of what ran last" };
+    if (generation === undefined) return { obstacle: "the state of its replica is unknown" };
+    if (generation < claim.since)
+      return {
+        obstacle:
+          "its replica is too old: it is from before the last failover, or before failover was enabled",
+      };
     if (await this.#isLeaseless(domain, claim.owner)) {
       const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
       return { obstacle: `${nameOf(claim.owner)} is up, and may run the VM without a lease: ${why}` };

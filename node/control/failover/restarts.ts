@@ -116,7 +116,7 @@ export class Restarts {
     const { id } = domain;
     const silentSinceMs = domain.silentSinceMs(election.from);
     const voters = election.votes.map(({ host }) => nameOf(host)).join(", ");
-    const reason = `the lease of ${nameOf(election.from)} was over; ${voters} voted`;
+    const reason = `the lease of ${nameOf(election.from)} had expired; ${voters} voted`;
     attempts.isOwed = true;
     const word = {
       reason,

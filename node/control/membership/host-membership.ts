@@ -199,7 +199,10 @@ export class HostMembership {
       this.#described = description;
       this.#step({ type: "announce", description });
     } catch (error) {
-      this.#deps.log.warn("this host cannot be described", { error });
+      this.#deps.log.warn(
+        "this host's name, addresses and free space could not be collected for the cluster",
+        { error },
+      );
     }
   }
 
@@ -340,7 +343,9 @@ export class HostMembership {
         log.info("this host was doubted, and has answered", { by });
         this.#turns
           .run(() => writeIncarnation(this.#options.incarnationFile, incarnation))
-          .catch((error: unknown) => log.warn("the incarnation was not written", { error }));
+          .catch((error: unknown) =>
+            log.warn("the version number of this host's membership record could not be saved", { error }),
+          );
         return;
       }
       case "offence": {
@@ -358,7 +363,7 @@ export class HostMembership {
         if (nowMs - this.#saidTwinAtMs < TWIN_EVERY_MS) return;
         this.#saidTwinAtMs = nowMs;
         log.error(
-          "another daemon runs with this host's key: its data folder was copied, and one of the two must end",
+          "another daemon runs with this host's key: its data folder was copied, and one of the two must be stopped",
         );
         return;
       }

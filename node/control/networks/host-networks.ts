@@ -216,7 +216,7 @@ export class HostNetworks {
     try {
       await this.#publish(await this.#realise(this.records.own(), care));
     } catch (error) {
-      this.#deps.log.error("this host's networks were not brought up to date", { error });
+      this.#deps.log.error("this host's bridges and gateways could not be updated", { error });
     }
   }
 
@@ -290,8 +290,8 @@ export class HostNetworks {
     const refused = cardsOn(definition).find((card) => !isNetworkAllowed(card, this.#networksAllowed));
     if (isAttached || refused === undefined) return undefined;
     return {
-      reason: `its migration.networksAllowed does not have ${refused}`,
-      remedy: `${toType`sojourn network attach ${definition.name}`} there takes part nevertheless`,
+      reason: `its migration.networksAllowed does not allow ${refused}`,
+      remedy: `${toType`sojourn network attach ${definition.name}`} there adds that host to the network anyway`,
     };
   }
 

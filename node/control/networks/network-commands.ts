@@ -67,8 +67,8 @@ export class NetworkCommands {
         throw new NodeError("NETWORK_EXISTS", { network: name });
       if (all.length >= NETWORKS_MAX)
         throw hindered(
-          `the cluster has ${NETWORKS_MAX} networks`,
-          "`sojourn network remove NAME` makes room",
+          `the cluster already has ${NETWORKS_MAX} networks, which is the limit`,
+          "remove one with `sojourn network remove NAME`",
         );
       const lan = bridge === undefined ? undefined : freeLan(bridge, own);
       const libvirt = lan && (await networks.setup.libvirt.ownerOf(lan.bridge));
@@ -77,7 +77,7 @@ export class NetworkCommands {
         const { name: otherName } = other.definition;
         throw hindered(
           `libvirt's network ${libvirt} belongs to ${otherName}`,
-          `${toType`sojourn network attach ${otherName}`} joins that`,
+          `${toType`sojourn network attach ${otherName}`} joins that network`,
         );
       }
       const definition: NetworkDefinition = {
@@ -111,8 +111,8 @@ export class NetworkCommands {
         );
       if (bridge !== undefined && part.lan !== undefined && part.lan.bridge !== bridge)
         throw hindered(
-          `this host is tied to it at ${part.lan.bridge}`,
-          `${toType`sojourn network detach ${name}`} first`,
+          `this host is already attached to its LAN through ${part.lan.bridge}`,
+          `run ${toType`sojourn network detach ${name}`} first`,
         );
       const lan = bridge === undefined ? undefined : freeLan(bridge, without(own, part));
       if (lan !== undefined && part.lan === undefined && !force) await this.#refuseOtherLan(network, lan);
@@ -139,14 +139,17 @@ export class NetworkCommands {
         return withPart(own, { ...part, isAttached: false });
       }
       if (lan === undefined)
-        throw hindered("this host is not tied to a LAN", "`sojourn network list` shows which hosts are");
+        throw hindered(
+          "this host is not attached to the network's LAN",
+          "`sojourn network list` shows which hosts are attached",
+        );
       const isLast = !network.parts.some((each) => each.host !== self && isTied(each));
       // If the network's bridge is the LAN's own, this host's VMs stay in the LAN.
       const losing = network.parts.filter(
         ({ host, domains }) => domains > 0 && (host !== self || lan.bridge !== name),
       );
       if (isLast && losing.length > 0 && !force) {
-        const reason = `no other host is tied, so the VMs on ${this.#namesOf(losing)} would lose the LAN`;
+        const reason = `no other host is attached to the LAN, so the VMs on ${this.#namesOf(losing)} would lose the LAN`;
         throw hindered(reason, "attach another host of the LAN first, or add --force");
       }
       return withPart(own, { ...part, isAttached: false });
@@ -205,7 +208,7 @@ export class NetworkCommands {
     const { self, nameOf } = this.#deps;
     const letIn = toType`sojourn network attach ${name} --hosts ${nameOf(self)}`;
     throw hindered(
-      "this host is not in it",
+      "this host is not a member of the network",
       `run this on ${this.#namesOf(network.parts)}; ${letIn} there lets this host in`,
     );
   }
@@ -216,7 +219,10 @@ export class NetworkCommands {
     const tied = network.parts.filter((part) => part.lan !== undefined);
     if (tied.length > 0 && (await networks.setup.libvirt.ownerOf(lan.bridge)) !== undefined) {
       const attach = toType`sojourn network attach ${network.definition.name}`;
-      throw hindered(`${lan.bridge} is libvirt's, and ends at this host`, `${attach}, without --lan`);
+      throw hindered(
+        `${lan.bridge} is a bridge of libvirt, which exists only inside this host`,
+        `${attach}, without --lan`,
+      );
     }
     for (const { host, lan: other } of tied) {
       const difference = differenceOf(lan, other!);
@@ -224,7 +230,7 @@ export class NetworkCommands {
       const reason = `${lan.bridge} here and ${other!.bridge} at ${nameOf(host)} seem to be two LANs: ${difference}`;
       throw hindered(
         reason,
-        "only hosts of one LAN are tied, the others need no command; --force if it is one LAN",
+        "attach only hosts of the same LAN; other hosts need no command. Add --force if this is the same LAN",
       );
     }
   }
@@ -240,7 +246,7 @@ export class NetworkCommands {
 function differenceOf(one: Lan, other: Lan): string | undefined {
   const isShared = one.subnets.some((subnet) => other.subnets.some((each) => overlap(subnet, each)));
   if (!isShared && one.subnets.length > 0 && other.subnets.length > 0)
-    return `they have ${one.subnets[0]} and ${other.subnets[0]}`;
+    return `their subnets are ${one.subnets[0]} and ${other.subnets[0]}`;
   if (one.router === undefined || other.router === undefined || one.router === other.router) return undefined;
   return `their routers are ${one.router} and ${other.router}`;
 }
@@ -249,7 +255,8 @@ function differenceOf(one: Lan, other: Lan): string | undefined {
 function freeLan(bridge: string, own: OwnRecord): Lan {
   const lan = lanAt(bridge);
   const name = own.parts.find((part) => part.lan?.bridge === bridge)?.definition.name;
-  if (name !== undefined) throw hindered(`${bridge} is the LAN of ${name}`, `put the VMs on ${name}`);
+  if (name !== undefined)
+    throw hindered(`${bridge} is already the LAN of the network ${name}`, `put the VMs on ${name}`);
   return lan;
 }
 
@@ -263,7 +270,8 @@ function chooseSubnet(networks: readonly NetworkView[]): string {
 
 function namedHosts(hosts: readonly string[]): string[] {
   const all = [...new Set(hosts)].sort();
-  if (all.length > NAMED_HOSTS_MAX) throw hindered(`--hosts may name ${NAMED_HOSTS_MAX} hosts`, "name fewer");
+  if (all.length > NAMED_HOSTS_MAX)
+    throw hindered(`--hosts may name at most ${NAMED_HOSTS_MAX} hosts`, "name fewer");
   return all;
 }
 

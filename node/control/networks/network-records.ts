@@ -212,7 +212,7 @@ export class NetworkRecords {
     for (const text of this.#file.read().records) {
       const signed = readRecord(Buffer.from(text, "base64"));
       if (typeof signed === "string") {
-        this.#lose(`a record is ${signed}`);
+        this.#lose(`a host's network record was refused: ${signed}`);
         return;
       }
       this.#records.set(signed.record.host, signed);
@@ -223,10 +223,10 @@ export class NetworkRecords {
     const { file, log } = this.#deps;
     this.#isLost = true;
     this.#records.clear();
-    log.error("the records of networks cannot be read; the other hosts will send theirs", {
+    log.error("the stored network settings cannot be read; they are fetched from the other hosts", {
       file,
-      reason: error instanceof z.ZodError ? "it is no list of records" : messageOf(error),
-      remedy: "if this host is alone, `sojourn network create` makes its networks anew",
+      reason: error instanceof z.ZodError ? "the file is not a list of network records" : messageOf(error),
+      remedy: "if this is the only host, create the networks again with `sojourn network create`",
     });
   }
 

@@ -156,7 +156,8 @@ export class HostAsker {
 
   async facts(signal: AbortSignal): Promise<HostFacts> {
     const told = HostFacts.parse(await this.#ask({ ask: "facts" }, signal));
-    if (told.host !== this.host) throw new Error(`${this.host} calls itself ${told.host}`);
+    if (told.host !== this.host)
+      throw new Error(`the host ${this.host} answered with a different id, ${told.host}`);
     const facts = { ...told, hostName: hostNameOrId(told.host, told.hostName) };
     if (facts.protocolVersion !== PROTOCOL_VERSION) {
       throw new NodeError("PEER_VERSION", {

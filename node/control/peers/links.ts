@@ -261,10 +261,10 @@ export class Links {
   }
 
   async #arrival(host: string, signal: AbortSignal): Promise<Connection> {
-    if (this.#summon === undefined) throw new Error("no address of it is known");
+    if (this.#summon === undefined) throw new Error("no address is known for it");
     const arrival = Promise.withResolvers<Connection>();
     const onAbort = (): void =>
-      arrival.reject(new Error("it announces no address, and does not dial this host"));
+      arrival.reject(new Error("it announces no address, and has not connected to this host"));
     signal.addEventListener("abort", onAbort, { once: true });
     this.#arrivals.set(host, arrival.resolve);
     this.#summon(host, signal).catch(arrival.reject);

@@ -95,7 +95,7 @@ export class PeerChannels {
   }
 
   stop(): void {
-    this.#stopped.abort(new Error("this host stops"));
+    this.#stopped.abort(new Error("this host's daemon is stopping"));
     for (const { channel } of this.#peers.values()) void channel?.close().catch(() => undefined);
     this.#peers.clear();
   }
@@ -185,7 +185,7 @@ export class PeerChannels {
     peer.frames += 1;
     const { framesPerSecondMax, protocol } = this.#options;
     if (peer.frames === framesPerSecondMax + 1) {
-      this.#deps.log.warn("a member floods this host", { peer: host, protocol });
+      this.#deps.log.warn("a member sends too many messages, so some are dropped", { peer: host, protocol });
     }
     return peer.frames > framesPerSecondMax;
   }

@@ -161,7 +161,7 @@ export class Peers {
         failure = error;
       }
     }
-    const reason = failure instanceof Error ? failure.message : "no other host is reached";
+    const reason = failure instanceof Error ? failure.message : "no other host is reachable";
     throw new NodeError("PEER_UNREACHABLE", { host: this.nameOf(request.from), reason }, { cause: failure });
   }
 

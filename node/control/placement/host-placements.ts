@@ -340,7 +340,10 @@ export class HostPlacements {
     const placement = { ...said, seq: this.#lastSeq, timeMs };
     const wrong = contradiction(placement);
     if (wrong !== undefined) {
-      log.error("this host would contradict itself", { domain: placement.domain, reason: wrong });
+      log.error("this host's record of a VM's location is inconsistent, and is not published", {
+        domain: placement.domain,
+        reason: wrong,
+      });
       return;
     }
     const octets = placementBytes(placement);
@@ -361,13 +364,14 @@ export class HostPlacements {
 
   #receive(from: string, frame: Uint8Array): void {
     const message = decodeFrom(from, { octets: frame, offences: this.#offences });
-    if (message === undefined) throw new Error("it brings what is no message");
+    if (message === undefined) throw new Error("the other host sent an invalid message about VM locations");
     switch (message.type) {
       case "records":
         for (const record of message.records) {
           const verdict = this.#judge(from, record, { broughtBy: from });
           if (verdict.kind !== "refused" || verdict.offence.by !== from) continue;
-          if (this.#budget.offended(from)) throw new Error("it brings what nobody said");
+          if (this.#budget.offended(from))
+            throw new Error("the other host sent too many invalid records of VM locations");
         }
         return;
       case "summary": {
@@ -483,7 +487,7 @@ export class HostPlacements {
       this.#tellListeners(claim.domain);
     }
     if (this.#lastSeq <= nowMs + FUTURE_MAX_MS) return;
-    log.warn("the clock was set back: this host says anew where its VMs are", {
+    log.warn("the clock was set back: this host announces its VMs again", {
       byMs: this.#lastSeq - nowMs,
     });
     this.#lastSeq = 0;

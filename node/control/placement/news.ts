@@ -77,7 +77,10 @@ export class PlacementNews {
     if (!membership.isMember(author)) {
       // The author is not in this host's member list. It may have been admitted just now. Then its records arrive
       // with the next comparison between members.
-      offences.note(author, "stranger", { broughtBy: from, reason: "it is no member that we know of" });
+      offences.note(author, "stranger", {
+        broughtBy: from,
+        reason: "it is not a known member of the cluster",
+      });
       return "ignore";
     }
     const message = decodeFrom(author, { octets: data, offences });
@@ -91,7 +94,7 @@ export class PlacementNews {
       }
       if (verdict.kind === "old") continue;
       if (verdict.signed.placement.host !== author) {
-        const reason = `it publishes what ${verdict.signed.placement.host} said`;
+        const reason = `it published a record of ${verdict.signed.placement.host} as its own`;
         offences.note(author, "replay", { broughtBy: from, reason });
         return "reject";
       }

@@ -51,7 +51,7 @@ export class StoredPlacements {
   write(work: () => Promise<void>): void {
     this.#turns
       .run(work)
-      .catch((error: unknown) => this.#deps.log.warn("a placement was not written", { error }));
+      .catch((error: unknown) => this.#deps.log.warn("the location of a VM could not be saved", { error }));
   }
 
   async idle(): Promise<void> {

@@ -159,12 +159,13 @@ export class PlainSockets {
 
   async #consider(peer: string, offer: Offer): Promise<NamedSeat | undefined> {
     const user = this.#users.get(offer.purpose);
-    if (user === undefined) throw new Error(`it takes no sockets for ${offer.purpose}`);
+    if (user === undefined)
+      throw new Error(`the other host does not accept connections for ${offer.purpose}`);
     await user.check?.(peer, offer.note);
     const name = `${peer} ${offer.id}`;
     const open = [...this.#offered.values()].filter((each) => each.peer === peer);
     if (open.length >= OFFERS_PER_HOST_MAX || this.#offered.has(name))
-      throw new Error("too many sockets at once");
+      throw new Error("too many connections are being set up at once");
     const coming = new Map<string, Promise<Met>>();
     const end = (): void => {
       clearTimeout(timer);
@@ -180,7 +181,7 @@ export class PlainSockets {
       return seat;
     }
     const connection = this.#deps.links.dialable(peer);
-    if (connection === undefined) throw new Error("it cannot dial this host");
+    if (connection === undefined) throw new Error("the other host cannot connect to this one");
     coming.set(DIRECT, this.#knock(connection, offer.by));
     await coming.get(DIRECT);
     return undefined;
@@ -191,7 +192,7 @@ export class PlainSockets {
     const arriving = coming.get(from);
     coming.delete(from);
     end();
-    if (arriving === undefined) throw new Error("it was at no such meeting");
+    if (arriving === undefined) throw new Error("the other host has no connection through that relay");
     const { socket: met, way } = await arriving;
     const socket = renewed(met);
     try {
@@ -204,7 +205,7 @@ export class PlainSockets {
 
   #offerOf(peer: string, id: string | undefined): Offered {
     const offered = this.#offered.get(`${peer} ${id}`);
-    if (offered === undefined) throw new Error("no such socket was offered");
+    if (offered === undefined) throw new Error("the requested connection was never offered, or has expired");
     return offered;
   }
 

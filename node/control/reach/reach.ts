@@ -58,7 +58,8 @@ export class Reach {
     this.forData = {
       arrange: async (host, tried) => {
         // The data process may have got its addresses before this process learned that there is no NAT.
-        if (this.#ways.needOf(host) === "never") throw new Error("the host needs no meeting");
+        if (this.#ways.needOf(host) === "never")
+          throw new Error("the other host is reachable directly, so no relay is used");
         return relays.arrange(host, { lane: "data" }, tried);
       },
       placeholderOf: async (host) => {
@@ -170,8 +171,9 @@ export class Reach {
   ): Promise<void> {
     const { network, links, data } = this.#deps;
     const connection = links.dialable(relay);
-    if (connection === undefined) throw new Error("it cannot dial the relay");
-    if (!this.#calls.take(relay)) throw new Error("the relay calls it to too many meetings");
+    if (connection === undefined) throw new Error("the other host cannot connect to the relay");
+    if (!this.#calls.take(relay))
+      throw new Error("the relay has sent that host too many connection requests");
     const endpoints = endpointsOf(connection.remoteIp ?? "", seat.addresses);
     const appointment: Appointment = {
       peer,

@@ -44,7 +44,7 @@ export class RelayService {
     const { network, links, data, dataAddresses, nameOf } = this.#deps;
     const { relay, askTimeoutMs } = this.#options;
     if (relay.carries === "nothing")
-      return { obstacle: "no-relay", reason: "relay.carries is nothing there" };
+      return { obstacle: "no-relay", reason: "relaying is turned off there (relay.carries is nothing)" };
     const connection = other === asker ? undefined : links.direct(other);
     if (connection === undefined) {
       return { obstacle: "no-relay", reason: `it has no direct connection with ${nameOf(other)}` };
@@ -68,14 +68,18 @@ export class RelayService {
       if (isEarlierVersion(error)) {
         return { obstacle: "earlier-version", reason: `${nameOf(other)} runs an earlier version` };
       }
-      return { obstacle: "unreachable", reason: `${nameOf(other)} does not come: ${messageOf(error)}` };
+      return {
+        obstacle: "unreachable",
+        reason: `${nameOf(other)} does not connect to the relay: ${messageOf(error)}`,
+      };
     }
     return { seat: { ticket: tickets[0], addresses }, bytesPerSecondMax };
   }
 
   /** Replaces the invitation tickets of an inviting host. Throws if this host relays nothing. */
   keepSeats(inviter: string, seats: readonly { ticket: string; validMs: number }[]): void {
-    if (this.#options.relay.carries === "nothing") throw new Error("relay.carries is nothing there");
+    if (this.#options.relay.carries === "nothing")
+      throw new Error("relaying is turned off there (relay.carries is nothing)");
     const nowMs = this.#deps.clock.nowMs();
     this.#seats.set(inviter, new Map(seats.map(({ ticket, validMs }) => [ticket, nowMs + validMs])));
   }
@@ -96,7 +100,10 @@ export class RelayService {
       await askOver(connection, come, AbortSignal.timeout(this.#options.askTimeoutMs));
     };
     call().catch((error: unknown) => {
-      log.warn("a joining host was not passed to its inviter", { inviter, reason: messageOf(error) });
+      log.warn("a joining host could not be relayed to the host that invited it", {
+        inviter,
+        reason: messageOf(error),
+      });
       reset(guest.socket);
     });
     return true;
@@ -104,7 +111,7 @@ export class RelayService {
 
   #whyNoData(): string | undefined {
     const { carries } = this.#options.relay;
-    if (carries !== "all") return `relay.carries is ${carries} there`;
-    return this.#usage.leftBytes > 0 ? undefined : "it has relayed relay.bytesPerMonthMax in this month";
+    if (carries !== "all") return `its setting relay.carries is ${carries}`;
+    return this.#usage.leftBytes > 0 ? undefined : "it has reached its monthly limit, relay.bytesPerMonthMax";
   }
 }

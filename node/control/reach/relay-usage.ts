@@ -82,7 +82,7 @@ export class RelayUsage {
       await this.#file.change(() => ({ bytesByMonth }));
     } catch (error) {
       this.#unsavedBytes += bytes;
-      log.warn("the count of relayed bytes was not written", { file, error });
+      log.warn("the count of relayed bytes could not be saved", { file, error });
     }
   }
 

@@ -180,10 +180,13 @@ export class Relays {
 /** Combines the relays' failures into one, with the most informative reason. */
 function summaryOf(failures: readonly NoWay[]): NoWay {
   const obstacle = OBSTACLES.find((each) => failures.some((failure) => failure.obstacle === each));
-  if (obstacle === undefined) return new NoWay("no-relay", "no member that could relay can be dialled");
+  if (obstacle === undefined)
+    return new NoWay("no-relay", "no member that could act as a relay is reachable");
   const reasons = failures.filter((failure) => failure.obstacle === obstacle).map(({ message }) => message);
   const what =
-    obstacle === "not-carried" ? "hole punching failed, and no relay carries data" : "no relay helps";
+    obstacle === "not-carried"
+      ? "hole punching failed, and no relay carries data"
+      : "no relay could connect the two hosts";
   return new NoWay(obstacle, `${what} (${reasons.slice(0, 3).join("; ")})`);
 }
 

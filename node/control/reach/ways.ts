@@ -117,7 +117,7 @@ export class Ways implements Detours {
       pair.noWay = error instanceof NoWay ? error : new NoWay("unreachable", messageOf(error));
       throw await this.#failureOf(host, pair.last === "met" ? undefined : dialling, pair.noWay);
     } finally {
-      done.abort(new Error("the host was dialled"));
+      done.abort(new Error("a direct connection succeeded, so no relay is needed"));
     }
   }
 
@@ -203,7 +203,7 @@ export class Ways implements Detours {
   async #failureOf(host: string, failedDial: Promise<unknown> | undefined, noWay: NoWay): Promise<unknown> {
     const cause = await failedDial?.catch((error: unknown) => error);
     if (isRefusal(cause)) return cause;
-    const reason = `${cause === undefined ? "it cannot be dialled" : messageOf(cause)}; ${noWay.message}`;
+    const reason = `${cause === undefined ? "it cannot be reached directly" : messageOf(cause)}; ${noWay.message}`;
     return new NetworkError({ code: "NETWORK_UNREACHABLE", address: nowhere(host), reason }, { cause });
   }
 

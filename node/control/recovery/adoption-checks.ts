@@ -40,7 +40,7 @@ export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<voi
   while (isAlive(peer)) {
     if (deps.clock.nowMs() > deadlineMs) {
       const host = nameOf(peer);
-      const reason = `${host} does not answer this question, and is alive, as \`members\` says: the VM most likely runs there. End it on ${host} by hand; only then add --although-alive`;
+      const reason = `${host} does not answer this request, but \`sojourn members\` shows it as alive: the VM most likely runs there. Stop it on ${host} by hand; only then add --although-alive`;
       throw new NodeError("USAGE", { reason });
     }
     await pause(DOUBT_POLL_MS);
@@ -66,9 +66,10 @@ export async function refuseOlder(
   if (newer === undefined) return notes;
   const host = deps.nameOf(newer.host);
   const isGivenUp = althoughOlder || (goesBack && newer.generation === own?.generation);
-  if (isGivenUp) return [`${host} has a newer replica, ${describeCopy(newer)}, which is given up`, ...notes];
+  if (isGivenUp)
+    return [`${host} has a newer replica, ${describeCopy(newer)}, whose newer writes are given up`, ...notes];
   const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
-  const reason = `${host} has a replica ${describeCopy(newer)}, and ${here}: adopt the VM on ${host}. Where this replica is to go on nevertheless, add --although-older`;
+  const reason = `${host} has a replica ${describeCopy(newer)}, and ${here}: adopt the VM on ${host}. To use this host's replica anyway, add --although-older`;
   throw new NodeError("USAGE", { reason });
 }
 

@@ -48,7 +48,9 @@ export function reportOf(
   }));
   const findings = verifyChain(chain, crypto);
   const forged = certificates.flatMap(({ generation }, index) =>
-    (votes[index]?.forged ?? []).map((host) => `generation ${generation}: the vote is not ${nameOf(host)}'s`),
+    (votes[index]?.forged ?? []).map(
+      (host) => `generation ${generation}: the failover vote of ${nameOf(host)} has an invalid signature`,
+    ),
   );
   return { certificates, ...findings, problems: [...findings.problems, ...forged] };
 }

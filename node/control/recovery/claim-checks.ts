@@ -53,7 +53,9 @@ export class ClaimChecks {
     this.#quietUntilMs.delete(domain);
     if (this.#isStopped || this.#checking.has(domain)) return;
     const check = this.#check(domain)
-      .catch((error: unknown) => this.#deps.log.warn("a claim could not be looked into", { domain, error }))
+      .catch((error: unknown) =>
+        this.#deps.log.warn("the ownership of a VM could not be checked", { domain, error }),
+      )
       .finally(() => this.#checking.delete(domain));
     this.#checking.set(domain, check);
   }
@@ -109,7 +111,8 @@ export class ClaimChecks {
     try {
       return await this.#deps.checkAll(domains);
     } catch (error) {
-      if (!this.#isStopped) this.#deps.log.warn("claims could not be looked into", { error });
+      if (!this.#isStopped)
+        this.#deps.log.warn("the ownership of this host's VMs could not be checked", { error });
       return new Map();
     }
   }

@@ -55,7 +55,7 @@ export async function doubtOfArrival(
   if (doubt === undefined) return undefined;
   const shown = await askSource(deps, { domain, host: source.owner });
   let all: ShownChain = shown ?? NOTHING_SHOWN;
-  doubt = shown === undefined ? "it does not show its ownership history" : judge(all, facts);
+  doubt = shown === undefined ? "it did not send the VM's ownership history" : judge(all, facts);
   const asked = new Set([self, source.owner, NOBODY]);
   let giver = recorded?.owner;
   while (doubt !== undefined && giver !== undefined && !asked.has(giver) && isMember(giver)) {

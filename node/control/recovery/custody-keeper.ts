@@ -184,7 +184,7 @@ export class CustodyKeeper {
     if (theirs === undefined) return false;
     const { chain, problems } = merged(known, theirs.chain, { domain, crypto: theirs.crypto });
     if (problems.length > 0) {
-      log.error("an ownership history is not sound", { domain, source, problems: problems.slice(0, 8) });
+      log.error("a VM's ownership history is invalid", { domain, source, problems: problems.slice(0, 8) });
       return false;
     }
     const old = new Set(known);

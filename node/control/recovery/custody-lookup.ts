@@ -55,7 +55,7 @@ export async function lookUpCustody(deps: CustodyLookupDeps, query: string): Pro
     domain: id,
     name,
     ...report,
-    problems: isSound ? problems : problems.map((problem) => `as ${teller} shows it: ${problem}`),
+    problems: isSound ? problems : problems.map((problem) => `in the copy from ${teller}: ${problem}`),
     seenBy: teller,
     ageSeconds: 0,
   };

@@ -41,13 +41,13 @@ export async function recoverElsewhere(
   } catch (cause) {
     const reason = messageOf(cause);
     if (cause instanceof HostRefusal) throw new NodeError("PEER_REFUSED", { host, reason }, { cause });
-    const found = [`${hostName}: nothing of it is here`, `${host}: does not answer (${reason})`];
+    const found = [`${hostName}: has no data of this VM`, `${host}: does not answer (${reason})`];
     const [newest, ...older] = await copies(deps, id);
     const others = older.length === 0 ? "" : `; older ones are on ${older.join(" and ")}`;
     const advice =
       newest === undefined
         ? withoutReplica(deps, { id, name, owner })
-        : `bring ${host} up. If it is fenced for certain, ${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the replica that is there${others}`;
+        : `bring ${host} up. If it is certainly off, ${toType`sojourn recover ${name} --adopt --reason TEXT`} on ${newest} runs it from the replica that is there${others}`;
     return { domain: id, name, found, did: [], decision: "wait", where: host, advice };
   }
 }

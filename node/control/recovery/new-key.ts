@@ -35,7 +35,10 @@ export async function takeOverFolder(metadata: Folder, self: string, log: Log): 
       }
       await metadata.placements.remove(id, { host: before, sync: true });
     }
-    log.warn("this host has a new key, and owns nothing that was here", { before, domains: owned });
+    log.warn(
+      "this host has a new key, so it no longer owns its VMs; `sojourn recover VM` says how to run each",
+      { before, domains: owned },
+    );
   }
   // Note the new host last: if this function is interrupted, the next start does everything again.
   await metadata.useBy(self);

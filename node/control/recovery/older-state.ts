@@ -81,5 +81,5 @@ export function describeStates(
     newest === undefined
       ? "no newer replica is known"
       : `${nameOf(newest.host)} has a replica of generation ${newest.generation}, of ${timeOf(newest.atMs)}`;
-  return `${here}, but this host had generation ${had} later; ${there}`;
+  return `${here}, but this host has already run the later generation ${had}; ${there}`;
 }

@@ -69,7 +69,10 @@ export function outcomeOf(
     case "finish-handover":
       return { where, advice: "the handover continues by itself as soon as both hosts reach each other" };
     default:
-      return { where, advice: `not finished: ${decision.do} is due on ${nameOf(decision.at)}` };
+      return {
+        where,
+        advice: `not finished: the step "${decision.do}" still has to run on ${nameOf(decision.at)}`,
+      };
   }
 }
 

@@ -129,7 +129,12 @@ export class Recovery {
       this.#started.promise
         .then(() => this.#rivals.met(peer))
         .then((domains) => this.#checks.met(domains))
-        .catch((error: unknown) => this.#deps.log.warn("a host was met and not asked", { peer, error }));
+        .catch((error: unknown) =>
+          this.#deps.log.warn("a host that has connected could not be asked whether it took over VMs", {
+            peer,
+            error,
+          }),
+        );
     });
   }
 
@@ -461,7 +466,7 @@ export class Recovery {
     const isMineToDo = "at" in decision && decision.at === mine.host;
     const isProved = isMineToDo && (await this.#doubt(id, decision, mine)) === undefined;
     if (rival !== undefined && (!isNeeded || isProved)) {
-      const reason = `${nameOf(peer!)} answers: \`recover\` without --adopt does what is right`;
+      const reason = `${nameOf(peer!)} answers, so no adoption is needed: run \`recover\` without --adopt`;
       throw new NodeError("USAGE", { reason });
     }
     if (!isNeeded) return undefined;
@@ -486,8 +491,8 @@ export class Recovery {
 
   #disbelieve(domain: string, by: string, doubt: string): string {
     const { log, nameOf, hostName } = this.#deps;
-    log.error("a claim of a VM of this host is not believed", { domain, by, doubt });
-    return `${nameOf(by)} says that the VM is not ${hostName}'s any more, and is not believed: ${doubt}`;
+    log.error("another host claims a VM of this host without proof, and is ignored", { domain, by, doubt });
+    return `${nameOf(by)} says that ${hostName} no longer owns the VM, but cannot prove it: ${doubt}`;
   }
 
   /**
@@ -500,7 +505,7 @@ export class Recovery {
     { claim }: Testimony,
   ): Promise<string | undefined> {
     if (claim?.owner !== this.#deps.self) return undefined;
-    if (decision.do === "renounce") return "by its journal this host has it";
+    if (decision.do === "renounce") return "this host owns it, according to its own records";
     if (decision.do !== "fence") return undefined;
     return this.#rivals.doubt(domain, { host: decision.owner, generation: decision.generation });
   }

@@ -30,7 +30,7 @@ export type RepairReport = {
   unreadable: readonly string[];
 };
 
-const REASON = "the journal was repaired, and may be older than the truth";
+const REASON = "the journal was repaired, and may be out of date";
 
 /**
  * Repairs the metadata in the data folder. Run it only while no daemon runs. Throws HOST_KEY_…, DATA_FOLDER_…, and
@@ -43,7 +43,7 @@ export async function repairHost(
 ): Promise<RepairReport> {
   const identity = await loadIdentity(keyFile(dataDir));
   if (identity === undefined)
-    throw new NodeError("USAGE", { reason: `${dataDir} holds no host: it has no key` });
+    throw new NodeError("USAGE", { reason: `${dataDir} is not a host's data folder: it has no host key` });
   const { metadata: folder, reserve } = hostPaths(dataDir);
   try {
     // Free the disk space that the host keeps in reserve, because the repair copies the folder first. The

@@ -38,7 +38,10 @@ export class ReplacedCopies {
     this.#turns
       .run(() => this.#retireAll())
       .catch((error: unknown) => {
-        this.#deps.log.warn("the replica of a replaced VM is not retired yet", { reason: messageOf(error) });
+        this.#deps.log.warn(
+          "a restore has replaced a VM, but its old replica here could not be marked as obsolete yet",
+          { reason: messageOf(error) },
+        );
         setTimeout(() => this.check(), RETRY_MS).unref();
       });
   }

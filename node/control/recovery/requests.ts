@@ -126,7 +126,8 @@ export class RecoveryAsker {
   async custody(host: string, domain: string, signal: AbortSignal): Promise<Custody> {
     const answer = await this.#ask(host, { ask: "custody", domain }, signal);
     const { testimony, description } = CustodyAnswer.parse(answer);
-    if (testimony.host !== host) throw new Error(`${host} speaks for ${testimony.host}`);
+    if (testimony.host !== host)
+      throw new Error(`${host} answered with the state of another host, ${testimony.host}`);
     const { claim, outgoing, incoming, replica, ...rest } = testimony;
     return {
       testimony: {

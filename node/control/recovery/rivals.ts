@@ -70,7 +70,7 @@ export const FOUND_FOR_MS = 5 * 60_000;
 const CLAIMANT_SILENT_FOR_MS = 5_000;
 /** At most this many hosts are asked about one VM, even if their answers name more. */
 const ASKED_MAX = 64;
-const UNSHOWN = "it does not show its ownership history";
+const UNSHOWN = "it did not send the VM's ownership history";
 
 export class Rivals {
   readonly #deps: RivalsDeps;
@@ -159,7 +159,7 @@ export class Rivals {
       if (doubt === UNSHOWN) silent.push(host);
       if (doubt === UNSHOWN || doubt === undefined) left.push(claim);
       if (doubt === undefined && generation === record.generation)
-        log.error("another host has the same generation of a VM; neither is touched", {
+        log.error("this host and another one both claim a VM; neither copy is changed", {
           domain,
           generation,
           host,

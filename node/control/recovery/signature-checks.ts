@@ -44,7 +44,7 @@ export class SignatureChecks {
     const fresh = signaturesOf(shown).filter((signature) => !isIn(right, signature));
     if (!this.#allowance.take(peer, fresh.length)) {
       this.#offences.note(peer, "flood", { signatures: fresh.length });
-      throw new Error("it shows more certificates than are checked in so short a time");
+      throw new Error("the other host has sent too many ownership certificates in a short time");
     }
     return checked(fresh, right);
   }

@@ -116,7 +116,11 @@ export class HostLinks implements NetworkLinks, LinkSide {
   /** Call this whenever a VM's record has changed. */
   changed(domain: string): void {
     this.#update(domain).catch((error: unknown) => {
-      if (!this.#stopping.signal.aborted) this.#deps.log.error("claims of a VM", { domain, error });
+      if (!this.#stopping.signal.aborted)
+        this.#deps.log.error("the MAC addresses of a VM could not be announced on its network", {
+          domain,
+          error,
+        });
     });
   }
 
@@ -146,7 +150,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
 
   /** The links go on without the daemon. */
   stop(): void {
-    this.#stopping.abort(new Error("this host stops"));
+    this.#stopping.abort(new Error("this host's daemon is stopping"));
     this.#switch.close();
   }
 
@@ -249,7 +253,8 @@ export class HostLinks implements NetworkLinks, LinkSide {
     if (plan === undefined) throw new Error("the other host is not in this network, or not yet");
     if (!plan.admitted.includes(peer))
       throw new Error("the other host does not admit this one to the network");
-    if (isTied && plan.isTied) throw new Error("both hosts are tied to the LAN, which joins them already");
+    if (isTied && plan.isTied)
+      throw new Error("both hosts are attached to the same LAN, so they need no link");
     return plan;
   }
 
@@ -282,7 +287,11 @@ export class HostLinks implements NetworkLinks, LinkSide {
   #failed({ network, name }: LinkPlan, peer: string, reason: string): void {
     const effort = this.#effortOf(network, peer);
     if (effort.reason !== reason && !this.#stopping.signal.aborted)
-      this.#deps.log.warn("a link cannot be made", { network: name, peer: this.#deps.nameOf(peer), reason });
+      this.#deps.log.warn("a network link to another host cannot be set up", {
+        network: name,
+        peer: this.#deps.nameOf(peer),
+        reason,
+      });
     effort.reason = reason;
   }
 

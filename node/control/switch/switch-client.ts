@@ -207,7 +207,7 @@ export class SwitchClient {
   }
 
   #lost(): void {
-    this.#deps.log.error("the switch process has ended: its links are made again");
+    this.#deps.log.error("the switch process has exited: the network links are set up again");
     for (const { network, peer } of this.#links)
       this.#deps.onEnd({ network, peer, reason: "the switch process has ended" });
     this.#disconnect();

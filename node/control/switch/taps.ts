@@ -26,7 +26,7 @@ export async function makeTap(bridge: string): Promise<number> {
   const [{ mtu, linkinfo }] = JSON.parse(await run("ip", `-json -details link show dev ${bridge}`)) as [
     Shown,
   ];
-  if (linkinfo?.info_kind !== "bridge") throw new Error(`${bridge} is no bridge`);
+  if (linkinfo?.info_kind !== "bridge") throw new Error(`${bridge} is not a bridge`);
   const name = `sj-${randomBytes(4).toString("hex")}`;
   const fd = openSync("/dev/net/tun", constants.O_RDWR | constants.O_NONBLOCK);
   try {

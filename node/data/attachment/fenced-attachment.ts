@@ -23,7 +23,7 @@ export class FencedAttachment implements Attachment {
   }
 
   arrive(): Promise<void> {
-    throw new Error("a disk that was handed over receives no blocks");
+    throw new Error("the disk has moved to another host, and cannot receive blocks here");
   }
 
   flush(): Promise<void> {
@@ -61,11 +61,11 @@ export class FencedAttachment implements Attachment {
   async distrustChanged(): Promise<void> {}
 
   grow(): Promise<void> {
-    throw new Error("a disk that was handed over cannot be enlarged here");
+    throw new Error("the disk has moved to another host, and cannot be enlarged here");
   }
 
   startRounds(): readonly WrittenBlocks[] {
-    throw new Error("a disk that was handed over is not migrated again");
+    throw new Error("the disk has moved to another host, and cannot be migrated from here");
   }
 
   takeRound(): readonly BlockBitmap[] {

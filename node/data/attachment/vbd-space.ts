@@ -49,7 +49,7 @@ export class VbdSpace {
     const isNew = (problem !== undefined) !== (this.#obstacle !== undefined);
     this.#obstacle = problem && textOf(problem);
     if (isNew && problem !== undefined)
-      log.warn("a VM's disks stay on the daemon's export", { generation, reason: this.#obstacle });
+      log.warn("a VM's disk I/O keeps going through the daemon", { generation, reason: this.#obstacle });
     return problem === undefined;
   }
 }
@@ -64,7 +64,7 @@ function textOf(problem: Exclude<AllocationProblem, { kind: "interrupted" }>): s
   const { path } = problem;
   const remedy = "use a device for this disk, such as a logical volume";
   if (problem.kind === "no-promise")
-    return `the file system of ${path} cannot set space aside for the guest's writes: ${remedy}`;
+    return `the file system of ${path} cannot reserve space for the guest's writes: ${remedy}`;
   const [missing, free] = [formatSize(problem.missingBytes), formatSize(problem.freeBytes)];
-  return `the guest may still write ${missing} to the file system of ${path}, which can spare ${free}: free space there, or ${remedy}`;
+  return `the guest may still write ${missing} to the file system of ${path}, which has only ${free}: free space there, or ${remedy}`;
 }

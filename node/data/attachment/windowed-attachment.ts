@@ -272,8 +272,11 @@ export abstract class WindowedAttachment implements Attachment {
   ): Promise<void> {
     const written = await this.#writtenBy(holder, tracker);
     if (typeof written === "string") {
-      const reason = `what ${this.#holderName} knew of the writes was lost: ${written}`;
-      this.#options.log.warn("a disk's tracking is uncertain", { generation: this.generation, reason });
+      const reason = `the list of changed blocks in ${this.#holderName} was lost: ${written}`;
+      this.#options.log.warn("some writes to a disk may not have been tracked", {
+        generation: this.generation,
+        reason,
+      });
       await window.distrust(reason);
     } else await window.addWritten(written);
     await window.setTracker("");
@@ -282,7 +285,7 @@ export abstract class WindowedAttachment implements Attachment {
 
   /** Returns the blocks that the tracker has recorded, or a text that says why they are not known. */
   async #writtenBy(holder: VbdHolder | undefined, tracker: string): Promise<readonly BlockBitmap[] | string> {
-    if (holder === undefined) return "it ended before it could be asked";
+    if (holder === undefined) return "it exited before its changed blocks could be read";
     return holder.written(tracker).catch(messageOf);
   }
 
@@ -318,10 +321,13 @@ export abstract class WindowedAttachment implements Attachment {
     this.#mode = { kind: "window", window };
     await native.close();
     const reason = window.untrusted().find((one) => one !== undefined);
-    this.#options.log.warn(`${this.#holderName} ended outside of NBD mode`, {
-      generation: this.generation,
-      reason,
-    });
+    this.#options.log.warn(
+      `${this.#holderName} ended while the guest used its disks directly, so its changed blocks are unknown`,
+      {
+        generation: this.generation,
+        reason,
+      },
+    );
   }
 
   #openExports(trackers: readonly string[]): Promise<NbdAttachment> {
@@ -524,7 +530,7 @@ export abstract class WindowedAttachment implements Attachment {
 
   #warn(error: unknown): void {
     const reason = messageOf(error);
-    this.#options.log.warn("a disk could not be switched to or from NBD mode", {
+    this.#options.log.warn("a disk's I/O could not be switched to or from the daemon", {
       generation: this.generation,
       reason,
     });

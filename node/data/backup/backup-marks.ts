@@ -149,7 +149,10 @@ export class BackupMarks {
       await this.#write(domain, { ...file, upTo: [from, to] });
     };
     return this.#turns.run(note).catch((error: unknown) => {
-      log.warn("the changes of a point were not noted: the next backup reads whole disks", { domain, error });
+      log.warn(
+        "the changed blocks of a recovery point could not be saved: the next backup reads whole disks",
+        { domain, error },
+      );
     });
   }
 

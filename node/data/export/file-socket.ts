@@ -21,7 +21,10 @@ export class FileSocket {
   readonly #server = createServer();
   readonly #ended = new AbortController();
   readonly #connected = Promise.withResolvers<Rpc>();
-  readonly #patience = setTimeout(() => this.end("the command did not connect"), CONNECT_MS).unref();
+  readonly #patience = setTimeout(
+    () => this.end("the export or import command did not connect to the daemon"),
+    CONNECT_MS,
+  ).unref();
   #socket: Socket | undefined;
 
   private constructor(path: string) {
@@ -32,9 +35,9 @@ export class FileSocket {
       this.#server.close();
       this.#socket = socket;
       socket.setTimeout(SILENCE_MS, () =>
-        this.end(`the file did not move for ${SILENCE_MS / 60_000} minutes`),
+        this.end(`no data was read from or written to the file for ${SILENCE_MS / 60_000} minutes`),
       );
-      socket.once("close", () => this.end("the command has ended"));
+      socket.once("close", () => this.end("the export or import command has exited"));
       this.#connected.resolve(new Rpc(portOf(socket), {}));
     });
   }

@@ -115,7 +115,8 @@ class ImportRun {
   async #take(piece: PieceHead, cursor: PieceCursor): Promise<void> {
     const { vbd, runs, zeroes } = piece;
     const seen = this.#seen[vbd];
-    if (seen === undefined) throw new Error("a layer is out of its place in the file");
+    if (seen === undefined)
+      throw new Error("a base image or CD is at an unexpected position in the export file");
     const all = [...runs, ...zeroes];
     // Messages are written concurrently, so wait for earlier writes before sending the same block again.
     if (all.some((run) => hasAny(seen, run))) await this.#storing.below(1);

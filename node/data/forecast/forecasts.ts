@@ -203,7 +203,7 @@ export class Forecasts {
       }
       await this.#deps.metadata.forecasts.put(record);
     } catch (error) {
-      this.#deps.log.warn("what forecasts learn from was not stored", {
+      this.#deps.log.warn("the measurements for migration forecasts could not be saved", {
         id: record.id,
         reason: messageOf(error),
       });
@@ -228,9 +228,12 @@ export class Forecasts {
     try {
       return new Map((await this.#deps.metadata.forecasts.list()).map((record) => [record.id, record]));
     } catch (error) {
-      this.#deps.log.warn("forecasts begin anew: their records cannot be read", {
-        reason: messageOf(error),
-      });
+      this.#deps.log.warn(
+        "the measurements of earlier migrations cannot be read, so forecasts start without them",
+        {
+          reason: messageOf(error),
+        },
+      );
       return new Map();
     }
   }

@@ -22,7 +22,7 @@ export function answerMeasurements(network: Pick<Network, "handle">): Promise<vo
     let bytes = 0;
     for await (const frame of channel.frames(signal)) {
       bytes += frame.length;
-      if (bytes > BYTES_MAX) throw new Error(`${channel.peer} sends more than a measurement needs`);
+      if (bytes > BYTES_MAX) throw new Error(`${channel.peer} sent too much data for a link measurement`);
     }
     await channel.send(new Uint8Array(1), signal);
     await channel.close(signal);

@@ -22,7 +22,7 @@ export async function whyNotBegun(path: string, error: unknown): Promise<string>
   const reason = await whyNotInterpreted(path);
   if (reason !== undefined) return reason;
   if (code === "ENOEXEC")
-    return 'it does not begin with a line such as "#!/bin/sh": nothing may stand before that, no byte-order mark either';
+    return 'it does not begin with a line such as "#!/bin/sh": nothing may come before that, not even a byte-order mark';
   const link = await readlink(path).catch(() => undefined);
   return link === undefined ? message : `it is a link to ${link}, which does not exist`;
 }
@@ -58,7 +58,7 @@ async function whyNotInterpreted(path: string): Promise<string | undefined> {
   const [, interpreter = "", argument = "", rest = ""] =
     /^#![ \t]*([^ \t\r]+)[ \t]*([^ \t\r]*)([^\n]*)$/.exec(await firstLineOf(path).catch(() => "")) ?? [];
   if (interpreter === "") return undefined;
-  if (rest.endsWith("\r")) return `its lines end as on Windows: ${toType`sed -i 's/\\r$//' ${path}`}`;
+  if (rest.endsWith("\r")) return `it has Windows line endings: ${toType`sed -i 's/\\r$//' ${path}`}`;
   const isEnv = basename(interpreter) === "env" && /^[\w.+]/.test(argument) && !argument.includes("=");
   const folders = isEnv ? (process.env.PATH ?? "").split(delimiter) : [""];
   const program = isEnv ? argument : interpreter;

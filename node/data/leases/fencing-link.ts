@@ -115,7 +115,7 @@ export class FencingLink {
       if (this.#socket !== socket) return;
       this.#socket = undefined;
       if (this.#isClosed) return;
-      this.#deps.log.error("the fencing process has ended: another one is started");
+      this.#deps.log.error("the fencing process has exited, and is restarted");
       void this.#connect();
     });
     const lines = createInterface({ input: socket }).on("error", () => undefined);
@@ -133,7 +133,9 @@ export class FencingLink {
     }
     const { lacks, watchdogProblem } = answer;
     if (this.#last === undefined && lacks.length > 0)
-      this.#deps.log.warn("the fencing process may be late on an overloaded host", { lacks });
+      this.#deps.log.warn("the fencing process may stop guests too late if this host is overloaded", {
+        lacks,
+      });
     if (watchdogProblem !== undefined && watchdogProblem !== this.#last?.watchdogProblem)
       this.#deps.log.error("the watchdog does not protect this host", { reason: watchdogProblem });
     this.#last = answer;

@@ -21,7 +21,7 @@ export type LeasedDeps = {
   permitted(id: string, start: () => Promise<void>): Promise<void>;
 };
 
-export const ENDED_DETAIL = "it was ended because its lease was over";
+export const ENDED_DETAIL = "it was powered off because its failover lease had expired";
 
 export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedDeps): Hypervisor {
   const boot = async ({ id, name }: DomainSpec, start: () => Promise<void>): Promise<void> => {
@@ -67,7 +67,8 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedDep
     migrateOut: async (id) => {
       const guest = guestOf(id);
       if (guest === undefined) return hypervisor.migrateOut(id);
-      if (!guest.mayRun || guest.isHeld) throw new Error("its guest is suspended, because it has no lease");
+      if (!guest.mayRun || guest.isHeld)
+        throw new Error("its guest is suspended, because it has no failover lease");
       return guest.during(async () => leasedStream(await hypervisor.migrateOut(id), guest));
     },
     // Report a guest that the fencing process has ended as crashed, even if its hypervisor reports an orderly shutdown.
@@ -83,7 +84,7 @@ function leasedStream(memory: OutgoingMemory, guest: LeasedGuest): OutgoingMemor
   guest.stream = memory;
   return overridden(memory, {
     thaw: async () => {
-      if (!guest.mayRun) throw new Error("its guest cannot go on, because it has no lease");
+      if (!guest.mayRun) throw new Error("its guest cannot resume, because it has no failover lease");
       return guest.during(() => memory.thaw());
     },
     cancel: async (options) => {

@@ -97,7 +97,7 @@ export class Leases implements LeaseSide {
 
   async obstacle(domain: FailoverCandidate): Promise<string | undefined> {
     const hypervisor = this.#deps.hypervisors.get(domain.hypervisor);
-    if (hypervisor === undefined) return `this host cannot run VMs of ${domain.hypervisor}`;
+    if (hypervisor === undefined) return `this host cannot run ${domain.hypervisor} VMs`;
     const isFirst = (await this.#deps.ownGeneration(domain.id)) === 1;
     const isTheirs = isFirst && (hypervisor.adoption?.adopts(domain.config) ?? false);
     return obstacleOf({ ...domain, isTheirs }, this.#deps);
@@ -257,7 +257,7 @@ export class Leases implements LeaseSide {
       if (!this.#starting.has(id)) void known.guest.settle();
       const { wasEnded } = known.guest;
       if (wasEnded && !known.isEndTold) {
-        this.#deps.log.error("a guest with failover was ended: its lease was over", { domain: id });
+        this.#deps.log.error("a guest with failover was powered off: its lease had expired", { domain: id });
         this.#deps.ended(id);
       }
       known.isEndTold = wasEnded;

@@ -60,7 +60,7 @@ export async function obstacleOf(
     return undefined;
   } catch (error) {
     const needs = fencing === "xen" ? "glibc and Xen's library libxenctrl" : "a system with glibc";
-    return `the fencing process could not end ${name} (${messageOf(error)}); it needs ${needs}`;
+    return `the fencing process would be unable to stop ${name} (${messageOf(error)}); it needs ${needs}`;
   }
 }
 

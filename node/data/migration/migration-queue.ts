@@ -245,7 +245,7 @@ export class MigrationQueue {
       place.isStored = true;
     } catch (error) {
       const { message: reason } = toError(error);
-      log.warn("a waiting migration was not stored: a restart would lose it", {
+      log.warn("a queued migration could not be saved: a restart of the daemon would lose it", {
         domain: record.domain,
         reason,
       });
@@ -263,10 +263,13 @@ export class MigrationQueue {
     try {
       await waiting.remove(domain, { sync: true });
     } catch (error) {
-      log.warn("a migration's place in the queue was not removed: it would begin again after a restart", {
-        domain,
-        reason: messageOf(error),
-      });
+      log.warn(
+        "a migration could not be removed from the saved queue: it would begin again after a restart of the daemon",
+        {
+          domain,
+          reason: messageOf(error),
+        },
+      );
     }
   }
 }

@@ -297,10 +297,11 @@ export class Migrations {
       new NodeError("MIGRATION_FAILED", { domain: names.domain, host, reason, ...facts });
     try {
       const record = await domains.mine(domain);
-      if (record.generation !== generation) return failed("it was recovered while it waited for its turn");
+      if (record.generation !== generation)
+        return failed("`recover` was run on the VM while its migration was queued");
       const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(domain);
       if (!isOff(state) || isSilent || waiting.wasOff) return undefined;
-      return failed("the VM ended while it waited for its turn", { isOff: true });
+      return failed("the VM stopped while its migration was queued", { isOff: true });
     } catch (error) {
       return toError(error);
     }
@@ -490,6 +491,10 @@ async function noteFailure(
   const told = { code, message, ...(remedy !== undefined && { remedy }) };
   const record = { domain, migration, generation, to: destination, endedAt: clock.wallMs(), ...told };
   await metadata.failures.add(record, { sync: false }).catch((cause: unknown) => {
-    log.warn("a restart will forget why a migration failed", { migration, domain, reason: messageOf(cause) });
+    log.warn("the reason for a failed migration could not be saved", {
+      migration,
+      domain,
+      reason: messageOf(cause),
+    });
   });
 }

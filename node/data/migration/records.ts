@@ -16,7 +16,7 @@ export class RecordRefused extends Error {
   readonly phase: JournalEntry["record"]["phase"];
 
   constructor(hostName: string, phase: JournalEntry["record"]["phase"], cause: Error) {
-    super(`${hostName} cannot write down where the VM is: ${cause.message}`, { cause });
+    super(`${hostName} cannot record where the VM is: ${cause.message}`, { cause });
     this.code = isDiskFull(cause) ? "METADATA_FULL" : "METADATA_UNAVAILABLE";
     this.phase = phase;
   }

@@ -107,7 +107,7 @@ export class Session<M extends Message> {
         if (message !== undefined) await this.#listener.received(message);
         if (this.#ended) return;
       }
-      this.end(new Error("the peer ended the session"));
+      this.end(new Error("the other host closed the connection"));
     } catch (error) {
       crashIfOurs(error);
       if (!this.#ended) await this.#answerMisfit(error);

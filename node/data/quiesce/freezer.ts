@@ -104,7 +104,7 @@ export class Freezer {
     if (typeof agent === "string") return { result: await cut(), notFrozen: agent };
     const freezing = agent.ask("guest-fsfreeze-freeze", workMs).then(problemOfCount, messageOf);
     const over = Promise.withResolvers<string>();
-    const late = `freezing and the cut took more than ${frozenMs / 1000} s`;
+    const late = `freezing and the snapshot took more than ${frozenMs / 1000} s`;
     let isLate = false;
     const timer = setTimeout(() => {
       isLate = true;
@@ -187,7 +187,7 @@ export class Freezer {
         agent ??= agentOf(domain, this.#deps);
         const count = await agent.ask("guest-fsfreeze-thaw", workMs);
         this.#forget(id);
-        return problemOfCount(count) && "its file systems were thawed before the cut was over";
+        return problemOfCount(count) && "its file systems were thawed before the snapshot was taken";
       } catch (error) {
         // A missing note means that the guest has ended: a new boot gets a new run folder.
         if ((error instanceof AgentError && error.isOff) || !existsSync(this.#noteOf(id))) {
@@ -195,7 +195,7 @@ export class Freezer {
           return "its guest ended";
         }
         if (attempt === 2)
-          this.#deps.log.error("a guest's file systems may be frozen; the thaw is tried on", {
+          this.#deps.log.error("a guest's file systems may be frozen; the thaw is tried again", {
             domain: id,
             reason: messageOf(error),
           });

@@ -21,15 +21,15 @@ export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentDeps): Gu
   const { agent } = traitsOf(hypervisor);
   if (agent === "libvirt") return libvirtAgent(libvirt, parseLibvirtConfig(config).uuid);
   if (agent === undefined)
-    throw new AgentError(`only VMs of qemu and libvirt have a guest agent, and it is of ${hypervisor}`, {
+    throw new AgentError(`only QEMU and libvirt VMs have a guest agent, and this is a ${hypervisor} VM`, {
       hasNoChannel: true,
-      remedy: "leave out --quiesce: each point is then like the disks after a loss of power",
+      remedy: "leave out --quiesce: each recovery point is then crash-consistent, as after a loss of power",
     });
   if (parseQemuConfig(config).agent !== true) {
     const set = toType`sojourn set ${name} --config ${'{"agent":true}'}`;
     throw new AgentError("its machine has no channel to a guest agent", {
       hasNoChannel: true,
-      remedy: `install qemu-guest-agent in the guest and stop it; ${set} then adds the channel`,
+      remedy: `install qemu-guest-agent in the guest and stop the VM; ${set} then adds the channel`,
     });
   }
   return new AgentSocket(agentSocketOf(new DomainFolder({ runDir, id })));
@@ -59,7 +59,7 @@ async function agentErrorOf(error: LibvirtError, libvirt: Libvirt, uuid: string)
   const reason = `${isRefusal(error) ? "libvirt says: " : ""}${error.text.slice(0, WORDS_LENGTH_MAX)}`;
   if (isRefusal(error, "argumentUnsupported")) {
     const channel = "<channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>";
-    const remedy = `install qemu-guest-agent in the guest, add ${channel} with ${toType`virsh edit ${uuid}`}, and boot it anew`;
+    const remedy = `install qemu-guest-agent in the guest, add ${channel} with ${toType`virsh edit ${uuid}`}, and restart the VM`;
     return new AgentError(reason, { hasNoChannel: true, remedy });
   }
   if (!isRefusal(error, "operationInvalid")) return new AgentError(reason, { isOff: isNoDomain(error) });

@@ -87,7 +87,7 @@ export class GuestClocks {
 async function measureLag(agent: GuestAgent): Promise<{ lagMs: number; roundTripMs: number }> {
   const askedAtMs = Date.now();
   const nanoseconds = await agent.ask("guest-get-time", ANSWER_MS);
-  if (typeof nanoseconds !== "number") throw new AgentError("its guest agent does not tell the time");
+  if (typeof nanoseconds !== "number") throw new AgentError("its guest agent does not report the time");
   return { lagMs: askedAtMs - nanoseconds / 1e6, roundTripMs: Date.now() - askedAtMs };
 }
 

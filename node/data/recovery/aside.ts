@@ -37,7 +37,7 @@ export async function setAside(
     const ownFile = newFileOf({ hypervisor: domains.hypervisor(known.hypervisor), paths }, known, vbd.name);
     vbds.push({ ...vbd, path: existsSync(ownFile) ? `${ownFile}.${now}` : ownFile });
   }
-  const reason = `this host was fenced; what it had is kept as ${files.join(", ")}`;
+  const reason = `another host took the VM over; this host's disks are kept as ${files.join(", ")}`;
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === known.id);
   await metadata.journal.commit({
     domain,

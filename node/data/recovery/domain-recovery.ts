@@ -148,7 +148,7 @@ export class DomainRecovery {
     if (point === undefined) return from === "replica" ? whole : undefined;
     if (from === "replica") return this.#deps.points.goBackTo(id, point);
     throw new NodeError("USAGE", {
-      reason: `this host has no points of the VM, but its ${from}; leave --point out`,
+      reason: `this host would run the VM from its ${from}, not from a recovery point; leave --point out`,
     });
   }
 
@@ -163,7 +163,7 @@ export class DomainRecovery {
     const wanted = adoptionOf({ mine, theirs: rival ?? "unreachable", heard });
     const found = await this.find(id);
     if (wanted === undefined || found === undefined) {
-      throw new NodeError("USAGE", { reason: "there is nothing to adopt: nobody else claims the VM" });
+      throw new NodeError("USAGE", { reason: "there is nothing to adopt: no other host claims the VM" });
     }
     const { adoption, because } = wanted;
     if ("refused" in adoption) {
@@ -246,8 +246,8 @@ export class DomainRecovery {
         return { did: "repeats the handover until the other host has confirmed it" };
       case "roll-back":
         await migrations.takeUp(id);
-        await migrations.rollBack(decision.migration, "its source has given it up");
-        return { did: "gave up what the aborted migration had brought; the bytes stay as a replica" };
+        await migrations.rollBack(decision.migration, "its source has aborted the migration");
+        return { did: "closed the aborted migration; the received data stays as a replica" };
       case "resume":
       case "boot":
         return this.#run(id, decision);
@@ -352,7 +352,7 @@ export class DomainRecovery {
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     await this.#endGuest(id, known.hypervisor);
     await metadata.journal.commit({ journalRemoved: migration, vbds: await domains.vbds.identify(known) });
-    return { did: `ended the frozen remains: ${because}` };
+    return { did: `removed the paused guest that was left here: ${because}` };
   }
 
   async #fence(id: string, { owner, generation }: Part<"fence">): Promise<Deed> {
@@ -375,13 +375,16 @@ export class DomainRecovery {
     const ownEnd = await this.#becomeCopy(known, record, history);
     if (ownEnd !== undefined) {
       await this.#endGuest(id, known.hypervisor, { evenRunning: true });
-      log.error("this host was fenced: the VM is another's, and what it wrote here is kept as a point", {
-        domain: id,
-        generation: known.generation,
-        owner,
-        ownerGeneration: generation,
-        point: ownEnd,
-      });
+      log.error(
+        "this host was fenced: another host has taken the VM over, and its disks here are kept as a recovery point",
+        {
+          domain: id,
+          generation: known.generation,
+          owner,
+          ownerGeneration: generation,
+          point: ownEnd,
+        },
+      );
       return {
         did: `stopped generation ${known.generation}, and keeps its disks as point ${ownEnd} for a week`,
       };
@@ -392,7 +395,7 @@ export class DomainRecovery {
       history: (files) => history({ files }),
     });
     await this.#endGuest(id, known.hypervisor, { evenRunning: true });
-    log.error("this host was fenced: the VM is another's, and what it wrote here is kept aside", {
+    log.error("this host was fenced: another host has taken the VM over, and its disks here are kept aside", {
       domain: id,
       generation: known.generation,
       owner,

@@ -70,7 +70,7 @@ export function warningOf(
     );
   const isUnique = state.ownEndUntilMs !== undefined;
   if (isUnique && isNamed)
-    return `another program has written to the disks of ${what}, and they have its changes`;
+    return `another program has written to the disks of ${what}, so they contain that program's changes`;
   const way = isUnique ? "name" : "repair";
   throw new NodeError("POINT_CHANGED", { ...names, point, way, ...(write && { path: write.path }) });
 }

@@ -65,7 +65,9 @@ export class IncomingPoints {
     const sweep = (): Promise<void> =>
       this.#aside
         .sweep()
-        .catch((error: unknown) => this.#deps.log.warn("old points could not be deleted", { error }));
+        .catch((error: unknown) =>
+          this.#deps.log.warn("old recovery points could not be deleted", { error }),
+        );
     this.#sweeping = setInterval(sweep, SWEEP_EVERY_MS).unref();
     await sweep();
   }
@@ -80,7 +82,9 @@ export class IncomingPoints {
 
   async stop(): Promise<void> {
     clearInterval(this.#sweeping);
-    await Promise.all([...this.#arrivals.keys()].map((domain) => this.#end(domain, "this host stops")));
+    await Promise.all(
+      [...this.#arrivals.keys()].map((domain) => this.#end(domain, "this host's daemon is stopping")),
+    );
   }
 
   /** Returns the states that this host's replica can be started from, the newest first. */
@@ -223,8 +227,8 @@ export class IncomingPoints {
   async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
     try {
-      await this.#end(domain, "the replica is needed here");
-      await this.#deps.kept.endPins(domain, "the replica is needed for something else");
+      await this.#end(domain, "another operation on this host needs the replica");
+      await this.#deps.kept.endPins(domain, "another operation needs the replica");
       return await work();
     } finally {
       const left = this.#barred.get(domain)! - 1;
@@ -247,7 +251,7 @@ export class IncomingPoints {
       return await this.fromWhole(domain, () => exactPoint(this.#deps, domain));
     } catch (error) {
       // The replica counts as unknown, and the migration compares it.
-      this.#deps.log.warn("a replica could not go back to its last point", { domain, error });
+      this.#deps.log.warn("a replica could not be rolled back to its last recovery point", { domain, error });
       return undefined;
     }
   }
@@ -276,13 +280,14 @@ export class IncomingPoints {
     );
     const first = await messages.next().finally(() => clearTimeout(patience));
     if (!first.done && first.value.type === "schedules") return this.#told(channel, first.value);
-    if (first.done || first.value.type !== "begin") throw new Error("a session about points has to begin");
+    if (first.done || first.value.type !== "begin")
+      throw new Error("the first replication message must be `begin`");
     const begin = first.value;
     const { domain } = begin;
     // A new session from the same host replaces its earlier one, whose lost connection may not have been noticed yet.
     const earlier = this.#arrivals.get(domain.id);
     if (earlier?.channel.peer === channel.peer && !earlier.isFromFile)
-      await this.#end(domain.id, "its host began another point");
+      await this.#end(domain.id, "the VM's host began to send another recovery point");
     const refusal = this.#refusal(domain.id, begin.version);
     if (refusal !== undefined) return refuse(channel, refusal);
     const ended = Promise.withResolvers<void>();
@@ -312,7 +317,7 @@ export class IncomingPoints {
       await reception
         .close()
         .catch((error: unknown) =>
-          this.#deps.log.warn("a replica could not be closed in order", { domain: domain.id, error }),
+          this.#deps.log.warn("a replica could not be closed cleanly", { domain: domain.id, error }),
         );
       this.#arrivals.delete(domain.id);
       ended.resolve();
@@ -340,11 +345,12 @@ export class IncomingPoints {
     if (version !== PROTOCOL_VERSION)
       return new NodeError("PEER_VERSION", { host, ours: version, theirs: PROTOCOL_VERSION });
     const refused = (reason: string): NodeError => new NodeError("PEER_REFUSED", { host, reason });
-    if (isMoving(domain)) return refused("a migration of the VM is not over there");
+    if (isMoving(domain)) return refused("a migration of the VM is still in progress there");
     if (this.#barred.has(domain)) return refused("its replica of the VM is in use");
     if (this.#arrivals.get(domain)?.isFromFile) return refused("its replica of the VM is being imported");
-    if (this.#arrivals.has(domain)) return refused("another host sends it the VM");
-    if (this.#arrivals.size >= AT_ONCE_MAX) return refused(`${AT_ONCE_MAX} points arrive there already`);
+    if (this.#arrivals.has(domain)) return refused("another host is already sending it this VM");
+    if (this.#arrivals.size >= AT_ONCE_MAX)
+      return refused(`it is already receiving ${AT_ONCE_MAX} recovery points, which is the limit`);
     return undefined;
   }
 }

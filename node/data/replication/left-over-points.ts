@@ -44,7 +44,7 @@ export async function unwantedOf(
   const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
   if (arriving === undefined || schedule === undefined || isScheduled) return older;
   if (held !== undefined) return { ...older, cutShort: arriving.undo };
-  return { ...older, whole: "a first replica that was cut short, of a replication that has ended" };
+  return { ...older, whole: "an incomplete first replica; its replication has ended" };
 }
 
 export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promise<LeftOver[]> {
@@ -66,7 +66,7 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
         ...(!isOwn && { stays: true }),
       });
     } else {
-      const reason = "a point that was cut short, of a replication that has ended";
+      const reason = "an incomplete recovery point; its replication has ended";
       found.push({ path: paths.undoLog(domain, name, cutShort!), generation: 0, reason });
     }
   }
@@ -115,6 +115,6 @@ function reasonOf(state: HeldState, isScheduled: boolean): string {
     return `${point}, ${isScheduled ? "beyond --keep" : "of a replication that has ended"}`;
   const what = isLaterState
     ? "from before the VM's host went back to an earlier state"
-    : "what this host had when another one adopted the VM";
+    : "this host's last state before another host adopted the VM";
   return `${point}, ${what}, kept until ${new Date(ownEndUntilMs).toISOString().slice(0, 10)}`;
 }

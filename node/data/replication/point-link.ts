@@ -29,7 +29,8 @@ export async function* senderMessages(
   for await (const frame of channel.frames()) {
     const message = decoder.decode(frame);
     const plain = message?.type === "packed" ? decoder.decode(await unpack(message)) : message;
-    if (plain?.type === "packed") throw new Error("a frame was packed twice");
+    if (plain?.type === "packed")
+      throw new Error("the other host sent an invalid message: it is compressed twice");
     if (plain !== undefined) yield plain;
   }
 }

@@ -99,7 +99,7 @@ export class PointTalk {
         const message = decoder.decode(frame);
         if (message !== undefined) this.#received(message);
       }
-      this.#fail(new Error("the other host ended the session"));
+      this.#fail(new Error("the other host closed the connection"));
     } catch (error) {
       this.#fail(toError(error));
     }
@@ -121,7 +121,8 @@ export class PointTalk {
     }
     const key = keyOf(message);
     const answer = this.#waiting.get(key);
-    if (answer === undefined) throw new Error(`${message.type} was not asked for`);
+    if (answer === undefined)
+      throw new Error(`the other host sent a message that was not requested: ${message.type}`);
     this.#waiting.delete(key);
     answer.resolve(message);
   }

@@ -60,7 +60,7 @@ type Bar = { host: string | undefined };
  */
 const RETRY_MS = 15_000;
 
-const DISKS_NEEDED = "the VM's disks are needed for something else";
+const DISKS_NEEDED = "another operation needs the VM's disks";
 
 /** Stands for all hosts with replicas, but not for backups. No host has this id. */
 const EVERY_HOST = "*";
@@ -96,7 +96,9 @@ export class Replication {
   async stop(): Promise<void> {
     this.#isStopped = true;
     for (const timer of this.#timers.values()) clearTimeout(timer);
-    await Promise.all([...this.#running.keys()].map((domain) => this.#end(domain, "this host stops")));
+    await Promise.all(
+      [...this.#running.keys()].map((domain) => this.#end(domain, "this host's daemon is stopping")),
+    );
   }
 
   /** Call this at once when a VM has started, ended, come or gone. Never rejects. */
@@ -104,7 +106,10 @@ export class Replication {
     this.#sources.changed(domain);
     if (!this.#isStarted || this.#isStopped) return;
     await this.#load(domain).catch((error: unknown) =>
-      this.#deps.log.warn("a VM's replication could not be read", { domain, reason: messageOf(error) }),
+      this.#deps.log.warn("a VM's replication settings could not be read", {
+        domain,
+        reason: messageOf(error),
+      }),
     );
   }
 
@@ -127,7 +132,7 @@ export class Replication {
     const known = all.find((each) => each.host === host);
     if (known === undefined && all.length >= SCHEDULES_MAX)
       throw usage(
-        `${SCHEDULES_MAX} hosts have got points of ${domain.name}, and no more can; name one of them`,
+        `${domain.name} has been replicated to ${SCHEDULES_MAX} hosts, which is the limit; name one of them`,
       );
     if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
     if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
@@ -432,7 +437,7 @@ export class Replication {
       this.#forget(id);
       return "the VM has left this host";
     }
-    if (isMoving(id)) return "the VM migrates";
+    if (isMoving(id)) return "the VM is being migrated";
     const isAsked = schedule.isAsked === true;
     schedule.isAsked = false;
     if (isAsked) schedule.checkAtMs = 0;

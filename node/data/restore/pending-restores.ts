@@ -208,7 +208,7 @@ export class PendingRestores {
   ): Promise<void> {
     if (vbd.path === staged && existsSync(staged)) {
       if (isFixed) await copyInto(place, staged);
-      else if (existsSync(place)) throw new Error("another file is there");
+      else if (existsSync(place)) throw new Error("another file already has this path");
       else {
         if (former !== undefined && existsSync(former)) await copyPermissions(former, staged);
         await renameDurably(staged, place);

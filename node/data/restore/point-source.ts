@@ -126,9 +126,10 @@ export function servePoints(deps: ServingDeps): Promise<void> {
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
-        if (request.type !== "open") throw new Error("no point is open");
+        if (request.type !== "open")
+          throw new Error("a restore requested data before it had opened a recovery point");
         if (!(await isOwner(deps, channel.peer, request)))
-          throw new Error("it has no replica of the VM that comes from this host");
+          throw new Error("it has no replica of the VM that this host may read");
         source = await openPoint(deps, request, later);
         compresses = request.compress === true;
         const state = await source.describe();
@@ -170,7 +171,7 @@ async function answerFrom(source: RestoreSource, request: Request): Promise<Uint
       await source.confirm();
       return new Uint8Array();
     case "open":
-      throw new Error("a point is open already");
+      throw new Error("this restore has already opened a recovery point");
   }
 }
 
@@ -257,7 +258,10 @@ async function nextResult(frames: AsyncGenerator<Uint8Array>, hostName: string):
 async function* framesOf(channel: Channel): AsyncGenerator<Uint8Array> {
   const frames = channel.frames();
   for (;;) {
-    const timer = setTimeout(() => channel.abort(new Error("the other host is silent")), SILENCE_MS).unref();
+    const timer = setTimeout(
+      () => channel.abort(new Error("the other host does not answer")),
+      SILENCE_MS,
+    ).unref();
     const next = await frames.next().finally(() => clearTimeout(timer));
     if (next.done) return;
     yield next.value;

@@ -82,7 +82,7 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
   if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
     refuse(
       plan.record.name,
-      "the settings give its disks other formats than they have",
+      "the disk formats in its settings do not match its disks",
       "restore another backup",
     );
   const disks = plan.disks.map((disk) => ({ ...disk, layer: baseNameOf(plan.record, disk.name) }));
@@ -178,7 +178,7 @@ async function planOver(
   if (state.settings.hypervisor !== known.hypervisor)
     refuse(
       name,
-      `it is a VM of ${known.hypervisor}, and the backup is of ${state.settings.hypervisor}`,
+      `it is a ${known.hypervisor} VM, and the backup is of a ${state.settings.hypervisor} VM`,
       asNew,
     );
   const hypervisor = domains.hypervisor(known.hypervisor);
@@ -188,7 +188,7 @@ async function planOver(
   const unkept = unsavedDisks(before);
   if (unkept.length > 0)
     losses.push(
-      `what the guest wrote to ${unkept.join(", ")} is not kept with its state from before, so no undo brings that back`,
+      `what the guest wrote to ${unkept.join(", ")} is not kept, so undoing the restore does not bring it back`,
     );
   const keepsSettings = isPoint || (hypervisor.manager === undefined && isTheirs(hypervisor, before));
   if (keepsSettings) refuseOtherDisks(before, state, isPoint ? undefined : asNew);
@@ -237,7 +237,7 @@ async function planOver(
     );
   for (const { path, present } of disks)
     if (present === undefined && existsSync(path) && removed.every((vbd) => vbd.path !== path))
-      refuse(name, `${path} is in the way`, "move that file away");
+      refuse(name, `${path} already exists`, "move that file away");
   return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
 }
 
@@ -249,7 +249,7 @@ async function lossesOfMissingDisks(
   const missing = vbds.filter(({ path }) => !existsSync(path)).map(({ name }) => name);
   if (missing.length === 0) return [];
   const losses = [
-    `the present contents of ${missing.join(", ")} cannot be kept, because no file has them here`,
+    `the present contents of ${missing.join(", ")} cannot be kept, because this host has no file with them`,
   ];
   for (const { host, point } of await metadata.replications.list(record.id)) {
     if (point !== undefined && point.atMs <= state.atMs) continue;

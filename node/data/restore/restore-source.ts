@@ -109,9 +109,9 @@ export function unpackPiece(packed: Uint8Array, length: number, known: Uint8Arra
     if (kind === CHUNK.same && known !== undefined)
       chunk.set(known.subarray(index * CHUNK_BYTES, index * CHUNK_BYTES + chunk.length));
     else if (kind === CHUNK.data) chunk.set(packed.subarray(at, (at += chunk.length)));
-    else throw new Error("a piece of the disk is malformed");
+    else throw new Error("a received part of the disk is malformed");
   }
-  if (at !== packed.length) throw new Error("a piece of the disk has the wrong length");
+  if (at !== packed.length) throw new Error("a received part of the disk has the wrong length");
   return contents;
 }
 

@@ -67,7 +67,7 @@ class Run {
   };
 
   async closeSource(): Promise<void> {
-    this.link?.end("it is over");
+    this.link?.end("the transfer has already ended");
     for (const resource of this.#open.splice(0).reverse()) await resource.close();
   }
 }
@@ -148,7 +148,7 @@ export class Restores implements RestoreSide {
         throw new NodeError("RESTORE_REFUSED", {
           domain: name,
           reason: "another restore of it is in progress",
-          remedy: "wait for that",
+          remedy: "wait until that has finished",
         });
       run.plan = plan;
       return { config: plan.config, losses: plan.losses, notes: [...state.notes, ...plan.notes] };
@@ -201,7 +201,9 @@ export class Restores implements RestoreSide {
         }
         return this.#settle(run).catch((error: unknown) => {
           if (error instanceof NodeError && error.code === "RESTORE_UNFINISHED") throw error;
-          return [`the restore is done, but its files were not all put in their places: ${messageOf(error)}`];
+          return [
+            `the restore is done, but some of its files could not be moved to their final paths: ${messageOf(error)}`,
+          ];
         });
       };
       const notes = await withoutPoints(domain, () => domains.exclusive(domain, work));

@@ -124,7 +124,7 @@ async function closedAsPlanned(
   const places = (all: readonly VbdRecord[]): string =>
     JSON.stringify(all.map(({ name, path }) => [name, path]));
   if (record.generation !== plan.record.generation || places(vbds) !== places(plan.before!.vbds))
-    throw new Error("the VM has migrated or got other disks meanwhile");
+    throw new Error("the VM has migrated, or its disks have changed, during the restore");
   for (const { path } of vbds) if (existsSync(path)) await refuseOpenElsewhere(path);
   return { record, vbds };
 }
@@ -132,7 +132,7 @@ async function closedAsPlanned(
 async function refuseUnlessEnded({ domains }: SwitchDeps, { id, hypervisor }: DomainRecord): Promise<void> {
   const status = await domains.hypervisor(hypervisor).status(id);
   if (!hasEnded(status) || status.isRebooting)
-    throw new Error("the VM is not off, or its hypervisor does not say so");
+    throw new Error("the VM is not off, or its hypervisor cannot confirm that");
 }
 
 /** A disk that the VM has already keeps its size in the records: `HostDomains.fit` finds out later if it has grown. */

@@ -101,6 +101,6 @@ function refuseBridge(
   if (bridges.includes(bridge))
     refuse(
       `the VM itself is on ${bridge}, and a second guest with its addresses would take its traffic`,
-      "name a bridge that leads to no network of the VM",
+      "name a bridge that is isolated from the VM's networks",
     );
 }

@@ -59,7 +59,10 @@ export class Trials implements TrialSide {
       await domains.hypervisor("xen").destroy(guest);
       return true;
     } catch (error) {
-      log.warn("the throw-away guest of an earlier daemon could not be removed from Xen", { guest, error });
+      log.warn("a test boot's guest from before the daemon's restart could not be removed from Xen", {
+        guest,
+        error,
+      });
       return false;
     }
   }
@@ -67,7 +70,7 @@ export class Trials implements TrialSide {
   async stop(): Promise<void> {
     this.#isStopped = true;
     for (const timer of this.#timers.values()) clearTimeout(timer);
-    await Promise.all(this.#open.all().map((trial) => trial.finish("cut-short", "the daemon stops")));
+    await Promise.all(this.#open.all().map((trial) => trial.finish("cut-short", "the daemon is stopping")));
   }
 
   async begin(request: TrialRequest): Promise<BegunTrial> {
@@ -117,7 +120,7 @@ export class Trials implements TrialSide {
     throw new NodeError("TRIAL_REFUSED", {
       domain: record.name,
       host,
-      reason: "the VM itself is there",
+      reason: "the VM itself is on that host",
       remedy,
     });
   }
@@ -141,7 +144,7 @@ export class Trials implements TrialSide {
       schedule === undefined
         ? { last }
         : { schedule, ...(schedule.expect === request.expect ? { last } : before) },
-    ).catch((error: unknown) => log.warn("the outcome of a test boot was not stored", { domain, error }));
+    ).catch((error: unknown) => log.warn("the outcome of a test boot could not be saved", { domain, error }));
     return outcome;
   }
 

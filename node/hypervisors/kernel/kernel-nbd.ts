@@ -39,7 +39,7 @@ export function connectDevice(connect: NbdConnect): number {
   const replies = request(encodeConnect(nbdFamily(), connect), "connect");
   const answer = replies.find((reply) => reply.type === "answer");
   const index = answer === undefined ? undefined : indexOf(answer.attributes);
-  if (index === undefined) throw new DeviceError("the kernel does not report which device it used");
+  if (index === undefined) throw new DeviceError("the kernel does not report which NBD device it used");
   return index;
 }
 
@@ -87,7 +87,7 @@ function request(message: Buffer, what: string): NetlinkReply[] {
   const replies = netlink().exchange(message);
   const error = replies.find((reply) => reply.type === "error");
   if (error !== undefined)
-    throw new DeviceError(`the kernel does not ${what} an NBD device: ${nameOf(error.errno)}`);
+    throw new DeviceError(`the kernel refuses to ${what} an NBD device: ${nameOf(error.errno)}`);
   return replies;
 }
 

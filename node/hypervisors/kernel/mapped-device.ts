@@ -94,7 +94,7 @@ export class MappedDevice {
       const uppers = this.#uppers();
       if (uppers.length === 0) throw error;
       const what = uppers.join(", ");
-      const reason = `this host has made ${what} of the guest's disk ${this.name}, for example because somebody activated the guest's volume group here; ${toType`dmsetup remove ${uppers}`} gives the disk free`;
+      const reason = `this host has created ${what} on top of the guest's disk ${this.name}, for example because the guest's volume group was activated here; ${toType`dmsetup remove ${uppers}`} frees the disk`;
       throw new DeviceError(reason, { cause: error });
     }
   }

@@ -134,7 +134,7 @@ function kernelSocket(socket: Socket, sizeBytes: number): KernelSocket {
   const handle = (socket as unknown as { _handle?: { fd: number; readStop(): void } })._handle;
   if (handle === undefined || handle.fd < 0) {
     socket.destroy();
-    throw new DeviceError("a connection has no descriptor");
+    throw new DeviceError("the NBD connection has no file descriptor");
   }
   // Even for a paused socket, Node reads until its buffer is full. It could take an answer that the kernel waits for, and
   // that request would never end.

@@ -144,7 +144,9 @@ export class VbdDevice {
     try {
       const sectorBytes = sectorBytesOf(lower);
       if (sectorBytes > SECTOR_BYTES)
-        throw new DeviceError(`${path} has sectors of ${sectorBytes} bytes, and its guest writes single 512`);
+        throw new DeviceError(
+          `${path} has sectors of ${sectorBytes} bytes, but Xen guests need sectors of 512 bytes`,
+        );
       await this.#mapped.exchange(lower, this.#sizeBytes, between);
     } finally {
       // The loop device disappears when no process has it open any more.
@@ -190,7 +192,7 @@ export class VbdDevice {
         const waitMs = backOffMs(failures, { firstMs: RECONNECT_MS.first, maxMs: RECONNECT_MS.max });
         if (await Promise.race([flushed, pause(waitMs, false)])) return;
       }
-      throw new DeviceError(`${devicePath(index)} does not take another connection for ${place.exportName}`);
+      throw new DeviceError(`${devicePath(index)} could not be reconnected to ${place.exportName}`);
     } finally {
       socket.release();
     }

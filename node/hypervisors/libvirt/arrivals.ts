@@ -97,7 +97,8 @@ export class Arrivals {
       });
     } catch (error) {
       const facts = { domain: id, reason: messageOf(error) };
-      if (!stay.hasWarned) log?.warn("libvirt has no definition yet of a VM that has arrived", facts);
+      if (!stay.hasWarned)
+        log?.warn("a VM that has migrated here could not be defined in libvirt yet", facts);
       stay.hasWarned = true;
       setTimeout(() => void this.#finish(id), AGAIN_MS).unref();
     }

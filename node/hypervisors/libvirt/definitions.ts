@@ -102,7 +102,7 @@ export class Definitions {
     await this.#libvirt.setAutostart(uuid, autostart);
     const { here } = await this.#placeOf(spec);
     for (const reason of await giveSnapshots(this.#libvirt, spec.config, (xml) => withoutVolumes(here(xml))))
-      this.#log?.warn("libvirt refuses its record of a snapshot", { domain: spec.id, reason });
+      this.#log?.warn("libvirt refused to define a snapshot of a migrated VM", { domain: spec.id, reason });
   }
 
   /** Makes libvirt forget a VM that has left this host. Throws if libvirt does not answer. */
@@ -117,7 +117,7 @@ export class Definitions {
       // Saved memory must not outlast the disks that it belongs to. A VM that has some has no guest to end.
       if (!isRefusal(error) || (await unlessRefused(this.#libvirt.hasManagedSave(uuid)))) throw error;
       // Do not throw: the caller must still end the guest, and the hook keeps the VM from starting.
-      this.#log?.warn("libvirt keeps the definition of a VM that has left", {
+      this.#log?.warn("a VM that has left this host could not be undefined in libvirt", {
         uuid,
         reason: messageOf(error),
       });

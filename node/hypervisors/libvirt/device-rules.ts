@@ -166,7 +166,7 @@ const CARD_PARTS: Rule["children"] = {
 function cardRule(card: XmlTree): Rule {
   const { type = "" } = card.attributes;
   if (type === "direct" && attributeAt(card, "mode", "source") === "passthrough")
-    return refused("the card takes an interface of this host for itself", "use `mode='bridge'`");
+    return refused("the network card uses an interface of this host exclusively", "use `mode='bridge'`");
   const source = NETWORKS.get(type);
   if (source === undefined)
     return refused("another host may not have this network", "use a bridge or a network of libvirt");
@@ -198,7 +198,7 @@ function portRule(port: XmlTree): Rule {
   if (source === undefined)
     return refused(
       "it uses a pipe, a device or a connection of this host",
-      "`<serial type='pty'>` serves as well",
+      "use `<serial type='pty'>` instead",
     );
   const isSocket = type === "unix";
   // libvirt chooses a socket's path only for a virtio channel. Other ports get a terminal, which the guest cannot tell apart.
@@ -401,7 +401,10 @@ export const DEVICES: Rule = {
     watchdog: device("model action"),
     panic: device("model"),
     hub: device("type"),
-    hostdev: refused("a device of this host cannot go to another one", "`virsh detach-device` takes it out"),
+    hostdev: refused(
+      "a passed-through device cannot migrate to another host",
+      "`virsh detach-device` removes it",
+    ),
     filesystem: refused("a folder of this host is shared with the guest"),
     shmem: refused("memory is shared with another program"),
   },

@@ -26,7 +26,7 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
   if (device !== "disk")
     yield {
       element: disk,
-      why: "the guest sends commands to a device of this host",
+      why: "the guest sends SCSI commands directly to a device of this host",
       remedy: "use `device='disk'`",
     };
   const format = attributeAt(disk, "type", "driver");
@@ -39,28 +39,28 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
   }
   if ((type !== "file" && type !== "block") || path === undefined || elementsAt(disk, "source").length > 1) {
     const remedy = "name its file or its block device with `virsh edit`";
-    yield { element: disk, why: `a disk of the type "${type}" does not move yet`, remedy };
+    yield { element: disk, why: `a disk of the type "${type}" cannot migrate yet`, remedy };
   }
   if (type === "block" && format === "qcow2") {
     const remedy = "shut the guest down, and `qemu-img convert -O qcow2` copies it to a file";
-    yield { element: disk, why: "a qcow2 image on a device cannot grow as it moves", remedy };
+    yield { element: disk, why: "a qcow2 image on a device cannot grow during a migration", remedy };
   }
   if (format !== "raw" && format !== "qcow2") {
     const remedy = "shut the guest down, and `qemu-img convert -O qcow2` makes a qcow2 image of it";
     yield {
       element: disk,
-      why: `the disk has the format ${format || "that libvirt guesses"}, and only raw and qcow2 move`,
+      why: `the disk has the format ${format || "that libvirt guesses"}, and only raw and qcow2 can migrate`,
       remedy,
     };
   }
   for (const element of elementsAt(disk, "readonly")) {
     const remedy =
-      "shut the guest down; `qemu-img convert -O raw` makes such a file, and `virsh edit` names it";
-    yield { element, why: "a read-only disk moves only if it is a raw file", remedy };
+      "shut the guest down, convert the disk with `qemu-img convert -O raw`, and set the new file with `virsh edit`";
+    yield { element, why: "a read-only disk can migrate only if it is a raw file", remedy };
   }
   const fixed = ["transient", "shareable", "encryption", "mirror"];
   for (const element of disk.children.filter(({ name }) => fixed.includes(name)))
-    yield { element, why: `a disk that is "${element.name}" does not move yet`, remedy: TAKE_OUT };
+    yield { element, why: `a disk with <${element.name}> cannot migrate yet`, remedy: TAKE_OUT };
 }
 
 function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
@@ -76,8 +76,8 @@ function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
     if (type === "file" && (format === "raw" || format === "qcow2")) continue;
     yield {
       element,
-      why: `its backing file has the type "${type}" and the format ${format}, and only raw and qcow2 files move`,
-      remedy: `${pull} makes it one file while the guest runs, and leaves the lower files as they are`,
+      why: `its backing file has the type "${type}" and the format ${format}, and only raw and qcow2 files can migrate`,
+      remedy: `${pull} makes it one file while the guest runs, and leaves the backing files as they are`,
     };
   }
   for (const element of elementsAt(disk, "source").flatMap(({ children }) => children)) {

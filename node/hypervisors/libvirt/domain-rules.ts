@@ -186,7 +186,9 @@ export const DOMAIN: Rule = {
     devices: DEVICES,
     // QEMU's control group, its user, and its AppArmor or SELinux label.
     ...each("resource seclabel", HOSTS_ELEMENT),
-    "qemu:commandline": refused("arguments for QEMU itself could do anything on another host"),
+    "qemu:commandline": refused(
+      "custom QEMU arguments are refused, because they could run anything on another host",
+    ),
   },
 };
 

@@ -14,7 +14,7 @@ export const STATE = { running: 1, paused: 3, shutoff: 5, crashed: 6 } as const;
 export const SHUTOFF_REASON = { crashed: 3, saved: 5 } as const;
 /** From libvirt's `virDomainCrashedReason`. */
 const PANICKED = 1;
-const FORGOTTEN = "libvirt takes the VM for shut off, but its QEMU runs";
+const FORGOTTEN = "libvirt reports the VM as shut off, but its QEMU runs";
 
 /**
  * Asks libvirt for the VM's status. Never rejects: if libvirt does not answer, or has forgotten a QEMU that

@@ -82,7 +82,7 @@ export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDev
     if (disk === undefined) return element;
     const path = paths.get(disk.name);
     if (path === undefined)
-      throw immovable({ element: disk.element, why: "no disk has its name", remedy: TAKE_OUT });
+      throw immovable({ element: disk.element, why: "Sojourn knows no disk of this name", remedy: TAKE_OUT });
     const [type, key] = isDevice(path) ? ["block", "dev"] : ["file", "file"];
     // The files below an image are those of another host or another time. libvirt finds the layers by the image's header.
     const kept = element.children.filter(

@@ -67,7 +67,7 @@ export class FirmwareStates {
       state[key] = gzipSync(bytes).toString("base64");
       if (state[key].length > PACKED_MAX)
         throw immovable(
-          `${path} is too large to travel`,
+          `${path} is too large to migrate`,
           "remove UEFI variables that the guest does not need",
         );
     }
@@ -185,10 +185,7 @@ async function settled(path: string): Promise<Buffer | undefined> {
   // Follow only an administrator's link. The users of QEMU and swtpm could make one to any file of this host.
   const facts = lstatSync(path);
   if (facts.isSymbolicLink() && facts.uid !== process.geteuid?.())
-    throw immovable(
-      `${path} is a link that another user than root has made`,
-      "replace it by the file itself",
-    );
+    throw immovable(`${path} is a link that root does not own`, "replace it by the file itself");
   const flag = constants.O_RDONLY | (facts.isSymbolicLink() ? 0 : constants.O_NOFOLLOW);
   let bytes = await readFile(path, { flag });
   for (let reads = 1; reads < READS_MAX; reads++) {
@@ -196,5 +193,8 @@ async function settled(path: string): Promise<Buffer | undefined> {
     if (again.equals(bytes)) return bytes;
     bytes = again;
   }
-  throw immovable(`the guest writes to ${path} all the time`, "try again in a moment");
+  throw immovable(
+    `the guest keeps writing to ${path}, so it cannot be read consistently`,
+    "try again in a moment",
+  );
 }

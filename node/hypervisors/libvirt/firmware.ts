@@ -103,7 +103,7 @@ export function* firmwareObstacles(os: XmlElement): Generator<Obstacle> {
 
 export function* tpmObstacles(tpm: XmlElement): Generator<Obstacle> {
   for (const element of elementsAt(tpm, "backend")) {
-    const remedy = "only `<backend type='emulator'/>` moves, with its state in libvirt's own folder";
+    const remedy = "only `<backend type='emulator'/>` can migrate, with its state in libvirt's own folder";
     if (element.attributes.type !== "emulator" || elementsAt(element, "source").length > 0)
       yield { element, why: "the TPM or its state belongs to this host", remedy };
   }

@@ -79,10 +79,14 @@ export class FrozenGuests {
     const { client } = lease;
     const runs = (): void => {
       if (signal.aborted || !elsewhere.mayBeElsewhere(uuid)) return;
-      log?.warn("a guest that another host may run was resumed: it is ended", { uuid });
+      log?.warn("a paused guest was resumed although another host may run its VM, so it is powered off", {
+        uuid,
+      });
       libvirt
         .destroy(uuid)
-        .catch((error: unknown) => log?.warn("libvirt has not ended that guest", { uuid, error }));
+        .catch((error: unknown) =>
+          log?.warn("libvirt could not power off a guest that must not run here", { uuid, error }),
+        );
       end();
     };
     const stops = [

@@ -51,7 +51,7 @@ type Needs = z.infer<typeof Needs>;
  */
 export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   const config = parseLibvirtConfig(text);
-  if (config.xml === "") throw badSpec("config", "its source has not read its machine from libvirt");
+  if (config.xml === "") throw badSpec("config", "the source host did not send the VM's libvirt XML");
   if (config.state !== undefined) checkState(config.state);
   const machines = [...new Set([config.xml, config.definition])].filter((xml) => xml !== "").map(readDomain);
   await refuseNamesakes(host.libvirt, machines[0]!, host.elsewhere.oldDisksOf(config.uuid));
@@ -206,7 +206,7 @@ export async function differencesHere(
     !(await hasCpu(host.libvirt, needs.cpu, { ...kindHere(host, domain), machine: needs.machine.machine }))
   ) {
     const text = needs.isHostsCpu
-      ? "its processor lacks features of the one that the guest uses now; with a named CPU model that both hosts have (`virsh edit`) the guest can move after its next start"
+      ? "its processor lacks features of the one that the guest uses now; set a CPU model that both hosts have (`virsh edit`), and restart the guest"
       : "its processor lacks features of the VM's CPU model, and libvirt will refuse a guest that has them";
     differences.push({ text, isFatal: needs.isHostsCpu });
   }

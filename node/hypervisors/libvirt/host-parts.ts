@@ -147,7 +147,7 @@ const LEFT_BEHIND: readonly { isSet(domain: XmlTree): boolean; text: string }[] 
     isSet: (domain) => elementsAt(domain, "blkiotune", "device").length > 0,
     text: "the limits for single disks of the host in its <blkiotune> do not apply there",
   },
-  { isSet: hasPortLogs, text: `its ports write their logs to new files in ${LOG_FOLDER} there` },
+  { isSet: hasPortLogs, text: `its serial ports write their logs to new files in ${LOG_FOLDER} there` },
 ];
 
 function hasChosenAddress(screen: XmlTree): boolean {

@@ -34,5 +34,5 @@ function filesIn(xml: string): string[] {
 function refuseOther(what: string, before: readonly string[], now: readonly string[]): void {
   if (before.length === now.length && before.every((each) => now.includes(each))) return;
   const reason = `its ${what} were changed in libvirt during the migration`;
-  throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "migrate it again" });
+  throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "run the migration again" });
 }

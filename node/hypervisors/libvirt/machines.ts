@@ -84,7 +84,7 @@ export class LibvirtMachines implements ManagedMachines {
       vm.vbds.some((vbd) => vbd.name === name && vbd.path === path && (vbd.isQcow2 ?? false) === isQcow2);
     const disks = disksOf(machines[0]).filter(isRecorded);
     if (disks.length < vm.vbds.length) {
-      const reason = "libvirt has just given it other disks";
+      const reason = "its disks have just been changed in libvirt";
       throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "try again" });
     }
     for (const disk of disksOf(live).filter(isRecorded)) refuseBlockJob(live, disk);
@@ -144,7 +144,7 @@ function isRunning(domain: XmlTree): boolean {
 function refuseBlockJob(domain: XmlTree, { name, element }: XmlDisk): void {
   if (elementsAt(element, "mirror").length === 0) return;
   const reason = `a block job of libvirt copies its disk ${name}`;
-  const remedy = `wait for its end; ${toType`virsh blockjob ${textAt(domain, "name")} ${name} --pivot`} ends a job that is ready`;
+  const remedy = `wait until it finishes; ${toType`virsh blockjob ${textAt(domain, "name")} ${name} --pivot`} ends a job that is ready`;
   throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
 }
 

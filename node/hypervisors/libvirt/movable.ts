@@ -59,8 +59,8 @@ export async function examineDomain(
   const listed = overlays.length === 0 ? undefined : listedChains(await libvirt.xml(uuid));
   for (const { name, path } of overlays) readChain(path, listed?.get(name));
   if (await libvirt.hasManagedSave(uuid)) {
-    const remedy = `${toType`virsh start ${now.name}`} goes on with it, ${toType`virsh managedsave-remove ${now.name}`} drops it`;
-    throw immovable("libvirt has saved its memory to a file, which does not move", remedy);
+    const remedy = `${toType`virsh start ${now.name}`} resumes the saved state, ${toType`virsh managedsave-remove ${now.name}`} discards it`;
+    throw immovable("libvirt has saved its memory to a file, which cannot migrate", remedy);
   }
   const snapshots = await surveySnapshots(libvirt, now);
   const earlier = snapshotMachines(JSON.stringify({ uuid, ...snapshots })).map(readDomain);
@@ -80,13 +80,16 @@ export function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk)
   };
   const facts = statSync(path, { throwIfNoEntry: false });
   if (!facts?.isFile() && !facts?.isBlockDevice())
-    refuse(`there is no file or device ${path}`, `${toType`virsh edit ${domain}`} names another one`);
+    refuse(`there is no file or device ${path}`, `set another path with ${toType`virsh edit ${domain}`}`);
   if (!isQcow2) {
     const sizeBytes = sizeOfPath(path);
     const wholeBytes = Math.max(BLOCK_SIZE_BYTES, Math.ceil(sizeBytes / SECTOR_BYTES) * SECTOR_BYTES);
     if (sizeBytes === wholeBytes) return;
-    const remedy = `shut the guest down, and ${toType`truncate -s ${wholeBytes} ${path}`} completes it`;
-    refuse(`${path} has ${sizeBytes} bytes, and ends within a sector or its first block`, remedy);
+    const remedy = `shut the guest down, and ${toType`truncate -s ${wholeBytes} ${path}`} rounds its size up`;
+    refuse(
+      `${path} has ${sizeBytes} bytes, which is less than 4 KiB or not a whole number of sectors`,
+      remedy,
+    );
   }
   const image = readQcow2Header(path);
   const convert = `shut the guest down, and ${toType`qemu-img convert -O qcow2 ${path} FILE`} makes one plain file of it`;
@@ -116,7 +119,7 @@ function refuseOtherDisks(
 ): void {
   if (areSame(vbds, disks)) return;
   const remedy = `${toType`sojourn release ${name}`}, then ${toType`sojourn create ${name} --from-libvirt ${libvirtName}`}`;
-  throw immovable(`its disks in libvirt are others now: ${listOf(disks)}`, remedy);
+  throw immovable(`its disks in libvirt have changed: ${listOf(disks)}`, remedy);
 }
 
 /** Only one set of disks and UEFI variables travels, so the next start must use the same files. */

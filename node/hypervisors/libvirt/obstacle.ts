@@ -6,7 +6,7 @@ import type { XmlElement } from "./xml.ts";
 /** `element` knows its line in the XML. */
 export type Obstacle = { element: XmlElement; why: string; remedy: string };
 
-export const TAKE_OUT = "shut the guest down, and take it out with `virsh edit`";
+export const TAKE_OUT = "shut the guest down, and remove that element with `virsh edit`";
 
 const QUOTED_MAX = 300;
 

@@ -70,7 +70,7 @@ export class RpcPool {
   async #connectOnce(): Promise<RpcConnection> {
     const paths = SOCKETS.map((name) => join(this.#socketFolder, name)).filter((path) => existsSync(path));
     let failure = new LibvirtError(
-      `libvirt does not run on this host: ${this.#socketFolder} has no socket of it`,
+      `libvirt does not run on this host: ${this.#socketFolder} has no libvirt socket`,
     );
     // Try both sockets: a daemon that was killed, or replaced by the other kind, leaves its socket behind.
     for (const path of paths) {
@@ -113,6 +113,6 @@ export class RpcPool {
 function connectionError(path: string, cause: unknown): LibvirtError {
   const { code } = cause as NodeJS.ErrnoException;
   let why = cause instanceof LibvirtError ? cause.text : code;
-  if (code === "EACCES") why = "only root and libvirt's group may";
+  if (code === "EACCES") why = "only root and libvirt's group may connect";
   return new LibvirtError(`cannot connect to libvirt at ${path}: ${why}`, undefined, { cause });
 }

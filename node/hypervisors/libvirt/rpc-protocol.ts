@@ -108,7 +108,7 @@ export class MessageSplitter {
     while (this.#unread.length >= 4) {
       const length = this.#unread.readUInt32BE();
       if (length < HEADER_BYTES || length > MESSAGE_BYTES_MAX)
-        throw new RangeError(`a message has ${length} bytes`);
+        throw new RangeError(`a message from libvirt has an invalid length of ${length} bytes`);
       if (this.#unread.length < length) break;
       messages.push(decodeMessage(new xdr.XdrReader(this.#unread.subarray(4, length))));
       this.#unread = this.#unread.subarray(length);

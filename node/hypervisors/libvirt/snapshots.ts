@@ -44,7 +44,7 @@ export async function surveySnapshots(
     const remedy =
       `${toType`virsh checkpoint-delete ${name} ${checkpoint}`} removes one; if libvirt refuses that, ` +
       `${toType`virsh checkpoint-delete ${name} ${checkpoint} --metadata`} does; the next backup is then a full one`;
-    throw immovable("its checkpoints for incremental backups do not move", remedy);
+    throw immovable("its checkpoints for incremental backups cannot migrate", remedy);
   }
   const found = await readSnapshots(libvirt, { uuid, disks });
   for (const { snapshot, xml, why } of found)
@@ -53,7 +53,7 @@ export async function surveySnapshots(
   const settings = settingsOf(found);
   if (settings !== undefined) return settings;
   const remedy = `${toType`virsh snapshot-delete ${name} SNAPSHOT`} removes one`;
-  throw immovable(`libvirt's records of its ${found.length} snapshots are too long to move`, remedy);
+  throw immovable(`libvirt's records of its ${found.length} snapshots are too large to migrate`, remedy);
 }
 
 /** Like `surveySnapshots`, but leaves out the records that cannot move. */
@@ -95,7 +95,7 @@ async function whyImmovable(xml: string, present: readonly XmlDisk[]): Promise<s
     );
   try {
     for (const { uuid, disks, media } of machinesIn(xml).map((machine) => readDomain(machine))) {
-      if (!disks.every(isVbd)) return "the VM had other disks then";
+      if (!disks.every(isVbd)) return "the VM had other disks when the snapshot was taken";
       for (const medium of media)
         if ((await entryOfMedium(medium, readableCd(uuid, medium.path))) === undefined)
           return `its ${medium.isDisk ? "disk" : "CD"} ${medium.path} is gone`;
@@ -175,14 +175,15 @@ function textOf(xml: string, { start, end }: XmlElement): string {
 /** Checks all of a snapshot's record but its machines. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
 function readSnapshot(xml: string): XmlElement {
   const snapshot = parseXml(xml);
-  if (snapshot.name !== "domainsnapshot") throw badSpec("config", "the XML of its snapshot describes none");
+  if (snapshot.name !== "domainsnapshot")
+    throw badSpec("config", "the XML of its snapshot is not a valid snapshot");
   const parts = [
     ...elementsAt(snapshot, "memory"),
     ...elementsAt(snapshot, "disks").flatMap((disks) => disks.children),
   ];
   const isInside = ({ attributes: { snapshot: kind = "", file }, children }: XmlElement): boolean =>
     ["internal", "no"].includes(kind) && file === undefined && children.length === 0;
-  if (!parts.every(isInside)) throw immovable("it is an external one, in files of its own", forgetting(xml));
+  if (!parts.every(isInside)) throw immovable("it is an external snapshot", forgetting(xml));
   for (const { element, why } of ruleObstacles(snapshot, SNAPSHOT))
     throw immovable(`it has \`${quoted(element)}\`: ${why}`, forgetting(xml));
   return snapshot;

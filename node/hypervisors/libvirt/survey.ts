@@ -30,10 +30,10 @@ export function checkHere(
   for (const text of [xml, definition, ...snapshotMachines(config)].filter((each) => each !== "")) {
     const domain = readDomain(text);
     refuseOtherFormats(domain.disks, qcow2);
-    if (domain.uuid !== uuid) throw badSpec("config", "the UUID in its XML is another one");
+    if (domain.uuid !== uuid) throw badSpec("config", "the UUID in its XML differs from the registered one");
     // Check only the running machine's memory size: the XML for the next start may have another one.
     if (text === xml && domain.memoryBytes !== memoryBytes)
-      throw badSpec("memoryBytes", `its XML says ${domain.memoryBytes}`);
+      throw badSpec("memoryBytes", `its XML gives a different size, ${domain.memoryBytes} bytes`);
     if (text === xml || text === definition) names.add(domain.name);
   }
   // Require one name in all of the VM's XML, because only one is checked against this host's other VMs.
@@ -49,13 +49,14 @@ export function checkHere(
 export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: DomainStatus): Promise<string> {
   const forgotten = forgottenGuest(status);
   if (forgotten !== undefined) throw immovable(...forgotten);
-  if (status.isSilent) throw immovable("libvirt does not say whether it runs", "start libvirt");
+  if (status.isSilent) throw immovable("libvirt does not report whether the VM runs", "start libvirt");
   try {
     return JSON.stringify(await settingsOf(deps, spec, status));
   } catch (error) {
     if (!(error instanceof LibvirtError)) throw error;
     // Do not fall back to the stored settings: their definition and TPM state may be out of date.
-    if (!isNoDomain(error)) throw immovable(`libvirt does not describe it: ${error.text}`, "start libvirt");
+    if (!isNoDomain(error))
+      throw immovable(`libvirt does not return the VM's XML: ${error.text}`, "start libvirt");
     const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;
     throw immovable("libvirt has no such VM on this host any more", remedy);
   }

@@ -82,10 +82,10 @@ function rootOf(text: string): XmlElementNode {
   } catch (error) {
     // The parser calls itself for each level, until the stack is full.
     if (error instanceof RangeError) throw badSpec("config", "its XML is nested too deeply");
-    if (error instanceof XmlError) throw badSpec("config", `its XML is wrong in line ${error.line}`);
+    if (error instanceof XmlError) throw badSpec("config", `its XML is invalid in line ${error.line}`);
     throw error;
   }
-  throw badSpec("config", "its XML has a document type, which libvirt never writes");
+  throw badSpec("config", "its XML has a DOCTYPE, which libvirt never writes");
 }
 
 /** Returns the tree as text, laid out as libvirt does it. */

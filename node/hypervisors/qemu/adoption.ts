@@ -37,22 +37,22 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
     if (node === undefined) {
       const usable = nodes.filter(isUsable).map((one) => one["node-name"]);
       throw badVbds(
-        `its QEMU has no raw block node "${nodeName}" for the disk ${name}, but ${usable.join(", ") || "none at all"}; ` +
-          `"nodes" in the configuration says which are the disks'`,
+        `its QEMU has no raw block node "${nodeName}" for the disk ${name}; it has ${usable.join(", ") || "none at all"}; ` +
+          `name the disks' block nodes with "nodes" in the configuration`,
       );
     }
     if (!isUsable(node)) {
       throw badVbds(
-        `the block node "${nodeName}" of the disk ${name} is ${node.drv}, and a disk is raw; ` +
-          "shut the guest down, and `sojourn create NAME --hypervisor qemu --memory SIZE --image FILE --flatten` takes what it sees",
+        `the block node "${nodeName}" of the disk ${name} is ${node.drv}, but must be raw; ` +
+          "shut the guest down, and `sojourn create NAME --hypervisor qemu --memory SIZE --image FILE --flatten` makes a raw copy",
       );
     }
     const { filename, "virtual-size": size } = node.image;
-    if (size !== sizeBytes) throw badVbds(`${name} has ${sizeBytes} bytes, and ${size} in its QEMU`);
+    if (size !== sizeBytes) throw badVbds(`${name} has ${sizeBytes} bytes, but its QEMU reports ${size}`);
     // QEMU must have the same file open that `path` names, because our export of `path` will replace QEMU's own
     // access to its file.
     if (path !== undefined && (await realpath(filename).catch(() => filename)) !== (await realpath(path))) {
-      throw badVbds(`${name} is ${path}, and ${filename} in its QEMU`);
+      throw badVbds(`${name} is given as ${path}, but its QEMU uses ${filename}`);
     }
     if (path !== undefined && links.length > 0 && linkTo(fileIdOf(path), links) === undefined)
       throw badVbds(

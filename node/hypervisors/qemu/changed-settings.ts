@@ -9,7 +9,7 @@ import { parseQemuConfig } from "./config.ts";
 const VENDOR = "52:54:00";
 
 const MOVED_CARDS =
-  "its network cards have other places on the bus now, after the disks: a guest that names them by their places, as enp0s3, needs the new name in its network configuration";
+  "its network cards have other PCI addresses now: if the guest names them by address, such as enp0s3, update its network configuration";
 
 /** See `Hypervisor.changeSettings`. */
 export function changedQemuSettings(spec: DomainSpec, change: SettingsChange): ChangedSettings {

@@ -65,7 +65,7 @@ export function qemuArguments(
   checkQemuSpec(spec, config);
   if (config.arguments.length > 0 && !host.extraArguments) {
     const reason =
-      'this host takes no "arguments"; `qemu.extraArguments` in this host\'s config.json allows them';
+      'this host does not accept extra QEMU "arguments"; `qemu.extraArguments` in this host\'s config.json allows them';
     throw badSpec("config", reason);
   }
   return [
@@ -135,14 +135,14 @@ export function checkQemuSpec(
   { machine, nics, agent, arguments: args }: QemuConfig,
 ): void {
   if (memoryBytes % MIB !== 0 || memoryBytes < MEMORY_BYTES_MIN) {
-    throw badSpec("memoryBytes", `must be whole MiB, ${MEMORY_BYTES_MIN / MIB} at least`);
+    throw badSpec("memoryBytes", `must be a whole number of MiB, at least ${MEMORY_BYTES_MIN / MIB}`);
   }
   const places = PC_PLACES - (agent === true ? 1 : 0);
   const tooMany = vbds.length + nics.length - places;
   // Skip the check if the VM has QEMU arguments of its own: they may let several devices share a slot.
   if (!isPc(machine) || args.length > 0 || tooMany <= 0) return;
   const has = `${vbds.length} disks${nics.length === 0 ? "" : ` and ${nics.length} network cards`}`;
-  const reason = `the machine has ${places} places for them and for network cards, and this VM has ${has}; leave out ${tooMany}`;
+  const reason = `the machine has ${places} PCI slots for disks and network cards, and this VM has ${has}; leave out ${tooMany}`;
   throw badSpec("vbds", reason);
 }
 

@@ -42,7 +42,7 @@ const COMPARED = [
 const FEATURES = ["iommu_platform", "packed", "in_order", "ats", "mq", "rss", "hash", "guest_rsc_ext"];
 
 const ARGUMENTS =
-  '"arguments" in the settings can bring it (`["-device", "TYPE,addr=SLOT"]`, where the hosts\' qemu.extraArguments allow it)';
+  '"arguments" in the settings can add it (`["-device", "TYPE,addr=SLOT"]`, where the hosts\' qemu.extraArguments allow it)';
 const UNPLUG = "or take it out of the guest's machine first (`device_del` in its monitor)";
 
 export function differencesOf(
@@ -50,8 +50,8 @@ export function differencesOf(
   { next, named, fileOf }: { next: Machine; named: readonly NamedDevice[]; fileOf(drive: string): string },
 ): Difference[] {
   if (running.type !== next.type) {
-    const remedy = `"machine": "${running.type}" in the settings`;
-    return [{ what: `the machine is ${next.type}, and here ${running.type}`, remedy }];
+    const remedy = `set "machine": "${running.type}" in the settings`;
+    return [{ what: `the machine type would be ${next.type}, but is ${running.type} here`, remedy }];
   }
   const places = new Map(allDevices(next.devices).map((device) => [device.place, device]));
   const devices = compareDevices(running.devices, {
@@ -68,8 +68,8 @@ export function differencesOf(
 function compareCpus(running: Machine, next: Machine): Difference[] {
   const differences: Difference[] = [];
   if (running.cpus !== next.cpus) {
-    const what = `the machine has ${next.cpus} CPU${next.cpus === 1 ? "" : "s"}, and here ${running.cpus}`;
-    differences.push({ what, remedy: `"cpus": ${running.cpus} in the settings` });
+    const what = `the machine would have ${next.cpus} CPU${next.cpus === 1 ? "" : "s"}, but has ${running.cpus} here`;
+    differences.push({ what, remedy: `set "cpus": ${running.cpus} in the settings` });
   }
   const isMissing = [...running.cpuFeatures].some(
     ([register, features]) => (features & ~(next.cpuFeatures.get(register) ?? 0)) !== 0,
@@ -78,7 +78,7 @@ function compareCpus(running: Machine, next: Machine): Difference[] {
   // lacks a feature. The guest then crashes at the first instruction that is missing.
   if (isMissing) {
     const what = `the CPU is ${next.cpuModel}, which lacks features that the guest has here with ${running.cpuModel}`;
-    const remedy = `"cpuModel": "${running.cpuModel}" in the settings, where every host has it`;
+    const remedy = `set "cpuModel": "${running.cpuModel}" in the settings, if every host supports it`;
     differences.push({ what, remedy });
   }
   return differences;
@@ -126,7 +126,7 @@ function compareProperties(device: MachineDevice, twin: MachineDevice): Differen
   return [...COMPARED, ...FEATURES].filter(differs).map((name) => {
     const value = device.properties.get(name)!.replace(/ \(.*\)$/, "");
     const there = twin.properties.get(name)?.replace(/ \(.*\)$/, "");
-    const what = `${device.type}${placeOf(device)} has ${name} = ${there}, and here ${value}`;
+    const what = `${device.type}${placeOf(device)} would have ${name} = ${there}, but has ${value} here`;
     const owner = device.id || twin.id || "ID";
     const remedy = `"arguments" in the settings can set it (\`["-set", "device.${owner}.${name}=${value.replaceAll('"', "")}"]\`)`;
     return { what, remedy };
@@ -149,12 +149,12 @@ function describeMissing(
   const known = named.find(({ property, value }) => propertyOf(device, property) === value);
   const twin = known && [...places.values()].find(({ id }) => id === known.id);
   if (twin !== undefined) {
-    const what = `${known!.name} is ${twin.type}${placeOf(twin)}, and here ${itself}`;
+    const what = `${known!.name} would be ${twin.type}${placeOf(twin)}, but is ${itself} here`;
     const mayMove = twin.type === device.type && /^[\w.]+$/.test(device.slots);
     const set = `\`["-set", "device.${twin.id}.addr=${device.slots}"]\``;
     const remedy = mayMove
       ? `"arguments" in the settings can put it there (${set}, where the hosts' qemu.extraArguments allow it)`
-      : "such a guest has to be shut down, and created anew of its disks (`sojourn create NAME --disk NAME=PATH`)";
+      : "such a guest has to be shut down, and created again from its disks (`sojourn create NAME --disk NAME=PATH`)";
     return { what, remedy };
   }
   const drive = propertyOf(device, "drive");
@@ -162,14 +162,14 @@ function describeMissing(
     const file = fileOf(drive);
     return {
       what: `the disk ${file} is missing (${itself})`,
-      remedy: `name it: ${toType`--disk NAME=${file}`}`,
+      remedy: `add it with ${toType`--disk NAME=${file}`}`,
     };
   }
   if (propertyOf(device, "mac")) {
     const mac = propertyOf(device, "mac");
     return {
       what: `the network card ${mac} is missing (${itself})`,
-      remedy: '"nics" in the settings names it',
+      remedy: 'add it to "nics" in the settings',
     };
   }
   return { what: `${itself} is missing`, remedy: `${ARGUMENTS}, ${UNPLUG}` };
@@ -192,12 +192,12 @@ function compareMemory(
     if (missing.some(({ slots }) => slots !== "" && name.startsWith(`0000:00:${slots}`))) return [];
     const twin = next.find((block) => block.name === name);
     if (twin === undefined) {
-      return [{ what: `the memory "${name}" is missing`, remedy: `${ARGUMENTS}, ${UNPLUG}` }];
+      return [{ what: `the memory region "${name}" is missing`, remedy: `${ARGUMENTS}, ${UNPLUG}` }];
     }
     const { usedBytes: there, maxBytes } = twin;
     if (usedBytes === there || (there < maxBytes && usedBytes <= maxBytes)) return [];
     const mib = (bytes: number): string => `${bytes / 2 ** 20} MiB`;
-    const what = `the memory "${name}" has ${mib(there)}, and here ${mib(usedBytes)}`;
+    const what = `the memory region "${name}" would have ${mib(there)}, but has ${mib(usedBytes)} here`;
     return [{ what, remedy: toType`--memory ${usedBytes / 2 ** 20}MiB` }];
   });
 }

@@ -105,7 +105,7 @@ async function tapOnBridge(bridge: string, executable: string): Promise<number> 
     const tap = code === 0 ? receive(ours) : undefined;
     if (tap === undefined)
       throw processFailed(
-        bridgeTrouble(said, bridge) ?? `${helper} made no tap on ${bridge}: ${said.trim()}`,
+        bridgeTrouble(said, bridge) ?? `${helper} could not create a tap on ${bridge}: ${said.trim()}`,
       );
     return tap;
   } finally {

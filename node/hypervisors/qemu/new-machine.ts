@@ -64,7 +64,7 @@ export async function machineTrouble(said: string, executable: string): Promise<
   if (!said.includes("unsupported machine type")) return undefined;
   const machine = newestOf(await machinesOf(executable).catch(() => [])) ?? "MACHINE";
   const change = toType`sojourn set VM --config ${JSON.stringify({ machine })}`;
-  return `this host's QEMU cannot build the VM's machine; ${change} gives the VM another one while it is off`;
+  return `this host's QEMU does not support the VM's machine type; ${change} gives the VM another one while it is off`;
 }
 
 function settingsIn(text: string): object {

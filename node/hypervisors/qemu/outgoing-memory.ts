@@ -162,7 +162,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     const status = await this.#stopped(migration).finally(() => clearInterval(loosening));
     if (this.#guestEnd !== undefined) throw this.#guestEnd;
     if (!isStill(status) || !this.#isFreezing())
-      throw gone(`its migration is ${status} before the guest was stopped`);
+      throw gone(`QEMU's migration became "${status}" before the guest was paused`);
     this.#state = "frozen";
   }
 
@@ -248,7 +248,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     clearTimeout(this.#unasked);
     await this.#migration?.cancel();
     if (this.#wasRunning) await goOn(this.#client);
-    this.#ended.reject(gone("the VM was thawed"));
+    this.#ended.reject(gone("the VM was resumed at the source"));
     this.#ended = Promise.withResolvers();
     this.#ended.promise.catch(() => {});
   }
@@ -288,7 +288,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
         ended.resolve(this.#givenBytes);
         yield whole;
       } else if (status !== "cancelled" && !this.#isCancelled()) {
-        const error = gone(`its migration is ${status}: ${await this.#whyFailed()}`);
+        const error = gone(`QEMU reports the migration as ${status}: ${await this.#whyFailed()}`);
         ended.reject(error);
         throw error;
       }
@@ -439,7 +439,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   }
 
   #running(): QemuMigration {
-    if (this.#migration === undefined) throw new Error("a stream has a migration from its beginning on");
+    if (this.#migration === undefined)
+      throw new Error("the memory stream was used before QEMU's migration had started");
     return this.#migration;
   }
 

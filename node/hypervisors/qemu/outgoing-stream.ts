@@ -42,7 +42,7 @@ export async function serveStream(path: string): Promise<OutgoingStream> {
   });
   server.maxConnections = 1;
   server.once("close", () => {
-    accepted.reject(gone("it did not begin to send its memory"));
+    accepted.reject(gone("QEMU did not begin to send the VM's memory"));
     unlinkQuietly(path);
   });
   await listening(server, { path });

@@ -170,9 +170,12 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       const settings = await withPresentGuid(spec.config, async () => client);
       const { config, isCompared } = await surveyMachine(client, { ...spec, config: settings }, parts);
       if (!isCompared) {
-        this.#log?.warn("the next host's machine was not compared: some arguments cannot be tried", {
-          domain: spec.id,
-        });
+        this.#log?.warn(
+          "it is not checked whether another host can build this VM: some QEMU arguments cannot be tested",
+          {
+            domain: spec.id,
+          },
+        );
       }
       return isTaken ? config : await withUpperNodes(client, { ...spec, config });
     } finally {
@@ -186,7 +189,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
    */
   async adopt(spec: DomainSpec): Promise<void> {
     const { qmp: qmpPath } = parseQemuConfig(spec.config);
-    if (qmpPath === undefined) throw badSpec("config", "names no QEMU to adopt");
+    if (qmpPath === undefined)
+      throw badSpec("config", 'the setting "qmp", the socket of the running QEMU, is missing');
     const folder = this.#folder(spec.id);
     await this.#endLeft(folder, spec.id);
     if ((await this.#connect(folder, spec.id)) !== undefined) {
@@ -486,7 +490,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       if (event.event === "RESUME") this.#onResume(id);
     });
     goOnWithSpace(client, this.#folder(id));
-    const found = (): void => this.#log?.warn("QEMU would end at its guest's next reboot", { domain: id });
+    const found = (): void => this.#log?.warn("QEMU would exit at its guest's next reboot", { domain: id });
     // Ignore the error: QEMU has ended.
     this.#resetFaults.watch(client, this.#folder(id), found).catch(() => undefined);
     client.onLoss(() => this.#onEnd(id));

@@ -75,7 +75,7 @@ export async function launchQemu(
       ? (bridgeTrouble(words) ??
         kvmTrouble(words) ??
         (await machineTrouble(words, executable)) ??
-        `QEMU did not begin (${lease.signal ?? lease.code}): ${words}`)
+        `QEMU did not start (${lease.signal ?? lease.code}): ${words}`)
       : `${executable} cannot be run: ${words}; set qemu.executable on this host`;
     throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
   } finally {

@@ -30,7 +30,10 @@ export async function upperNodesOf(client: QmpClient, names: readonly string[]):
     const node = nodes.find((one) => one["node-name"] === name);
     if (node === undefined || !isPlain(node.drv)) return name;
     if (PREFIX.length + name.length <= NAME_LENGTH_MAX) return PREFIX + name;
-    throw badSpec("vbds", `the block node "${name}" has too long a name for one more above it`);
+    throw badSpec(
+      "vbds",
+      `the name of the block node "${name}" is too long: Sojourn adds a prefix, and QEMU allows 31 characters`,
+    );
   });
 }
 

@@ -36,7 +36,7 @@ export async function stateOfSilent(folder: DomainFolder): Promise<DomainStatus>
   if (!file) {
     const isAdopted = (await folder.domain()) !== undefined;
     return isAdopted
-      ? { state: "crashed", detail: "its QEMU, which we did not start, ended" }
+      ? { state: "crashed", detail: "its QEMU, which another program started, has exited" }
       : { state: "shutoff" };
   }
   const isSilent = isAlive(file);

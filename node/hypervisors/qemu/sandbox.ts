@@ -94,7 +94,7 @@ async function tried({ executable, user }: Options): Promise<Guarding> {
     return {
       guard: { idsOf, sandbox: undefined },
       lacks: "seccomp: this QEMU or this kernel has none",
-      remedy: "a QEMU built with seccomp, as distributions have it",
+      remedy: "install a QEMU with seccomp support, such as your distribution's",
     };
   return {
     lacks: `a user of its own: only root can run ${executable}`,
@@ -146,10 +146,12 @@ export function needForRoot(
     ({ backend }) => backend.type === "bridge" && !isNetworkInterface(backend.bridge),
   );
   if (isOnBridge && bridgeHelper(executable) === undefined)
-    return "only QEMU itself knows where its helper for bridges is";
+    return "qemu-bridge-helper is in none of the usual places, so QEMU has to start it itself";
   const described = standIns(args);
   const isMachineOnly = args.every((value, index) => value.replace(/^--/, "-") === described?.[index]);
   // An argument may name a file that only root can read.
   const namesFile = args.some((value) => /(?:^|[=:"])\/(?!dev\/u?random\b)/.test(value));
-  return isMachineOnly && !namesFile ? undefined : "its own arguments may name anything on this host";
+  return isMachineOnly && !namesFile
+    ? undefined
+    : "its extra QEMU arguments may need files or devices of this host";
 }

@@ -30,7 +30,7 @@ export async function surveyMachine(
   const { "blocked-reasons": reasons = [] } = await client.execute("query-migrate");
   if (reasons.length > 0) {
     const reason = `its QEMU says that it cannot be migrated: ${reasons.join("; ")}`;
-    const remedy = "take what it names out of the guest's machine first";
+    const remedy = "remove the named devices from the VM first";
     throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
   }
   const running = await readMachine(client);

@@ -25,12 +25,12 @@ export class QmpError extends CodedError<QmpErrorDetail> {
 function sentenceOf(detail: QmpErrorDetail): string {
   switch (detail.code) {
     case "QMP_ERROR":
-      return `QEMU did not do ${detail.command}: ${detail.description}`;
+      return `QEMU's command ${detail.command} failed: ${detail.description}`;
     case "QMP_UNREACHABLE":
       return `QEMU's socket ${detail.path} cannot be used: ${detail.reason}`;
     case "QMP_CLOSED":
       return `the connection to ${detail.path} ended during ${detail.operation}: ${detail.reason}`;
     case "QMP_BAD_PEER":
-      return `what answers at ${detail.path} does not speak QMP: ${detail.reason}`;
+      return `the program at ${detail.path} does not speak QMP: ${detail.reason}`;
   }
 }

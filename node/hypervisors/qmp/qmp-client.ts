@@ -104,7 +104,7 @@ export class QmpClient {
     const unreachable = (reason: string): void =>
       client.#lose(new QmpError({ code: "QMP_UNREACHABLE", path, reason, isAbsent: false }));
     const timer = setTimeout(
-      () => unreachable(`no greeting within ${timeoutMs} ms; another client may hold it`),
+      () => unreachable(`QEMU did not answer within ${timeoutMs} ms; another client may hold it`),
       timeoutMs,
     );
     const aborted = (): void => unreachable("the attempt was given up");
@@ -244,7 +244,7 @@ export class QmpClient {
 
   /** Closes the connection; QEMU runs on. Idempotent. */
   close(): void {
-    this.#ended("we closed it");
+    this.#ended("Sojourn closed it");
   }
 
   #take(line: Uint8Array): void {
@@ -258,7 +258,8 @@ export class QmpClient {
   #settle(message: Record<string, unknown>): void {
     const { error, id } = message;
     // A reply without an id means that QEMU could not parse our request.
-    if (typeof id !== "string") throw new Error(`a reply without an id: ${JSON.stringify(error ?? null)}`);
+    if (typeof id !== "string")
+      throw new Error(`QEMU sent a reply without an id: ${JSON.stringify(error ?? null)}`);
     const waiting = this.#waiting.get(id);
     if (waiting === undefined) return;
     this.#waiting.delete(id);

@@ -49,7 +49,7 @@ function changedVdevs(config: XenConfig, { vbdsBefore, formerVbds }: SettingsCha
   const vdevs = kept.map((vdev) => {
     if (vdev !== undefined) return vdev;
     const letter = [..."abcdefghijklmnopqrstuvwxyz"].find((each) => !letters.has(each));
-    if (letter === undefined) throw badSpec("vbds", "the guest has no name left for another disk");
+    if (letter === undefined) throw badSpec("vbds", "no device name (xvd…) is left for another disk");
     letters.add(letter);
     return `xvd${letter}`;
   });

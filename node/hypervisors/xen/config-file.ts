@@ -32,10 +32,10 @@ export async function showConfig(
   const about = { domain: place.spec.id, folder: place.folder, name: place.spec.name };
   try {
     if (placeConfig(place, await textOf())) return;
-    log?.warn("another program's file has the name of a VM's configuration", about);
+    log?.warn("a VM's xl configuration was not written, because another program's file has its name", about);
   } catch (error) {
     const reason = messageOf(error);
-    log?.warn("a VM's configuration could not be put in place", { ...about, reason });
+    log?.warn("a VM's xl configuration could not be written", { ...about, reason });
   }
 }
 

@@ -135,7 +135,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     const whole = this.#whole;
     await whole.promise;
     const suspendedAtMs = await this.#deps.settled();
-    if (this.#state !== "freezing" || this.#whole !== whole) throw gone("the VM was thawed");
+    if (this.#state !== "freezing" || this.#whole !== whole) throw gone("the VM was resumed at the source");
     this.#suspendedSinceMs = Math.max(this.#freezingSinceMs, suspendedAtMs ?? 0);
     this.#state = "frozen";
   }
@@ -155,7 +155,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#whole = Promise.withResolvers();
     this.#whole.promise.catch(() => {});
     this.#state = "passes";
-    unwanted.reject(gone("the VM was thawed"));
+    unwanted.reject(gone("the VM was resumed at the source"));
     await this.#replaced;
     if (isUnderWay) await this.#migrate.abandon();
     await this.#deps.resume();

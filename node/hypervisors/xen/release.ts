@@ -19,7 +19,7 @@ export function releaseToXl(spec: DomainSpec, host: XenHostOptions): Release {
     file: { path, text: plainConfig(spec, config, host) },
     lines: [
       `${toType`xl create ${path}`} boots it; with ${toType`ln -s ${path} ${join(folder, "auto")}/`}, so does every start of this host`,
-      ...files.map((name) => `it boots from ${bootFile(name, config, host)}, which is Sojourn's folder`),
+      ...files.map((name) => `it boots from ${bootFile(name, config, host)}, which is in Sojourn's folder`),
     ],
   };
 }

@@ -22,7 +22,7 @@ export async function removeDomain({ xl, log, refuse }: RemovalDeps, id: string)
     // Another xl process may have removed the VM first. That is no error: the VM only has to be gone.
     await xl
       .destroy(domid)
-      .catch((error: unknown) => log?.warn("xl did not end a VM", { domain: id, error }));
+      .catch((error: unknown) => log?.warn("xl could not destroy a VM", { domain: id, error }));
   }
   const isThere = async (): Promise<boolean> => (await xl.find(id)) !== undefined;
   if (refuse !== undefined && (await isThere())) {
@@ -32,7 +32,7 @@ export async function removeDomain({ xl, log, refuse }: RemovalDeps, id: string)
     while (performance.now() < deadline && (await isThere())) await pause(POLL_MS);
   }
   if (await isThere()) {
-    const reason = "Xen does not let go of the VM; see `xl list` and `xl dmesg`";
+    const reason = "Xen still lists the VM after destroying it; see `xl list` and `xl dmesg`";
     throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
   }
 }

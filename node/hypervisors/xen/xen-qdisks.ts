@@ -142,7 +142,7 @@ export class XenQdisks implements XenDisks {
       const missing = this.#nodes.filter((name) => !there.some((node) => node["node-name"] === name));
       if (missing.length === 0) return;
       if (performance.now() > deadline) {
-        const reason = `its QEMU does not have ${missing.join(", ")}; its log is in /var/log/xen`;
+        const reason = `its QEMU has not opened ${missing.join(", ")}; its log is in /var/log/xen`;
         throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
       }
       await pause(POLL_MS);

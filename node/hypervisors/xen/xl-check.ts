@@ -46,7 +46,7 @@ export function refusedByHosts(
 /** Refuses a name that is unsafe in file names and command lines, although xl accepts it, and suggests another one. */
 export function refusedName(name: string, { file, line }: { file: string; line: number }): XlImportProblem[] {
   if (name === "" || isXenName(name)) return [];
-  const reason = `the name "${name}": here it is a letter, then letters, digits, ".", "_" and "-"`;
+  const reason = `the name "${name}" is not allowed: use a letter, then letters, digits, ".", "_" and "-"`;
   return [{ line, reason, remedy: toType`sojourn create ${nameLike(name)} --from-xl ${file}` }];
 }
 

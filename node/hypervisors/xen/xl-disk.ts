@@ -32,7 +32,7 @@ export class XlRefusal extends Error {
 export function refuseMissingComma(field: string, names: ReadonlySet<string>): void {
   const next = [...field.matchAll(/\s([a-z]+)\s*=/gi)].find(([, name = ""]) => names.has(name.toLowerCase()));
   if (next !== undefined)
-    throw new XlRefusal(`a comma is missing before ${next[1]}= in "${field}"`, "put one there");
+    throw new XlRefusal(`a comma is missing before ${next[1]}= in "${field}"`, "add the comma");
 }
 
 const NAMES = new Set(["target", "format", "vdev", "access", "devtype", "backendtype", "backend", "script"]);
@@ -70,7 +70,7 @@ export function parseXlDisk(text: string): XlDisk {
   if (!VDEV.test(vdev))
     throw new XlRefusal(
       `the disk "${text}" without a name such as xvda`,
-      "say vdev=xvda, or what its guest calls it",
+      "add vdev=xvda, or the name that the guest uses",
     );
   const disk = {
     vdev,
@@ -84,12 +84,15 @@ export function parseXlDisk(text: string): XlDisk {
   if (!["", "raw"].includes(format))
     throw new XlRefusal(
       `a disk of format ${format}`,
-      `${toType`qemu-img convert -O raw ${target} FILE`} makes a raw one; a disk is the bytes that its guest sees`,
+      `${toType`qemu-img convert -O raw ${target} FILE`} converts it to a raw disk`,
     );
   if (!/^(?:|rw?|w|ro)$/.test(access))
     throw new XlRefusal(`the access "${access}" of the disk ${vdev}`, "write rw or ro");
   if (!target.startsWith("/"))
-    throw new XlRefusal(`the disk "${text}" without an absolute path`, "name its file or device from / on");
+    throw new XlRefusal(
+      `the disk "${text}" without an absolute path`,
+      "give the absolute path of its file or device",
+    );
   return disk;
 }
 
@@ -103,7 +106,7 @@ function refuseBackEnd(rest: Fields["rest"]): void {
       "name the device itself as target, such as /dev/sdb: Sojourn has a script of its own",
     );
   if (rest.get("specification") === "virtio")
-    throw new XlRefusal("a virtio disk", "take specification out: the guest then has one of Xen's disks");
+    throw new XlRefusal("a virtio disk", "remove `specification`: the guest then gets a Xen PV disk");
   const strange = [...rest.keys()].find((name) => !OF_NO_CONCERN.has(name));
   if (strange !== undefined) throw new XlRefusal(`the disk's ${strange}`, "take it out of the disk's line");
 }

@@ -51,7 +51,7 @@ export function parseXlList(text: string): XenDomain[] {
   return text.split("\n").flatMap((line) => {
     const fields = LINE.exec(line);
     if (fields === null && UUID.test(line)) {
-      const reason = `\`xl list -v\` has a line that we cannot read: ${line.trim()}`;
+      const reason = `\`xl list -v\` has a line that Sojourn cannot read: ${line.trim()}`;
       throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
     }
     const [, name = "", domid = "0", , , state = "", , uuid = "", reason = ""] = fields ?? [];
@@ -79,7 +79,7 @@ export function statusOf(
   { isWhole, options }: { isWhole: boolean; options?: XenConfig["options"] },
 ): DomainStatus {
   if ((isShutdown || isDying) && afterShutdown(reason, options) === "again") return REBOOTS;
-  if (isDying) return { state: "shutoff", detail: "Xen is still clearing it away" };
+  if (isDying) return { state: "shutoff", detail: "Xen is still removing it" };
   if (isShutdown) {
     if (reason === SHUTDOWN.suspend) return { state: "suspended" };
     if (reason === SHUTDOWN.poweroff || reason === SHUTDOWN.reboot) return { state: "shutoff" };

@@ -111,7 +111,7 @@ export class XlStreamReader {
     const needed: Uint8Array[] = [];
     let at = 0;
     while (at < bytes.length) {
-      if (this.#isWhole) throw badStream("it goes on after its end");
+      if (this.#isWhole) throw badStream("more data follows the end of the memory stream");
       if (this.#toSkip > 0) {
         const skipped = Math.min(this.#toSkip, bytes.length - at);
         needed.push(bytes.subarray(at, at + skipped));
@@ -138,9 +138,11 @@ export class XlStreamReader {
   #take(bytes: Buffer): void {
     switch (this.#expecting) {
       case "xl-header": {
-        if (bytes.toString("latin1", 0, XL_MAGIC.length) !== XL_MAGIC) throw badStream("it is not one of xl");
+        if (bytes.toString("latin1", 0, XL_MAGIC.length) !== XL_MAGIC)
+          throw badStream("it is not a migration stream of xl");
         const length = bytes.readUInt32LE(44);
-        if (length < 4 || length > CONFIG_BYTES_MAX) throw badStream(`a configuration of ${length} bytes`);
+        if (length < 4 || length > CONFIG_BYTES_MAX)
+          throw badStream(`its configuration has an invalid length of ${length} bytes`);
         this.#expect("config", length);
         return;
       }
@@ -153,14 +155,14 @@ export class XlStreamReader {
         this.#expect("libxl-header", LIBXL_HEADER_BYTES);
         return;
       case "libxl-header":
-        if (bytes.toString("latin1", 0, 8) !== LIBXL_MAGIC) throw badStream("libxl's header is not there");
+        if (bytes.toString("latin1", 0, 8) !== LIBXL_MAGIC) throw badStream("libxl's header is missing");
         this.#expect("libxl-record", RECORD_HEAD_BYTES);
         return;
       case "libxl-record":
         this.#libxlRecord(bytes);
         return;
       case "libxc-headers":
-        if (bytes.readBigUInt64LE(0) !== LIBXC_MARKER) throw badStream("libxc's header is not there");
+        if (bytes.readBigUInt64LE(0) !== LIBXC_MARKER) throw badStream("libxc's header is missing");
         this.#isHvm = bytes.readUInt32LE(KIND.at) === KIND.hvm;
         this.#expect("libxc-record", RECORD_HEAD_BYTES);
         return;
@@ -211,7 +213,7 @@ export class XlStreamReader {
     const bytes = PAGE_NUMBER_BYTES * count;
     const bytesMax = Math.min(this.#pageRecordBytes - PAGES_HEAD_BYTES, PAGE_NUMBERS_BYTES_MAX);
     if (count === 0 || bytes > bytesMax) {
-      throw badStream(`${count} pages in a record of ${this.#pageRecordBytes} bytes`);
+      throw badStream(`${count} pages do not fit a record of ${this.#pageRecordBytes} bytes`);
     }
     return bytes;
   }
@@ -250,6 +252,6 @@ function namesNoPage(numbers: Buffer): boolean {
 
 function recordOf(head: Buffer): { type: number; length: number } {
   const length = head.readUInt32LE(4);
-  if (length > RECORD_BYTES_MAX) throw badStream(`a record of ${length} bytes`);
+  if (length > RECORD_BYTES_MAX) throw badStream(`a record has an invalid length of ${length} bytes`);
   return { type: head.readUInt32LE(0), length: Math.ceil(length / 8) * 8 };
 }

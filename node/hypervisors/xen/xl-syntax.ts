@@ -33,8 +33,7 @@ const SEPARATORS = /(?:[ \t\u00A0\n;]|#[^\n]*)*/y;
 
 /** Returns the settings in the file's order. If a key occurs twice, the last value counts, as in xl. */
 export function parseXlSyntax(text: string): XlSetting[] {
-  if (text.length > TEXT_CHARS_MAX)
-    throw new XlSyntaxError("it is no configuration of xl: it is too long", 1);
+  if (text.length > TEXT_CHARS_MAX) throw new XlSyntaxError("it is too long to be an xl configuration", 1);
   return new Parser(text.replaceAll(/\r\n?/g, "\n")).settings();
 }
 
@@ -51,7 +50,7 @@ class Parser {
     for (this.#skip(SEPARATORS); this.#at < this.#text.length; this.#skip(SEPARATORS)) {
       const line = this.#line();
       // xl knows only lower-case keys, so convert the key.
-      const key = this.#take(KEY)?.toLowerCase() ?? this.#fail("a setting begins with its name");
+      const key = this.#take(KEY)?.toLowerCase() ?? this.#fail("the name of a setting is expected here");
       this.#skip(BLANKS);
       const isMore = this.#has("+=");
       if (!isMore && !this.#has("=")) this.#fail(`"=" is missing after ${key}`);
@@ -70,15 +69,16 @@ class Parser {
     const sign = this.#text[this.#at];
     if (sign === '"' || sign === "'") return this.#string(sign);
     if (sign === "[") return this.#list(depth + 1);
-    if (CURLED.test(sign ?? "")) this.#fail(`${sign} is no quote that xl reads: write " or '`);
+    if (CURLED.test(sign ?? "")) this.#fail(`${sign} is not a quote that xl reads: write " or '`);
     const number = this.#take(NUMBER);
-    if (number === undefined) this.#fail("a value is a text in quotes, a number, or a list in brackets");
+    if (number === undefined)
+      this.#fail("a value must be a string in quotes, a number, or a list in brackets");
     // Like strtoul: a leading zero means octal.
     return /^-?0\d/.test(number) ? Number.parseInt(number, 8) : Number(number);
   }
 
   #list(depth: number): XlValue[] {
-    if (depth > DEPTH_MAX) this.#fail("lists in lists in lists");
+    if (depth > DEPTH_MAX) this.#fail("lists are nested too deeply");
     const values: XlValue[] = [];
     this.#at += 1;
     for (;;) {
@@ -88,7 +88,7 @@ class Parser {
       this.#skip(BLANKS_AND_LINES);
       if (this.#has(",")) continue;
       if (this.#has("]")) return values;
-      this.#fail('a list goes on with "," or ends with "]"');
+      this.#fail('"," or "]" is expected in this list');
     }
   }
 
@@ -96,7 +96,7 @@ class Parser {
     let value = "";
     for (this.#at += 1; ; this.#at += 1) {
       const sign = this.#text[this.#at];
-      if (sign === undefined || sign === "\n") this.#fail("a text without its closing quote");
+      if (sign === undefined || sign === "\n") this.#fail("a string lacks its closing quote");
       if (sign === quote) break;
       if (lostLetterAt(sign) !== undefined) this.#fail(LOST_LETTER);
       value += sign === "\\" ? this.#escaped() : sign;
@@ -121,10 +121,10 @@ class Parser {
       return String.fromCharCode(Number.parseInt(found[1]!, base) & 0xff);
     }
     this.#at += 1;
-    const sign = this.#text[this.#at] ?? this.#fail("a text without its closing quote");
+    const sign = this.#text[this.#at] ?? this.#fail("a string lacks its closing quote");
     if (ESCAPES[sign] !== undefined) return ESCAPES[sign];
     if (/[\\"'?]/.test(sign)) return sign;
-    return this.#fail(`the escape \\${sign} is none of xl's`);
+    return this.#fail(`the escape \\${sign} is not valid in xl`);
   }
 
   #match(pattern: RegExp): RegExpExecArray | undefined {

@@ -60,7 +60,7 @@ export class Xl {
     const words = abilities.split(/\s+/);
     if (words.includes("shadow") || !words.includes("pv")) return;
     const reason =
-      "it is a PV guest, and this host's Xen has no shadow paging, without which none can be sent";
+      "it is a PV guest, and this host's Xen has no shadow paging, which the live migration of PV guests needs";
     throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: PV_WAY_OUT });
   }
 
@@ -151,7 +151,7 @@ export class Xl {
 function lastNumberIn(table: string, command: string): number {
   const [, number] = /\s(\d+(?:\.\d+)?)\s*$/.exec(table) ?? [];
   if (number !== undefined) return Number(number);
-  const reason = `${toType`xl ${command}`} prints what we cannot read: ${table.trim().slice(-WORDS_CHARS)}`;
+  const reason = `${toType`xl ${command}`} printed output that Sojourn cannot read: ${table.trim().slice(-WORDS_CHARS)}`;
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
 }
 

@@ -127,7 +127,7 @@ export class MeetingPoint {
       if (signal?.aborted) throw signal.reason;
       throw unreachable(messageOf(error));
     });
-    if (attended === undefined) throw unreachable("it relays nothing");
+    if (attended === undefined) throw unreachable("it does not relay connections");
     return this.#deps.dialOver(attended.socket, seat.peer, signal).catch((error: unknown) => {
       attended.socket.destroy();
       throw error;
@@ -202,7 +202,7 @@ export class MeetingPoint {
   }
 
   async stop(): Promise<void> {
-    this.#stopped.abort(new Error("this host stops"));
+    this.#stopped.abort(new Error("this host's daemon is stopping"));
     this.relay.cut(() => true);
     this.#tickets.withdrawAll();
     await this.relay.meter.settle();

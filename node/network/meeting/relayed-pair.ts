@@ -21,7 +21,8 @@ export class RelayedPair {
   /** Takes the connections out of the two sockets, which must have no unread bytes. Throws if one has ended. */
   constructor(one: Socket, other: Socket, options: PairOptions) {
     this.#options = options;
-    if (one.destroyed || other.destroyed) throw new Error("the meeting was ended");
+    if (one.destroyed || other.destroyed)
+      throw new Error("the connection was closed while it was being set up through a relay");
     this.sockets = [this.#reading(one, 0), this.#reading(other, 1)];
     this.closed = Promise.all(this.sockets.map((socket) => new Promise((end) => socket.once("close", end))));
   }

@@ -48,7 +48,7 @@ export async function connectToAny(
   endpoints: readonly Endpoint[],
   { isNarrow, signal }: { isNarrow: IsNarrow; signal: AbortSignal },
 ): Promise<Socket> {
-  let failure: unknown = new Error("it announces no address that may be dialled");
+  let failure: unknown = new Error("the other host announces no usable address");
   for (const endpoint of endpoints) {
     signal.throwIfAborted();
     const socket = beginConnecting(endpoint, { isNarrow });
@@ -75,7 +75,8 @@ type Handle = { reading: boolean; readStop(): number };
 export function renewed(socket: Socket, options: { onread?: OnReadOpts; allowHalfOpen?: true } = {}): Socket {
   const old = socket as unknown as { _handle: Handle | null };
   const handle = old._handle;
-  if (handle === null || socket.destroyed) throw new Error("the meeting was ended");
+  if (handle === null || socket.destroyed)
+    throw new Error("the connection was closed while it was being set up through a relay");
   handle.readStop();
   handle.reading = false;
   old._handle = null;

@@ -24,7 +24,8 @@ export class Tickets {
   /** Throws if `owner` has too many unused tickets. */
   issue(owner: string): Issued {
     const owned = [...this.#open.values()].filter((each) => each.owner === owner);
-    if (owned.length >= OPEN_TICKETS_MAX) throw new Error("too many meetings at once");
+    if (owned.length >= OPEN_TICKETS_MAX)
+      throw new Error("too many relayed connections are being set up at once");
     const ticket = randomBytes(TICKET_SIZE).toString("hex");
     const { promise: arrival, resolve, reject } = Promise.withResolvers<Arrival>();
     // The ticket may expire before its user waits for it.
@@ -35,7 +36,7 @@ export class Tickets {
     };
     const withdraw = (): void => {
       end();
-      reject(new Error("the other host has not come"));
+      reject(new Error("the other host did not connect in time"));
     };
     const timer = setTimeout(withdraw, TICKET_MS).unref();
     const arrive = (arrived: Arrival): void => {

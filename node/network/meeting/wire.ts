@@ -79,7 +79,8 @@ export async function readExactly(socket: Socket, size: number, signal: AbortSig
     signal.throwIfAborted();
     const bytes = socket.read(size) as Buffer | null;
     if (bytes?.length === size) return bytes;
-    if (bytes !== null || socket.destroyed || socket.readableEnded) throw new Error("the meeting was ended");
+    if (bytes !== null || socket.destroyed || socket.readableEnded)
+      throw new Error("the connection was closed while it was being set up through a relay");
     await new Promise<void>((resolve) => {
       const wake = (): void => {
         socket.off("readable", wake).off("end", wake).off("close", wake);

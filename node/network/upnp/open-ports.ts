@@ -85,7 +85,9 @@ export class OpenPorts {
     for (const { outerPort } of this.#opened.values()) {
       await this.#router
         ?.call("DeletePortMapping", entry(outerPort), signal)
-        .catch((error: unknown) => this.#log.warn("a port of the router stays open", { outerPort, error }));
+        .catch((error: unknown) =>
+          this.#log.warn("a forwarded port could not be closed in the router", { outerPort, error }),
+        );
     }
   }
 
@@ -134,12 +136,14 @@ export class OpenPorts {
   async #open(router: Router, role: Role, signal: AbortSignal): Promise<void> {
     const { host, port } = this.#options.listen[role];
     if (!["0.0.0.0", router.innerIp].includes(host)) {
-      throw new Error(`${role}.listen is ${host}, but the router leads to ${router.innerIp}`);
+      throw new Error(`${role}.listen is ${host}, but the router forwards to ${router.innerIp}`);
     }
     const known = this.#opened.get(role);
     // The step is two, so that the two ports of a host stay neighbours.
     const further = Array.from({ length: PORTS_TRIED }, (_, index) => port + 2 * index);
-    let refusal: unknown = new Error(`the router forwards its ports from ${port} on to other machines`);
+    let refusal: unknown = new Error(
+      `the router already forwards port ${port} and the following ones to other machines`,
+    );
     for (const outerPort of new Set([known?.outerPort ?? port, ...further.filter((each) => each < 65_536)])) {
       const target = await targetOf(router, outerPort, signal);
       if (target !== undefined && target !== `${router.innerIp}:${port}`) continue;

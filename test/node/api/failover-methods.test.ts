@@ -69,7 +69,7 @@ test.each([
 
 test("`protect --restart` says so if no host has enough memory", async () => {
   expect(formatRestarting(await guardWeb(await alphaWith({ beta: 1, gamma: 1 })))).toContain(
-    "no host could take over now: beta has 1GiB of memory free, and the VM needs 2GiB; end a guest on beta",
+    "no host could take over now: beta has 1GiB of memory free, and the VM needs 2GiB; stop a VM on beta",
   );
 });
 

@@ -71,7 +71,7 @@ test("`status` advises `recover` only for the VMs of a silent host that do not r
   const web = { ...domainRow, restart: { ...readyRestart, state: "electing" as const } };
   const remedyFor = (...others: (typeof domainRow)[]): string | undefined =>
     lostHosts({ members, domains: [web, ...others], isSingleCopy: () => false })[0]?.remedy;
-  expect(remedyFor()).toMatch(/who misses it\. web fails over to beta$/);
+  expect(remedyFor()).toMatch(/which hosts cannot reach it\. web fails over to beta$/);
   expect(remedyFor({ ...domainRow, name: "db" })).toMatch(/on beta\. If alpha is lost, `sojourn recover db`/);
 });
 

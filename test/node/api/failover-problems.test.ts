@@ -58,7 +58,7 @@ it("with five voters, one more loss suspends the domain only when two are silent
   expect([0, 1, 2].map(saysWith)).toEqual([
     undefined,
     "4 of 5 voters of web answer",
-    "3 of 5 voters of web answer, so one more loss suspends it",
+    "3 of 5 voters of web answer, so the loss of one more suspends the VM",
   ]);
 });
 

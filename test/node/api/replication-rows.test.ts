@@ -50,7 +50,7 @@ test("a failing point is reported a minute after it was due, also with a long in
 
 test("the link is not blamed for a late copy if it takes far more than the guest writes", () => {
   const row = rowOf(360, { behindBytes: 360 * MEGABIT, sentBytesPerSecond: 900 * MEGABIT });
-  expect(row.late).toBe("the next point takes longer than that");
+  expect(row.late).toBe("the next recovery point takes longer than the interval");
 });
 
 test("the last point of a domain that is off is never late", () => {

@@ -88,7 +88,7 @@ describe("when a user asks for the status", () => {
     expect(wants).toMatchObject([
       {
         code: "NO_WAY",
-        says: "There is no way from alpha to beta for migrations and replicas: no member relays",
+        says: "There is no route from alpha to beta for migrations and replicas: no member relays",
         remedy: expect.stringContaining("forward TCP 4701 and 4702 to one of them"),
       },
     ]);
@@ -152,7 +152,7 @@ describe("when a user asks for the status", () => {
       "HTTP_PORT_TAKEN",
       true,
       { http: { url: undefined, takenAddress: "127.0.0.1:4700" } },
-      "Another program has 127.0.0.1:4700, and gets the tokens that scripts send there",
+      "Another program listens on 127.0.0.1:4700, and gets the tokens that scripts send there",
     ],
     [
       "HTTP_PORT_TAKEN",
@@ -177,7 +177,7 @@ describe("when a user asks for the status", () => {
           },
         ],
       },
-      "web is not up to date on alpha: the disk here is of generation 3, but this host had generation 5 later; beta has a replica of generation 4, of 2026-01-02 03:00:00",
+      "web is not up to date on alpha: the disk here is of generation 3, but this host has already run the later generation 5; beta has a replica of generation 4, of 2026-01-02 03:00:00",
     ],
     ["DOMAIN_CRASHED", true, { domains: [{ ...domainRow, state: "crashed" }] }, "web crashed on alpha"],
     [

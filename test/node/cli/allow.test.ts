@@ -26,13 +26,13 @@ test("`sojourn allow` gives a host the right to commands, lists that right, and 
   await said("beta");
   expect(asked).toEqual([{ host: "beta", only: ["migrate", "cancel"] }, { host: "beta" }]);
   expect(await said()).toMatch(/^beta +migrate, cancel +2026-01-02T03:04:05Z +root \(anna\)$/m);
-  expect(await said("beta", "--withdraw")).toBe("beta may command nothing here any more\n");
+  expect(await said("beta", "--withdraw")).toBe("beta may no longer run commands on this host\n");
 });
 
 test.each([
   [["beta", "--only", "purge"], "use start, stop, migrate, cancel"],
   [["--withdraw"], "which host?"],
-  [["beta", "--withdraw", "--only", "start"], "--withdraw takes back everything"],
+  [["beta", "--withdraw", "--only", "start"], "--withdraw removes all permissions"],
 ])("`sojourn allow` refuses the arguments %j, and says why", async (args, why) => {
   await using daemon = await startTestDaemon({});
   const { code, stderr } = await runSojourn(["allow", ...args], daemon);

@@ -120,7 +120,7 @@ describe("in the tables for people", () => {
                2  beta   2026-01-02T04:04:05Z  -         -            bitmaps      12MiB    30MiB     38 ms  2.4 s  -                    17
                3  alpha  2026-01-02T05:04:05Z  handover  beta, alpha  -                -        -         -      -  -                     -
 
-      the cost of these migrations is unknown, because their source did not tell it: generation 3 (beta)
+      the cost of these migrations is unknown, because their source did not report it: generation 3 (beta)
       "
     `);
   });
@@ -267,7 +267,7 @@ describe("with a wrong command line", () => {
     [["create", "web", "--memory", "1MiB", "--seed", "-1"], /argument '-1' is invalid/],
     [
       ["create", "web", "--memory", "1MiB", "--config", "{}", "--workload", "web"],
-      /--config has all settings/,
+      /--config replaces all settings/,
     ],
     [["create", "web", "--memory", "1MiB", "--config", "{"], /--config is not JSON/],
     [["create", "web", "--memory", "1MiB", "--config", "missing.json"], /there is no file missing\.json/],

@@ -168,7 +168,7 @@ test("`history --verify` names what makes a chain of custody invalid, and what d
   const sound = await runSojourn(["history", "web", "--verify"], daemon);
   expect(sound.code).toBe(0);
   expect(sound.stdout).toContain("sound from generation 4 on");
-  expect(sound.stdout).toContain("nobody vouches for what was before generation 4\n");
+  expect(sound.stdout).toContain("the history before generation 4 cannot be verified\n");
   expect(sound.stdout).toContain("cut off by an adoption: generation 2, 3\n");
   expect(sound.stdout).toContain("beta, the VM's host, does not answer");
   const broken = await runSojourn(["history", "web", "--verify"], daemon);

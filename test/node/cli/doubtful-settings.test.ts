@@ -33,7 +33,7 @@ test("a daemon starts with a doubtful setting and a misnamed hook, and its log, 
     if (line.includes("daemon is up")) break;
   }
   daemon.stderr.resume();
-  expect(log.filter((line) => line.includes("a setting is doubtful"))).toHaveLength(1);
+  expect(log.filter((line) => line.includes("a setting is probably a mistake"))).toHaveLength(1);
 
   const socketPath = join(dataDir, "api.sock");
   const [setting, hook] = ["bandwidthMaxBytesPerSecond has no unit", "premigrate is no hook"];

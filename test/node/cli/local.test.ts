@@ -78,7 +78,7 @@ describe("with `sojourn init`", () => {
     [["--listen", "somewhere"], /control\.listen: must be an IP address and a port/],
     [["--announce", "127.0.0.1:1"], /control\.announce\.0: must be a multiaddr/],
     [["--open-ports", "--listen", "127.0.0.1:4701"], /router\.openPorts: needs a fixed port/],
-    [["--open-ports", "--announce", "none"], /router\.openPorts: has no use/],
+    [["--open-ports", "--announce", "none"], /router\.openPorts: has no effect/],
     [["--peer", "/ip4/127.0.0.1/tcp/1"], /unknown option '--peer'/],
   ])("`init` refuses the arguments %j, and creates nothing", async (args, complaint) => {
     const { code, stderr } = await runSojourn(["init", "--data-dir", join(folder, "data"), ...args]);

@@ -79,5 +79,5 @@ test("`operator-key` writes an encrypted key, allows the present members with it
   const notes = join(folder, "notes.txt");
   await writeFile(notes, "hello");
   const none = await sojourn(["operator-key", notes], "", daemon.socketPath);
-  expect(none).toMatchObject({ code: 2, stderr: expect.stringContaining("no private key in PEM form") });
+  expect(none).toMatchObject({ code: 2, stderr: expect.stringContaining("not a private key in PEM form") });
 });

@@ -54,7 +54,7 @@ test.each([
 });
 
 test("`sojourn end` names what it can end, and takes no name for an option", () => {
-  expect(() => endingWords("web", [], {})).toThrow(/these can: migration, .*sojourn stop VM/);
+  expect(() => endingWords("web", [], {})).toThrow(/it can end: migration, .*sojourn stop VM/);
   expect(() => endingWords("replication", [], {})).toThrow("replication VM [HOST]");
   expect(() => endingWords("failover", ["web", "db"], {})).toThrow("failover VM");
   expect(endingWords("drain", ["--force"], { json: true })).toEqual(["undrain", "--json", "--", "--force"]);

@@ -127,28 +127,28 @@ test.each<[text: string, said: RegExp, released: object]>([
   ],
   [
     '{ "name": "a",\n "faults": false,\n "name": "b" }',
-    /name stands twice in config\.json, in lines 1 and 3; only the last one counts/,
+    /name appears twice in config\.json, in lines 1 and 3; only the last one counts/,
     { name: "b" },
   ],
   [
     '{ "migration": { "atOnceMax": 1 },\n"migration": { "atOnceMax": 5 } }',
-    /migration\.atOnceMax stands twice .* lines 1 and 2;/,
+    /migration\.atOnceMax appears twice .* lines 1 and 2;/,
     { migration: { atOnceMax: 5 } },
   ],
   [
     '{ "migration": { "iterationMax": 9 }, "migration": { "atOnceMax": 5 } }',
-    /stands twice .*did you mean .*iterationsMax.*only the last one counts/,
+    /appears twice .*did you mean .*iterationsMax.*only the last one counts/,
     { migration: { atOnceMax: 5, iterationsMax: 30 } },
   ],
   ['{ "dataDir": "/srv/sojourn" }', /names the data folder \/srv\/sojourn; .*--data-dir or SOJOURN_DATA/, {}],
   [
     '{ "control": { "listen": "0.0.0.0:0", "announce": "/ip4/203.0.113.7" } }',
-    /control\.announce has the address \/ip4\/203\.0\.113\.7, .*no host can dial it/,
+    /control\.announce has the address \/ip4\/203\.0\.113\.7, .*no host can connect to it/,
     { control: { announce: ["/ip4/203.0.113.7"] } },
   ],
   [
     '{ "migration": { "networksAllowed": "bridge:br0;br1" } }',
-    /bridge:br0;br1, which is one name/,
+    /bridge:br0;br1, which is read as a single network's name/,
     { migration: { networksAllowed: ["bridge:br0;br1"] } },
   ],
   ['{ "api": { "socketPath": "run/api.sock" } }', /api\.socketPath .*write the whole path/, {}],

@@ -291,7 +291,7 @@ test("the HTTP interface may listen on an address that others can reach only if 
   const asked = (http: object) => issuesOf({ dataDir: "/data", http });
   for (const listen of ["0.0.0.0:4700", "[::]:4700"]) {
     expect(asked({ listen })).toEqual([
-      expect.stringMatching(/^http\.listen: others could read .*http\.tls/),
+      expect.stringMatching(/^http\.listen: without TLS, others on the network could read .*http\.tls/),
     ]);
   }
   const tls = { certificate: "/etc/ssl/host.pem", key: "/etc/ssl/host.key" };

@@ -33,22 +33,22 @@ test.each([
 
 test.each([
   ["", "it is empty"],
-  ['{\n "a": “b” }', "line 2: “ stands where JSON has a straight double quote"],
+  ['{\n "a": “b” }', "line 2: found “ where JSON needs a straight double quote"],
   ["{ 'a': 1 }", "line 1: ' stands"],
   ['{ "a": 1\n\n"b": 2 }', 'line 1: a comma is missing before "b"'],
   ['{ "a": 1,5 }', "0.5 and not 0,5"],
-  ['{ "a" = 1 }', 'a colon is missing behind "a"'],
+  ['{ "a" = 1 }', 'a colon is missing after "a"'],
   ["```json\n{}\n```", "line 1: delete the lines with ```"],
   ["{ name: 1 }", 'name needs double quotes: "name"'],
   ['{ "a": 50MiB }', '50MiB needs double quotes: "50MiB"'],
   ['{ "a": yes }', "write true in place of yes"],
   ['{ "a": .5 }', "write 0.5 in place of .5"],
   ['{\n"a": {\n"b": 1\n}', "line 1: its { is never closed with }"],
-  ['{ "a": [1 } }', "} stands where a comma or ] belongs"],
-  ['{ "a": "b }', "a text without its closing quote"],
+  ['{ "a": [1 } }', "found } where a comma or ] is expected"],
+  ['{ "a": "b }', "a string lacks its closing quote"],
   ['{ "a": "C:\\srv" }', "write \\\\ for each \\"],
   ['"a": 1', "a { is missing before the first setting"],
-  ['{ "a": 1 } }', "something follows the end: }"],
+  ['{ "a": 1 } }', "unexpected text after the end of the JSON: }"],
   ['{ "a": 1 /* b }', "a comment without its closing */"],
 ])("the JSON text %j is refused, and the error names the mistake", (text, reason) => {
   expect(() => parseHandedJson(text)).toThrow(reason);

@@ -43,7 +43,7 @@ test.each([
 test("status names a file that was meant to be a hook, unless there is that hook, too", async () => {
   await put("premigrate", "lib.sh");
   expect(await doubts()).toEqual([
-    "premigrate is no hook, because of its name; it never runs: `mv premigrate pre-migrate`",
+    "premigrate does not have the name of a hook; it never runs: `mv premigrate pre-migrate`",
   ]);
   await put("pre-migrate");
   expect(await doubts()).toEqual([]);

@@ -288,7 +288,7 @@ const FOREIGN: [error: Error, code: NodeErrorCode, told: string][] = [
   [
     new StorageError({ code: "STORAGE_SIZE_MISMATCH", path, sizeBytes: 7, expectedBytes: 9 }),
     "VBD_RESIZED",
-    `${path} has lost its end: it had 9 bytes, and 7 are left`,
+    `${path} has shrunk: it had 9 bytes, and 7 are left`,
   ],
   [new StorageError({ code: "STORAGE_FULL", operation: "write" }), "STORAGE_FAILED", "no space is left"],
   [
@@ -302,7 +302,7 @@ const FOREIGN: [error: Error, code: NodeErrorCode, told: string][] = [
   [
     new HypervisorError({ code: "HYPERVISOR_BAD_STATE", operation: "suspend", state: "incoming" }),
     "HYPERVISOR_FAILED",
-    "no suspend while the VM is incoming",
+    "suspend is not possible while the VM is incoming",
   ],
   [
     new NetworkError({

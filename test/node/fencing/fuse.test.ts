@@ -202,7 +202,7 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
   it.each([
     ["waits for 60 s", CLASS, { nowayout: 0, timeout: 60 }],
     ["waits for 10 s", IPMI, { nowayout: "N", timeout: 10, action: "reset" }],
-    ["does not tell how long it waits", CLASS, { nowayout: 0 }],
+    ["does not report its timeout", CLASS, { nowayout: 0 }],
   ])("names a watchdog that %s, and still feeds it", async (problem, place, settings) => {
     const device = await startWith(place, settings);
     writeFileSync(device, "");

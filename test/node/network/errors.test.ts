@@ -24,7 +24,7 @@ const SENTENCES: [detail: NetworkErrorDetail, sentence: string][] = [
     { code: "NETWORK_LISTEN_FAILED", addresses: "/ip6/::1/tcp/4701", reason: "EADDRNOTAVAIL" },
     "this host cannot listen on [::1]:4701: this host does not have that address",
   ],
-  [{ code: "NETWORK_WRONG_PEER", address }, "another host answers at 10.0.0.5:4701"],
+  [{ code: "NETWORK_WRONG_PEER", address }, "another host answers at 10.0.0.5:4701, not the expected one"],
 ];
 
 test.each(SENTENCES)("a network error is described to operators as: $1", (detail, sentence) => {

@@ -98,7 +98,7 @@ describe.runIf(maySites())("the links of a network", () => {
   });
 
   it("two tied hosts refuse a link with each other", async () => {
-    await expect(lab.link("alpha", "beta")).rejects.toThrow("both hosts are tied");
+    await expect(lab.link("alpha", "beta")).rejects.toThrow("both hosts are attached");
     await lab.forwarding("alpha", 1);
   });
 

@@ -15,7 +15,7 @@ test.each([
   [
     "EFBIG",
     "Max file size             unlimited            unlimited            bytes",
-    /file system takes no.*df -T/,
+    /file system does not support.*df -T/,
   ],
   ["EDQUOT", "", /quota.*setquota/],
 ] as const)("a write that fails with %s names the limit: %s", (code, line, text) => {

@@ -299,10 +299,10 @@ describe("while the test guest runs", () => {
     machine.memory.writeUInt32LE(4096, slot + L.R_LENGTH);
     machine.memory.writeUInt32LE(L.BUFFERS, slot + L.R_BUFFER);
     machine.memory.writeBigUInt64LE(BigInt(MIB - 512), slot + L.R_OFFSET);
-    expect(() => machine.takeQueued()).toThrow("no valid request");
+    expect(() => machine.takeQueued()).toThrow("an invalid disk request");
     machine.memory.writeBigUInt64LE(0n, slot + L.R_OFFSET);
     machine.memory.writeUInt32LE(0, slot + L.R_BUFFER);
-    expect(() => machine.takeQueued()).toThrow("no valid request");
+    expect(() => machine.takeQueued()).toThrow("an invalid disk request");
   });
 });
 

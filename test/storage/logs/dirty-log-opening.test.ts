@@ -68,7 +68,7 @@ describe("when a dirty log is opened", () => {
     });
     expect(await DirtyLog.open(new CrashingByteFile(new Random(1), new Uint8Array(9000)), OPTIONS)).toEqual({
       trusted: false,
-      reason: "it is not such a log",
+      reason: "it is not a log of the expected kind",
     });
   });
 
@@ -108,7 +108,7 @@ describe("when a dirty log is opened", () => {
     damaged.pwrite(4096, Uint8Array.of(77));
     expect(await DirtyLog.open(damaged.afterKill(), NEXT_BOOT)).toEqual({
       trusted: false,
-      reason: "its activity is damaged",
+      reason: "its list of recently written regions is damaged",
     });
     const beyond = file.afterKill();
     beyond.pwrite(8192 + 12, Uint8Array.of(0x10));

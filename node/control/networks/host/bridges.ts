@@ -54,7 +54,7 @@ export function refuseForeign(site: Site, { hasLan }: { hasLan: boolean }): void
 }
 
 export function ownBridgeReason(name: string): string {
-  return `it has a bridge ${name} of its own`;
+  return `it already has a bridge ${name} that Sojourn did not make`;
 }
 
 /** Makes the bridge, or brings it up again. Call `refuseForeign` first. Throws Hindered. */
@@ -144,11 +144,14 @@ export function bridgeOfLan(name: string): { mtu: number } {
     const remedy =
       found.master === undefined
         ? `put ${name} into a bridge in the host's network settings, and name that bridge`
-        : `name its bridge ${found.master}`;
-    throw new Hindered({ reason: `${name} is no bridge`, remedy });
+        : `name the bridge ${found.master}, to which it belongs`;
+    throw new Hindered({ reason: `${name} is not a bridge`, remedy });
   }
   if (found.alias.startsWith(ALIAS_BEGINNING))
-    throw new Hindered({ reason: `${name} is a network of the cluster`, remedy: "name a bridge in a LAN" });
+    throw new Hindered({
+      reason: `${name} is one of Sojourn's networks, not a LAN's bridge`,
+      remedy: "name a bridge that is connected to a LAN",
+    });
   return found;
 }
 

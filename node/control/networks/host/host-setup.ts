@@ -180,7 +180,7 @@ export class HostSetup {
       // A libvirt that restarts is no reason to cut off the guests that run on the bridge.
       const isPassing = found?.isOtherLan === undefined && isMade();
       if (found !== undefined && isPassing)
-        this.#options.log.warn("libvirt's network was not checked", { network: site.name, ...found });
+        this.#options.log.warn("libvirt's network could not be checked", { network: site.name, ...found });
       this.#libvirtChecks.set(part.id, isPassing ? undefined : found);
     }
     const obstacle = this.#libvirtChecks.get(part.id);
@@ -215,7 +215,7 @@ function keepNameFree({ definition: { name, libvirt } }: Part, before: Obstacle)
   if (before.reason !== ownBridgeReason(name)) throw new Hindered(before);
   throw new Hindered({
     reason: `its own bridge ${name} is missing`,
-    remedy: `if that is for good, run ${toType`sojourn network attach ${name}`} there`,
+    remedy: `if it was removed on purpose, run ${toType`sojourn network attach ${name}`} there`,
     isOtherLan: true,
   });
 }

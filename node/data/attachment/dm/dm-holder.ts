@@ -131,7 +131,7 @@ export class DmHolder implements VbdHolder {
 
   async written(id: string): Promise<readonly BlockBitmap[]> {
     const tracker = this.#tracker(id);
-    if (!tracker.isRecording()) throw new Error("the kernel's tracker was removed");
+    if (!tracker.isRecording()) throw new Error("the kernel's eBPF write tracker was removed");
     if (this.#foreign !== undefined) throw new Error(this.#foreign);
     return tracker.read();
   }
@@ -168,7 +168,7 @@ export class DmHolder implements VbdHolder {
     if (before !== undefined && before !== after)
       this.#foreign = Number.isNaN(before - (after ?? 0))
         ? `the kernel does not count the writes to ${path} (disk ${name}), and something else may have written there: its queue/iostats is 0`
-        : `something else than the VM wrote to ${path} (disk ${name})`;
+        : `something other than the VM wrote to ${path} (disk ${name})`;
     await command("blockdev", "--flushbufs", path);
   }
 

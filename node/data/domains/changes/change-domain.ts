@@ -60,7 +60,7 @@ export async function changeDomain(
     return { record, notes };
   }
   if (hypervisor.manager !== undefined || (!isOn && isTheirs(hypervisor, known)))
-    throw usage(`another program starts ${known.name}, and decides what it consists of: change it there`);
+    throw usage(`another program starts ${known.name}, and defines its hardware: change it there`);
   if (isOn) {
     const now = isOff(state) ? "running" : state;
     throw new NodeError("DOMAIN_STATE", { domain: known.name, state: now, wanted: "shutoff" });

@@ -179,7 +179,9 @@ export class ManagedDisks {
     const keepsLayers = (await setAsideFolders(paths, id)).length > 0;
     await layers
       .letGo(record, { former, keepsLayers })
-      .catch((error: unknown) => log.warn("a VM's former layers stay", { domain: id, error }));
+      .catch((error: unknown) =>
+        log.warn("base images that a VM no longer uses could not be deleted", { domain: id, error }),
+      );
     return record;
   }
 

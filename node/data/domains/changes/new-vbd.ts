@@ -82,7 +82,7 @@ async function newVbd(
   { domain, paths, mayBeOpen, knowsFormats, qcow2 = [], overlays = [], note }: NewVbdDeps,
 ): Promise<VbdRecord> {
   if (!isVbdName(name)) {
-    throw usage(`"${name}" cannot be a disk's name: letters, digits, ".", "_" and "-", at most 64`);
+    throw usage(`"${name}" cannot be a disk's name: use at most 64 letters, digits, ".", "_" and "-"`);
   }
   const file = path ?? paths.vbdFile(domain, name);
   let origin: string | undefined;
@@ -101,7 +101,7 @@ async function newVbd(
   } else {
     if (!wantedBytes) throw usage(`disk ${name} needs a size, a path or an image`);
     if (wantedBytes < BLOCK_SIZE_BYTES)
-      throw usage(`disk ${name} would have ${wantedBytes} bytes: say MiB or GiB`);
+      throw usage(`disk ${name} would have only ${wantedBytes} bytes: add a unit, such as MiB or GiB`);
     await FileBlockStore.create(file, { sizeBytes: wholeBlocks(wantedBytes) }).close();
   }
   let sizeBytes = sizeOfPath(file);
@@ -114,7 +114,9 @@ async function newVbd(
   }
   if (sizeBytes < BLOCK_SIZE_BYTES) throw usage(`${image} has ${sizeBytes} bytes, too few for a disk`);
   if (sizeBytes !== askedBytes)
-    note?.(`disk ${name} has ${sizeBytes} bytes, not ${askedBytes}: whole blocks of 4KiB`);
+    note?.(
+      `disk ${name} has ${sizeBytes} bytes, not ${askedBytes}: its size is rounded to whole blocks of 4KiB`,
+    );
   return recordOf({ domain, name, path: file, sizeBytes, ...(origin && { origin }) });
 }
 

@@ -84,7 +84,7 @@ async function releaseTheirs({ domains }: ReleaseDeps, record: DomainRecord): Pr
   const hypervisor = domains.hypervisor(record.hypervisor);
   const { state, isSilent } = await hypervisor.status(id);
   if (isSilent) {
-    const reason = `${hypervisor.kind} does not answer, so its guest may still use Sojourn's exports`;
+    const reason = `${hypervisor.kind} does not answer, so its guest may still reach its disks through Sojourn`;
     const remedy = `start ${hypervisor.kind}, and try again`;
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
   }

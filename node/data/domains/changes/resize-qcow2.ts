@@ -44,7 +44,7 @@ export async function resizeQcow2(
   if (!hasEnded(await hypervisor.status(record.id))) {
     const attachment = domains.vbds.attachment(record.id);
     if (attachment?.resizeImage === undefined)
-      return failed(new Error("the daemon does not have its disks yet"));
+      return failed(new Error("the daemon has not opened the VM's disks yet"));
     const index = record.vbds.findIndex(({ name }) => name === vbd.name);
     await attachment.resizeImage(index, sizeBytes).catch(failed);
     await domains.fit(record);

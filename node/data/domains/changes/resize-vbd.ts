@@ -47,13 +47,15 @@ export function refuseSize(domain: string, vbd: VbdRecord, sizeBytes: number): v
   if (sizeBytes < foundBytes) {
     const has = `${name} of ${domain} has ${formatSize(foundBytes)} (${foundBytes} bytes)`;
     throw usage(
-      `${has}, and is not made smaller: that would cut off its end. A size is what the disk has afterwards`,
+      `${has}, and cannot be shrunk: that would cut off its end. Give the new total size, not the increase`,
     );
   }
   if (statSync(path).isBlockDevice())
     throw new NodeError("VBD_DEVICE_SMALL", { domain, vbd: name, path, sizeBytes, foundBytes });
   if (sizeBytes % BLOCK_SIZE_BYTES !== 0)
-    throw usage(`a disk in a file has a multiple of ${BLOCK_SIZE_BYTES} bytes, and ${sizeBytes} is not one`);
+    throw usage(
+      `the size of a disk file must be a multiple of ${BLOCK_SIZE_BYTES} bytes, and ${sizeBytes} is not`,
+    );
 }
 
 /** Enlarges the files of disks: all of them, or none if one cannot be enlarged. Call `HostDomains.fit` afterwards. */
@@ -90,5 +92,7 @@ export function enlarge(path: string, sizeBytes: number): void {
 function find(vbds: readonly VbdRecord[], { domain, name }: { domain: string; name: string }): VbdRecord {
   const vbd = vbds.find((candidate) => candidate.name === name);
   if (vbd !== undefined) return vbd;
-  throw usage(`${domain} has no disk ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
+  throw usage(
+    `${domain} has no disk ${name}; its disks are: ${vbds.map((each) => each.name).join(", ") || "none"}`,
+  );
 }

@@ -78,7 +78,9 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
 function named({ name: domain, vbds }: Domain, name: string): VbdRecord {
   const vbd = vbds.find((each) => each.name === name);
   if (vbd !== undefined) return vbd;
-  throw usage(`${domain} has no disk ${name}, but ${vbds.map((each) => each.name).join(", ") || "none"}`);
+  throw usage(
+    `${domain} has no disk ${name}; its disks are: ${vbds.map((each) => each.name).join(", ") || "none"}`,
+  );
 }
 
 /** Throws USAGE if older copies are kept beside the disk: only its record lists them, so that record must stay. */
@@ -92,10 +94,10 @@ function settled({ name: domain }: Domain, vbd: VbdRecord): VbdRecord {
 /** Throws USAGE if the name belongs to another disk, or if the file that a disk of this name gets exists already. */
 function refuseTaken({ id, name: domain, vbds, known, paths }: Domain, name: string): void {
   if (!isVbdName(name))
-    throw usage(`"${name}" cannot be a disk's name: letters, digits, ".", "_" and "-", at most 64`);
+    throw usage(`"${name}" cannot be a disk's name: use at most 64 letters, digits, ".", "_" and "-"`);
   if (vbds.some((vbd) => vbd.name === name))
     throw usage(
-      `${domain} has a disk ${name} now: choose another name, or remove that disk with a command of its own first`,
+      `${domain} has a disk ${name} now: choose another name, or remove that disk in a separate command first`,
     );
   const former = known.find((vbd) => vbd.name === name);
   if (former !== undefined)

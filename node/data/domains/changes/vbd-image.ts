@@ -43,7 +43,7 @@ export async function copyImage(
   const foreign = format?.kind === "flat" ? { ...format, found: format.name } : undefined;
   const imageBytes = foreign === undefined ? sizeOfPath(image) : await guestBytesOf(image, foreign);
   if (sizeBytes !== undefined && sizeBytes < imageBytes) {
-    const reason = `${image} has ${formatSize(imageBytes)} (${imageBytes} bytes), and a disk of ${formatSize(sizeBytes)} would lose its end`;
+    const reason = `${image} has ${formatSize(imageBytes)} (${imageBytes} bytes), and a disk of ${formatSize(sizeBytes)} is too small for it`;
     throw new NodeError("USAGE", { reason });
   }
   if (foreign === undefined) await copyToFile(image, target);
@@ -92,7 +92,7 @@ async function flattenImage(image: string, target: string, foreign: ForeignImage
   const { size } = await stat(target);
   const { found, sizeBytes } = foreign;
   if (size === sizeBytes) return;
-  const why = `it has ${size} bytes when flattened, and says ${sizeBytes}`;
+  const why = `it has ${size} bytes when flattened, but its header says ${sizeBytes}`;
   throw new NodeError("VBD_FORMAT", { path: image, found, why });
 }
 

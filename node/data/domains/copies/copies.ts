@@ -155,7 +155,7 @@ function refuseFixedPlaces(
   present: readonly Place[],
   { domain, host, doubt }: { domain: Pick<DomainDescription, "id" | "name">; host: string; doubt: string },
 ): void {
-  const proof = `the source has not proved that it has the VM (${doubt})`;
+  const proof = `the source has not proved that it owns the VM (${doubt})`;
   const refuse = (reason: string, remedy: string): never => {
     throw new NodeError("OWNERSHIP_UNPROVED", { domain: domain.name, host, reason, remedy });
   };
@@ -210,7 +210,7 @@ async function examineCopy(
     isNew: record === undefined,
   });
   if (record === undefined || replica === undefined) {
-    return { kind: "unknown", reason: "this host has no record of what the file is" };
+    return { kind: "unknown", reason: "this host has no record of what the file contains" };
   }
   if (replica.state !== "whole")
     return { kind: "unknown", reason: replica.reason ?? `the replica is ${replica.state}` };
@@ -239,7 +239,7 @@ function refuseOtherSize(
   if (foundBytes === sizeBytes || grows) return;
   const vbd = `${domain.name}/${name} (${path} on ${hostName})`;
   const enlarge = `enlarge ${path} on ${hostName} (${toType`lvextend --size ${sizeBytes}b ${path}`}, if it is a logical volume)`;
-  const resize = `${toType`sojourn resize ${domain.name} ${name} ${foundBytes}`} makes the VM's own as large`;
+  const resize = `${toType`sojourn resize ${domain.name} ${name} ${foundBytes}`} enlarges the VM's disk to match`;
   const isSmaller = foundBytes < sizeBytes;
   const remedy = isSmaller ? (isDevice ? enlarge : undefined) : resize;
   throw new NodeError("VBD_SIZE_MISMATCH", { vbd, sizeBytes, foundBytes, ...(remedy && { remedy }) });

@@ -7,7 +7,6 @@ import { statSync } from "node:fs";
 import { basename } from "node:path";
 import { findOpenElsewhere, nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { FencedDisk } from "../../../../storage/metadata/migration-history.ts";
-import { unnamedAmong } from "../layers/unused-layers.ts";
 import { removeCopy } from "./arriving-places.ts";
 import { isOwnFile, type PurgeDeps } from "./purge.ts";
 
@@ -51,9 +50,9 @@ export async function removeFencedDisks(deps: PurgeDeps, id: string): Promise<st
   return left;
 }
 
-/** To rescue its data, a user may have mounted the disk, or made it a libvirt VM's disk or a backing file. */
+/** To rescue its data, a user may have mounted the disk, or given it to a libvirt VM. */
 async function isInUse({ hypervisors }: PurgeDeps, path: string): Promise<boolean> {
-  let unused = unnamedAmong([path]);
+  let unused = [path];
   for (const { manager } of hypervisors.values())
     unused = (await manager?.overlays.unusedAmong(unused)) ?? unused;
   return unused.length === 0 || (await findOpenElsewhere(path)).length > 0;

@@ -62,7 +62,10 @@ export class KeptMemory {
       const file = await open(paths.keptMemory(domain), "w", 0o600);
       return new MemoryFile(file, { sizeMax: Math.min(memoryBytes + GAP_BYTES, bytesMax) });
     } catch (error) {
-      log.warn("the memory of a VM is not kept", { domain, reason: messageOf(error) });
+      log.warn("the memory of a departing VM could not be kept for a faster return", {
+        domain,
+        reason: messageOf(error),
+      });
       return undefined;
     }
   }
@@ -130,7 +133,7 @@ export class KeptMemory {
     // Truncate first: this frees the space even if a migration still has the file open.
     await truncate(path).catch(() => undefined);
     await rm(path, { force: true }).catch((error: unknown) => {
-      this.#deps.log.warn("a file with the memory of a VM is not deleted", {
+      this.#deps.log.warn("a file with the memory of a VM could not be deleted", {
         path,
         reason: messageOf(error),
       });

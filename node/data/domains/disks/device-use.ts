@@ -27,7 +27,7 @@ export function hostsUseOf(path: string, { isNew }: { isNew: boolean }): string 
   const used = uppers.find((upper) => isInUse(upper.sysfs));
   if (used !== undefined) return `this host's device ${used.name}, ${useOf(used.sysfs)}`;
   const made = isNew ? uppers.find(({ isPartition }) => !isPartition) : undefined;
-  if (made !== undefined) return `this host's device ${made.name}, which is made of it`;
+  if (made !== undefined) return `this host's device ${made.name}, which is built on top of it`;
   return hasUppers(sysfs) ? undefined : `this host, ${useOf(sysfs)}`;
 }
 

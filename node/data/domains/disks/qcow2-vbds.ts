@@ -58,10 +58,11 @@ export function overlaySizeOf(path: string, sizeBytes = 0): number {
   if (image === undefined || roomBytes === undefined)
     return refuse("it is not a qcow2 image", `${toType`qemu-img info ${path}`} says what it is`);
   const convert = `${toType`qemu-img convert -O qcow2 ${path} FILE`} copies it to a file`;
-  if (!statSync(path).isFile()) refuse("it is a device with a qcow2 image, which cannot grow", convert);
+  if (!statSync(path).isFile())
+    refuse("it is a qcow2 image on a block device, where it cannot grow", convert);
   if (image.isEncrypted)
     refuse("it is an encrypted qcow2 image", "encrypt the disk within the guest instead");
-  if (image.hasDataFile) refuse("this qcow2 image needs its data file", convert);
+  if (image.hasDataFile) refuse("this qcow2 image needs its external data file", convert);
   return roomBytes;
 }
 
@@ -75,7 +76,7 @@ export function refuseOtherFile(path: string, layer?: string): void {
   if (image === undefined) return;
   if (other === "backing file" && layer !== undefined) {
     const reason = `its backing file is ${image.backing} now, and no longer ${layer}`;
-    const remedy = "if you have changed that, `sojourn release` and `sojourn create` take the VM over anew";
+    const remedy = "if you have changed that, `sojourn release` and `sojourn create` register the VM again";
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
   }
   const remedy =

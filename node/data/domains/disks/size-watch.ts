@@ -47,7 +47,7 @@ async function lookAtSizes(
     } catch (error) {
       const reason = messageOf(error);
       if (reported.get(id) !== reason)
-        log.error("a disk's new size could not be taken over", { domain: id, reason });
+        log.error("a disk's new size could not be applied", { domain: id, reason });
       reported.set(id, reason);
     }
   }

@@ -25,7 +25,7 @@ export function refuseOddSize(path: string): void {
   if (sizeBytes >= BLOCK_SIZE_BYTES && hasWholeSectors(sizeBytes)) return;
   if (sizeBytes < BLOCK_SIZE_BYTES) {
     const reason = sizeBytes === 0 ? "it is empty" : `it has ${sizeBytes} bytes, too few for a disk`;
-    const remedy = `name the disk itself; ${toType`truncate -s 10G ${path}`} makes an empty one of it`;
+    const remedy = `name the disk itself; ${toType`truncate -s 10G ${path}`} turns this file into an empty disk`;
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
   }
   const reason = `it has ${sizeBytes} bytes, which is not a multiple of ${SECTOR_SIZE_BYTES}: the guest could not write to its last sector`;

@@ -70,7 +70,7 @@ export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void>
     }
   } catch (error) {
     const reason = messageOf(error);
-    deps.log.warn("the end of a guest could not be recorded", { domain, reason });
+    deps.log.warn("the shutdown of a guest could not be recorded", { domain, reason });
   }
 }
 

@@ -46,8 +46,8 @@ export async function refuseGuestsLeftBehind({
   if (names.length === 0) return;
   const now = paths.dataDir;
   const remedy = existsSync(before)
-    ? `${toType`sojourn up --data-dir ${before}`}: stop these VMs there, and copy the folder again`
-    : `${toType`ln -s ${now} ${before}`}, and start the daemon again; once these VMs were stopped, the link can go`;
+    ? `run ${toType`sojourn up --data-dir ${before}`}, stop these VMs there, and copy the folder again`
+    : `run ${toType`ln -s ${now} ${before}`}, and start the daemon again; remove the link after these VMs have been stopped`;
   throw new NodeError("DATA_FOLDER_MOVED", { domains: names, before, now, remedy });
 }
 

@@ -63,7 +63,10 @@ export class StartUpChecks {
       );
     } catch (error) {
       const reason = messageOf(error);
-      log.error("libvirt may start a VM that no host owns", { domain: record.id, reason });
+      log.error("libvirt could not be kept from starting a VM that no host owns", {
+        domain: record.id,
+        reason,
+      });
     }
   }
 
@@ -90,7 +93,10 @@ export class StartUpChecks {
       const hypervisor = domains.hypervisor(record.hypervisor);
       // The last process may have died while it slowed the guest. Do not wait: libvirt may not answer yet.
       hypervisor.cpuCap?.lift(id).catch((error: unknown) => {
-        this.#deps.log.warn("a guest may still be slowed", { domain: id, reason: messageOf(error) });
+        this.#deps.log.warn("a guest's CPU limit from an earlier migration could not be lifted", {
+          domain: id,
+          reason: messageOf(error),
+        });
       });
       const status = await hypervisor.status(id);
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
@@ -101,7 +107,7 @@ export class StartUpChecks {
       if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {
-      this.#deps.log.error("a VM's disks could not be exported", {
+      this.#deps.log.error("a VM's disks could not be served to its guest", {
         domain: id,
         reason: messageOf(error),
       });

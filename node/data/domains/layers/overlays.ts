@@ -148,7 +148,7 @@ export class Overlays {
     const path = name.startsWith("/") ? name : `${dirname(image.path)}/${name}`;
     const chain = readChain(image.path, { files: [{ path, format }], isComplete: false });
     const [top] = await this.layersFor(image.disk, chain);
-    if (layerName(top!.layer) !== layer) throw new Error("that has other contents now");
+    if (layerName(top!.layer) !== layer) throw new Error("the original backing file has changed");
     await this.#name(image, { name, format });
   }
 
@@ -172,7 +172,11 @@ function headFor(path: string, below: string): Buffer | undefined {
   const changed = withLayerIn(head, below);
   if (changed !== undefined) return changed;
   const remedy = `${toType`qemu-img convert -O qcow2 ${path} FILE`} makes one file of it and its backing file`;
-  throw new NodeError("FILE_UNUSABLE", { path, reason: "its header has no room for a layer's name", remedy });
+  throw new NodeError("FILE_UNUSABLE", {
+    path,
+    reason: "its header has no room for the new name of its backing file",
+    remedy,
+  });
 }
 
 /** `qemu-img` takes QEMU's lock on the image, so it fails if a guest has been started meanwhile. */
@@ -183,7 +187,7 @@ async function rebase(path: string, { name, format }: { name: string; format: st
     const { isMissing, message } = cause as ProgramFailed;
     const remedy = isMissing
       ? "install the package qemu-utils"
-      : `${toType`qemu-img check ${path}`} says whether the image is sound`;
+      : `${toType`qemu-img check ${path}`} says whether the image is intact`;
     const reason = `the name of its backing file cannot be changed: ${message.slice(0, 500)}`;
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy }, { cause });
   }

@@ -45,7 +45,8 @@ export class BlockReception {
 
   /** Returns the copies. Throws if they are closed. */
   open(): Copies {
-    if (this.copies === undefined) throw new Error("the replicas are not open");
+    if (this.copies === undefined)
+      throw new Error("blocks arrived before the destination's disk files were open");
     return this.copies;
   }
 

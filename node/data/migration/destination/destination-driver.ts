@@ -117,7 +117,7 @@ export class DestinationDriver {
 
   /** Makes `session` the source's session and ends the older one with all that it had in flight. */
   attach(session: Session<SourceMessage>): void {
-    this.#session?.end(new Error("the source opened another session"));
+    this.#session?.end(new Error("the source has reconnected"));
     this.#offers.forget();
     session.setVbds(this.domain.vbds.map(({ sizeBytes }) => sizeBytes));
     this.#session = session;
@@ -188,7 +188,7 @@ export class DestinationDriver {
   async stop(): Promise<void> {
     this.#stopped = true;
     clearTimeout(this.#retry);
-    this.#session?.end(new Error("the daemon stops"));
+    this.#session?.end(new Error("the daemon is stopping"));
     await this.#machine.stop();
     await this.#closeKnown();
     await this.#staging.takeBack();
@@ -358,7 +358,7 @@ export class DestinationDriver {
   #failure(error: unknown): DestinationEvent {
     const { code = "DESTINATION_FAILED" } = error as { code?: string };
     const reason = reasonOf(error);
-    this.#deps.log.error("a step failed", { source: this.context.source, code, reason });
+    this.#deps.log.error("a step of the migration failed", { source: this.context.source, code, reason });
     if (!isDiskFull(error)) return { type: "failed", code, reason };
     const full = error instanceof RecordRefused ? reason : "no space is left for the blocks that arrive";
     return { type: "failed", code: "DESTINATION_FULL", reason: limitReached(error) ?? full };
@@ -370,7 +370,7 @@ export class DestinationDriver {
    */
   #failed(error: unknown, state: DestinationState): DestinationEvent | undefined {
     const failure = this.#failure(error);
-    this.#deps.log.warn("the session ends", { phase: state.phase });
+    this.#deps.log.warn("the migration's connection is closed", { phase: state.phase });
     const isPeers = (error as { code?: string }).code?.startsWith("PROTOCOL_") ?? false;
     if (!isPeers) return failure;
     this.#session?.end(toError(error));

@@ -128,7 +128,7 @@ export class IncomingMigrations {
 
   async accept(channel: Channel): Promise<void> {
     if (this.#unknownSessions >= UNKNOWN_SESSIONS_MAX)
-      throw new Error("too many sessions have not sent their first message");
+      throw new Error("too many incoming migration connections are still waiting for their first message");
     this.#unknownSessions += 1;
     let driver: DestinationDriver | undefined;
     let isLost = false;
@@ -182,7 +182,7 @@ export class IncomingMigrations {
     const { migration, attempt, offset, rest } = await readMemoryOpen(channel);
     const driver = this.#drivers.get(migration);
     if (driver === undefined || driver.context.source !== channel.peer) {
-      throw new Error(`no migration ${migration} of ${channel.peer} is being received`);
+      throw new Error(`this host is not receiving a migration ${migration} from ${channel.peer}`);
     }
     await driver.readMemory(attempt, offset, rest);
   }
@@ -227,7 +227,7 @@ export class IncomingMigrations {
     if (this.#door.queueLength >= WAITING_MAX) {
       throw new NodeError("PEER_REFUSED", {
         host: hostName,
-        reason: `${WAITING_MAX} VMs already wait for it`,
+        reason: `${WAITING_MAX} VMs are already waiting to migrate to it`,
       });
     }
     return this.#door.enter(async () => {
@@ -238,7 +238,7 @@ export class IncomingMigrations {
       if (begun !== undefined) return begun;
       const busy = this.all().find(({ domain: { id }, state }) => id === domain.id && !isOver(state));
       if (busy !== undefined) await this.#supersede(busy, peer, domain);
-      if (isLost()) throw new Error(`${peer} has left while it waited`);
+      if (isLost()) throw new Error(`${peer} disconnected while its migration was queued`);
       const incoming = { migration, generation, domain, source: peer, dataBytes, mayDropPoints };
       const driver = this.#driver(incoming, destination.initial);
       this.#fresh.add(driver);
@@ -273,7 +273,7 @@ export class IncomingMigrations {
    */
   async #supersede(busy: DestinationDriver, peer: string, domain: DomainDescription): Promise<void> {
     if (busy.context.source !== peer) {
-      throw new NodeError("MIGRATION_BUSY", { domain: domain.name, migration: "of another host" });
+      throw new NodeError("MIGRATION_BUSY", { domain: domain.name, migration: "by another host" });
     }
     await busy.abandon("the source began another migration of the VM");
   }

@@ -64,7 +64,7 @@ export class OfferReception {
    */
   offered(offer: OfferMessage): Promise<LackingMessage | BlocksMessage | undefined> {
     if (this.#open.size + this.#coming >= OPEN_MAX || this.#open.has(offer.ticket))
-      throw wrong("too many, or twice");
+      throw wrong("too many block offers are open, or one was sent twice");
     const session = this.#session;
     this.#coming += 1;
     return this.#turns.run(async () => {
@@ -166,12 +166,13 @@ export class OfferReception {
     const zeroes = blocksIn(offer.zeroes);
     for (const [place, block] of blocksIn(offer.runs).entries()) {
       const content = found[place] ?? arrived.get(block);
-      if (found[place] === undefined && !arrived.has(block)) throw wrong("not the blocks that were lacking");
+      if (found[place] === undefined && !arrived.has(block))
+        throw wrong("other blocks than the destination has requested");
       if (content === undefined) zeroes.push(block);
       else filled.push(block);
       if (content !== undefined) data.push(content);
     }
-    if (arrived.size !== lacking) throw wrong("more blocks than were lacking");
+    if (arrived.size !== lacking) throw wrong("more blocks than the destination has requested");
     const sorted = (blocks: readonly number[]): BlockRun[] => runsOf(blocks.toSorted((a, b) => a - b));
     const head = { type: "blocks", ticket, purpose, vbd } as const;
     return { ...head, runs: runsOf(filled), zeroes: sorted(zeroes), data: Buffer.concat(data) };

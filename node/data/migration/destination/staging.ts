@@ -57,7 +57,7 @@ export class Staging {
 
   async takeBack(): Promise<void> {
     // Do not wait for the rest of the memory stream: it may never come.
-    this.#giveUp?.(new Error("the handover did not come"));
+    this.#giveUp?.(new Error("the source did not hand the VM over"));
     await this.finish();
     await this.#deps.unstage();
   }

@@ -42,7 +42,7 @@ export class ConnectionRenewal {
     const full = this.#connections.find((connection) => carriedBytes(connection) >= this.#bytesMax);
     if (full === undefined) return;
     this.#connections = [];
-    this.#renew(`a new connection follows: this one has carried ${carriedBytes(full)} bytes`);
+    this.#renew(`the connection is renewed after ${carriedBytes(full)} bytes, to get a new encryption key`);
   }
 }
 

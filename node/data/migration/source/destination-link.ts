@@ -80,7 +80,7 @@ export class DestinationLink {
 
   /** Resolves when the connection is closed. `SourceRun.stopping` must be aborted before. */
   async stop(): Promise<void> {
-    this.end(new Error("the daemon stops"));
+    this.end(new Error("the daemon is stopping"));
     await this.#keeping;
   }
 

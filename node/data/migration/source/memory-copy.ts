@@ -125,7 +125,7 @@ export class MemoryCopy {
   /** Resends the stream from `offset`, where the destination did not find a page that was left out. */
   lacking({ attempt, offset }: Extract<DestinationMessage, { type: "lacking-pages" }>): void {
     const { context, deps } = this.#run;
-    deps.log.warn("the destination has lost memory that it had kept: all is sent", {
+    deps.log.warn("the destination has lost its cached copy of the VM's memory, so all memory is sent", {
       migration: context.migration,
     });
     if (this.#stream?.attempt === attempt) this.#stream.relay.sendAgain(offset);
@@ -412,7 +412,7 @@ export class MemoryCopy {
       await deps.hypervisor.destroy(context.domain.id);
     } catch (error) {
       const facts = { migration: context.migration, reason: messageOf(error) };
-      deps.log.error("the frozen guest that stayed here could not be ended", facts);
+      deps.log.error("the paused guest that a migration left on this host could not be removed", facts);
     }
   }
 

@@ -106,7 +106,7 @@ export class Offers {
       throw new ProtocolError({
         code: "PROTOCOL_BAD_FIELD",
         field: "lacking.ticket",
-        reason: "was not offered",
+        reason: "the destination requested blocks that were not offered",
       });
     }
     this.#count(offer.blocks.length, blocks.length);

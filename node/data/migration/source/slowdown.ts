@@ -31,7 +31,7 @@ export class Slowdown {
 
   constructor(deps: SlowdownDeps) {
     this.#deps = deps;
-    if (deps.cap === undefined) this.#obstacle = "its hypervisor cannot do that";
+    if (deps.cap === undefined) this.#obstacle = "its hypervisor cannot limit a guest's CPU time";
   }
 
   /** Why the guest cannot be slowed; undefined if no reason is known. */
@@ -106,7 +106,9 @@ export class Slowdown {
     this.#cappedMs = this.cappedMs;
     this.#cappedSinceMs = undefined;
     await cap?.lift(domain).catch((error: unknown) => {
-      log.warn("the guest is still slowed; lifting its cap is tried again", { reason: reasonOf(error) });
+      log.warn("the guest is still slowed; removing its CPU limit is tried again", {
+        reason: reasonOf(error),
+      });
     });
   }
 }

@@ -413,7 +413,7 @@ export class SourceDriver {
   #workFailed(error: unknown): SourceEvent | undefined {
     if (this.#stopping.signal.aborted) return undefined;
     const reason = reasonOf(error);
-    this.#deps.log.error("a step failed", { migration: this.context.migration, reason });
+    this.#deps.log.error("a step of the migration failed", { migration: this.context.migration, reason });
     return { type: "failed", reason };
   }
 
@@ -423,7 +423,8 @@ export class SourceDriver {
    */
   #failed(error: unknown, state: SourceState): SourceEvent | undefined {
     const reason = reasonOf(error);
-    const who = error instanceof ProtocolError ? "the peer broke the protocol" : "a step failed";
+    const who =
+      error instanceof ProtocolError ? "the peer broke the protocol" : "a step of the migration failed";
     this.#deps.log.error(who, { migration: this.context.migration, phase: state.phase, reason });
     if (isHandoverRefused(error)) return { type: "not-handed-over", reason };
     if (isBeforeHandover(state)) return { type: "failed", reason };

@@ -53,11 +53,11 @@ export class Standstill {
       const rest = `only ${formatSize(takenBytes)} of the rest of its memory had arrived`;
       this.#hooks.inVain(`${waited} ${rest}: the link is too slow for what it writes`, true);
     } else if (this.#attempts >= ATTEMPTS_MAX) {
-      this.#hooks.inVain(
-        `${waited} the destination was not prepared, ${this.#attempts} times in a row`,
-        false,
+      this.#hooks.inVain(`${waited} the destination was not ready, ${this.#attempts} times in a row`, false);
+    } else
+      this.#hooks.tryAgain(
+        new Error(`the destination was not ready to run the VM after ${this.#limitMs} ms`),
       );
-    } else this.#hooks.tryAgain(new Error(`the destination was not prepared after ${this.#limitMs} ms`));
   }
 
   /** Stops the clock, because the guest runs again, here or at the destination. Idempotent. */

@@ -28,6 +28,6 @@ export async function decodePiece(frame: Uint8Array): Promise<{ bytes: Uint8Arra
   if (whole[0] === KIND.zstd)
     return { bytes: await unpack({ type: "packed", sizeBytes, data }), isHole: false };
   if (whole[0] !== KIND.plain || data.length !== sizeBytes)
-    throw badField("piece", "not what its header says");
+    throw badField("piece", "the data does not match its header");
   return { bytes: data, isHole: false };
 }

@@ -103,13 +103,14 @@ export class UnpackingStream {
    * unpacking when there is more.
    */
   async unpack({ isFirst, sizeBytes, data }: PackedNext): Promise<Uint8Array> {
-    if (!HAS_ZSTD) throw badField("packed-next", "this host has not announced zstd-stream");
+    if (!HAS_ZSTD) throw badField("packed-next", "this host has not offered zstd stream compression");
     if (isFirst) {
       this.close();
       this.#stream = new Through(decompressor(this.#isLong));
     }
     const stream = this.#stream;
-    if (stream === undefined) throw badField("packed-next.isFirst", "no stream was begun");
+    if (stream === undefined)
+      throw badField("packed-next.isFirst", "compressed data arrived before the start of its stream");
     const frame = await onThread(() => stream.take(data, sizeBytes)).catch((error: unknown) => {
       throw badField("packed-next.data", toError(error).message);
     });
@@ -164,15 +165,18 @@ class Through {
     zstd.on("data", (piece: Buffer) => {
       this.#out.push(piece);
       this.#outBytes += piece.length;
-      if (this.#outBytes > this.#outBytesMax) zstd.destroy(new Error("more bytes than announced"));
+      if (this.#outBytes > this.#outBytesMax)
+        zstd.destroy(new Error("the decompressed data is longer than announced"));
     });
     zstd.on("error", (error) => {
       this.#failure ??= error;
     });
     zstd.on("end", () => {
-      this.#failure ??= new Error("the stream has ended");
+      this.#failure ??= new Error("the compressed stream ended early");
     });
-    zstd.on("close", () => this.#closed.reject(this.#failure ?? new Error("the stream was closed")));
+    zstd.on("close", () =>
+      this.#closed.reject(this.#failure ?? new Error("the compressed stream was closed")),
+    );
     this.#closed.promise.catch(() => undefined);
   }
 

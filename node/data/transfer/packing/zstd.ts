@@ -61,7 +61,7 @@ export async function unpack({
   sizeBytes,
   data,
 }: Extract<SourceMessage, { type: "packed" }>): Promise<Uint8Array> {
-  if (!HAS_ZSTD) throw badField("packed", "this host has not announced zstd");
+  if (!HAS_ZSTD) throw badField("packed", "this host has not offered zstd compression");
   const options = {
     // Node allocates memory for the output in pieces of this size. With one byte more than the frame needs, Node
     // allocates only one piece.

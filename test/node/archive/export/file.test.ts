@@ -99,7 +99,7 @@ test("a file gives back what was written, is private, and is never overwritten",
   await expect(write()).rejects.toThrow(/complete export of secret-web/);
   expect(readFileSync(path).equals(before)).toBe(true);
   writeFileSync(path, "my thesis");
-  await expect(write()).rejects.toThrow(/not a file of `sojourn export`/);
+  await expect(write()).rejects.toThrow(/not written by `sojourn export`/);
   expect(readFileSync(path, "utf8")).toBe("my thesis");
 });
 
@@ -140,7 +140,7 @@ test("the file of another domain, or of other disks, is not continued", async ()
   truncateSync(path, 50_000);
   await expect(write({}, { ...contents, domain: { ...domain, id: "d2" } })).rejects.toThrow(/another VM/);
   const larger = { ...domain, vbds: [{ name: "root", sizeBytes: 1 << 30 }] };
-  await expect(write({}, { ...contents, domain: larger })).rejects.toThrow(/other sizes/);
+  await expect(write({}, { ...contents, domain: larger })).rejects.toThrow(/other disks or disk sizes/);
   await expect(write({ isEncrypted: true })).rejects.toThrow(/begun without a passphrase/);
   expect(statSync(path).size).toBe(50_000);
 });

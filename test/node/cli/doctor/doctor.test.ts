@@ -72,7 +72,7 @@ describe("when `doctor` checks QEMU", () => {
   test("an older QEMU needs KVM, and before 7.2 the report says that its migrations were not tried", async () => {
     expect(await host("6.2.0", true, "kvm")).toMatchObject({
       state: "limited",
-      costs: expect.stringContaining("no guest with a version before 7.2"),
+      costs: expect.stringContaining("untested with QEMU versions before 7.2"),
     });
     expect(await host("7.2.22", true, "kvm")).toMatchObject({ state: "ok" });
     for (const version of ["6.2.0", "7.2.22", "8.2.1"]) {
@@ -127,7 +127,7 @@ describe("when `doctor` says how to install QEMU", () => {
     );
     const noble = "ID=ubuntu\nVERSION_CODENAME=noble\n";
     const old = await remedy(noble, "  Candidate: 1:8.2.2+ds-0ubuntu1\n");
-    expect(old).toContain("this release's own is 8.2; name another with qemu.executable");
+    expect(old).toContain("this distribution ships 8.2; name another with qemu.executable");
     expect(old).not.toContain("apt-get");
   });
 

@@ -152,7 +152,7 @@ describe("when `doctor` checks the files of `setup --xen`", () => {
     put(unit, readFileSync(join(root, unit), "utf8").replace("ExecStart=-", "ExecStart="));
     expect(await examined()).toMatchObject({
       state: "limited",
-      found: expect.stringContaining(`/${unit}: of an earlier version`),
+      found: expect.stringContaining(`/${unit}: from an earlier version of Sojourn`),
       remedy: "`sojourn setup --xen --yes`",
     });
   });

@@ -39,7 +39,7 @@ test.each([
   ["export", 'export DRAIN_OPTIONS="--to beta"\n', "systemd ignores it", TO_BETA],
   ["a byte-order mark", '\uFEFFDRAIN_OPTIONS="--to beta"\n', "invisible character", TO_BETA],
   ["a colon", 'DRAIN_OPTIONS: "--to beta"\n', "systemd ignores it", TO_BETA],
-  ["small letters", 'drain_options="--to beta"\n', "nothing reads drain_options", TO_BETA],
+  ["small letters", 'drain_options="--to beta"\n', "Sojourn has no setting drain_options", TO_BETA],
   ["curly quotes", "DRAIN_OPTIONS=“--to beta”\n", "gets `“--to beta”` and cannot use it", TO_BETA],
   ["a comment behind", 'DRAIN_OPTIONS="--to beta"   # all\n', "gets `--to beta# all` and", "own line"],
   ["a host alone", "DRAIN_OPTIONS=beta\n", "gets `beta` and cannot use it", TO_BETA],

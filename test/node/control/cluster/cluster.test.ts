@@ -196,7 +196,7 @@ test("members that cannot write their files cut a revoked host off, and store th
     alpha.cluster.revoke(evil.id, { reason: "stolen", withAdmitted: false }),
   ).rejects.toMatchObject({
     code: "STORAGE_FAILED",
-    message: expect.stringContaining("is in force"),
+    message: expect.stringContaining("has taken effect"),
   });
   await cut;
   for (const node of [alpha, beta])
@@ -363,9 +363,9 @@ test("a member that sends garbage, forgeries and floods is named in the log, and
   expect(alpha.lines.filter((line) => line.includes("wrong-statement"))).toEqual([
     expect.stringContaining(`"offender":"${hostile.id}"`),
   ]);
-  expect(alpha.lines.some((line) => line.includes("pushes too much") && line.includes(hostile.id))).toBe(
-    true,
-  );
+  expect(
+    alpha.lines.some((line) => line.includes("sends too many updates") && line.includes(hostile.id)),
+  ).toBe(true);
   expect(alpha.lines.join("")).not.toContain("forged");
 });
 

@@ -64,7 +64,7 @@ test("a text with a part of a token is told from one without a token, and from o
   ];
   for (const [wrong, reason] of [
     [`sojourn join ${text.slice(0, -9)}`, "a part of it is missing or was changed"],
-    ["sojourn join beta", "it is not one"],
+    ["sojourn join beta", "it is not an invitation token"],
     [`${text}\n${other}`, "several tokens"],
   ] as const)
     expect(() => parseToken(wrong)).toThrow(reason);

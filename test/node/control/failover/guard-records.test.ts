@@ -128,7 +128,7 @@ it("a chain of custody names who voted, and a vote for another host makes it uns
   expect(reportWith(self)).toMatchObject({ certificates: [{ votedBy: ["beta", "gamma"] }], problems: [] });
   expect(reportWith("delta")).toMatchObject({
     certificates: [{ votedBy: ["beta"] }],
-    problems: ["generation 3: the vote is not gamma's"],
+    problems: ["generation 3: the failover vote of gamma has an invalid signature"],
   });
 });
 

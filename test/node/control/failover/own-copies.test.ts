@@ -91,13 +91,16 @@ test.each<[string, Facts]>([
 test.each<[string, Facts]>([
   ["it has just booted, and waits 240 s more", { upMs: 60_000 }],
   ["it has just booted, and waits 1 s more", { upMs: 299_999 }],
-  ["it has no whole replica", { mine: { replica: undefined } }],
-  ["its replica is not of what ran last", { mine: { replica: 2 } }],
+  ["it has no complete replica", { mine: { replica: undefined } }],
+  [
+    "its replica is too old: it is from before the last failover, or before failover was enabled",
+    { mine: { replica: 2 } },
+  ],
   ["alpha is up, and may run the VM without a lease", { alpha: { isLeaseless: true } }],
   ["it runs an earlier version of Sojourn", { alpha: "NETWORK_NO_PROTOCOL" }],
   ["restored from a backup", { state: "gone" }],
   ["delta has the VM", { adopter: "delta" }],
-  ["it has lately failed to boot the VM", { isUnable: true }],
+  ["it has recently failed to boot the VM", { isUnable: true }],
   ["it has no fuse", { leaseObstacle: "it has no fuse" }],
   ["it has 1GiB of memory free, and the VM needs 2GiB", { freeBytes: GIB }],
 ])("a host does not start its copy, and says: %s", async (obstacle, facts) => {

@@ -23,7 +23,7 @@ async function outputOf(file: string): Promise<unknown[]> {
 describe.skipIf(!mayNamespaces())("a host's setup", { timeout: 60_000 }, () => {
   test("a host's own bridge that is missing is replaced only when asked", async () => {
     expect(await outputOf("own-bridge-process.ts")).toEqual([
-      { reason: "it has a bridge br0 of its own", alias: "" },
+      { reason: "it already has a bridge br0 that Sojourn did not make", alias: "" },
       { reason: "its own bridge br0 is missing" },
       { reason: "its own bridge br0 is missing" },
       { alias: expect.stringContaining("sojourn network") },

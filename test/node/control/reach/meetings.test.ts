@@ -70,7 +70,7 @@ it("a relay that carries only control messages leaves data to another one, or sa
 });
 
 it.each([
-  [{ hub: { relay: { carries: "nothing" } } }, "no-relay", "hub: relay.carries is nothing there"],
+  [{ hub: { relay: { carries: "nothing" } } }, "no-relay", "hub: relaying is turned off there"],
   [{ hub: { isEarlierVersion: true } }, "no-relay", "hub: it runs an earlier version"],
   [{ beta: { ...HIDDEN, isEarlierVersion: true } }, "earlier-version", "beta runs an earlier version"],
 ] as const)("with %j two hidden hosts have no way, and know why", async (odd, obstacle, reason) => {
@@ -227,7 +227,7 @@ it("a relay can call a host only to so many meetings", async () => {
   const calls = Array.from({ length: 2 * CALLS_PER_RELAY.burst }, () =>
     askOver(connection, come, AbortSignal.timeout(30_000)),
   );
-  await expect(Promise.all(calls)).rejects.toThrow("too many meetings");
+  await expect(Promise.all(calls)).rejects.toThrow("too many connection requests");
   await Promise.allSettled(calls);
 });
 
@@ -241,9 +241,10 @@ it("a ticket counts once, and a member gets only so many", async () => {
   };
   const tickets = await hub.bulk.meetings.reserve(order);
   await Promise.all(tickets.map(present));
-  for (const ticket of [tickets[0], "0".repeat(32)]) await expect(present(ticket)).rejects.toThrow("ended");
+  for (const ticket of [tickets[0], "0".repeat(32)])
+    await expect(present(ticket)).rejects.toThrow("was closed");
   for (let count = 0; count < OPEN_TICKETS_MAX / 2; count++) await hub.bulk.meetings.reserve(order);
-  await expect(hub.bulk.meetings.reserve(order)).rejects.toThrow("too many meetings");
+  await expect(hub.bulk.meetings.reserve(order)).rejects.toThrow("too many relayed connections");
   await hub.bulk.meetings.reserve({ ...order, between: ["other", "one"] });
 });
 
@@ -294,7 +295,7 @@ it("plain sockets take each way, with one key at both ends, and nothing is read 
     expect(Buffer.concat(await taken!.socket.toArray()).toString()).toBe("second");
   }
   await expect(alpha.reach.sockets.open(hub.id, { purpose: "other" })).rejects.toThrow(
-    "no sockets for other",
+    "does not accept connections for other",
   );
 });
 

@@ -174,7 +174,7 @@ describe("if a domain was handed over to a host that does not answer", () => {
     });
     expect(did).toEqual([]);
     const { found } = await recovery.recover("web", { adopt: { ...word, althoughOlder: true } });
-    expect(found.join()).toMatch(/C has a newer replica, .* which is given up/);
+    expect(found.join()).toMatch(/C has a newer replica, .* whose newer writes are given up/);
   });
 
   test("an earlier point that the operator names is adopted, unless a later generation is elsewhere", async () => {
@@ -187,7 +187,9 @@ describe("if a domain was handed over to a host that does not answer", () => {
     await expect(adopt("1.9")).rejects.toMatchObject({ code: "POINT_UNKNOWN" });
     await expect(adopt("1.5")).rejects.toMatchObject({ code: "USAGE" });
     expect(did).toEqual([]);
-    expect((await adopt("1.4")).found.join()).toMatch(/C has a newer replica, .* which is given up/);
+    expect((await adopt("1.4")).found.join()).toMatch(
+      /C has a newer replica, .* whose newer writes are given up/,
+    );
     expect(did).toEqual(["adopted above 0"]);
   });
 
@@ -236,7 +238,7 @@ describe("if another host claims a domain of this one", () => {
     };
     const report = await recovery.recover("web", {});
     expect(report).toMatchObject({ decision: "nothing", where: "alpha", did: ["alpha booted it"] });
-    expect(report.found.join()).toContain("is not believed: it shows no certificate");
+    expect(report.found.join()).toContain("cannot prove it: it shows no certificate");
     await recovery.recover("web", { adopt: word });
     expect(did).toEqual(["booted", "adopted above 9"]);
   });

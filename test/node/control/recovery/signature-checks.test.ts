@@ -56,7 +56,7 @@ test("a member can have a limited number of new signatures checked, and known on
   const show = (known: readonly SignedCertificate[]) => checks.cryptoFor(chain, { peer: PEER, known });
   const perChain = 2 * LENGTH;
   for (let shown = 0; shown < SIGNATURES_AT_ONCE / perChain; shown++) await show([]);
-  await expect(show([])).rejects.toThrow("more certificates than are checked");
+  await expect(show([])).rejects.toThrow("too many ownership certificates");
   expect(lines.join()).toContain("flood");
   await show(chain);
   await expect(checks.cryptoFor(chain.slice(0, 1), { peer: "another", known: [] })).resolves.toBeDefined();

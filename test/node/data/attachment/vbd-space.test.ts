@@ -61,7 +61,7 @@ describe.skipIf(lacks !== undefined)(
       const ballast = disk.fill(VBD_BYTES);
       await begin();
       const reason =
-        /the guest may still write 8MiB to the file system of .*disk0, which can spare .*: free space/;
+        /the guest may still write 8MiB to the file system of .*disk0, which has only .*: free space/;
       expect(attachment.way).toMatch(/^qmp, in a window \(/);
       expect(attachment.way).toMatch(reason);
       expect(stage.warnings.filter((line) => reason.test(line))).toHaveLength(1);

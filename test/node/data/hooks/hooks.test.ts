@@ -115,7 +115,7 @@ describe("when the daemon runs a hook", () => {
   });
 
   it.each([
-    ["#!/usr/bin/env sh\r\nexit 0\r\n", /exit code 127: its lines end as on Windows: `sed -i/],
+    ["#!/usr/bin/env sh\r\nexit 0\r\n", /exit code 127: it has Windows line endings: `sed -i/],
     [
       "#!/usr/bin/no-python -u\nprint(1)\n",
       /^there is no \/usr\/bin\/no-python, which its first line names$/,

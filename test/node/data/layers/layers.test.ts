@@ -121,9 +121,7 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
     writeFileSync(`${base}.new`, randomBytes(MIB));
     renameSync(`${base}.new`, base);
     expect(await alpha.layers.checked(record)).toBe(record.config);
-    expect((await alpha.layers.release(record, [{ name: "root", path: top }]))[0]).toContain(
-      "other contents now",
-    );
+    expect((await alpha.layers.release(record, [{ name: "root", path: top }]))[0]).toContain("has changed");
     await alpha.purge(record);
     expect(sha256Of(readChain(top)[0]!.path)).toBe(layersOf(record)[0]!.sha256);
   });
@@ -167,7 +165,7 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
 
   it.each([
     ["is missing", "gone.img", "raw"],
-    ["is no file of this host", "nbd://server/base", "raw"],
+    ["is not a local file", "nbd://server/base", "raw"],
     ["is its own backing file", "top.qcow2", "qcow2"],
     ["has the format vmdk", "../base.img", "vmdk"],
     ["is not a qcow2 image", "../base.img", "qcow2"],

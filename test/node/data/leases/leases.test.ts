@@ -152,7 +152,7 @@ describe.each(KINDS)("a guarded guest of %s", (each) => {
     await sees("the guest's end", () => startTimeOf(pid) === undefined);
     expect(uptimeMs()).toBeGreaterThanOrEqual(last.endAtMs);
     open();
-    await sees("its state", async () => (await hypervisor.status(ID)).detail?.includes("lease was over"));
+    await sees("its state", async () => (await hypervisor.status(ID)).detail?.includes("lease had expired"));
     await expect(hypervisor.start(spec)).rejects.toMatchObject({ code: "NO_LEASE" });
     await leases.guard(domain, lease(LONG_MS));
     await hypervisor.start(spec);

@@ -106,7 +106,7 @@ test("a cut that fails is followed by the thaw", async () => {
 test("a slow cut does not keep the guest frozen, and does not count as frozen", async () => {
   const thawed = untilAsked("thaw");
   const { notFrozen } = await freezer({ frozenMs: 200 }).around(web, () => thawed);
-  expect([notFrozen, agent.isFrozen]).toEqual(["freezing and the cut took more than 0.2 s", false]);
+  expect([notFrozen, agent.isFrozen]).toEqual(["freezing and the snapshot took more than 0.2 s", false]);
 });
 
 test("the cut does not wait for a slow freeze, and the thaw follows that", async () => {
@@ -130,7 +130,7 @@ test("a guest counts as thawed only when the agent has confirmed it, also after 
 
 test("a guest that was thawed during the cut does not count as frozen", async () => {
   const { notFrozen } = await freezer().around(web, async () => (agent.isFrozen = false));
-  expect(notFrozen).toMatch(/thawed before the cut was over/);
+  expect(notFrozen).toMatch(/thawed before the snapshot was taken/);
 });
 
 test("another program's freeze is left alone", async () => {

@@ -366,7 +366,7 @@ async function keepOwnEnd(): Promise<void> {
 test("`purge` deletes an own end that is the only point, and the next point makes a new replica", async () => {
   await keepOwnEnd();
   const files = await hosts.points.leftOver();
-  expect(files).toMatchObject([{ reason: expect.stringContaining("point 3.1, what this host had") }, {}]);
+  expect(files).toMatchObject([{ reason: expect.stringContaining("point 3.1, this host's last state") }, {}]);
   expect(await hosts.points.removeLeftOver(ID)).toEqual([]);
   expect(files.filter(({ path }) => existsSync(path))).toEqual([]);
   expect([await names(), await hosts.points.leftOver()]).toEqual([[], []]);
@@ -384,7 +384,7 @@ function adopt(point?: string, isFailover = false): Promise<string[]> {
   );
 }
 
-test.each(["a whole point", "a point that was cut short"])(
+test.each(["a whole point", "an incomplete recovery point"])(
   "a replica that another program has written to after %s is neither read nor adopted as the point",
   async (when) => {
     await send(2, 3);

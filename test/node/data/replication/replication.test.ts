@@ -135,7 +135,7 @@ test("a point that is being sent ends when the domain's disks are needed, and th
 test("while the domain migrates there are no points, and `show` says why", async () => {
   isMoving = true;
   await protect(20);
-  await expect.poll(() => look()?.problem).toBe("the VM migrates");
+  await expect.poll(() => look()?.problem).toBe("the VM is being migrated");
   expect(look()).not.toHaveProperty("point");
   isMoving = false;
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);

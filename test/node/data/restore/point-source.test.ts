@@ -115,7 +115,7 @@ test("a host that does not own the VM gets nothing of its points", async () => {
   const { domains } = hosts.beta.metadata;
   await domains.put({ ...(await domains.get(ID))!, generation: 4, owner: "gamma" }, { sync: true });
   await expect(closing((later) => open(later))).rejects.toThrow(
-    "no replica of the VM that comes from this host",
+    "no replica of the VM that this host may read",
   );
 });
 

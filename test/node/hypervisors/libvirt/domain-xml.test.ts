@@ -52,7 +52,7 @@ describe("the XML of a libvirt domain", () => {
   });
 
   it("is not accepted without a place for each of its disks", () => {
-    expect(() => withPaths(XML, new Map())).toThrow("no disk has its name");
+    expect(() => withPaths(XML, new Map())).toThrow("knows no disk of this name");
   });
 
   it.each([
@@ -64,9 +64,13 @@ describe("the XML of a libvirt domain", () => {
       "virsh blockpull VM vda",
     ],
     ["a disk on a server", XML.replace("<disk type='file'", "<disk type='network'"), 'type "network"'],
-    ["a SCSI device of this host", XML.replace("device='disk'", "device='lun'"), "commands to a device"],
+    [
+      "a SCSI device of this host",
+      XML.replace("device='disk'", "device='lun'"),
+      "commands directly to a device",
+    ],
     ["a disk that is being copied", XML.replace("<backingStore/>", "<mirror type='file'/>"), '"mirror"'],
-    ["a device of this host", withDevice("<hostdev mode='subsystem' type='pci'/>"), "virsh detach-device"],
+    ["a passed-through device", withDevice("<hostdev mode='subsystem' type='pci'/>"), "virsh detach-device"],
     ["a shared folder", withDevice("<filesystem type='mount'/>"), "a folder of this host"],
     ["the host's TPM", withDevice("<tpm><backend type='passthrough'/></tpm>"), "TPM or its state"],
     [
@@ -118,9 +122,9 @@ describe("the XML of a libvirt domain", () => {
       "may not have this network",
     ],
     [
-      "arguments for QEMU",
+      "custom QEMU arguments",
       XML.replace("  <devices>", "  <qemu:commandline/>\n  <devices>"),
-      "arguments for QEMU",
+      "custom QEMU arguments",
     ],
     [
       "a kernel of this host",

@@ -364,7 +364,11 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
     });
 
     it.each([
-      ["a machine that this QEMU cannot build", { machine: "pc-q35-77.0" }, "cannot build the VM's machine"],
+      [
+        "a machine that this QEMU cannot build",
+        { machine: "pc-q35-77.0" },
+        "does not support the VM's machine type",
+      ],
       ["a processor that QEMU does not know", { cpuModel: "Z80" }, "unable to find CPU model 'Z80'"],
     ])("a QEMU domain is refused because of %s, and the message says so", async (_what, config, named) => {
       await expect(start(config)).rejects.toMatchObject({

@@ -154,7 +154,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
       [
         "a disk at another address",
         { disk: ",addr=04.0" },
-        /the disk root is virtio-blk-pci at 01.0, and here .* at 04.0/,
+        /the disk root would be virtio-blk-pci at 01.0, but is .* at 04.0/,
       ],
       [
         "a network card that its settings do not name",
@@ -174,10 +174,10 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
       ],
       ["a USB tablet", { devices: ["qemu-xhci", "usb-tablet"] }, /qemu-xhci at 02.0 is missing/],
       ["a display", { devices: ["VGA"] }, /VGA at 02.0 is missing/],
-      ["more queues for a disk", { disk: ",num-queues=2" }, /vectors = 2, and here 3/],
-      ["another number of CPUs", { smp: "2" }, /has 1 CPU, and here 2/],
-      ["more memory", { memory: "48M" }, /"pc.ram" has 32 MiB, and here 48 MiB/],
-      ["another machine type", { machine: "pc-q35-8.2" }, /is pc-q35-9.0, and here pc-q35-8.2/],
+      ["more queues for a disk", { disk: ",num-queues=2" }, /vectors = 2, but has 3 here/],
+      ["another number of CPUs", { smp: "2" }, /would have 1 CPU, but has 2 here/],
+      ["more memory", { memory: "48M" }, /"pc.ram" would have 32 MiB, but has 48 MiB here/],
+      ["another machine type", { machine: "pc-q35-8.2" }, /would be pc-q35-9.0, but is pc-q35-8.2/],
     ])(
       "a QEMU with %s is refused before its migration, which would fail at the end",
       async (_what, machine, told, settings) => {

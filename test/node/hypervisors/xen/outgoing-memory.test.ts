@@ -160,7 +160,7 @@ describe("when the memory of a Xen domain is sent", () => {
     const { promise, resolve } = Promise.withResolvers<void>();
     mayRead = promise;
     const frozen = outgoing.freeze();
-    const failed = expect(frozen).rejects.toThrow("thawed");
+    const failed = expect(frozen).rejects.toThrow("resumed");
     const thawed = outgoing.thaw();
     resolve();
     await failed;

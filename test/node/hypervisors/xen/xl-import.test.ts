@@ -264,7 +264,7 @@ describe("when an xl configuration is imported", () => {
 
   it("the import of an xl configuration reports a line that xl could not read either", () => {
     expect(problemsOf("name = web\n")).toEqual([
-      "1: a value is a text in quotes, a number, or a list in brackets",
+      "1: a value must be a string in quotes, a number, or a list in brackets",
     ]);
   });
 });

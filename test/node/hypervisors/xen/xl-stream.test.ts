@@ -58,12 +58,12 @@ describe("when a stream of `xl migrate` is read", () => {
   it("an xl stream that goes on after its end is refused", () => {
     const reader = new XlStreamReader();
     reader.push(STREAM);
-    expect(() => reader.push(Buffer.from([0]))).toThrow(/goes on after its end/);
+    expect(() => reader.push(Buffer.from([0]))).toThrow(/more data follows the end/);
   });
 
   it.each([
-    ["of another program", Buffer.alloc(100, 0x5a), /not one of xl/],
-    ["with a configuration of 2 GiB", withLength(44, 0x7fffffff), /a configuration of/],
+    ["of another program", Buffer.alloc(100, 0x5a), /not a migration stream of xl/],
+    ["with a configuration of 2 GiB", withLength(44, 0x7fffffff), /configuration has an invalid length/],
     ["without libxl's header", withLength(48 + 4 + 26, 0), /libxl's header/],
   ])("a memory stream %s is refused", (_what, bytes, reason) => {
     const reader = new XlStreamReader();
@@ -73,7 +73,7 @@ describe("when a stream of `xl migrate` is read", () => {
   it.each([0, 2000, 2 ** 32 - 1])("an xl stream with %i pages in a record for three is refused", (count) => {
     const bytes = Buffer.from(STREAM);
     bytes.writeUInt32LE(count, bytes.indexOf(Buffer.from([3, 0, 0, 0, 0, 0, 0, 0, 3])));
-    expect(() => new XlStreamReader().push(bytes)).toThrow(/pages in a record of/);
+    expect(() => new XlStreamReader().push(bytes)).toThrow(/pages do not fit a record of/);
   });
 
   it("an xl stream tells its passes apart, even if a later one begins behind the start of the one before", () => {

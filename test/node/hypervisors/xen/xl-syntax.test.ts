@@ -76,20 +76,28 @@ cpus = [ [0, 1], 2 ]`;
   });
 
   it.each([
-    ["a text that does not end", 'a = 1\nb = "x', "2: a text without its closing quote"],
-    ["a text over two lines", 'a = "x\ny"', "1: a text without its closing quote"],
-    ["a list that does not end", "a = [ 1, 2", '1: a list goes on with "," or ends with "]"'],
+    ["a text that does not end", 'a = 1\nb = "x', "2: a string lacks its closing quote"],
+    ["a text over two lines", 'a = "x\ny"', "1: a string lacks its closing quote"],
+    ["a list that does not end", "a = [ 1, 2", '1: "," or "]" is expected in this list'],
     ["two values", "a = 1 2", "1: something follows the value of a; xl has no expressions"],
     ["an expression", "import os\na = 1", '1: "=" is missing after import'],
-    ["a word for a value", "a = True", "1: a value is a text in quotes, a number, or a list in brackets"],
+    [
+      "a word for a value",
+      "a = True",
+      "1: a value must be a string in quotes, a number, or a list in brackets",
+    ],
     [
       "the quotes of a word processor",
       "a = \u201Cx\u201D",
-      "1: \u201C is no quote that xl reads: write \" or '",
+      "1: \u201C is not a quote that xl reads: write \" or '",
     ],
-    ["a setting without a name", "\n= 1", "2: a setting begins with its name"],
-    ["an escape that xl does not have", String.raw`a = "\q"`, String.raw`1: the escape \q is none of xl's`],
-    ["lists that are nested too deeply", `a = ${"[".repeat(50)}`, "1: lists in lists in lists"],
+    ["a setting without a name", "\n= 1", "2: the name of a setting is expected here"],
+    [
+      "an escape that xl does not have",
+      String.raw`a = "\q"`,
+      String.raw`1: the escape \q is not valid in xl`,
+    ],
+    ["lists that are nested too deeply", `a = ${"[".repeat(50)}`, "1: lists are nested too deeply"],
   ])("an xl configuration with %s is refused, with its line", (_what, text, problem) => {
     expect(problemOf(text)).toBe(problem);
   });

@@ -185,7 +185,7 @@ describe.skipIf(!hasQemu)("if QEMU uses a vbd's file directly", () => {
     await stage.io(0, "write -P 1 0 4096");
     await noticed();
     for (const { written, untrusted } of attachment.startRounds()) {
-      expect(untrusted).toMatch(/only sojourn-3-\w+ knew of the last writes, and it is gone/);
+      expect(untrusted).toMatch(/the last writes were tracked only by sojourn-3-\w+, which is gone/);
       expect(written.population).toBe(blockCountOf(VBD_BYTES));
     }
     await attachment.close();

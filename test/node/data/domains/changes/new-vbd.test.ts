@@ -65,8 +65,8 @@ test("a new vbd's size is rounded up to whole blocks, and the user is told", asy
   expect(made.map(({ sizeBytes }) => sizeBytes)).toEqual([500_002_816, 12_288]);
   expect(readFileSync(made[1]!.path)).toEqual(Buffer.concat([Buffer.alloc(10_001, 7), Buffer.alloc(2_287)]));
   expect(notes).toEqual([
-    "disk root has 500002816 bytes, not 500000001: whole blocks of 4KiB",
-    "disk data has 12288 bytes, not 10001: whole blocks of 4KiB",
+    "disk root has 500002816 bytes, not 500000001: its size is rounded to whole blocks of 4KiB",
+    "disk data has 12288 bytes, not 10001: its size is rounded to whole blocks of 4KiB",
   ]);
   await expect(make({ name: "none", sizeBytes: 512 })).rejects.toMatchObject({ code: "USAGE" });
 });

@@ -52,13 +52,13 @@ test("the disks that stay keep their order, and new ones come after them", () =>
 
 test("what would lose data, or give two disks one name or one file, is refused with what to do instead", () => {
   const sizeBytes = 2 * MIB;
-  expect(() => changes({ vbds: [{ name: "root", sizeBytes: 4096 }] })).toThrow(/is not made smaller/);
+  expect(() => changes({ vbds: [{ name: "root", sizeBytes: 4096 }] })).toThrow(/cannot be shrunk/);
   expect(() => changes({ vbds: [{ name: "root", path: "/srv/a" }] })).toThrow(/has a disk root already/);
   expect(() => changes({ removedVbds: ["rot"] })).toThrow("web has no disk rot, but root, data");
   expect(() => changes({ renamedVbds: [{ from: "data", to: "root" }] })).toThrow(/web has a disk root now/);
   // The name is free only afterwards: the old file is still there.
   expect(() => changes({ removedVbds: ["data"], vbds: [{ name: "data", sizeBytes }] })).toThrow(
-    /a command of its own first/,
+    /a separate command first/,
   );
   const renamedVbds = ["root", "data"].map((from) => ({ from, to: "one" }));
   expect(() => changes({ renamedVbds })).toThrow("two disks would be called one");

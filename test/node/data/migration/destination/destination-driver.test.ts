@@ -144,11 +144,11 @@ it("the source may use a long window from its first message on, until the migrat
     await next.read(Readable.from([Buffer.concat(codec.encode(packed)[0]!)]));
     return (await lost.promise).message;
   };
-  expect(await sendLong()).toBe("the peer ended the session");
+  expect(await sendLong()).toBe("the other host closed the connection");
   const running = driver;
   driver = new DestinationDriver("m2", new DestinationStory().state, DOMAIN, CONTEXT, deps);
   expect(driver.state.phase).toBe("idle");
-  expect(await sendLong()).toBe("the peer ended the session");
+  expect(await sendLong()).toBe("the other host closed the connection");
   driver = running;
   await driver.abandon("the source gives up");
   expect(await sendLong()).toContain("packed-next.data");
