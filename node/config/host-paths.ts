@@ -46,6 +46,8 @@ export type HostPaths = {
   /** Returns the path of a new virtual disk's file. The disk's two logs get paths beside it. */
   vbdFile(domain: string, vbd: string, format?: "raw" | "qcow2"): string;
   dirtyLog(domain: string, vbd: string): string;
+  /** The file with a checksum for each of the disk's blocks. */
+  sums(domain: string, vbd: string): string;
   presenceLog(domain: string, vbd: string): string;
   /** The file for the old contents of blocks that the guest overwrites while a recovery point of the VM is sent. */
   asideFile(domain: string, vbd: string): string;
@@ -85,6 +87,7 @@ export function hostPaths(dataDir: string): HostPaths {
     domainFolder,
     vbdFile: (domain, vbd, format = "raw") => join(domainFolder(domain), `${vbd}.${format}`),
     dirtyLog: (domain, vbd) => join(domainFolder(domain), `${vbd}.written`),
+    sums: (domain, vbd) => join(domainFolder(domain), `${vbd}.sums`),
     presenceLog: (domain, vbd) => join(domainFolder(domain), `${vbd}.missing`),
     asideFile: (domain, vbd) => join(domainFolder(domain), `${vbd}.cut`),
     undoLog: (domain, vbd, name) => join(domainFolder(domain), `${vbd}.undo-${name}`),

@@ -32,6 +32,13 @@ export const REPLICATION_ERRORS = {
     ({ domain, host }) =>
       `check the disk of ${host}; ${toType`sojourn points ${domain}`} lists the newer points, and those of other hosts`,
   ),
+  REPLICA_DAMAGED: entry<{ domain: string; host: string; point: string; vbd: string; offset: number }>(
+    1,
+    "A block of the replica differs from its checksum.",
+    ({ domain, host, point, vbd, offset }) =>
+      `point ${point} of ${domain} is damaged on ${host}: disk ${vbd} differs from its checksum at byte ${offset}`,
+    ({ domain }) => `${toType`sojourn check ${domain}`} mends it if another host has the block`,
+  ),
   POINT_CHANGED: entry<{
     domain: string;
     host: string;

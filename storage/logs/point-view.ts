@@ -7,10 +7,13 @@
  */
 
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
-import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
-import { type BlockStore, blocksTouched, checkRange, type Extent } from "../blocks/block-store.ts";
+import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, blockCountOf } from "../../protocol/units.ts";
+import { type BlockStore, blocksTouched, type Extent } from "../blocks/block-store.ts";
 import { ReadOnlyStore } from "../blocks/read-only-store.ts";
 import { runsIn, withData } from "../blocks/replaced-blocks.ts";
+import { SUM_UNKNOWN, sumsOf } from "../sums/block-sum.ts";
+import type { SumFile } from "../sums/sum-file.ts";
+import { inWholeBlocks, withLostData } from "../sums/summed-store.ts";
 import type { UndoSegment } from "./undo-log.ts";
 
 /**
@@ -24,24 +27,41 @@ export type WayBack = {
   rollBacks(): number;
 };
 
+/** `sums` are those of the replica's blocks that are in no undo log. `errorFor` returns the error of a failed read. */
+export type PointCheck = { sums: SumFile; errorFor(block: BlockIndex): Error };
+
 export class PointView extends ReadOnlyStore {
   readonly #copy: BlockStore;
   readonly #way: WayBack;
+  readonly #check: PointCheck | undefined;
 
   /** `copy` must have the size that the disk had at the recovery point. Closing this view closes `copy` too. */
-  constructor(copy: BlockStore, way: WayBack) {
+  constructor(copy: BlockStore, way: WayBack, check?: PointCheck) {
     super(copy.sizeBytes);
     this.#copy = copy;
     this.#way = way;
+    this.#check = check;
   }
 
   async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
-    checkRange(offset, target.length, this.sizeBytes);
-    await this.#steadily(
+    await inWholeBlocks({ offset, target, sizeBytes: this.sizeBytes }, (start, blocks) =>
+      this.#read(start * BLOCK_SIZE_BYTES, blocks, purpose),
+    );
+  }
+
+  #read(offset: number, target: Uint8Array, purpose: "bulk" | undefined): Promise<void> {
+    return this.#steadily(
       () => this.#copy.read(offset, target, purpose),
       (_, segments) => {
         // Apply the oldest log last: if several logs have a block, the oldest has its contents at the point.
         for (const segment of segments.toReversed()) replace(segment, offset, target);
+        if (this.#check === undefined) return;
+        const run = blocksTouched(offset, target.length);
+        const found = sumsOf(target);
+        const bad = sumsAtPoint(this.#check.sums, segments, run).findIndex(
+          (sum, at) => sum !== SUM_UNKNOWN && sum !== found[at],
+        );
+        if (bad >= 0) throw this.#check.errorFor(run.start + bad);
       },
     );
   }
@@ -49,7 +69,9 @@ export class PointView extends ReadOnlyStore {
   extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
     return this.#steadily(
       () => this.#copy.extents(offset, length),
-      (extents, segments) => extents && withData(extents, blocksOf(segments)),
+      (extents, segments) =>
+        extents &&
+        withData(this.#check ? withLostData(extents, this.#check.sums) : extents, blocksOf(segments)),
     );
   }
 
@@ -71,6 +93,14 @@ export class PointView extends ReadOnlyStore {
       if (this.#way.rollBacks() === before) return correct(answer, this.#way.segments());
     }
   }
+}
+
+/** Returns the sums that the blocks had at the point to which the undo logs lead. */
+export function sumsAtPoint(present: SumFile, segments: readonly UndoSegment[], run: BlockRun): Uint32Array {
+  const sums = present.expected(run);
+  for (const segment of segments.toReversed())
+    for (const saved of runsIn(segment.blocks, run)) sums.set(segment.sums(saved), saved.start - run.start);
+  return sums;
 }
 
 /** Returns the blocks of a disk of this size that are in any of the undo logs. */

@@ -21,9 +21,13 @@ import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { assert } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf, byteRangeOf } from "../../protocol/units.ts";
 import type { BlockStore } from "../blocks/block-store.ts";
+import { runsIn } from "../blocks/replaced-blocks.ts";
 import { type KnownRun, knownZeroes, zeroParts } from "../blocks/zero-parts.ts";
 import { StorageError } from "../errors.ts";
 import { type ByteFile, FdByteFile, syncDirectoryOf } from "../files/byte-file.ts";
+import { SUM_UNKNOWN } from "../sums/block-sum.ts";
+import type { SumFile } from "../sums/sum-file.ts";
+import { SummedStore } from "../sums/summed-store.ts";
 import { Turns } from "../turns.ts";
 import { UndoIndex } from "./undo-index.ts";
 import {
@@ -49,7 +53,7 @@ const RESTORED_BYTES_MAX = 64 << 20;
 export type UndoFile = ByteFile & Required<Pick<ByteFile, "resize">>;
 
 /** The store from which old contents are read before they are saved in the log. */
-type OldSource = Pick<BlockStore, "sizeBytes" | "read">;
+type OldSource = Pick<BlockStore, "sizeBytes" | "read"> & Partial<Pick<UndoSegment, "sums">>;
 
 /** Blocks that the next record will have. */
 type Batch = { runs: KnownRun[]; dataBlocks: number; saved: Promise<void> };
@@ -63,6 +67,8 @@ export interface UndoSegment {
   readonly blocks: BlockBitmap;
   /** Reads blocks that are all in `blocks`. */
   read(run: BlockRun, target: Uint8Array): void;
+  /** Returns the sums that the replica had stored for blocks that are all in `blocks`. */
+  sums(run: BlockRun): Uint32Array;
 }
 
 export class UndoLog implements OldContents, UndoSegment {
@@ -121,13 +127,21 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   read(run: BlockRun, target: Uint8Array): void {
+    this.#indexFor(run).read(this.#file, run, target);
+  }
+
+  sums(run: BlockRun): Uint32Array {
+    return this.#indexFor(run).sums(this.#file, run);
+  }
+
+  #indexFor(run: BlockRun): UndoIndex {
     assert(this.has(run), "blocks that the log has");
     while (this.#index.records < this.#starts.length) {
       const record = readUndoHeader(this.#file, this.#starts[this.#index.records]!);
       if (record === undefined) throw corrupt(this.#index.records);
       this.#index.add(record);
     }
-    this.#index.read(this.#file, run, target);
+    return this.#index;
   }
 
   /** Throws `STORAGE_CORRUPT` if the log has fewer than `blocksMin` blocks, as when its file has lost its end. */
@@ -154,6 +168,7 @@ export class UndoLog implements OldContents, UndoSegment {
     lacking.subtract(this.#saved);
     const source: OldSource = {
       sizeBytes: lacking.blockCount * BLOCK_SIZE_BYTES,
+      sums: (run) => newer.sums(run),
       read: (offset, target) =>
         void newer.read(
           { start: offset / BLOCK_SIZE_BYTES, count: target.length / BLOCK_SIZE_BYTES },
@@ -182,9 +197,10 @@ export class UndoLog implements OldContents, UndoSegment {
   async save(store: BlockStore, runs: readonly BlockRun[]): Promise<void> {
     this.grow(blockCountOf(store.sizeBytes));
     const saved = new Set<Promise<void>>();
+    const source = oldSourceOf(store);
     for (const run of runs) {
-      if (run.count <= PIECE_BLOCKS) this.#request(store, { ...run, isZero: false }, saved);
-      else for await (const part of knownZeroes(store, run)) this.#request(store, part, saved);
+      if (run.count <= PIECE_BLOCKS) this.#request(source, { ...run, isZero: false }, saved);
+      else for await (const part of knownZeroes(store, run)) this.#request(source, part, saved);
     }
     await Promise.all(saved);
   }
@@ -207,6 +223,7 @@ export class UndoLog implements OldContents, UndoSegment {
         const start = this.#starts[index]!;
         const record = await this.#recordAt(start);
         await restore(this.#file, record, store);
+        if (store instanceof SummedStore) restoreSums(record, store.sums);
         restored.union(record.data);
         restored.union(record.zeroes);
         if (index > 0 && this.#end - start < RESTORED_BYTES_MAX) continue;
@@ -283,7 +300,8 @@ export class UndoLog implements OldContents, UndoSegment {
     if (data.population === 0 && zeroes.population === 0) return;
 
     const start = this.#end;
-    const contentsAt = start + headerBytesOf({ data, zeroes });
+    const sums = storedSums(store, data);
+    const contentsAt = start + headerBytesOf({ data, zeroes, sums });
     const end = contentsAt + data.population * BLOCK_SIZE_BYTES;
     if (start === 0) this.#id = randomBytes(LOG_ID_BYTES).toString("hex");
     try {
@@ -292,7 +310,8 @@ export class UndoLog implements OldContents, UndoSegment {
       await this.#file.resize(end);
       const contentsCrc32 = await this.#copyOld(store, data, contentsAt);
       const sequence = this.#starts.length;
-      this.#file.pwrite(start, encodeUndoHeader({ log: this.#id, sequence, data, zeroes, contentsCrc32 }));
+      const header = { log: this.#id, sequence, data, zeroes, sums };
+      this.#file.pwrite(start, encodeUndoHeader({ ...header, contentsCrc32 }));
       await this.#sync();
     } catch (error) {
       // Remove the failed record to free its space. It is not needed, because its blocks will not be overwritten.
@@ -312,7 +331,8 @@ export class UndoLog implements OldContents, UndoSegment {
     const sequence = this.#starts.length;
     if (sequence === 0) return;
     const none = new BlockBitmap(this.#saved.blockCount);
-    const seal = encodeUndoHeader({ log: this.#id, sequence, data: none, zeroes: none, contentsCrc32: 0 });
+    const empty = { data: none, zeroes: none, sums: new Uint32Array(0), contentsCrc32: 0 };
+    const seal = encodeUndoHeader({ log: this.#id, sequence, ...empty });
     try {
       this.#file.pwrite(this.#end, seal);
     } catch {
@@ -407,6 +427,37 @@ function openOrCreate(path: string): FdByteFile {
   } catch (error) {
     if (!(error instanceof StorageError) || error.code !== "STORAGE_NOT_FOUND") throw error;
     return FdByteFile.create(path);
+  }
+}
+
+/** Reads a replica without a check. A damaged block is saved as it is, with the sum that shows it. */
+function oldSourceOf(store: BlockStore): OldSource {
+  if (!(store instanceof SummedStore)) return store;
+  const { sizeBytes, file, sums }: SummedStore = store;
+  return { sizeBytes, read: (...range) => file.read(...range), sums: (run) => sums.expected(run) };
+}
+
+function storedSums(source: OldSource, blocks: BlockBitmap): Uint32Array {
+  if (source.sums === undefined) return new Uint32Array(0);
+  const sums = new Uint32Array(blocks.population);
+  let at = 0;
+  for (const run of blocks.runs()) {
+    sums.set(source.sums(run), at);
+    at += run.count;
+  }
+  return sums;
+}
+
+/** Replaces the sums of what `restore` has written with those that the blocks had before, and marks any that differ. */
+function restoreSums({ data, sums: saved }: PlacedRecord, sums: SumFile): void {
+  let at = 0;
+  for (const run of runsIn(data, { start: 0, count: sums.blockCount })) {
+    const written = sums.get(run);
+    if (saved.length === 0) sums.forget(run);
+    else sums.set(run.start, saved.subarray(at, at + run.count));
+    for (const block of sums.mismatches(run.start, written))
+      if (written[block - run.start] !== SUM_UNKNOWN) sums.damaged.add(block);
+    at += run.count;
   }
 }
 

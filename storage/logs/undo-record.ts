@@ -5,8 +5,11 @@
  *    +-------+---------+--------------+-------------+---------------+----------+-----------+------------+-----+-----------+
  *    | magic | version | header crc32 | headerBytes | contents crc32 | sequence | dataBytes | blockCount | log | zeroBytes |
  *    +-------+---------+--------------+-------------+---------------+----------+-----------+------------+-----+-----------+
- *    | from 64: the set of blocks with contents | the set of blocks that were zero | zeroes up to the next page         |
+ *    | at 60: sumBytes | the set of blocks with contents | the set of blocks that were zero | sums | zeroes to a page   |
  *    | from headerBytes: the contents, 4 KiB for each block in ascending order                                          |
+ *
+ * `sums` are those that the replica had stored for the blocks with contents, so a block that was damaged before it was
+ * saved still shows. Earlier releases write none, and skip them.
  *
  * `log` is a random number that all records of a log have in common, and `sequence` counts them from 0. So the remains
  * of an earlier log, or contents of a guest that look like a record, are never taken for the next record.
@@ -16,6 +19,7 @@ import { crc32 } from "node:zlib";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { ByteFile } from "../files/byte-file.ts";
+import { decodeSums, encodeSums } from "../sums/block-sum.ts";
 
 const MAGIC = "SJundolg";
 const VERSION = 1;
@@ -32,16 +36,18 @@ export type UndoRecord = {
   /** Blocks that were all zero, and have no contents in the file. */
   zeroes: BlockBitmap;
   contentsCrc32: number;
+  /** One for each block of `data`, or none. */
+  sums: Uint32Array;
 };
 
 /** Where a record is in the file. */
-export type PlacedRecord = UndoRecord & { start: number; contentsAt: number; end: number };
+export type PlacedRecord = UndoRecord & { start: number; sumsAt: number; contentsAt: number; end: number };
 
 export const LOG_ID_BYTES = 16;
 
 /** Returns how long the header of a record with these blocks is. */
-export function headerBytesOf({ data, zeroes }: Pick<UndoRecord, "data" | "zeroes">): number {
-  const bytes = SETS_AT + data.encode().length + zeroes.encode().length;
+export function headerBytesOf({ data, zeroes, sums }: Pick<UndoRecord, "data" | "zeroes" | "sums">): number {
+  const bytes = SETS_AT + data.encode().length + zeroes.encode().length + sums.byteLength;
   return Math.ceil(bytes / RECORD_UNIT_BYTES) * RECORD_UNIT_BYTES;
 }
 
@@ -57,8 +63,10 @@ export function encodeUndoHeader(record: UndoRecord): Uint8Array {
   bytes.writeBigUInt64LE(BigInt(record.data.blockCount), 32);
   bytes.write(record.log, 40, "hex");
   bytes.writeUInt32LE(zeroes.length, 56);
+  bytes.writeUInt32LE(record.sums.byteLength, 60);
   bytes.set(data, SETS_AT);
   bytes.set(zeroes, SETS_AT + data.length);
+  bytes.set(encodeSums(record.sums), SETS_AT + data.length + zeroes.length);
   bytes.writeUInt32LE(crc32(bytes), 12);
   return bytes;
 }
@@ -80,7 +88,8 @@ export function readUndoHeader(file: ByteFile, start: number): PlacedRecord | un
   const blockCount = Number(bytes.readBigUInt64LE(32));
   const zeroesAt = SETS_AT + bytes.readUInt32LE(28);
   const data = BlockBitmap.decode(bytes.subarray(SETS_AT, zeroesAt), blockCount);
-  const zeroes = BlockBitmap.decode(bytes.subarray(zeroesAt, zeroesAt + bytes.readUInt32LE(56)), blockCount);
+  const sumsAt = zeroesAt + bytes.readUInt32LE(56);
+  const zeroes = BlockBitmap.decode(bytes.subarray(zeroesAt, sumsAt), blockCount);
   const contentsAt = start + headerBytes;
   return {
     log: bytes.toString("hex", 40, 40 + LOG_ID_BYTES),
@@ -88,7 +97,9 @@ export function readUndoHeader(file: ByteFile, start: number): PlacedRecord | un
     data,
     zeroes,
     contentsCrc32: bytes.readUInt32LE(20),
+    sums: decodeSums(bytes.subarray(sumsAt, sumsAt + bytes.readUInt32LE(60))),
     start,
+    sumsAt: start + sumsAt,
     contentsAt,
     end: contentsAt + data.population * BLOCK_SIZE_BYTES,
   };

@@ -119,7 +119,9 @@ export class DomainRepository {
         ["vbd", "generation", "bitmap", "replica", "custody", "failure", "protection", "exported"] as const
       ).map((space) => prefixOf(space, id));
       const keys = await Promise.all(prefixes.map((prefix) => this.#store.keys({ prefix })));
-      const single = (["point", "keptPoints", "trial", "terms"] as const).map((space) => keyOf(space, id));
+      const single = (["point", "keptPoints", "sums", "trial", "terms"] as const).map((space) =>
+        keyOf(space, id),
+      );
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
       const indexed = this.#indexed;
       await this.#store.write([this.#records.remove(id), ...rest], durability);

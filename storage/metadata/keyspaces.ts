@@ -63,6 +63,8 @@ export const KEYSPACES = {
   trial: "16",
   /** One TermsRecord for each replicated VM that this host owns or has a replica of. The key has the VM's id. */
   terms: "21",
+  /** One SumsRecord for each VM whose disks have sums on this host. The key has the VM's id. */
+  sums: "22",
   /**
    * One StoredGuard for each VM with automatic failover that this host owned, voted on or had a replica of. The key has
    * the VM's id.

@@ -28,6 +28,7 @@ import { RepairRecord, UserRecord } from "./records.ts";
 import { ReplicaRepository } from "./replica-repository.ts";
 import { ReplicationRepository } from "./replication-repository.ts";
 import { bringToSchema, type SchemaOptions } from "./schema.ts";
+import { SumsRecord } from "./sums-record.ts";
 import { TrialRecord } from "./trial-record.ts";
 import { VbdRepository } from "./vbd-repository.ts";
 import { WaitingRepository } from "./waiting-repository.ts";
@@ -58,6 +59,7 @@ export class StoredMetadata {
   readonly points: PointRepository;
   readonly trials: PerDomainRepository<TrialRecord>;
   readonly keptPoints: PerDomainRepository<KeptPointsRecord>;
+  readonly sums: PerDomainRepository<SumsRecord>;
   readonly terms: PerDomainRepository<TermsRecord>;
   readonly #store: KeyValueStore;
 
@@ -73,6 +75,7 @@ export class StoredMetadata {
     this.guards = new GuardRepository(store, seal);
     this.points = new PointRepository(store);
     this.keptPoints = new PerDomainRepository(store, "keptPoints", KeptPointsRecord);
+    this.sums = new PerDomainRepository(store, "sums", SumsRecord);
     this.terms = new PerDomainRepository(store, "terms", TermsRecord);
     this.journal = new JournalRepository(store, this);
     this.trials = new PerDomainRepository(store, "trial", TrialRecord);
@@ -96,6 +99,7 @@ export class StoredMetadata {
       custody,
       journal,
       this.keptPoints,
+      this.sums,
       this.terms,
       this.guards,
       this.trials,

@@ -28,6 +28,7 @@ import type {
   VbdRecord,
 } from "./records.ts";
 import type { ReplicaRepository } from "./replica-repository.ts";
+import type { SumsRecord } from "./sums-record.ts";
 import type { TrialRecord } from "./trial-record.ts";
 import type { VbdRepository } from "./vbd-repository.ts";
 
@@ -48,6 +49,7 @@ export type Commit = {
   readonly custody?: readonly CustodyRecord[];
   readonly point?: PointRecord;
   readonly keptPoints?: KeptPointsRecord;
+  readonly sums?: SumsRecord | undefined;
   readonly terms?: TermsRecord;
   readonly trial?: TrialRecord;
 };
@@ -65,6 +67,7 @@ type Repositories = {
   custody: CustodyRepository;
   points: PointRepository;
   keptPoints: PerDomainRepository<KeptPointsRecord>;
+  sums: PerDomainRepository<SumsRecord>;
   terms: PerDomainRepository<TermsRecord>;
   trials: PerDomainRepository<TrialRecord>;
 };
@@ -174,8 +177,9 @@ export class JournalRepository {
     for (const replica of changes.replicas ?? []) operations.push(replicas.putOperation(replica));
     if (changes.placement !== undefined) operations.push(placements.putOperation(changes.placement));
     if (changes.point !== undefined) operations.push(points.putOperation(changes.point));
-    const { keptPoints, terms, trials } = this.#repositories;
+    const { keptPoints, sums, terms, trials } = this.#repositories;
     if (changes.keptPoints !== undefined) operations.push(keptPoints.putOperation(changes.keptPoints));
+    if (changes.sums !== undefined) operations.push(sums.putOperation(changes.sums));
     if (changes.terms !== undefined) operations.push(terms.putOperation(changes.terms));
     if (changes.trial !== undefined) operations.push(trials.putOperation(changes.trial));
     return operations;

@@ -11,7 +11,7 @@ export const SUM_UNKNOWN = 0;
 /** The sum of a block of zeroes, and of a hole. */
 export const SUM_ZERO = 1;
 /** Stands for a computed 0 or 1. */
-const SUM_MIN = 2;
+export const SUM_MIN = 2;
 
 const ZEROES = Buffer.alloc(BLOCK_SIZE_BYTES);
 const CRC_OF_ZEROES = zlibCrc32(ZEROES);

@@ -34,10 +34,8 @@ export async function scan(path: string, sums: SumFile, options: ScanOptions = {
     for await (const found of reader.read(run)) {
       await markDamaged(reader, sums, found);
       for (const { start, count } of runsIn(sums.damaged, found)) result.damaged.addRange(start, count);
-      for (const unknown of runsIn(sums.unknown, found)) {
-        result.unknownBlocks += unknown.count;
-        if (fillsUnknown) fill(sums, unknown, found);
-      }
+      for (const { count } of runsIn(sums.unknown, found)) result.unknownBlocks += count;
+      if (fillsUnknown) sums.fillUnknown(found, found.sums);
       if (found.sums !== undefined) result.readBytes += found.count * BLOCK_SIZE_BYTES;
       await onPiece?.(found);
     }
@@ -63,16 +61,4 @@ async function markDamaged(reader: SumReader, sums: SumFile, piece: FoundSums): 
   if (!piece.sums?.includes(SUM_UNKNOWN)) return;
   for (const [index, sum] of piece.sums.entries())
     if (sum === SUM_UNKNOWN) sums.damaged.add(piece.start + index);
-}
-
-/** Leaves out damaged blocks, whose contents must not become the right ones. */
-function fill(sums: SumFile, run: BlockRun, found: FoundSums): void {
-  const damaged = [...runsIn(sums.damaged, run)];
-  const at = run.start - found.start;
-  if (found.sums === undefined) sums.setZero(run);
-  else sums.set(run.start, found.sums.subarray(at, at + run.count));
-  for (const each of damaged) {
-    sums.forget(each);
-    sums.damaged.addRange(each.start, each.count);
-  }
 }

@@ -17,7 +17,7 @@ import { type BlockIndex, type BlockRun, blockCountOf } from "../../protocol/uni
 import { runsIn } from "../blocks/replaced-blocks.ts";
 import { fdatasyncLater, openFile, readFully, syncDirectoryOf, writeFully } from "../files/byte-file.ts";
 import { Turns } from "../turns.ts";
-import { encodeSums, SUM_UNKNOWN, SUM_ZERO } from "./block-sum.ts";
+import { encodeSums, SUM_MIN, SUM_UNKNOWN, SUM_ZERO } from "./block-sum.ts";
 import { decodePage, encodePage, PAGE_BYTES, PAGE_SUMS } from "./sum-page.ts";
 import { bitmapOfText, blocksOfSeal, type SumSeal, textOfBitmap } from "./sum-seal.ts";
 
@@ -60,14 +60,18 @@ export class SumFile {
   /** Begins new sums: all unknown, or all zero. The first page that is written replaces a file at `path`. */
   static create(
     path: string,
-    { sizeBytes, isZero = false }: { sizeBytes: number; isZero?: boolean },
+    {
+      sizeBytes,
+      isZero = false,
+      readOnly = false,
+    }: { sizeBytes: number; isZero?: boolean; readOnly?: boolean },
   ): SumFile {
     const unknown = isZero ? "" : textOfBitmap(BlockBitmap.full(blockCountOf(sizeBytes)));
     const sets = { stored: "", unknown, damaged: "" };
     return new SumFile(
       path,
       { version: 1, function: "crc32", id: randomInt(2 ** 32), sizeBytes, ...sets },
-      false,
+      readOnly,
     );
   }
 
@@ -100,6 +104,14 @@ export class SumFile {
     }
     for (const { start, count } of runsIn(this.unknown, run))
       sums.fill(SUM_UNKNOWN, start - run.start, start - run.start + count);
+    return sums;
+  }
+
+  /** Like `get`, for sums that are kept elsewhere. A damaged block without a sum gets one that it will not match. */
+  expected(run: BlockRun): Uint32Array {
+    const sums = this.get(run);
+    for (const { start, count } of runsIn(this.damaged, run))
+      for (let at = start - run.start; at < start - run.start + count; at++) sums[at] ||= SUM_MIN;
     return sums;
   }
 
@@ -140,6 +152,18 @@ export class SumFile {
       done += part.length;
     }
     this.damaged.deleteRange(start, sums.length);
+  }
+
+  /** Like `set`, only for the blocks that have no sum and are not marked as damaged. Without `sums`, all are zero. */
+  fillUnknown(run: BlockRun, sums: Uint32Array | undefined): void {
+    for (const unknown of runsIn(this.unknown, run)) {
+      const damaged = runsIn(this.damaged, unknown);
+      const at = unknown.start - run.start;
+      if (sums === undefined) this.setZero(unknown);
+      else this.set(unknown.start, sums.subarray(at, at + unknown.count));
+      for (const { start, count } of damaged)
+        for (const set of [this.unknown, this.damaged]) set.addRange(start, count);
+    }
   }
 
   /** Notes that the blocks read as zero. A long run costs only as much as it had data. */
@@ -197,8 +221,8 @@ export class SumFile {
 
   /** Does not sync: what has changed since the last `seal` is lost. Idempotent. */
   async close(): Promise<void> {
-    await this.#syncs.idle();
     this.#isClosed = true;
+    await this.#syncs.idle();
     if (this.#fd !== undefined) closeSync(this.#fd);
     this.#fd = undefined;
   }
@@ -229,7 +253,8 @@ export class SumFile {
     if (cached !== undefined) return cached;
     const page = { sums: this.#freeSums(), isDirty: false };
     if (this.#stored.has(number)) this.#read(number, page);
-    else page.sums.fill(SUM_ZERO);
+    // An older seal may call blocks known whose page was lost since, so the page itself says which are unknown.
+    else page.sums.fill(SUM_ZERO).set(this.get(this.#blocksOf(number)));
     this.#pages.set(number, page);
     return page;
   }

@@ -14,7 +14,7 @@ import {
   checkRange,
   type Extent,
 } from "../blocks/block-store.ts";
-import { withData } from "../blocks/replaced-blocks.ts";
+import { runsIn, withData } from "../blocks/replaced-blocks.ts";
 import { StorageError } from "../errors.ts";
 import { SUM_ZERO, sumsOf } from "./block-sum.ts";
 import type { SumFile } from "./sum-file.ts";
@@ -24,6 +24,8 @@ export type SummedOptions = {
   what: string;
   /** A read always adds damaged blocks to `sums.damaged`. Then it throws `STORAGE_DAMAGED`, unless this is "note". */
   onDamage?: "fail" | "note";
+  /** Blocks without a sum get one when they are read. For a copy that is read only to compare it with the original. */
+  fillsUnknown?: boolean;
 };
 
 /** A write in flight. If another one overlaps it, their order is unknown, and so are their sums. */
@@ -34,12 +36,17 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
   readonly sums: SumFile;
   readonly #options: SummedOptions;
   readonly #writes = new Set<Write>();
+  /** The blocks that reads have found damaged. */
+  readonly #differing: BlockBitmap;
+  /** Counts the writes that have left blocks without sums. A read that overlaps one in time fills none. */
+  #unsummedWrites = 0;
 
   constructor(file: Store, sums: SumFile, options: SummedOptions) {
     assert(sums.sizeBytes === file.sizeBytes, "sums of a disk of this size");
     this.file = file;
     this.sums = sums;
     this.#options = options;
+    this.#differing = new BlockBitmap(sums.blockCount);
   }
 
   get sizeBytes(): number {
@@ -48,9 +55,12 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
 
   async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
     await inWholeBlocks({ offset, target, sizeBytes: this.sizeBytes }, async (start, blocks) => {
+      const fill = this.#filler();
       await this.file.read(start * BLOCK_SIZE_BYTES, blocks, purpose);
+      const found = sumsOf(blocks);
+      fill({ start, count: found.length }, found);
       const damaged: BlockIndex[] = [];
-      for (const block of this.sums.mismatches(start, sumsOf(blocks))) {
+      for (const block of this.sums.mismatches(start, found)) {
         const at = (block - start) * BLOCK_SIZE_BYTES;
         if (await this.#isDamaged(block, blocks.subarray(at, at + BLOCK_SIZE_BYTES))) damaged.push(block);
       }
@@ -86,7 +96,10 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
 
   /** A hole where the sums expect data counts as data, so that the caller reads it and finds the damage. */
   async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
+    const fill = this.#filler();
     const extents = await this.file.extents(offset, length);
+    for (const each of extents ?? [])
+      if (each.zero) fill(blocksCovered(each.offset, each.length, this.sizeBytes));
     return extents && withLostData(extents, this.sums);
   }
 
@@ -101,6 +114,31 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     return this.file.close();
   }
 
+  /**
+   * Call this when a comparison has ended, and the copy equals the original. A block that differed from its sum and was
+   * not replaced had the wrong sum.
+   */
+  acceptCompared(): void {
+    for (const run of this.#differing.runs())
+      for (const left of runsIn(this.sums.damaged, run)) this.sums.forget(left);
+    this.#differing.clear();
+  }
+
+  /** Call this before a read. Returns the function that stores what the read has found. */
+  #filler(): (run: BlockRun, found?: Uint32Array) => void {
+    const before = this.#unsummedWrites;
+    return (run, found) => {
+      if (!this.#options.fillsUnknown || this.#unsummedWrites !== before) return;
+      this.sums.fillUnknown(run, found);
+      for (const write of this.#writes) this.sums.forget(write);
+    };
+  }
+
+  #leaveUnsummed(write: Write): void {
+    this.#unsummedWrites++;
+    this.sums.forget(write);
+  }
+
   /** Reads a block again, because a write may have overtaken the first read. */
   async #isDamaged(block: BlockIndex, target: Uint8Array): Promise<boolean> {
     for (;;) {
@@ -110,6 +148,8 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
       if (this.sums.get({ start: block, count: 1 })[0] === before) break;
     }
     this.sums.damaged.add(block);
+    this.#differing.grow(this.sums.blockCount, { isSet: false });
+    this.#differing.add(block);
     return true;
   }
 
@@ -127,21 +167,26 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
       if (other.start < start + count && start < other.start + other.count)
         other.isOverlapped = write.isOverlapped = true;
     const landed = (): void => {
+      this.#writes.delete(write);
       const covered = blocksCovered(offset, length, this.sizeBytes);
-      if (note === undefined || write.isOverlapped || covered.count < count) this.sums.forget(write);
+      if (note === undefined || write.isOverlapped || covered.count < count) this.#leaveUnsummed(write);
       if (!write.isOverlapped && covered.count > 0) note?.(covered);
+    };
+    const failed = (error: unknown): never => {
+      this.#writes.delete(write);
+      this.#leaveUnsummed(write);
+      throw error;
     };
     let done: Completion;
     try {
       done = issue();
     } catch (error) {
-      this.sums.forget(write);
-      throw error;
+      return failed(error);
     }
     if (done === undefined) return landed();
     this.sums.forget(write);
     this.#writes.add(write);
-    return done.then(landed).finally(() => this.#writes.delete(write));
+    return done.then(landed, failed);
   }
 }
 

@@ -14,6 +14,8 @@ import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
 import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
+import type { SumFile } from "../../../storage/sums/sum-file.ts";
+import { SummedStore } from "../../../storage/sums/summed-store.ts";
 import { writeBlocks } from "../transfer/copy.ts";
 import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
@@ -28,6 +30,7 @@ export type CopyFile = NamedFile & { sizeBytes: number; isQcow2?: true; layer?: 
  * written.
  */
 type Arriving = (bytes: number) => Promise<void>;
+type CopyOptions = { arriving?: Arriving; sums?: readonly SumFile[] };
 
 /** Opens the held file or device, or else the one at `path`. Fails if its size differs from `sizeBytes`. */
 export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStore {
@@ -38,6 +41,11 @@ export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStor
   return openAt(file.held.link, file, readOnly);
 }
 
+/** Opens a copy that gets blocks from the VM. It is read only for comparisons, which must go on after damage. */
+export function openSummed(file: CopyFile, sums: SumFile): SummedStore<FdBlockStore> {
+  return new SummedStore(openCopy(file), sums, { what: file.path, onDamage: "note", fillsUnknown: true });
+}
+
 function openAt(path: string, { sizeBytes, isQcow2, layer }: CopyFile, readOnly: boolean): FdBlockStore {
   if (isQcow2) return Qcow2FileStore.open(path, { sizeBytes, readOnly, layer });
   const Store = statSync(path).isBlockDevice() ? DeviceBlockStore : FileBlockStore;
@@ -46,26 +54,32 @@ function openAt(path: string, { sizeBytes, isQcow2, layer }: CopyFile, readOnly:
 
 export class CopyAttachment implements Copies {
   readonly #stores: readonly FdBlockStore[];
+  readonly #summed: readonly SummedStore[] | undefined;
   readonly #unflushed: readonly UnflushedBlocks[];
   readonly #bulk: readonly BulkData[];
   readonly #arriving: Arriving | undefined;
 
-  private constructor(stores: readonly FdBlockStore[], arriving: Arriving | undefined) {
+  private constructor(files: readonly CopyFile[], { arriving, sums }: CopyOptions) {
+    const summed = sums?.map((each, vbd) => openSummed(files[vbd]!, each));
+    const stores = summed?.map(({ file }) => file) ?? files.map((file) => openCopy(file));
+    this.#summed = summed;
     this.#stores = stores;
     this.#arriving = arriving;
     this.#unflushed = stores.map(({ sizeBytes }) => new UnflushedBlocks(blockCountOf(sizeBytes)));
     this.#bulk = stores.map((store) => new BulkData(store));
   }
 
-  static open(files: readonly CopyFile[], { arriving }: { arriving?: Arriving } = {}): CopyAttachment {
-    return new CopyAttachment(
-      files.map((file) => openCopy(file)),
-      arriving,
-    );
+  static open(files: readonly CopyFile[], options: CopyOptions = {}): CopyAttachment {
+    return new CopyAttachment(files, options);
   }
 
   store(vbd: VbdIndex): BlockStore {
-    return this.#stores[vbd]!;
+    return (this.#summed ?? this.#stores)[vbd]!;
+  }
+
+  /** See `SummedStore.acceptCompared`. */
+  acceptCompared(): void {
+    for (const store of this.#summed ?? []) store.acceptCompared();
   }
 
   /** Per disk: a path that leads to the open copy, whatever has happened to its name. */
@@ -80,7 +94,7 @@ export class CopyAttachment implements Copies {
 
   async arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
     await this.#arriving?.(blocks.data.length);
-    const store = this.#stores[vbd]!;
+    const store = this.store(vbd);
     await writeBlocks(store, blocks, (run, hasData) => {
       this.#unflushed[vbd]!.add(run);
       if (hasData) this.#bulk[vbd]!.add(byteRangeOf(run, store.sizeBytes));

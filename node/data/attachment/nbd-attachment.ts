@@ -105,6 +105,8 @@ export type NbdAttachmentOptions = {
      */
     presence?(vbd: VbdIndex): PresenceLog | undefined;
     pull(vbd: VbdIndex, runs: readonly BlockRun[]): void;
+    /** Called with received blocks, also with those that the guest has overwritten already. */
+    received?(vbd: VbdIndex, blocks: ArrivedBlocks): void;
     complete(): void;
     /** For tests: called when a guest's write over a missing block was issued but not acknowledged yet. */
     superseding?(): Promise<void> | undefined;
@@ -136,10 +138,11 @@ export class NbdAttachment implements Attachment {
   readonly #waiting: readonly SpaceWaitingStore[];
   readonly #throttle: WriteThrottle;
   readonly #since: WritesSince | undefined;
+  readonly #incoming: NbdAttachmentOptions["incoming"];
   #closing: Promise<void> | undefined;
 
   private constructor(
-    { generation, exports, since }: NbdAttachmentOptions,
+    { generation, exports, since, incoming }: NbdAttachmentOptions,
     stacks: readonly Stack[],
     { throttle, waiting }: { throttle: WriteThrottle; waiting: readonly SpaceWaitingStore[] },
   ) {
@@ -149,6 +152,7 @@ export class NbdAttachment implements Attachment {
     this.#exports = exports;
     this.#stacks = stacks;
     this.#since = since;
+    this.#incoming = incoming;
     if (stacks.some(({ untrusted }) => untrusted !== undefined)) since?.lose();
   }
 
@@ -376,6 +380,7 @@ export class NbdAttachment implements Attachment {
     // No block is missing any more, so the received blocks are late. Drop them.
     if (missing === undefined) return;
     await this.#waiting[vbd]!.perform(() => missing.arrive(runs, zeroes, data));
+    this.#incoming?.received?.(vbd, { runs, zeroes, data });
   }
 
   waitForSpace(): readonly VbdIndex[] {

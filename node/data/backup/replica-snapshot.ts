@@ -2,9 +2,7 @@
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
-import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
-import { withFormats } from "../domains/disks/qcow2-vbds.ts";
+import { changedBlocks } from "../../../storage/logs/point-view.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { PinnedPoint } from "../replication/point-pins.ts";
 import { type BackupMarks, type BasePoint, isBase } from "./backup-marks.ts";
@@ -36,10 +34,7 @@ export async function replicaSnapshot(
     await pinned.release();
   };
   try {
-    for (const vbd of withFormats(pinned.domain, pinned.vbds)) {
-      const way = { segments: () => vbd.segments(), rollBacks: () => pinned.rollBacks };
-      vbds.push({ name: vbd.name, store: new PointView(openCopy(vbd, { readOnly: true }), way) });
-    }
+    for (const vbd of pinned.vbds) vbds.push({ name: vbd.name, store: pinned.open(vbd) });
     const { name, atMs, warning } = pinned;
     const snapshot = {
       name,

@@ -69,7 +69,9 @@ export async function own(
   await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(deps, next);
   const reason = "the VM runs on it";
+  const sums = await domains.vbds.sums.editCopy(id);
   await metadata.journal.commit({
+    sums: await sums.live(generation).finally(() => sums.close()),
     ...(journalRemoved === undefined ? {} : { journalRemoved }),
     domain: next,
     replicas: [

@@ -41,7 +41,7 @@ export async function wholeCommit(
   { id, vbds }: Vbds,
   { whole, ...record }: Pick<PointRecord, "source" | "state"> & { whole: WholeState },
   held?: readonly HeldFile[],
-): Promise<Commit> {
+): Promise<Commit & { vbds: VbdRecord[] }> {
   const labelledAt = clock.wallMs();
   const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
   // Earlier versions know only replicas from a generation's end. Label any other replica "unknown", so that they

@@ -16,13 +16,16 @@ import {
   OWN_END_KEPT_MS,
   wantedOf,
 } from "../../../protocol/points/kept.ts";
+import type { OpenUndoLogs } from "../../../storage/logs/open-undo-logs.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
+import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
-import { OpenUndoLogs, removeUndoLogs, unlessDamaged } from "../domains/copies/undo-files.ts";
+import { type CopyFile, openSummed } from "../attachment/copy-attachment.ts";
+import { removeUndoLogs, unlessDamaged } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import {
   type CopyStateDeps,
@@ -35,17 +38,18 @@ import {
   wholeOf,
 } from "./copy-state.ts";
 import { foreignWriteOf, warningOf } from "./foreign-writes.ts";
-import { Pin, type PinnedPoint, type PinRequest } from "./point-pins.ts";
+import { Pin, type PinnedPoint, type PinRequest, withSums } from "./point-pins.ts";
 
 type KeptPointsDeps = CopyStateDeps & { hostName: string; control: Pick<ControlSide, "isPointLost"> };
 
 export class KeptPoints {
-  readonly logs = new OpenUndoLogs();
+  readonly logs: OpenUndoLogs;
   readonly #deps: KeptPointsDeps;
   readonly #pins = new Map<string, Pin[]>();
 
   constructor(deps: KeptPointsDeps) {
     this.#deps = deps;
+    this.logs = deps.domains.vbds.undoLogs;
   }
 
   /** Returns the states that the replica can be started from; undefined if there is none. */
@@ -71,9 +75,10 @@ export class KeptPoints {
         if (!state.isChanged)
           warningOf(state, await foreignWriteOf(this.#deps, domain), { ...names, isNamed: false });
       };
-      const vbds = await domains.vbds.vbdsOf(record);
+      const { sums } = domains.vbds;
+      const vbds = await withSums(sums, await domains.vbds.vbdsOf(record));
       const pin = new Pin(
-        { paths, logs: this.logs, onEnd, refuseChanged },
+        { paths, logs: this.logs, host, onEnd, refuseChanged, onDamage: () => sums.onDamage(domain) },
         { state, domain: record, vbds, warning },
       );
       const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
@@ -216,7 +221,7 @@ export class KeptPoints {
    * that no point arrives meanwhile, and that this runs once at a time.
    */
   async goBackToWhole(domain: string): Promise<WholeState | undefined> {
-    const { metadata, paths, log, self, domains } = this.#deps;
+    const { metadata, log, self, domains } = this.#deps;
     const record = await presentPoint(metadata, { domain, self });
     if (record?.arriving === undefined) return record?.whole;
     const { whole, arriving, source } = record;
@@ -229,28 +234,58 @@ export class KeptPoints {
     const random = randomUUID();
     // Drop the files' identities: after a crash, the rollback's own writes would look like those of another program.
     const { left: _left, ...undoing } = arriving;
-    await metadata.journal.commit({ point: { ...record, state: random, arriving: undoing } });
-    for (const vbd of withFormats(known, await domains.vbds.vbdsOf(known))) {
-      const { name, sizeBytes } = vbd;
-      const file = paths.undoLog(domain, name, arriving.undo);
-      const hasLog = existsSync(file);
-      if (!hasLog && !existsSync(vbd.path)) continue;
-      const store = openCopy(vbd);
-      try {
-        const tellReaders = (): void => {
-          for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;
-        };
-        if (hasLog) await this.logs.with(file, sizeBytes, (undo) => undo.rollBack(store, tellReaders));
-        // Also without a log: the daemon may have died while it enlarged the file, and a loss of power would undo that.
-        await store.flush();
-      } finally {
-        await store.close();
-      }
+    const point = { ...record, state: random, arriving: undoing };
+    const vbds = withFormats(known, await domains.vbds.vbdsOf(known));
+    const sums = await domains.vbds.sums.editCopy(domain);
+    try {
+      // Hold the lock, so that no reader opens the former seal meanwhile.
+      await this.#locked(domain, async () => {
+        for (const vbd of vbds) await this.#forgetSums(vbd, arriving.undo, sums.of(vbd));
+        await metadata.journal.commit({ point, sums: await sums.arriving(point) });
+      });
+      for (const vbd of vbds) await this.#rollBack(vbd, arriving.undo, sums.of(vbd));
+      const state = exact === undefined ? random : stateFrom(random, exact);
+      const changes = await wholeCommit(this.#deps, known, { source, state, whole });
+      // A state with another program's changes differs from its sums, but is not damaged.
+      const isChanged = (await this.held(domain))?.newest.isChanged;
+      await this.commit(domain, { ...changes, sums: await sums.atRest(isChanged ? [] : changes.vbds) });
+    } finally {
+      await sums.close();
     }
-    const state = exact === undefined ? random : stateFrom(random, exact);
-    await this.commit(domain, await wholeCommit(this.#deps, known, { source, state, whole }));
     log.info("a replica went back to its last whole state", { domain, whole });
     return whole;
+  }
+
+  /**
+   * Drops the sums of the blocks that a rollback will restore, also for readers. The log hides these sums only until it
+   * is cut, which is before the restored sums are sealed.
+   */
+  async #forgetSums({ domain, name, sizeBytes }: VbdRecord, undo: string, sums: SumFile): Promise<void> {
+    const file = this.#deps.paths.undoLog(domain, name, undo);
+    if (!existsSync(file)) return;
+    const all = { start: 0, count: sums.blockCount };
+    const blocks = await this.logs.with(file, sizeBytes, async (log) => log.blocks).catch(unlessDamaged);
+    sums.forget(blocks ?? all);
+    if (blocks === undefined) return;
+    for (const pin of this.#pinsOf(domain)) pin.vbds.find((vbd) => vbd.name === name)?.sums.forget(blocks);
+  }
+
+  async #rollBack(vbd: VbdRecord & CopyFile, logName: string, sums: SumFile): Promise<void> {
+    const { domain, name, sizeBytes } = vbd;
+    const file = this.#deps.paths.undoLog(domain, name, logName);
+    const hasLog = existsSync(file);
+    if (!hasLog && !existsSync(vbd.path)) return;
+    const store = openSummed(vbd, sums);
+    try {
+      const tellReaders = (): void => {
+        for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;
+      };
+      if (hasLog) await this.logs.with(file, sizeBytes, (undo) => undo.rollBack(store, tellReaders));
+      // Also without a log: the daemon may have died while it enlarged the file, and a loss of power would undo that.
+      await store.flush();
+    } finally {
+      await store.close();
+    }
   }
 
   /**
@@ -270,8 +305,11 @@ export class KeptPoints {
       const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
       const record = { domain, source, state: randomUUID(), whole: wholeOf(newest), arriving };
       // Record the newer state as a point that did not arrive completely, so that `goBackToWhole` undoes it.
+      const marks = receivingCommit(this.#deps, record);
+      const sums = await this.#deps.domains.vbds.sums.editCopy(domain);
       await this.commit(domain, {
-        ...receivingCommit(this.#deps, record),
+        ...marks,
+        sums: await sums.arriving(marks.point).finally(() => sums.close()),
         keptPoints: { domain, keep: held.keep, newest, older: held.older.slice(index + 1) },
       });
       await this.goBackToWhole(domain);

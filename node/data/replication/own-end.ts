@@ -50,8 +50,10 @@ export async function ownEndOf(
   const point = { generation, number, atMs: Math.round(Math.min(clock.wallMs(), lastWriteMs(paths))) };
   const whole = { generation: generation - 1, point };
   const newest = { ...whole, atMs: point.atMs, ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS };
+  const closed = await wholeCommit(deps, known, { source: self, state: randomUUID(), whole });
   const changes = {
-    ...(await wholeCommit(deps, known, { source: self, state: randomUUID(), whole })),
+    ...closed,
+    sums: await deps.domains.vbds.sums.left(known, { vbds: closed.vbds, written }),
     keptPoints: { domain: id, keep: 1, newest, older: [], ...(ownBlocks && { ownBlocks }) },
   };
   return { changes, point };

@@ -6,18 +6,28 @@
 
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
+import { PointView } from "../../../storage/logs/point-view.ts";
 import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
-import type { OpenUndoLogs, SharedLog } from "../domains/copies/undo-files.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { openCopy } from "../attachment/copy-attachment.ts";
+import type { HostSums } from "../domains/disks/host-sums.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 
 export type PinnedVbd = {
   name: string;
   /** The replica's file or device. It may become larger than `sizeBytes`. */
   path: string;
   sizeBytes: number;
+  /** The sums of the file's blocks that are in no segment. Read-only, and closed with the pin. */
+  sums: SumFile;
   /** The undo logs from the pinned state to the present one, the oldest first. Call this again after every `await`. */
   segments(): readonly UndoSegment[];
 };
@@ -33,9 +43,16 @@ export type PinnedPoint = {
    * Rises whenever a log is rolled back into the replica. A read of the replica's file during that has to be repeated.
    */
   readonly rollBacks: number;
+  /** The error of the first read that has met damage. */
+  readonly damage: Error | undefined;
   /** A warning for the user: another program has, or may have, changed the point's disks, or it lacks one. */
   readonly warning?: string | undefined;
-  /** Call this when all is read. Throws POINT_CHANGED if another program has written to the replica meanwhile. */
+  /** Opens a disk as it was at the point. A read of a damaged block fails with REPLICA_DAMAGED. */
+  open(vbd: PinnedVbd): BlockStore;
+  /**
+   * Call this when all is read. Throws POINT_CHANGED if another program has written to the replica meanwhile, and
+   * REPLICA_DAMAGED if a read has met damage.
+   */
   refuseChanged(): Promise<void>;
   release(): Promise<void>;
 };
@@ -51,7 +68,10 @@ type PinDeps = {
   paths: Pick<HostPaths, "undoLog">;
   logs: OpenUndoLogs;
   onEnd: PinRequest["onEnd"];
+  /** This host's name. */
+  host: string;
   refuseChanged?(): Promise<void>;
+  onDamage?(): void;
 };
 
 type Pinned = {
@@ -71,6 +91,7 @@ export class Pin implements PinnedPoint {
   readonly warning: string | undefined;
   rollBacks = 0;
   isReleased = false;
+  damage: Error | undefined;
   readonly #deps: PinDeps;
   #logs: readonly (readonly SharedLog[])[] = [];
 
@@ -83,8 +104,8 @@ export class Pin implements PinnedPoint {
     this.atMs = state.atMs;
     this.isFrozen = state.isFrozen === true;
     this.domain = domain;
-    this.vbds = vbds.map(({ name, path, sizeBytes }, index) => {
-      return { name, path, sizeBytes, segments: () => this.#segments(index) };
+    this.vbds = vbds.map(({ name, path, sizeBytes, sums }, index) => {
+      return { name, path, sizeBytes, sums, segments: () => this.#segments(index) };
     });
   }
 
@@ -124,8 +145,23 @@ export class Pin implements PinnedPoint {
     await Promise.all(this.#logs.flat().map(({ log }) => log.verify(0)));
   }
 
+  open(vbd: PinnedVbd): BlockStore {
+    const file = openCopy(withFormats(this.domain, [vbd])[0]!, { readOnly: true });
+    const way = { segments: () => vbd.segments(), rollBacks: () => this.rollBacks };
+    const errorFor = (block: number): Error => {
+      const names = { domain: this.domain.name, host: this.#deps.host, point: this.name, vbd: vbd.name };
+      const error = new NodeError("REPLICA_DAMAGED", { ...names, offset: block * BLOCK_SIZE_BYTES });
+      if (this.damage === undefined) this.#deps.onDamage?.();
+      this.damage ??= error;
+      return error;
+    };
+    // The operator has asked for a state with another program's changes, which no sums describe.
+    return new PointView(file, way, this.state.isChanged ? undefined : { sums: vbd.sums, errorFor });
+  }
+
   async refuseChanged(): Promise<void> {
     await this.#deps.refuseChanged?.();
+    if (this.damage !== undefined) throw this.damage;
   }
 
   async end(reason: string): Promise<void> {
@@ -139,12 +175,21 @@ export class Pin implements PinnedPoint {
   async release(): Promise<void> {
     this.isReleased = true;
     await releaseAll(this.#logs);
+    for (const { sums } of this.vbds) await sums.close();
   }
 
   #segments(vbd: number): readonly UndoSegment[] {
     if (this.isReleased) throw new Error(`point ${this.name} is not kept for this reader any more`);
     return this.#logs[vbd]!.map(({ log }) => log);
   }
+}
+
+/** Adds their sums to the replica's disks, for a new `Pin`. */
+export function withSums<Vbd extends VbdRecord>(
+  sums: HostSums,
+  vbds: readonly Vbd[],
+): Promise<(Vbd & { sums: SumFile })[]> {
+  return Promise.all(vbds.map(async (vbd) => ({ ...vbd, sums: await sums.read(vbd.domain, vbd.name) })));
 }
 
 async function releaseAll(logs: readonly (readonly SharedLog[])[]): Promise<void> {

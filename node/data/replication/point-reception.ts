@@ -30,6 +30,7 @@ import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
 import { type CopiesDeps, describedFields, examineCopies } from "../domains/copies/copies.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
+import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
@@ -89,6 +90,7 @@ export class PointReception {
   #arriving: PointRecord | undefined;
   /** Set if the VM has other disks than the replica. */
   #rearrangement: Rearrangement | undefined;
+  #sums: DiskSums | undefined;
   #state = "";
   /** How many points the source wants kept; undefined if it has not said that. */
   #keep: number | undefined;
@@ -143,13 +145,19 @@ export class PointReception {
     this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
     const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
+    const sums = await this.#deps.domains.vbds.sums.editCopy(domain.id);
+    this.#sums = sums;
     const beforeGrowth = (): Promise<void> => this.#markGrowing(whole, undo, held);
     const rearranged = await rearrangement?.prepare(beforeGrowth);
     const { vbds, created } = rearranged ?? (await prepareFiles(this.#deps, domain, beforeGrowth));
     const files = rearranged?.files ?? vbds;
     this.#files = holdAll(files);
     this.#writer.open(
-      withFormats(domain, files).map((vbd, index) => ({ ...vbd, held: this.#files[index]! })),
+      withFormats(domain, files).map((vbd, index) => ({
+        ...vbd,
+        held: this.#files[index]!,
+        sums: sums.of(vbd, { isNew: created.includes(vbd.name) }),
+      })),
     );
     const logs = files.map(({ name }) =>
       rearrangement?.overwrites(name) === false ? undefined : paths.undoLog(domain.id, name, undo),
@@ -213,6 +221,7 @@ export class PointReception {
       await this.#noteLeft();
     } finally {
       for (const file of this.#files) file.close();
+      await this.#sums?.close();
     }
     this.#deps.room.leave(this.#begin.migration);
   }
@@ -227,7 +236,8 @@ export class PointReception {
     const vbds = await domains.vbds.identify(this.#rearrangement?.former ?? this.#begin.domain, this.#files);
     const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
     if (left.length < vbds.length) return;
-    await metadata.journal.commit({ point: { ...arriving, arriving: { ...arriving.arriving, left } } });
+    const point = { ...arriving, arriving: { ...arriving.arriving, left } };
+    await metadata.journal.commit({ point, sums: await this.#sums?.atRest(vbds) });
   }
 
   /** Throws PEER_REFUSED while a migration in the journal may still change the VM's owner. */
@@ -356,7 +366,8 @@ export class PointReception {
       ...(whole && { whole }),
       arriving,
     });
-    const changes = { ...(!isKnown && { domain: record }), vbds, ...marks };
+    const sums = await this.#sums?.arriving(marks.point);
+    const changes = { ...(!isKnown && { domain: record }), vbds, ...marks, sums };
     await kept.commit(id, changes, whole && ((held) => withoutLogsOf(created, held)));
     this.#arriving = marks.point;
   }
@@ -415,7 +426,8 @@ export class PointReception {
         blocks: population,
       }));
       const step = { newest, undo: arriving.undo, logs, keep: this.#keep };
-      await kept.advance(domain.id, await wholeCommit(this.#deps, domain, record, this.#files), step);
+      const changes = await wholeCommit(this.#deps, domain, record, this.#files);
+      await kept.advance(domain.id, { ...changes, sums: await this.#sums?.atRest(changes.vbds) }, step);
     } else {
       await this.#rearrangement.complete(
         {
@@ -424,6 +436,7 @@ export class PointReception {
           keptPoints: { domain: domain.id, keep: this.#keep ?? 1, newest, older: [] },
         },
         this.#files,
+        this.#sums!,
       );
     }
     this.#arriving = undefined;

@@ -11,6 +11,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import { disksOfOtherForm, nextCopy, replaceCopies } from "../domains/copies/other-forms.ts";
+import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { identifiedAsHeld } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
@@ -88,15 +89,21 @@ export class Rearrangement {
   }
 
   /** Stores the new disks and `changes`, which make the point durable, in one batch. The files are closed and synced. */
-  async complete(changes: Commit & { domain: DomainRecord }, held: readonly HeldFile[]): Promise<void> {
+  async complete(
+    changes: Commit & { domain: DomainRecord },
+    held: readonly HeldFile[],
+    diskSums: DiskSums,
+  ): Promise<void> {
     const { kept, aside, domains, log } = this.#host;
     const { id } = this.#domain;
     await domains.layers.place(this.#domain, this.#files);
     const files = await Promise.all(this.#files.map((vbd) => identifiedAsHeld(vbd, held)));
+    const sums = await diskSums.atRest(files);
     await replaceCopies(
       this.#host,
       files.filter(({ name }) => this.#replaced.includes(name)),
-      ({ vbds, vbdsRemoved }) => kept.commit(id, { ...changes, vbds: [...files, ...vbds], vbdsRemoved }),
+      ({ vbds, vbdsRemoved }) =>
+        kept.commit(id, { ...changes, sums, vbds: [...files, ...vbds], vbdsRemoved }),
     );
     const shelved = (await aside.shelves(id)).map(({ domain }) => domain);
     await domains.layers

@@ -13,11 +13,14 @@ import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
+import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import type { UndoStore } from "../../../storage/logs/undo-store.ts";
+import type { SumFile } from "../../../storage/sums/sum-file.ts";
+import type { SummedStore } from "../../../storage/sums/summed-store.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { BulkData } from "../attachment/bulk-data.ts";
-import { type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
-import { type OpenUndoLogs, type SharedLog, unlessDamaged } from "../domains/copies/undo-files.ts";
+import { type CopyFile, openSummed } from "../attachment/copy-attachment.ts";
+import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import { type Blocks, partsOf, writeBlocks } from "../transfer/copy.ts";
 import { FlushBehind } from "../transfer/flush-behind.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
@@ -31,7 +34,7 @@ type WriterOptions = { session: string; onFailure(error: unknown): Promise<void>
 type Space = { folder: string; meter: SpaceMeter };
 
 type OpenDisk = {
-  file: BlockStore;
+  file: SummedStore;
   bulk: BulkData;
   /** Undefined for a device, which has all its space. */
   space: Space | undefined;
@@ -69,11 +72,11 @@ export class ReplicaWriter {
     return this.#disks.flatMap(({ undo }) => (undo === undefined ? [] : [undo.log.blocks]));
   }
 
-  open(files: readonly CopyFile[]): void {
+  open(files: readonly (CopyFile & { sums: SumFile })[]): void {
     for (const each of files) {
       const space = statSync(each.path).isFile() ? this.#spaceOf(each.path) : undefined;
-      const file = openCopy(each);
-      this.#disks.push({ file, bulk: new BulkData(file), space });
+      const file = openSummed(each, each.sums);
+      this.#disks.push({ file, bulk: new BulkData(file.file), space });
     }
   }
 
@@ -152,9 +155,10 @@ export class ReplicaWriter {
     this.refuseFailed();
   }
 
-  /** Resolves when all blocks are durable. */
+  /** Call this when the point has arrived. Resolves when all blocks are durable. */
   async flush(): Promise<void> {
     await this.idle();
+    for (const { file } of this.#disks) file.acceptCompared();
     await this.#flushFiles();
   }
 

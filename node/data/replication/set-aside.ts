@@ -3,6 +3,7 @@
  * disks without undo logs, so the points get their own copy of the disks, in a folder beside them:
  *
  *    points-ID/root.raw          the disk at the newest point that is set aside
+ *    points-ID/root.sums         its sums, copied from the replica's
  *    points-ID/root.undo-NAME    the undo logs that lead back to the older ones
  *    points-ID/points.json       which points these are. It is written last: a folder without it is deleted
  */
@@ -16,13 +17,18 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { changedBlocks, sumsAtPoint } from "../../../storage/logs/point-view.ts";
 import {
   type HeldState,
   KeptPointsRecord,
   type OlderState,
 } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
-import { DomainRecord } from "../../../storage/metadata/records.ts";
+import { DomainRecord, type VbdRecord } from "../../../storage/metadata/records.ts";
+import { copySums } from "../../../storage/sums/copy-sums.ts";
+import { SumFile } from "../../../storage/sums/sum-file.ts";
+import { PAGE_SUMS } from "../../../storage/sums/sum-page.ts";
+import { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { KeyedLock } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
@@ -32,11 +38,12 @@ import type { CopyFile } from "../attachment/copy-attachment.ts";
 import { type CopyOptions, copyToFile } from "../attachment/copy-file.ts";
 import { SET_ASIDE_PREFIX, setAsideFolders } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
+import { partsOf } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import { warningOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import { Pin, type PinnedPoint, type PinRequest } from "./point-pins.ts";
+import { Pin, type PinnedPoint, type PinnedVbd, type PinRequest, withSums } from "./point-pins.ts";
 
 export type SetAsideDeps = CopyStateDeps & {
   hostName: string;
@@ -54,7 +61,13 @@ export type SetAsideOptions = {
   signal?: AbortSignal;
 };
 
-const Manifest = z.object({ untilMs: z.number(), domain: DomainRecord, held: KeptPointsRecord });
+const Manifest = z.object({
+  untilMs: z.number(),
+  domain: DomainRecord,
+  held: KeptPointsRecord,
+  /** By disk name. Folders of earlier releases have none. */
+  seals: z.record(z.string(), SumSeal).catch({}),
+});
 
 /** A folder with points that were set aside. */
 export type Shelf = z.infer<typeof Manifest> & { folder: string };
@@ -62,7 +75,7 @@ export type Shelf = z.infer<typeof Manifest> & { folder: string };
 /** The states to set aside. `skipped`: the states whose logs lead from the replica's files to `held.newest`. */
 type Plan = {
   domain: DomainRecord;
-  files: (CopyFile & { name: string })[];
+  files: (CopyFile & VbdRecord)[];
   lost: HeldState[];
   live: KeptPointsRecord;
   skipped: OlderState[];
@@ -123,10 +136,10 @@ export class SetAsidePoints {
       const untilMs = Math.max(...plan.lost.map(({ ownEndUntilMs }) => ownEndUntilMs ?? weekMs));
       try {
         await mkdir(folder, { mode: 0o700 });
-        await this.#copy(plan, folder, options);
+        const seals = await this.#copy(plan, folder, options);
         await replaceFile(
           join(folder, MANIFEST),
-          JSON.stringify({ untilMs, domain: plan.domain, held: plan.held }),
+          JSON.stringify({ untilMs, domain: plan.domain, held: plan.held, seals }),
         );
         syncDirectoryOf(folder);
       } catch (error) {
@@ -159,12 +172,16 @@ export class SetAsidePoints {
       const { folder, held, domain: record } = shelf;
       const state = statesOf(held).find(isMeant)!;
       const warning = warningOf(state, undefined, { domain: record.name, host, isNamed: true });
-      const vbds = withFormats(record, record.vbds).map((vbd) => ({ ...vbd, path: imageIn(folder, vbd) }));
       const paths = { undoLog: (_domain: string, vbd: string, undo: string) => logIn(folder, vbd, undo) };
       for (const { undo, logs } of held.older.slice(0, statesOf(held).indexOf(state)))
         for (const { vbd, blocks } of logs)
           await kept.logs.with(logIn(folder, vbd, undo), 0, (log) => log.verify(blocks));
-      const pin = new Pin({ paths, logs: kept.logs, onEnd }, { state, domain: record, vbds, warning });
+      const vbds = withFormats(record, record.vbds).map((vbd) => ({
+        ...vbd,
+        path: imageIn(folder, vbd),
+        sums: sumsOfShelf(shelf, vbd),
+      }));
+      const pin = new Pin({ paths, logs: kept.logs, host, onEnd }, { state, domain: record, vbds, warning });
       await pin.follow(held, undefined);
       this.#pins.set(pin, folder);
       return pin;
@@ -276,8 +293,8 @@ export class SetAsidePoints {
     { domain, files, live, skipped, held }: Plan,
     folder: string,
     { copyBytesMax = Infinity, signal }: SetAsideOptions,
-  ): Promise<void> {
-    const { paths, kept, room } = this.#deps;
+  ): Promise<Shelf["seals"]> {
+    const { paths, kept, room, domains, hostName: host } = this.#deps;
     const meter = room.meter();
     let copiedBytes = 0;
     const copying: CopyOptions = {
@@ -294,11 +311,15 @@ export class SetAsidePoints {
       for (const { vbd, blocks } of logs)
         await kept.logs.with(paths.undoLog(domain.id, vbd, undo), 0, (log) => log.verify(blocks));
     const onEnd = async (): Promise<void> => undefined;
-    const base = new Pin({ paths, logs: kept.logs, onEnd }, { state: held.newest, domain, vbds: files });
+    const vbds = await withSums(domains.vbds.sums, files);
+    const base = new Pin({ paths, logs: kept.logs, host, onEnd }, { state: held.newest, domain, vbds });
+    const seals: Shelf["seals"] = {};
     try {
       await base.follow(live, undefined);
       for (const [vbd, file] of files.entries())
         await copyToFile(file, imageIn(folder, file), { ...copying, segments: base.vbds[vbd]!.segments });
+      if (!held.newest.isChanged)
+        for (const vbd of base.vbds) seals[vbd.name] = await shelveSums(vbd, folder);
     } finally {
       await base.release();
     }
@@ -308,6 +329,7 @@ export class SetAsidePoints {
         await copyToFile(path, logIn(folder, vbd, undo), copying);
       }
     }
+    return seals;
   }
 
   /** Deletes the folder, unless a backup or a test boot reads it. */
@@ -328,6 +350,36 @@ export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
 
 function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {
   return join(folder, `${name}.${isQcow2 ? "qcow2" : "raw"}`);
+}
+
+function sumsIn(folder: string, vbd: string): string {
+  return join(folder, `${vbd}.sums`);
+}
+
+/** Copies the sums that the disk had at the pinned point into the folder. */
+async function shelveSums({ name, sizeBytes, sums, segments }: PinnedVbd, folder: string): Promise<SumSeal> {
+  const copy = await copySums(sums, sumsIn(folder, name));
+  try {
+    for (const run of changedBlocks(segments(), sizeBytes).runs())
+      for (const part of partsOf(run, PAGE_SUMS)) copy.set(part.start, sumsAtPoint(sums, segments(), part));
+    return await copy.seal();
+  } finally {
+    await copy.close();
+  }
+}
+
+/** Opens the sums of a disk in the folder for reading. They are unknown if their seal is missing or damaged. */
+export function sumsOfShelf(
+  { folder, seals }: Shelf,
+  { name, sizeBytes }: DomainRecord["vbds"][number],
+): SumFile {
+  const [path, seal] = [sumsIn(folder, name), seals[name]];
+  try {
+    if (seal?.sizeBytes === sizeBytes) return SumFile.open(path, seal, { readOnly: true });
+  } catch {
+    // A bitmap of the seal cannot be decoded.
+  }
+  return SumFile.create(path, { sizeBytes, readOnly: true });
 }
 
 function logIn(folder: string, vbd: string, undo: string): string {

@@ -126,6 +126,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   DESTINATION_MEMORY: { host: "bravo", neededBytes: 4097, freeBytes: 1023, reservedBytes: 77 },
   PROTECTION_REFUSED: { domain: "web", host: "beta", reason: "its disk is full", remedy: "choose another" },
   POINT_UNKNOWN: { domain: "web", host: "beta", point: "7.3", points: ["7.5", "7.4"] },
+  REPLICA_DAMAGED: { domain: "web", host: "beta", point: "7.412", vbd: "root", offset: 8192 },
   POINT_DAMAGED: { domain: "web", host: "beta", point: "7.412" },
   POINT_CHANGED: { domain: "web", host: "beta", point: "7.412", way: "repair" },
   POINTS_KEPT: { domain: "web", host: "beta", what: "2 older points" },

@@ -3,11 +3,24 @@
 import { readFileSync } from "node:fs";
 import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { sumsAtPoint } from "../../../storage/logs/point-view.ts";
+import { SUM_UNKNOWN, sumsOf } from "../../../storage/sums/block-sum.ts";
 
 export class Violation extends Error {}
 
 export function demand(holds: boolean, what: string): asserts holds {
   if (!holds) throw new Violation(what);
+}
+
+/** Nothing damages a disk in these worlds, so every sum is right or unknown. */
+function checkSums({ name, vbds }: PinnedPoint, disks: readonly Buffer[]): void {
+  for (const [vbd, { sums, segments, sizeBytes }] of vbds.entries()) {
+    const found = sumsOf(disks[vbd]!.subarray(0, sizeBytes));
+    const stored = sumsAtPoint(sums, segments(), { start: 0, count: found.length });
+    const wrong = stored.findIndex((sum, block) => sum !== SUM_UNKNOWN && sum !== found[block]);
+    demand(wrong < 0, `point ${name} has a wrong sum for block ${vbd}:${wrong}`);
+    demand(sums.badSectors === 0, `point ${name} has damaged sums`);
+  }
 }
 
 export class Truth {
@@ -39,7 +52,13 @@ export function differing(one: Buffer, other: Buffer): number[] {
 }
 
 /** Reads a pinned point at one instant. */
-export function disksOf({ vbds }: PinnedPoint): Buffer[] {
+export function disksOf(pin: PinnedPoint): Buffer[] {
+  const disks = contentsOf(pin);
+  checkSums(pin, disks);
+  return disks;
+}
+
+function contentsOf({ vbds }: PinnedPoint): Buffer[] {
   return vbds.map(({ path, segments }) => {
     const file = readFileSync(path);
     const disk = Buffer.concat([file], Math.ceil(file.length / BLOCK_SIZE_BYTES) * BLOCK_SIZE_BYTES);

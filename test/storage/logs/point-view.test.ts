@@ -37,6 +37,7 @@ async function saved(copy: BlockStore, blocks: number[]): Promise<UndoSegment> {
   const all = Buffer.concat([await bytesOf(copy), Buffer.alloc(B)]);
   return {
     blocks: BlockBitmap.of(blockCountOf(copy.sizeBytes), blocks),
+    sums: ({ count }) => new Uint32Array(count),
     read: ({ start, count }, target) => target.set(all.subarray(start * B, (start + count) * B)),
   };
 }

@@ -21,6 +21,7 @@ test("the numbers of the keyspaces have not changed, so that stored data can sti
     protection: "13",
     point: "14",
     keptPoints: "15",
+    sums: "22",
     trial: "16",
     exported: "17",
     guard: "18",

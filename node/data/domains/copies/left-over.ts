@@ -106,7 +106,8 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
     if (isUnused && isOwnFile(deps, { domain: id, name, path }))
       await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
     else if (isUnused && existsSync(path)) left.push(path);
-    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
+    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
+      await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });
   }
   return left;

@@ -61,7 +61,8 @@ export async function removeDomain(
       await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
     else if (existsSync(path)) left.push(path);
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
-    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
+    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
+      await rm(log, { force: true });
   }
   for (const file of [paths.keptMemory(id), paths.guestFiles(id), paths.acceptedSettings(id)])
     await rm(file, { force: true });

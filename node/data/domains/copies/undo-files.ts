@@ -1,9 +1,8 @@
-/** Opens and deletes undo logs: the files that keep the blocks which points have overwritten in this host's copies. */
+/** Deletes undo logs: the files that keep the blocks which points have overwritten in this host's copies. */
 
 import { readdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { StorageError } from "../../../../storage/errors.ts";
-import { UndoLog } from "../../../../storage/logs/undo-log.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 
 /** Deletes the undo logs of the VM's disks, except those with one of these names. */
@@ -37,35 +36,4 @@ export async function setAsideFolders(
 /** Rethrows all errors but that of a damaged undo log. */
 export function unlessDamaged(error: unknown): undefined {
   if (!(error instanceof StorageError) || error.code !== "STORAGE_CORRUPT") throw error;
-}
-
-/** An undo log that is open until all its users have released it. */
-export type SharedLog = { log: UndoLog; release(): Promise<void> };
-
-/** Opens each undo log once for all its users, so that a reader sees what a writer adds. */
-export class OpenUndoLogs {
-  readonly #open = new Map<string, { log: Promise<UndoLog>; users: number }>();
-
-  /** Creates the log if there is none. Throws STORAGE_CORRUPT. */
-  async open(path: string, sizeBytes: number): Promise<SharedLog> {
-    const entry = this.#open.get(path) ?? { log: UndoLog.open(path, { sizeBytes }), users: 0 };
-    this.#open.set(path, entry);
-    entry.users += 1;
-    const isLast = (): boolean => --entry.users === 0 && this.#open.delete(path);
-    const log = await entry.log.catch((error: unknown) => {
-      isLast();
-      throw error;
-    });
-    let released: Promise<void> | undefined;
-    return { log, release: () => (released ??= isLast() ? log.close() : Promise.resolve()) };
-  }
-
-  async with<T>(path: string, sizeBytes: number, work: (log: UndoLog) => Promise<T>): Promise<T> {
-    const { log, release } = await this.open(path, sizeBytes);
-    try {
-      return await work(log);
-    } finally {
-      await release();
-    }
-  }
 }

@@ -16,6 +16,7 @@ import { currentBootId } from "../../../../storage/files/boot-id.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { type HeldFile, usedPath } from "../../../../storage/files/held-file.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
+import { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { makeDomainFolder } from "../../../config/host-paths.ts";
@@ -41,6 +42,7 @@ import {
   locateNoted,
   removeNote,
 } from "./guest-files.ts";
+import { HostSums } from "./host-sums.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
 import { changeOf, identifiedAsHeld } from "./vbd-identity.ts";
 
@@ -64,9 +66,12 @@ export class HostVbds {
   /** By VM: why its disks were abandoned, until they are opened again. */
   readonly #abandoned = new Map<string, string>();
   readonly bootId = currentBootId();
+  readonly undoLogs = new OpenUndoLogs();
+  readonly sums: HostSums;
 
   constructor(deps: HostVbdsDeps) {
     this.#deps = deps;
+    this.sums = new HostSums(deps, this.undoLogs);
   }
 
   /** The VMs whose disks are open. */

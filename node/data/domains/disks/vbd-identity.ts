@@ -5,7 +5,7 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { open } from "node:fs/promises";
+import { open, stat } from "node:fs/promises";
 import {
   compareIdentity,
   type FileIdentity,
@@ -78,6 +78,16 @@ export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean
   const before = identity as unknown as FileIdentity;
   const { ctimeNs, inode, device } = before;
   const after = { ...(await asFarAs(before, path)), ctimeNs, inode, device };
+  return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
+}
+
+/** Like `wasWritten`, but ignores the sampled blocks, which damage changes too. Reads nothing of a file. */
+export async function showsWrite({ path, identity }: VbdRecord): Promise<boolean> {
+  const before = identity as unknown as FileIdentity | undefined;
+  const stats = await stat(path, { bigint: true }).catch(() => undefined);
+  if (before === undefined || stats === undefined) return true;
+  if (stats.isFile()) return String(stats.mtimeNs) !== before.mtimeNs;
+  const after = { ...(await asFarAs(before, path)), spotHashes: before.spotHashes };
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
 }
 

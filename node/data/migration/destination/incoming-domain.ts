@@ -10,15 +10,17 @@ import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { DomainDescription, MigrationId, SyncChoice, VbdIndex } from "../../../../protocol/messages.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isOffState, type TravellingState } from "../../../../protocol/travelling-state.ts";
-import type { Generation } from "../../../../protocol/units.ts";
+import { byteRangeOf, type Generation } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import { sumsOf } from "../../../../storage/sums/block-sum.ts";
+import type { SumFile } from "../../../../storage/sums/sum-file.ts";
 import { Turns } from "../../../../storage/turns.ts";
 import { makeDomainFolder } from "../../../config/host-paths.ts";
 import type { DomainSpec, DomainStatus, IncomingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Attachment, Copies } from "../../attachment/attachment.ts";
+import type { ArrivedBlocks, Attachment, Copies } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
 import type { DataDeps } from "../../deps.ts";
@@ -28,6 +30,7 @@ import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domain
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import { disksOfOtherForm, nextCopy, replaceCopies } from "../../domains/copies/other-forms.ts";
 import { setAsideFolders } from "../../domains/copies/undo-files.ts";
+import type { DiskSums } from "../../domains/disks/disk-sums.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
@@ -64,11 +67,15 @@ export class DomainReception {
    * are here are kept, and the VM gets new files.
    */
   doubt: string | undefined;
+  /** The sums of the arriving disks. A restart of the daemon loses them. */
+  sums: DiskSums | undefined;
   readonly keptMemory: DestinationDeps["keptMemory"];
   readonly #deps: IncomingDomainDeps;
   readonly #incoming: IncomingDomain;
   #choices: readonly SyncChoice[] = [];
   #copies: CopyAttachment | undefined;
+  /** Per disk. */
+  #sumFiles: readonly SumFile[] = [];
   #hasWritten = false;
   #generationStarted: Promise<void> | undefined;
   #staged: Attachment | undefined;
@@ -117,6 +124,8 @@ export class DomainReception {
     this.#choices = choices;
     makeDomainFolder(paths, domain.id);
     if (this.doubt === undefined) await this.#replaceOtherForms();
+    const sums = await domains.vbds.sums.editCopy(domain.id);
+    this.sums = sums;
     const vbds: VbdRecord[] = [];
     for (const { name, sizeBytes } of domain.vbds) {
       const known = await metadata.vbds.get(domain.id, name);
@@ -135,9 +144,11 @@ export class DomainReception {
       vbds.push({ domain: domain.id, name, path, sizeBytes, exportToken, ...facts });
     }
     // Store no file identity yet: these files are half written, and after a crash must not be taken for a replica.
-    await metadata.journal.commit({ vbds });
+    await metadata.journal.commit({ vbds, sums: await sums.atRest([]) });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
-    for (const vbd of vbds) if (!existsSync(vbd.path)) await createCopy(hypervisor, vbd);
+    const created = vbds.filter(({ path }) => !existsSync(path));
+    for (const vbd of created) await createCopy(hypervisor, vbd);
+    this.#sumFiles = vbds.map((vbd) => sums.of(vbd, { isNew: created.includes(vbd) }));
     const { room } = this.#deps;
     const { migration } = this.#incoming;
     room.begin(
@@ -146,6 +157,7 @@ export class DomainReception {
     );
     domains.vbds.noteFiles(this.#record(), vbds);
     this.#copies = CopyAttachment.open(withFormats(domain, vbds), {
+      sums: this.#sumFiles,
       arriving: (bytes) => {
         this.#hasWritten = true;
         return room.arrived(migration, bytes);
@@ -200,7 +212,11 @@ export class DomainReception {
    * a later migration sends those blocks again. But no guest may boot from it (`isBootable`). Any other copy is marked
    * as unknown.
    */
-  async closeCopies(copies: Copies | undefined): Promise<void> {
+  closeCopies(copies: Copies | undefined): Promise<void> {
+    return this.#closeCopies(copies).finally(() => this.sums?.close());
+  }
+
+  async #closeCopies(copies: Copies | undefined): Promise<void> {
     const { metadata, self, clock, domains } = this.#deps;
     const { domain } = this.#incoming;
     await this.#closeBegun();
@@ -238,8 +254,10 @@ export class DomainReception {
     const { dirtySince = updatedAt, reason: _reason, ...label } = replica;
     // A `dirtySince` older than this attempt's label means that an earlier attempt has written to the copy.
     const isMixed = this.#hasWritten || dirtySince < replica.updatedAt;
+    const vbds = await domains.vbds.identify(domain);
     await metadata.journal.commit({
-      vbds: await domains.vbds.identify(domain),
+      vbds,
+      sums: await this.sums?.atRest(vbds),
       replicas: [{ ...label, updatedAt, state: "whole", ...(isMixed && { dirtySince }) }],
     });
   }
@@ -291,6 +309,7 @@ export class DomainReception {
     this.#refuseDisplaced();
     if (this.#isOff) return this.#keepWhole(missing);
     const { paths, domains } = this.#deps;
+    for (const [vbd, sums] of this.#sumFiles.entries()) sums.forget(missing[vbd]!);
     const unflushed = this.#copies!.unflushed();
     const { domain, generation, migration } = this.#incoming;
     await Promise.all(
@@ -430,15 +449,45 @@ export class DomainReception {
         return presence;
       },
       pull: (vbd, runs) => hooks.needBlocks({ type: "need-blocks", vbd, runs }),
+      received: (vbd, blocks) => this.#sumReceived(vbd, blocks),
       complete: () => hooks.nothingMissing(),
       superseding: () => this.#deps.faults.point("destination-superseding-write"),
     };
   }
 
-  /** Post-copy is over: delete the records of missing blocks. */
+  #sumReceived(vbd: VbdIndex, { runs, zeroes, data }: ArrivedBlocks): void {
+    const sums = this.#sumFiles[vbd];
+    if (sums === undefined) return;
+    let from = 0;
+    for (const run of runs) {
+      const { length } = byteRangeOf(run, sums.sizeBytes);
+      sums.fillUnknown(run, sumsOf(data.subarray(from, from + length)));
+      from += length;
+    }
+    for (const run of zeroes) sums.fillUnknown(run, undefined);
+  }
+
+  /** Never rejects: without a seal, the sums are only unknown. */
+  async #sealSums(): Promise<void> {
+    const { metadata, log } = this.#deps;
+    const { domain, generation } = this.#incoming;
+    this.#copies?.acceptCompared();
+    this.#sumFiles = [];
+    const sums = await this.sums?.live(generation + 1);
+    await this.sums?.close();
+    if (sums === undefined) return;
+    await metadata.journal
+      .commit({ sums })
+      .catch((error: unknown) =>
+        log.warn("the checksums of a VM's disks were not stored", { domain: domain.id, error }),
+      );
+  }
+
+  /** Post-copy is over, and all blocks are on disk: seal their sums, and delete the records of missing blocks. */
   async forgetMissing(): Promise<void> {
     const { paths, domains } = this.#deps;
     const { domain } = this.#incoming;
+    await this.#sealSums();
     for (const { name } of domain.vbds) await rm(paths.presenceLog(domain.id, name), { force: true });
     await domains.hypervisor(domain.hypervisor).manager?.hasAllBlocks(domain);
   }

@@ -36,6 +36,10 @@ export class HandoverRecords {
     this.#records = new Records(deps, (record) => this.#commitOf(record));
   }
 
+  get written(): readonly BlockBitmap[] | undefined {
+    return this.#written;
+  }
+
   /** Reads the certificate of the VM's last handover, because the next certificate refers to it. */
   async open(): Promise<void> {
     this.#lastCertificate = (await this.#deps.metadata.custody.list(this.#domain.id)).at(-1);

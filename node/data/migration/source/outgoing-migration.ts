@@ -366,10 +366,11 @@ export class OutgoingMigration {
       state: "whole" as const,
     };
     const vbds = await domains.vbds.identify(this.#domain);
+    const sums = await domains.vbds.sums.left({ id, generation }, { vbds, written: this.#records.written });
     this.#hasLeft = true;
     // Without the identity, a migration back to this host compares hashes. Nothing else depends on it, so only log an
     // error.
-    await metadata.journal.commit({ vbds, replicas: [replica] }).catch((error: unknown) => {
+    await metadata.journal.commit({ vbds, sums, replicas: [replica] }).catch((error: unknown) => {
       this.#deps.log.warn(
         "the identity of the replica that stays was not stored: the way back compares hashes",
         { domain: id, reason: reasonOf(error) },

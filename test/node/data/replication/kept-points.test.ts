@@ -478,7 +478,13 @@ test("an own end is set aside as plain images, once, however often a migration i
   hosts.beta.limits.freeBytesMin = FULL;
   await moveToBeta();
   expect(await setAsideFolders(hosts.beta.paths, ID)).toEqual(folders);
-  expect(readdirSync(folders[0]!).sort()).toEqual(["data.raw", "points.json", "root.raw"]);
+  expect(readdirSync(folders[0]!).sort()).toEqual([
+    "data.raw",
+    "data.sums",
+    "points.json",
+    "root.raw",
+    "root.sums",
+  ]);
   await expectSetAside(["3.1"]);
   expect((await hosts.points.leftOver())[0]?.reason).toMatch(/kept until [\d-]+$/);
 });

@@ -1,0 +1,185 @@
+/**
+ * Opens the sums of this host's replicas, old copies and live disks. A disk whose seal does not fit its records
+ * (`sums-record.ts`) gets sums that are all unknown.
+ *
+ * A live disk's sums describe the start of its generation. Ignore those of the blocks in its dirty log, and never set them.
+ */
+
+import { existsSync, statSync } from "node:fs";
+import { isDeepStrictEqual } from "node:util";
+import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
+import { blockCountOf } from "../../../../protocol/units.ts";
+import type { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
+import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
+import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { SealedState, SumsRecord } from "../../../../storage/metadata/sums-record.ts";
+import { SumFile } from "../../../../storage/sums/sum-file.ts";
+import { blocksOfSeal, type SumSeal } from "../../../../storage/sums/sum-seal.ts";
+import type { DataDeps } from "../../deps.ts";
+import { DiskSums, type OpenSums, restingState } from "./disk-sums.ts";
+import { showsWrite } from "./vbd-identity.ts";
+
+export type SumsSummary = {
+  name: string;
+  blocks: number;
+  unknownBlocks: number;
+  damagedBlocks: number;
+  isBorrowed: boolean;
+};
+
+type Deps = DataDeps<"self" | "metadata" | "paths">;
+
+/** `seal` applies to the disk. `undoLog` has the blocks that it does not cover. */
+type Found = { vbd: VbdRecord; state: SealedState | undefined; seal: SumSeal | undefined; undoLog?: string };
+type AllFound = { disks: Found[]; isBorrowed: boolean };
+
+export class HostSums {
+  /** Called when a reader has met a damaged block. */
+  onDamage: (domain: string) => void = () => {};
+  readonly #deps: Deps;
+  readonly #logs: OpenUndoLogs;
+  readonly #editors = new Map<string, WeakRef<DiskSums>>();
+
+  constructor(deps: Deps, logs: OpenUndoLogs) {
+    this.#deps = deps;
+    this.#logs = logs;
+  }
+
+  /** Returns a disk's sums for reading. They stay right for the blocks that are not written. The caller closes them. */
+  async read(domain: string, disk: string): Promise<SumFile> {
+    const found = (await this.#find(domain)).disks.find(({ vbd }) => vbd.name === disk);
+    if (found === undefined) throw new Error(`no record of disk ${disk}`);
+    return this.#open(found, { readOnly: true });
+  }
+
+  /** Reads only records. For a live disk, the blocks that the guest has written are not counted as unknown. */
+  async summary(domain: string): Promise<SumsSummary[]> {
+    const { disks, isBorrowed } = await this.#find(domain);
+    return disks.map(({ vbd: { name, sizeBytes }, seal }) => {
+      const blocks = blockCountOf(sizeBytes);
+      if (seal === undefined)
+        return { name, blocks, unknownBlocks: blocks, damagedBlocks: 0, isBorrowed: false };
+      const unknownBlocks = blocks - blockCountOf(seal.sizeBytes) + blocksOfSeal(seal, "unknown").population;
+      return {
+        name,
+        blocks,
+        unknownBlocks,
+        damagedBlocks: blocksOfSeal(seal, "damaged").population,
+        isBorrowed,
+      };
+    });
+  }
+
+  /** Opens the sums for writing. A VM has one editor: this closes the former one. */
+  edit(domain: string): Promise<DiskSums> {
+    return this.#edit(domain, () => this.#find(domain));
+  }
+
+  /**
+   * Like `edit`, for a copy that is about to be overwritten or adopted. Drops the sums of a file that another program
+   * has written to: its changes are no damage. Call this before the files or their records change.
+   */
+  editCopy(domain: string): Promise<DiskSums> {
+    return this.#edit(domain, async () => {
+      const found = await this.#find(domain);
+      for (const disk of found.disks) {
+        const kind = disk.seal && disk.state?.kind;
+        if (kind === "live" || (kind === "rest" && (await showsWrite(disk.vbd)))) disk.seal = undefined;
+      }
+      return found;
+    });
+  }
+
+  /**
+   * Returns the record for live disks that have become a copy. `written`: per disk, the blocks that `generation` wrote;
+   * undefined if they are not known. `vbds` have their new identities.
+   */
+  async left(
+    { id, generation }: Pick<DomainRecord, "id" | "generation">,
+    { vbds, written }: { vbds: readonly VbdRecord[]; written: readonly BlockBitmap[] | undefined },
+  ): Promise<SumsRecord | undefined> {
+    if (written === undefined) return undefined;
+    const sums = await this.#edit(id, () => this.#find(id, { kind: "live", generation }));
+    try {
+      for (const [index, vbd] of vbds.entries()) sums.of(vbd).forget(written[index]!);
+      return await sums.atRest(vbds);
+    } finally {
+      await sums.close();
+    }
+  }
+
+  async #edit(domain: string, find: () => Promise<AllFound>): Promise<DiskSums> {
+    await this.#editors.get(domain)?.deref()?.close();
+    const { disks: found, isBorrowed } = await find();
+    const disks: OpenSums[] = [];
+    for (const disk of found) {
+      const { name, exportToken, path, sizeBytes } = disk.vbd;
+      const stats = statSync(path, { throwIfNoEntry: false });
+      const growsByZeroes =
+        disk.state?.kind === "rest" && stats?.isFile() === true && stats.size <= sizeBytes;
+      const sums = await this.#open(disk, { readOnly: false });
+      disks.push({ name, exportToken, sums, state: disk.state, growsByZeroes });
+    }
+    const editor = new DiskSums(this.#deps, { domain, disks, isBorrowed });
+    // Another caller may have come meanwhile.
+    void this.#editors.get(domain)?.deref()?.close();
+    this.#editors.set(domain, new WeakRef(editor));
+    return editor;
+  }
+
+  async #open({ vbd, seal, undoLog }: Found, options: { readOnly: boolean }): Promise<SumFile> {
+    const { domain, name, sizeBytes } = vbd;
+    const path = this.#deps.paths.sums(domain, name);
+    if (seal === undefined) return SumFile.create(path, { sizeBytes, ...options });
+    const sums = SumFile.open(path, seal, options);
+    sums.grow(sizeBytes, { isZero: false });
+    if (undoLog === undefined) return sums;
+    const all = { start: 0, count: sums.blockCount };
+    sums.forget(await this.#logs.with(undoLog, sizeBytes, async ({ blocks }) => blocks).catch(() => all));
+    return sums;
+  }
+
+  /** `assumed` stands for the disks' present state. */
+  async #find(domain: string, assumed?: SealedState): Promise<AllFound> {
+    // A record that cannot be read only makes the sums unknown.
+    const read = (): Promise<SumsRecord | undefined> =>
+      this.#deps.metadata.sums.get(domain).catch(() => undefined);
+    for (;;) {
+      const record = await read();
+      const disks = (await this.#states(domain)).map((disk): Found => {
+        const { name, exportToken, sizeBytes } = disk.vbd;
+        const sealed = record?.disks.find((each) => each.name === name && each.exportToken === exportToken);
+        const fits =
+          sealed &&
+          isDeepStrictEqual(sealed.state, assumed ?? disk.state) &&
+          sealed.seal.sizeBytes <= sizeBytes;
+        return { ...disk, seal: fits ? sealed.seal : undefined };
+      });
+      // Read again if a batch has come between the reads.
+      if (disks.every(({ seal }) => seal) || isDeepStrictEqual(record, await read()))
+        return { disks, isBorrowed: disks.some(({ seal }) => seal) && record!.isBorrowed };
+    }
+  }
+
+  async #states(domain: string): Promise<Omit<Found, "seal">[]> {
+    const { metadata, self, paths } = this.#deps;
+    const [known, vbds, point] = await Promise.all([
+      metadata.domains.get(domain),
+      metadata.vbds.list(domain),
+      presentPoint(metadata, { domain, self }),
+    ]);
+    if (known === undefined) return [];
+    return known.vbds.flatMap(({ name }, index): Omit<Found, "seal">[] => {
+      const vbd = vbds.find((each) => each.name === name);
+      if (vbd === undefined) return [];
+      if (known.owner === self) return [{ vbd, state: { kind: "live", generation: known.generation } }];
+      if (point?.arriving === undefined) return [{ vbd, state: restingState(vbd.identity) }];
+      const { arriving, whole, state, labelledAt } = point;
+      const identity = arriving.left?.[index];
+      if (identity !== undefined) return [{ vbd: { ...vbd, identity }, state: restingState(identity) }];
+      const undoLog = paths.undoLog(domain, name, arriving.undo);
+      if (whole === undefined || !existsSync(undoLog)) return [{ vbd, state: undefined }];
+      return [{ vbd, state: { kind: "arriving", state, labelledAt }, undoLog }];
+    });
+  }
+}
