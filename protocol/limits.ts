@@ -60,8 +60,10 @@ export const MEMORY_CHUNK_SIZE_MAX = 256 << 10;
 /** The same limit for a destination with the ability `long-chunks`. It holds only for `memory`, not for shortened forms. */
 export const LONG_CHUNK_SIZE_MAX = 1 << 20;
 
-/** For the ability `page-changes`, each host caches at most this many pages of a migrating VM's memory: 256 MiB. */
-export const CACHED_PAGES_MAX = 1 << 16;
+/** For the ability `page-changes`, each host can cache this many pages of a migrating VM's memory: one bank of 256 MiB. */
+export const BANK_PAGES = 1 << 16;
+/** With the ability `page-banks-N`, the cache has up to this many banks: 4 GiB. */
+export const BANKS_MAX = 16;
 
 /** Largest message in total, except for its bitmaps. A message larger than one frame is split. */
 export const MESSAGE_SIZE_MAX = 64 << 20;

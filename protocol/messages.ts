@@ -237,6 +237,7 @@ export type Ability =
   | "known-blocks"
   | "known-pages"
   | "page-changes"
+  | `page-banks-${number}`
   | "long-chunks"
   | "sparse-sums"
   | "off-domains"

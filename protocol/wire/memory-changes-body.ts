@@ -1,10 +1,11 @@
 /**
  * How the message `memory-changes` is written and read. Each page's place and slot are written as the distance from those
- * of the page before it. These distances repeat, and so compress well.
+ * of the page before it. These distances repeat, and so compress well. A slot's distance counts within a bank. The bank's
+ * number shares a field with `isChanges`, so that a host which knows only bank 0 reads the same message.
  */
 
 import { assert } from "../errors.ts";
-import { CACHED_PAGES_MAX, DIGEST_SIZE_BYTES, MEMORY_CHUNK_SIZE_MAX } from "../limits.ts";
+import { BANK_PAGES, BANKS_MAX, DIGEST_SIZE_BYTES, MEMORY_CHUNK_SIZE_MAX } from "../limits.ts";
 import type { CachedPage, SourceMessage } from "../messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../units.ts";
 import type { MessageBody } from "./message-body.ts";
@@ -20,10 +21,10 @@ export const MEMORY_CHANGES_BODY: MessageBody<Extract<SourceMessage, { type: "me
     let lastSlot = 0;
     for (const { place, slot, isChanges } of pages) {
       to.integer(place - end);
-      to.integer((slot - lastSlot + CACHED_PAGES_MAX) % CACHED_PAGES_MAX);
-      to.integer(isChanges ? 1 : 0);
+      to.integer((slot - lastSlot + BANK_PAGES) % BANK_PAGES);
+      to.integer(2 * Math.floor(slot / BANK_PAGES) + (isChanges ? 1 : 0));
       end = place + PAGE_BYTES;
-      lastSlot = slot;
+      lastSlot = slot % BANK_PAGES;
     }
     const rest = new Uint8Array(DIGEST_SIZE_BYTES + data.length);
     rest.set(digest);
@@ -40,8 +41,9 @@ export const MEMORY_CHANGES_BODY: MessageBody<Extract<SourceMessage, { type: "me
       const place = end + from.integer("pages.place", { min: 0, max: MEMORY_CHUNK_SIZE_MAX });
       end = place + PAGE_BYTES;
       if (end > MEMORY_CHUNK_SIZE_MAX) throw from.wrong("pages.place", "beyond the end of a chunk");
-      slot = (slot + from.integer("pages.slot", { min: 0, max: CACHED_PAGES_MAX - 1 })) % CACHED_PAGES_MAX;
-      pages.push({ place, slot, isChanges: from.integer("pages.isChanges", { min: 0, max: 1 }) === 1 });
+      slot = (slot + from.integer("pages.slot", { min: 0, max: BANK_PAGES - 1 })) % BANK_PAGES;
+      const bankAndKind = from.integer("pages.bank", { min: 0, max: 2 * BANKS_MAX - 1 });
+      pages.push({ place, slot: (bankAndKind >> 1) * BANK_PAGES + slot, isChanges: bankAndKind % 2 === 1 });
     }
     const rest = from.rest("data", {
       min: DIGEST_SIZE_BYTES,

@@ -21,6 +21,7 @@ import { isDiskFull, spaceLimitOf } from "../../../../storage/errors.ts";
 import { whyNoSpace } from "../../../system/space-limit.ts";
 import { presentAbilities } from "../../transfer/packing/packer.ts";
 import { MachineDriver } from "../machine-driver.ts";
+import { banksFor } from "../page-cache.ts";
 import { RecordRefused } from "../records.ts";
 import { reasonOf, type Session } from "../session.ts";
 import { BlockReception, pullsOf } from "./block-reception.ts";
@@ -121,9 +122,11 @@ export class DestinationDriver {
     this.#offers.forget();
     session.setVbds(this.domain.vbds.map(({ sizeBytes }) => sizeBytes));
     this.#session = session;
+    const freeBytes = this.#deps.spareMemoryBytes();
+    const banks = banksFor(this.domain.memoryBytes, freeBytes);
     // Send this before any other message: it tells the source which optional features it may use from now on, such as
     // compression.
-    session.send({ type: "abilities", names: presentAbilities(this.#deps.spareMemoryBytes()) });
+    session.send({ type: "abilities", names: [...presentAbilities(freeBytes), `page-banks-${banks}`] });
     if (!hasEnded(this.state)) session.allowLongWindow();
   }
 

@@ -4,6 +4,7 @@
  */
 
 import { ProtocolError, toError } from "../../../../protocol/errors.ts";
+import { BANK_PAGES } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
@@ -42,21 +43,22 @@ export class IncomingStream {
   #turn: Promise<void> = Promise.resolve();
   #unpacking: UnpackingStream | undefined;
   /** The pages whose changes the source may send; undefined after `end`. */
-  #cache: PageCache | undefined = new PageCache();
+  #cache: PageCache | undefined;
   readonly #onTaken: (offset: number) => void;
   readonly #kept: KeptPages | undefined;
   #onLost: ((error: Error) => void) | undefined;
 
   /**
    * `onLost` is called once, when the hypervisor can no longer take the stream. Sending the same bytes again would
-   * not help. `kept` finds the pages that the source leaves out.
+   * not help. `kept` finds the pages that the source leaves out. `banks` limits the cache for changes of pages.
    */
   constructor(
-    { attempt, memory }: { attempt: number; memory: IncomingMemory },
+    { attempt, memory, banks = 1 }: { attempt: number; memory: IncomingMemory; banks?: number },
     hooks: { onTaken: (offset: number) => void; onLost?: (error: Error) => void; kept?: KeptPages },
   ) {
     this.attempt = attempt;
     this.memory = memory;
+    this.#cache = new PageCache(banks * BANK_PAGES);
     this.#onTaken = hooks.onTaken;
     this.#onLost = hooks.onLost;
     this.#kept = hooks.kept;

@@ -3,6 +3,7 @@
 import type { DestinationEffect } from "../../../../protocol/destination.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
+import { banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { DestinationRun } from "./destination-deps.ts";
 import { IncomingStream } from "./incoming-stream.ts";
@@ -41,6 +42,8 @@ export class MemoryReception {
   begin(attempt: number, flushCopies: () => Promise<void>): void {
     const { domain, failBeforeHandover, machine, deps } = this.#run;
     void rehearseHandover(() => deps.rehearse());
+    // This host announced its number of banks when the session began. Keep to it unless the free memory has halved since.
+    const banks = banksFor(domain.memoryBytes, 2 * deps.spareMemoryBytes());
     const preparing = deps.prepareMemory(domain);
     preparing.catch(() => undefined);
     this.#preparing = preparing;
@@ -52,7 +55,7 @@ export class MemoryReception {
       await this.#kept.told;
       if (this.#preparing !== preparing) return undefined;
       const incoming = new IncomingStream(
-        { attempt, memory },
+        { attempt, memory, banks },
         {
           onTaken: (offset) => machine.post({ type: "memory-taken", attempt, offset }),
           onLost: (error) => {
@@ -129,7 +132,7 @@ export class MemoryReception {
   /** Call this when the VM runs: its memory stream is no longer needed, and the memory kept here is outdated. */
   finish(): void {
     const incoming = this.#incoming;
-    // Freeing hundreds of MiB takes milliseconds, which must not delay the answer to the source.
+    // Freeing the cache must not delay the answer to the source.
     setImmediate(() => incoming?.end());
     this.#incoming = undefined;
     void this.#kept.close();

@@ -10,12 +10,14 @@ import type { PageCache } from "../page-cache.ts";
 
 /**
  * Returns the part of the stream that the message stands for; undefined if the result has another digest, because the
- * hosts' caches differ. Throws ProtocolError if the message's data does not fit its list of pages.
+ * hosts' caches differ, or if this host's cache is too small.
+ * Throws ProtocolError if the message's data does not fit its list of pages.
  */
 export function withChangesApplied(
   { pages, digest, data }: Extract<SourceMessage, { type: "memory-changes" }>,
   cache: PageCache,
 ): Uint8Array | undefined {
+  if (pages.some(({ slot }) => slot >= cache.slotCount)) return undefined;
   const whole = Buffer.allocUnsafe(MEMORY_CHUNK_SIZE_MAX);
   let from = 0;
   let length = 0;

@@ -1,5 +1,5 @@
 /**
- * Decides whether the memory stream sends the changes of pages (PROTOCOL.md §2.10). That takes up to 256 MiB on both hosts
+ * Decides whether the memory stream sends the changes of pages (PROTOCOL.md §2.10). That takes a cache on both hosts
  * and a digest of every message, also while the guest is frozen. So it is only worth it on a link that is really slow.
  */
 

@@ -16,6 +16,7 @@ import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
 import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
+import { agreedBanks, banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { Session } from "../session.ts";
 import { ChangesChoice } from "./changes-choice.ts";
@@ -154,6 +155,9 @@ export class MemoryCopy {
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
     const wantsChanges = this.#choiceOfChanges();
+    const banks = agreedBanks(banksFor(memoryBytes, process.availableMemory()), (name) =>
+      this.#link.has(name),
+    );
     const relay: MemoryRelay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
@@ -161,7 +165,8 @@ export class MemoryCopy {
       isWindowFull: () => judge.isWindowFull,
       hasSparseSums: () => this.#link.has("sparse-sums"),
       takesLongChunks: () => this.#link.has("long-chunks"),
-      pages: source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges }),
+      pages:
+        source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges, banks }),
     });
     const { gauge, judge } = this.#judge(source, relay);
     this.#stream = { attempt, source, relay, gauge, judge };

@@ -3,7 +3,7 @@
  * last ran there, sends only the changes of pages that were sent before, and keeps the memory here for the VM's return.
  */
 
-import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
+import { BANK_PAGES, DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
@@ -52,6 +52,8 @@ export type MemoryPagesDeps = {
   file: MemoryFile | undefined;
   /** Whether to send the changes of pages. `resentBytes`: how much memory the stream has had since its first pass. */
   wantsChanges?: (resentBytes: number) => boolean;
+  /** The size of the cache for changes of pages; by default one bank. */
+  banks?: number;
 };
 
 export class MemoryPages {
@@ -59,7 +61,7 @@ export class MemoryPages {
   readonly #known: KnownPages;
   readonly #file: MemoryFile | undefined;
   readonly #wantsChanges: (resentBytes: number) => boolean;
-  readonly #sent = new SentPages();
+  readonly #sent: SentPages;
   /** Extents of guest memory whose data has not completely appeared in the stream yet. */
   #open: MemoryExtent[] = [];
   /** The whole pages in the stream, in order; only those that the destination may still need. */
@@ -77,6 +79,7 @@ export class MemoryPages {
     this.#finder = finder;
     this.#known = deps.known;
     this.#file = deps.file;
+    this.#sent = new SentPages((deps.banks ?? 1) * BANK_PAGES);
     this.#wantsChanges = deps.wantsChanges ?? (() => false);
   }
 
@@ -242,7 +245,7 @@ export class MemoryPages {
   end(): void {
     this.#refusals = REFUSALS_MAX;
     this.#sendsChanges = false;
-    // Freeing hundreds of MiB takes milliseconds, and a frozen guest may be waiting to run again.
+    // Forgetting many pages takes milliseconds, and a frozen guest may be waiting to run again.
     setImmediate(() => this.#sent.clear());
   }
 }

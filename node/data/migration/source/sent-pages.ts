@@ -7,7 +7,7 @@
  * those in it stay; dropping the oldest would drop each page just before it is sent again.
  */
 
-import { CACHED_PAGES_MAX } from "../../../../protocol/limits.ts";
+import { BANK_PAGES } from "../../../../protocol/limits.ts";
 import type { CachedPage, SourceMessage } from "../../../../protocol/messages.ts";
 import { writeChanges } from "../../../../protocol/page-changes.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
@@ -23,16 +23,17 @@ type ChangesMessage = Extract<SourceMessage, { type: "memory-changes" }>;
 const PROBES = 8;
 
 export class SentPages {
-  readonly #slotsMax: number;
-  readonly #cache = new PageCache();
+  #slotsMax: number;
+  readonly #cache: PageCache;
   /** The slot of each cached page, by the page's number. */
   readonly #slots = new Map<number, number>();
   /** The page that was last sent into each slot. */
   readonly #pages: StreamPage[] = [];
   #nextProbe = 0;
 
-  constructor(slotsMax = CACHED_PAGES_MAX) {
+  constructor(slotsMax = BANK_PAGES) {
     this.#slotsMax = slotsMax;
+    this.#cache = new PageCache(slotsMax);
   }
 
   has({ number }: StreamPage): boolean {
@@ -84,8 +85,10 @@ export class SentPages {
     }
   }
 
-  /** Forgets all pages, and frees their memory. */
+  /** Forgets all pages, and frees their memory. Uses only one bank from now on: the destination may have no more. */
   clear(): void {
+    this.#slotsMax = Math.min(this.#slotsMax, BANK_PAGES);
+    this.#nextProbe = 0;
     this.#slots.clear();
     this.#pages.length = 0;
     this.#cache.free();
@@ -93,8 +96,10 @@ export class SentPages {
 
   /** Returns a slot for a page that has none; undefined if the cached pages are more likely to be sent again. */
   #slotFor(page: StreamPage): number | undefined {
-    if (this.#pages.length < this.#slotsMax) return this.#pages.length;
-    // The first pass has every page, and does not show which ones the guest writes.
+    // The first pass has every page, and does not show which ones the guest writes. So it fills only one bank, and
+    // displaces no page.
+    const slotsMax = page.pass === 0 ? Math.min(this.#slotsMax, BANK_PAGES) : this.#slotsMax;
+    if (this.#pages.length < slotsMax) return this.#pages.length;
     if (page.pass === 0) return undefined;
     for (let probe = 0; probe < PROBES; probe++) {
       const slot = this.#nextProbe;

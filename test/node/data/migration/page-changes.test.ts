@@ -2,7 +2,7 @@
 
 import { describe, expect, it } from "vitest";
 import { withChangesApplied } from "../../../../node/data/migration/destination/received-pages.ts";
-import { PageCache } from "../../../../node/data/migration/page-cache.ts";
+import { agreedBanks, banksFor, PageCache } from "../../../../node/data/migration/page-cache.ts";
 import type { PackFrame } from "../../../../node/data/migration/session.ts";
 import { SentPages } from "../../../../node/data/migration/source/sent-pages.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
@@ -13,7 +13,7 @@ import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
 import { MemoryEncoder } from "../../../../node/test-guest/memory-stream.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
-import { CACHED_PAGES_MAX, LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import { BANK_PAGES, LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import { applyChanges, CHANGES_BYTES_MAX, writeChanges } from "../../../../protocol/page-changes.ts";
 import { seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
@@ -192,9 +192,46 @@ describe("the cache", () => {
     expect(changedIn([range(0, 300), range(0, 300), range(0, 300)])).toEqual([0, 100, 100]);
   });
 
+  it("is sized by the guest, and by the free memory of both hosts", () => {
+    const GIB = 2 ** 30;
+    expect(banksFor(0.6 * GIB, 64 * GIB)).toBe(3);
+    expect(banksFor(16 * GIB, 5 * GIB)).toBe(5);
+    expect(banksFor(16 * GIB, 64 * GIB)).toBe(16);
+    expect(banksFor(16 * GIB, -GIB)).toBe(1);
+    const agreed = (announced: string): number => agreedBanks(4, (name) => name === announced);
+    expect(["page-banks-2", "page-banks-16", "page-changes"].map(agreed)).toEqual([2, 4, 1]);
+  });
+
+  it("grows beyond one bank only for rewritten pages, and not after the destination has refused that", () => {
+    const [sent, received] = [new SentPages(2 * BANK_PAGES), new PageCache(2 * BANK_PAGES)];
+    const data = Buffer.alloc(PAGE_BYTES, 1);
+    const messageOf = (number: number, pass: number) =>
+      sent.messageOf({ offset: 0, data }, [{ offset: 0, number, pass }]);
+    for (const number of range(0, BANK_PAGES)) messageOf(number, 0);
+    expect(messageOf(BANK_PAGES, 0)).toBeUndefined();
+    for (const pass of [1, 2]) {
+      data[0] = pass;
+      const message = messageOf(BANK_PAGES, pass)!;
+      expect(message.pages).toEqual([{ place: 0, slot: BANK_PAGES, isChanges: pass === 2 }]);
+      expect(withChangesApplied(message, received)).toEqual(data);
+      expect(withChangesApplied(message, new PageCache())).toBeUndefined();
+    }
+    sent.clear();
+    for (const number of range(0, BANK_PAGES)) messageOf(number, 3);
+    expect(messageOf(BANK_PAGES, 3)).toBeUndefined();
+  }, 60_000);
+
+  it("has slots in all banks that survive the wire", () => {
+    const slots = [16 * BANK_PAGES - 1, 0, BANK_PAGES, BANK_PAGES - 1, 3 * BANK_PAGES + 7];
+    const pages = slots.map((slot, at) => ({ place: at * PAGE_BYTES, slot, isChanges: at % 2 === 0 }));
+    const [digest, data] = [Buffer.alloc(16), Buffer.alloc(1)];
+    const [frame] = codec.encode({ type: "memory-changes", offset: 0, pages, digest, data });
+    expect(codec.decodeSource().decode(Buffer.concat(frame!))).toMatchObject({ pages });
+  });
+
   it("takes memory only for the slots in use, and gives it back", () => {
     const cache = new PageCache();
-    const page = cache.page(CACHED_PAGES_MAX - 1);
+    const page = cache.page(BANK_PAGES - 1);
     expect(cache.allocatedBytes).toBe(4 << 20);
     cache.free();
     expect([cache.allocatedBytes, page.length]).toEqual([0, 0]);
