@@ -72,6 +72,22 @@ describe("ProcessMeter", () => {
     expectSeconds(meter.end(), 0.3);
   });
 
+  test("finds the busiest thread of the chosen processes, which is never a vCPU", async () => {
+    const [one, other] = await Promise.all([startLoad(), startLoad()]);
+    const meter = new ProcessMeter(() => [one.pid, other.pid]);
+    await Promise.all([one.order("vcpu 0.5"), other.order("burn 0.5")]);
+    await one.order("burn 0.1");
+    meter.end();
+    expectSeconds(
+      meter.busiestSeconds((pid) => pid === one.pid),
+      0.1,
+    );
+    expectSeconds(
+      meter.busiestSeconds(() => true),
+      0.5,
+    );
+  });
+
   test("counts children that start and end during the measurement, each once", async () => {
     const load = await startLoad();
     const meter = new ProcessMeter(() => [load.pid]);

@@ -7,23 +7,24 @@
 import { execFile } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { closeSync, fstatSync, openSync, readFileSync, writeSync } from "node:fs";
-import { mkdir } from "node:fs/promises";
+import { mkdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { Command, Option } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
+import { hostPaths } from "../../node/config/host-paths.ts";
 import { copyImage } from "../../node/data/domains/changes/vbd-image.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import { peakBytesOf } from "../cluster/resources.ts";
 import type { Cluster, ClusterHost } from "../cluster.ts";
-import { processesOf } from "../processes.ts";
+import { processesOf, withDescendants } from "../processes.ts";
 import { BeatListener } from "../qemu/beat-listener.ts";
 import { GuestConsole } from "../qemu/guest-console.ts";
-import { makeFileSystem } from "../qemu/guest-disk.ts";
+import { fillSumOf, makeFileSystem } from "../qemu/guest-disk.ts";
 import { guestConfig } from "../qemu/guest-journey.ts";
 import { migrateWhole } from "../qemu/mirror-migration.ts";
 import { DOWNTIME_LIMIT_MS, PlainGuest } from "../qemu/plain-guest.ts";
@@ -39,7 +40,7 @@ const WAYS = ["sojourn", "qemu", "multifd", "rsync"] as const;
 
 const QEMU_SETTINGS = `${CIPHER}, cache=writeback, no rate limit, downtime limit ${DOWNTIME_LIMIT_MS} ms`;
 const SETTINGS: Record<(typeof WAYS)[number], string> = {
-  sojourn: `its defaults: ${CIPHER}, cache=writeback, one connection for the disks and one for the memory`,
+  sojourn: `its defaults: ${CIPHER}, cache=writeback`,
   qemu: `${QEMU_SETTINGS}, one connection for each disk and one for the memory`,
   multifd: `${QEMU_SETTINGS}, one connection for each disk and two channels for the memory`,
   rsync: "not encrypted, through pipes, in place; it compares blocks only on the way back",
@@ -73,7 +74,22 @@ type Row = {
   cpuSeconds: number;
   /** The most memory that a data process of the two daemons has had since its start. */
   daemonBytes?: number;
+  /** The CPU time of each host's busiest thread, in a daemon or in QEMU. */
+  busiestSeconds?: { source: number; destination: number };
 };
+
+type Figures = Omit<Row, "way" | "guestSpeed" | "cpuSeconds">;
+
+type Watched = {
+  pids(): readonly number[];
+  /** The destination's processes that run already. Processes that start during the migration count as its own too. */
+  destination?: readonly number[];
+  /** The guest's console, before the migration and after it. */
+  before: string;
+  after(): string;
+};
+
+const LARGE = { diskSize: 10 * 2 ** 30, fill: 8 * 2 ** 30, memoryInUse: 2 * 2 ** 30 };
 
 const SECOND_BYTES = 64 << 20;
 const WORK = { pagesPerSecond: 1000, filesPerSecond: 5 };
@@ -129,6 +145,7 @@ class Bench {
   readonly #status: StatusLine;
   #guest: PlainGuest | undefined;
   #domains = 0;
+  #fillSum = 0;
 
   constructor({
     cluster,
@@ -151,6 +168,7 @@ class Bench {
     this.#status.update("making the guest's file system");
     const path = join(this.#cluster.folder, "root.img");
     await makeFileSystem(path, this.#options.diskSize, { fillBytes: this.#options.fill });
+    this.#fillSum = await fillSumOf(path, this.#options.fill);
     return path;
   }
 
@@ -175,8 +193,9 @@ class Bench {
       [a, b, `${whose}, first visit`],
       [b, a, `${whose}, back`],
     ] as const) {
+      const watched = { pids, destination: to.pids(), before: consoleOf(from), after: () => consoleOf(to) };
       rows.push(
-        await this.#measured(way, { pids, before: consoleOf(from), after: consoleOf(to) }, async () => {
+        await this.#measured(way, watched, async () => {
           const report = await from.call("migrate", { domain: name, to: to.name });
           const { pauseMs } = await pauseOf({ source: from, destination: to, domain });
           const { totalMs, diskBytesSent: diskBytes, memoryBytesSent: memoryBytes } = report;
@@ -188,6 +207,7 @@ class Bench {
     }
     await this.#verify(whose, consoleOf(a));
     await a.call("destroy", { domain: name });
+    for (const { dataDir } of [a, b]) await this.#compare(whose, hostPaths(dataDir).vbdFile(domain, "root"));
     return rows;
   }
 
@@ -220,7 +240,7 @@ class Bench {
       await FileBlockStore.create(there[0]!.path, { sizeBytes: this.#options.diskSize }).close();
       await FileBlockStore.create(there[1]!.path, { sizeBytes: SECOND_BYTES }).close();
       const before = guest.current.serialPath;
-      const work = async (): Promise<Omit<Row, "way" | "guestSpeed" | "cpuSeconds">> => {
+      const work = async (): Promise<Figures> => {
         if (!this.#options.memoryAlone) return migrateWhole(guest, there, { isMultifd });
         const { bytes, ...times } = await guest.migrateMemory({
           isEncrypted: true,
@@ -234,6 +254,8 @@ class Bench {
     }
     await this.#verify(whose, guest.current.serialPath);
     await guest.end();
+    await this.#compare(whose, files("back")[0]!.path);
+    await rm(folder, { recursive: true });
     return rows;
   }
 
@@ -275,22 +297,23 @@ class Bench {
 
   async #measured(
     way: string,
-    {
-      pids,
-      before,
-      after,
-    }: { pids: () => readonly number[]; before: string; after: string | (() => string) },
-    work: () => Promise<Omit<Row, "way" | "guestSpeed" | "cpuSeconds">>,
+    { pids, destination = [], before, after }: Watched,
+    work: () => Promise<Figures>,
   ): Promise<Row> {
     this.#status.update(`${way}: the guest is watched`);
     const usualSpeed = speedOf(...(await workOf(before, WATCH_MS)));
     this.#status.update(way);
+    const source = withDescendants(pids()).filter((pid) => !destination.includes(pid));
     const meter = new ProcessMeter(pids);
     const [start] = await workOf(before, 0);
     const figures = await work();
     const cpuSeconds = meter.end();
-    const [end] = await workOf(typeof after === "string" ? after : after(), 0);
-    return { way, ...figures, guestSpeed: speedOf(start, end) / usualSpeed, cpuSeconds };
+    const [end] = await workOf(after(), 0);
+    const busiestSeconds = {
+      source: meter.busiestSeconds((pid) => source.includes(pid)),
+      destination: meter.busiestSeconds((pid) => !source.includes(pid)),
+    };
+    return { way, ...figures, busiestSeconds, guestSpeed: speedOf(start, end) / usualSpeed, cpuSeconds };
   }
 
   async #verify(whose: string, path: string): Promise<void> {
@@ -303,6 +326,13 @@ class Bench {
     } finally {
       console.close();
     }
+  }
+
+  /** Compares the files that the disk had from the beginning. The guest verifies only what it has written itself. */
+  async #compare(whose: string, path: string): Promise<void> {
+    this.#status.update(`${whose}: the copy is compared`);
+    if ((await fillSumOf(path, this.#options.fill)) !== this.#fillSum)
+      this.errors.push(`${whose}: ${path} differs from the original`);
   }
 
   #config(): Record<string, unknown> {
@@ -393,6 +423,10 @@ function ratios(rows: readonly Row[]): string[] {
   );
 }
 
+function gigabytesOf({ diskBytes, memoryBytes = 0 }: Row): number {
+  return (diskBytes + memoryBytes) / 1e9;
+}
+
 const COLUMNS: readonly Column<Row>[] = [
   { title: "WAY", cell: ({ way }) => way },
   { title: "TOTAL", align: "right", cell: ({ totalMs }) => formatDuration(totalMs) },
@@ -423,13 +457,30 @@ const COLUMNS: readonly Column<Row>[] = [
     align: "right",
     cell: ({ daemonBytes }) => (daemonBytes === undefined ? NOTHING : formatSize(daemonBytes)),
   },
+  {
+    title: "BUSIEST THREAD S/GB",
+    align: "right",
+    cell: ({ busiestSeconds: busiest, ...row }) =>
+      busiest === undefined
+        ? NOTHING
+        : [busiest.source, busiest.destination]
+            .map((seconds) => (seconds / gigabytesOf(row)).toFixed(2))
+            .join(", "),
+  },
+  {
+    title: "CEILING",
+    align: "right",
+    cell: ({ busiestSeconds: busiest, ...row }) =>
+      busiest === undefined
+        ? NOTHING
+        : `${((8 * gigabytesOf(row)) / Math.max(busiest.source, busiest.destination)).toFixed(1)} Gbit/s`,
+  },
   // Scripts read the CPU time from the end of a row, so these two columns stay last.
   { title: "CPU S", align: "right", cell: ({ cpuSeconds }) => cpuSeconds.toFixed(1) },
   {
     title: "CPU S/GB SENT",
     align: "right",
-    cell: ({ cpuSeconds, diskBytes, memoryBytes = 0 }) =>
-      ((1e9 * cpuSeconds) / (diskBytes + memoryBytes)).toFixed(1),
+    cell: (row) => (row.cpuSeconds / gigabytesOf(row)).toFixed(1),
   },
 ];
 
@@ -439,6 +490,8 @@ function report(rows: readonly Row[], settings: Settings, errors: readonly strin
     ...ratios(rows),
     formatSettings(settings),
     "the threads that run the guest's code are not counted among the processors' seconds\n",
+    "BUSIEST THREAD: of the source, and of the destination\n",
+    "CEILING is calculated, not measured: the rate at which the busier of the two would fill a core\n",
     ...errors.map((error) => `${error}\n`),
   ].join("");
 }
@@ -450,6 +503,11 @@ function parse(argv: readonly string[]): Options {
     .option("--fill <size>", "files that lie on it from the beginning", size, 2 ** 30)
     .option("--memory <size>", "of the guest (default: enough for --memory-in-use)", size)
     .option("--memory-in-use <size>", "that the guest fills, and writes to", size, MEMORY_IN_USE_BYTES)
+    .addOption(
+      new Option("--large", "8 GiB of files and 2 GiB of memory in use; needs 50 GiB of space").implies(
+        LARGE,
+      ),
+    )
     .option("--memory-alone", "small disks, which QEMU does not copy")
     .addOption(
       new Option("--way <names...>", "to measure")

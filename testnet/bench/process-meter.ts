@@ -22,6 +22,8 @@ export class ProcessMeter {
   #endedSeconds = 0;
   /** The time of each vCPU thread ever seen. A process's time still includes a thread that has ended. */
   readonly #vcpuSeconds = new Map<number, number>();
+  /** The time of each other thread ever seen: at the start of the measurement, and at its last sample. */
+  readonly #threads = new Map<number, { pid: number; startSeconds: number; seconds: number }>();
   readonly #startSeconds: number;
   #hasFoundProcess = false;
   readonly #timer: NodeJS.Timeout;
@@ -33,6 +35,7 @@ export class ProcessMeter {
   constructor(roots: () => readonly number[]) {
     this.#roots = roots;
     this.#startSeconds = this.#sample();
+    for (const thread of this.#threads.values()) thread.startSeconds = thread.seconds;
     this.#timer = setInterval(() => this.#sample(), SAMPLE_EVERY_MS);
   }
 
@@ -48,6 +51,12 @@ export class ProcessMeter {
     return seconds;
   }
 
+  /** Returns the CPU seconds of the busiest thread in the chosen processes. Call it after `end`. */
+  busiestSeconds(isChosen: (pid: number) => boolean): number {
+    const threads = [...this.#threads.values()].filter(({ pid }) => isChosen(pid));
+    return Math.max(0, ...threads.map(({ startSeconds, seconds }) => seconds - startSeconds));
+  }
+
   /** Reads the counters, and returns the time of all measured processes since their starts. */
   #sample(): number {
     const before = this.#processes;
@@ -56,7 +65,7 @@ export class ProcessMeter {
     for (const [pid, account] of before)
       if (!this.#processes.has(pid) && !this.#isInherited(account, before))
         this.#endedSeconds += totalOf(account);
-    for (const pid of this.#processes.keys()) this.#sampleVcpus(pid);
+    for (const pid of this.#processes.keys()) this.#sampleThreads(pid);
     const running = sum([...this.#processes.values()].map(totalOf));
     return running + this.#endedSeconds - sum([...this.#vcpuSeconds.values()]);
   }
@@ -67,10 +76,13 @@ export class ProcessMeter {
     return account !== undefined && (this.#processes.has(parent) || this.#isInherited(account, before));
   }
 
-  #sampleVcpus(pid: number): void {
+  #sampleThreads(pid: number): void {
     for (const [tid, name] of threadsOf(pid)) {
-      const account = name.startsWith(VCPU_THREAD) ? cpuAccountOf(pid, tid) : undefined;
-      if (account !== undefined) this.#vcpuSeconds.set(tid, account.seconds);
+      const account = cpuAccountOf(pid, tid);
+      if (account === undefined) continue;
+      const { seconds } = account;
+      if (name.startsWith(VCPU_THREAD)) this.#vcpuSeconds.set(tid, seconds);
+      else this.#threads.set(tid, { pid, startSeconds: 0, ...this.#threads.get(tid), seconds });
     }
   }
 }
