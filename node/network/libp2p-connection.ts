@@ -9,7 +9,7 @@ import { socketOf } from "./counted-tcp.ts";
 import type { EarlyOptions } from "./early-streams.ts";
 import { NetworkError } from "./errors.ts";
 import type { Channel, Connection, HostId, Pace, Way } from "./network.ts";
-import { paceOf } from "./pace.ts";
+import { PaceMeter } from "./pace.ts";
 import { watchQueue } from "./queue-watch.ts";
 import { roundTrip } from "./round-trip.ts";
 import { tcpInfo } from "./socket-options.ts";
@@ -46,6 +46,7 @@ export class Libp2pConnection implements Connection {
   readonly #options: Libp2pConnectionOptions;
   readonly #channels = new Set<StreamChannel>();
   #closing: Promise<void> | undefined;
+  readonly #meter = new PaceMeter();
   #isSteady = false;
   #outlastsSilence = false;
 
@@ -145,7 +146,7 @@ export class Libp2pConnection implements Connection {
   }
 
   pace(): Pace | undefined {
-    const pace = paceOf(tcpInfo(this.#socket));
+    const pace = this.#meter.read(tcpInfo(this.#socket));
     // The kernel measures only the path to a relay, not the relay's limit.
     const { bytesPerSecondMax } = wayOf(this.#socket);
     if (bytesPerSecondMax === undefined || bytesPerSecondMax > (pace?.bytesPerSecond ?? Infinity))

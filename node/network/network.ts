@@ -41,9 +41,16 @@ export type FrameSource =
 
 /**
  * The speed of a link. `isAssumed`: too little was sent to measure it, so it is a guess. `isAtLeast`: the link was not
- * kept busy, and may be faster. `isNear`: the other host is probably at the same site.
+ * kept busy, and may be faster. `isNear`: the other host is probably at the same site. `dipBytesPerSecond`:
+ * the latest measurement, if it was ignored as the effect of a busy host.
  */
-export type Pace = { bytesPerSecond: number; isAssumed?: boolean; isAtLeast?: boolean; isNear?: boolean };
+export type Pace = {
+  bytesPerSecond: number;
+  isAssumed?: boolean;
+  isAtLeast?: boolean;
+  isNear?: boolean;
+  dipBytesPerSecond?: number;
+};
 
 /**
  * How a connection reaches its peer. `direct`: one of the hosts has dialled the other. `punched`: they have met at a

@@ -3,7 +3,7 @@
 import type { Pace } from "./network.ts";
 import type { TcpInfo } from "./socket-options.ts";
 
-type Measured = Pick<TcpInfo, "minRttUs" | "bytesAcked" | "deliveryRate" | "isRateAtLeast">;
+type Measured = Pick<TcpInfo, "minRttUs" | "bytesAcked" | "deliveryRate" | "isRateAtLeast" | "busyMs">;
 
 /**
  * The kernel's measured speed is correct only after this many bytes have arrived. Before that, TCP is still finding
@@ -18,6 +18,53 @@ const LONG_WAY_US = 2_000;
  */
 const LONG_WAY_BYTES_PER_SECOND = 12_500_000;
 
+/** A link counts as being as fast as the best `share` of its last `count` measurements. A traffic shaper's bursts are rarer. */
+const RECENT = { count: 32, share: 1 / 4 } as const;
+/** A measurement below this share of that speed is a dip. */
+const DIP_SHARE = 1 / 2;
+/** A path is clogged if data has waited for it during this share of `ms`, and it has still carried less than this rate. */
+const CLOGGED = { ms: 1_000, share: 0.9, bytesPerSecond: 30e6 } as const;
+
+/**
+ * Measures one connection, and tells a busy host from a slow link. Within one site, the kernel measures over less than a
+ * millisecond, so the result dips whenever either host waits for a core. A slow link is slow in nearly all measurements.
+ * A slow tunnel that begins nearby takes data in fast bursts, but it is clogged.
+ */
+export class PaceMeter {
+  readonly #rates: number[] = [];
+  #notedBytes = 0;
+  #period: { atMs: number; busyMs: number; bytesAcked: number } | undefined;
+  #isClogged = false;
+
+  read(info: Measured | undefined, nowMs = performance.now()): Pace | undefined {
+    if (info === undefined) return undefined;
+    this.#watchClogging(info, nowMs);
+    const pace = paceOf(info);
+    if (pace?.isNear !== true || this.#isClogged) return pace;
+    const latest = pace.bytesPerSecond;
+    const rates = this.#rates;
+    // The kernel repeats a measurement until it has a new one.
+    if (latest !== rates.at(-1) || info.bytesAcked - this.#notedBytes >= MEASURED_BYTES) {
+      this.#notedBytes = info.bytesAcked;
+      rates.push(latest);
+      if (rates.length > RECENT.count) rates.shift();
+    }
+    const usual = rates.toSorted((a, b) => b - a)[Math.floor((rates.length - 1) * RECENT.share)]!;
+    return latest < usual * DIP_SHARE ? { ...pace, bytesPerSecond: usual, dipBytesPerSecond: latest } : pace;
+  }
+
+  #watchClogging({ busyMs = 0, bytesAcked }: Measured, atMs: number): void {
+    const period = (this.#period ??= { atMs, busyMs, bytesAcked });
+    const ms = atMs - period.atMs;
+    if (ms < CLOGGED.ms) return;
+    this.#period = { atMs, busyMs, bytesAcked };
+    const isSlow = ((bytesAcked - period.bytesAcked) * 1000) / ms < CLOGGED.bytesPerSecond;
+    // Compression relieves a clogged path. So keep the verdict until the path carries more.
+    this.#isClogged = isSlow && (this.#isClogged || busyMs - period.busyMs >= ms * CLOGGED.share);
+  }
+}
+
+/** Returns the speed according to a single measurement. */
 export function paceOf(info: Measured | undefined): Pace | undefined {
   if (info?.deliveryRate === undefined) return undefined;
   if (info.bytesAcked >= MEASURED_BYTES)

@@ -37,6 +37,7 @@ const RTT_OFFSET = 68;
 const BYTES_ACKED_OFFSET = 120;
 const MIN_RTT_OFFSET = 148;
 const DELIVERY_RATE_OFFSET = 160;
+const BUSY_TIME_OFFSET = 168;
 const INFO_BYTES = 256;
 const NAME_BYTES = 16;
 
@@ -70,6 +71,8 @@ export type TcpInfo = {
   deliveryRate: number | undefined;
   /** True if there was too little to send when `deliveryRate` was measured. */
   isRateAtLeast: boolean;
+  /** For how long in all the socket has had unacknowledged data. Absent before Linux 4.10. */
+  busyMs?: number;
 };
 
 /** For relayed sockets: the round trip from the relay to the peer, in microseconds. */
@@ -94,6 +97,9 @@ export function tcpInfo(socket: Socket): TcpInfo | undefined {
     timeouts: info[TIMEOUTS_OFFSET]!,
     isRateAtLeast: (info[FLAGS_OFFSET]! & DELIVERY_RATE_APP_LIMITED) !== 0,
     deliveryRate: hasRate ? Number(info.readBigUInt64LE(DELIVERY_RATE_OFFSET)) : undefined,
+    ...(info.length >= BUSY_TIME_OFFSET + 8 && {
+      busyMs: Number(info.readBigUInt64LE(BUSY_TIME_OFFSET)) / 1000,
+    }),
   };
 }
 

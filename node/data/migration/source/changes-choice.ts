@@ -35,6 +35,9 @@ export class ChangesChoice {
   wantsChanges(resentBytes: number): boolean {
     const { limiter, isPauseTooLong } = this.#deps;
     const [pace, nowMs] = [this.#deps.pace(), this.#deps.nowMs()];
+    // Believe even a dip if a busy guest would otherwise be slowed: a tunnel shows its limit in no other way.
+    if (pace?.dipBytesPerSecond !== undefined && resentBytes >= BUSY_RESENT_BYTES && isPauseTooLong())
+      return isSlowerThanComparing({ ...pace, bytesPerSecond: pace.dipBytesPerSecond }, limiter);
     const isWorthIt = resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing;
     this.#slowSinceMs = isWorthIt(pace, limiter) ? (this.#slowSinceMs ?? nowMs) : undefined;
     if (this.#slowSinceMs === undefined) return false;

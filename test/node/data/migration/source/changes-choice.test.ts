@@ -6,14 +6,25 @@ import { ChangesChoice } from "../../../../../node/data/migration/source/changes
 const FAST = 2e9;
 const SLOW = 2e5;
 
-type Setting = { isNear?: boolean; limit?: number; isPauseTooLong?: boolean; resentBytes?: number };
+type Setting = {
+  dip?: number;
+  isNear?: boolean;
+  limit?: number;
+  isPauseTooLong?: boolean;
+  resentBytes?: number;
+};
 
 /** Returns the choice after each measurement of the link. They are 400 ms apart. */
 function choicesAt(rates: readonly number[], setting: Setting = {}): boolean[] {
   const { isNear = true, limit = Infinity, isPauseTooLong = false, resentBytes = 64 << 20 } = setting;
   let step = 0;
   const choice = new ChangesChoice({
-    pace: () => ({ bytesPerSecond: rates[step]!, isAtLeast: false, isNear }),
+    pace: () => ({
+      bytesPerSecond: rates[step]!,
+      isAtLeast: false,
+      isNear,
+      ...(setting.dip && { dipBytesPerSecond: setting.dip }),
+    }),
     limiter: { bytesPerSecond: limit },
     isPauseTooLong: () => isPauseTooLong,
     nowMs: () => 400 * step,
@@ -26,6 +37,7 @@ function choicesAt(rates: readonly number[], setting: Setting = {}): boolean[] {
 
 test("a fast link within a site that looks slow for moments carries whole pages", () => {
   expect(choicesAt([SLOW, FAST, SLOW, SLOW, SLOW, FAST, SLOW])).not.toContain(true);
+  expect(choicesAt([FAST], { dip: SLOW })).toEqual([false]);
 });
 
 test("a link within a site that stays slow carries changes", () => {
@@ -36,6 +48,7 @@ test.each<[string, number, Setting]>([
   ["a slow link to another site", SLOW, { isNear: false }],
   ["a low bandwidth limit", FAST, { limit: SLOW }],
   ["a guest whose pause would be too long", SLOW, { isPauseTooLong: true }],
+  ["such a guest, and a dip of the speed", FAST, { isPauseTooLong: true, dip: SLOW }],
 ])("with %s, changes are sent at once", (_, rate, setting) => {
   expect(choicesAt([rate], setting)).toEqual([true]);
 });
