@@ -28,6 +28,7 @@ type MigrateCliOptions = ApiOptions &
     bandwidth?: BandwidthRule[];
     within?: number;
     dropPoints?: boolean;
+    forceCpu?: boolean;
   };
 
 export function addMigrate(program: Command): void {
@@ -70,6 +71,7 @@ export function addMigrate(program: Command): void {
       integer({ min: 1, max: 1000 }),
     )
     .option("--to <host>", "the same as the second argument")
+    .option("--force-cpu", "Xen: move it even to a processor that lacks features; the guest may crash there")
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
       "after",
@@ -110,7 +112,11 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
     // Ignore a failure of this call. Daemons of earlier versions do not know the method `differences`. Any other
     // problem will also appear in the migration itself, which reports it.
     const differences = await client
-      .call("differences", { domain, to }, { signal: leave.signal })
+      .call(
+        "differences",
+        { domain, to, ...(options.forceCpu && { forceCpu: true }) },
+        { signal: leave.signal },
+      )
       .catch(() => []);
     if (leave.signal.aborted) {
       process.stderr.write("interrupted: no migration has begun\n");
@@ -147,6 +153,7 @@ function paramsOf({ domain, to, options }: Wish): Api["migrate"]["params"] {
     to,
     // Daemons of earlier versions refuse the parameter `first`, so send it only if it is set.
     ...(first === true && { first }),
+    ...(options.forceCpu && { forceCpu: true }),
     options: {
       ...(iterations === undefined ? {} : { iterationsMax: iterations }),
       ...(hotSends === undefined ? {} : { hotSendsMax: hotSends }),

@@ -234,10 +234,13 @@ export interface Compatibility {
    */
   tryOut(domain: ArrivingDomain): Promise<void>;
   /**
-   * Returns what a running VM needs of a host besides its settings, such as features of the processor. Another host
-   * passes this text to `differences`. Undefined if the settings say everything. With a `Manager`, the VM may be off.
+   * Returns what a VM needs of a host besides its settings, such as features of the processor. Another host
+   * passes this text to `differences`. Undefined if the settings say everything. The VM may be off.
+   * `forceCpu`: the operator accepts a processor that lacks features.
    */
-  needs(id: string): Promise<string | undefined>;
+  needs(domain: Pick<DomainSpec, "id" | "config">, forceCpu: boolean): Promise<string | undefined>;
+  /** Says why this host could not boot its replica of a VM in a failover. Missing if `tryOut` checks all that. */
+  bootObstacle?(config: string): Promise<string | undefined>;
   /**
    * Returns what this host lacks to run a VM that runs on another host. `needs`: the text that the other host's method
    * `needs` has returned; it may be wrong.

@@ -304,7 +304,7 @@ export type MigrationSide = {
    * Returns what another host must have to run this VM, besides what the VM's settings say. Returns undefined if there
    * is nothing to compare.
    */
-  needs(id: string): Promise<string | undefined>;
+  needs(id: string, forceCpu?: boolean): Promise<string | undefined>;
   /** Returns what this host lacks to run a VM of another host. */
   differences(needy: Needy): Promise<readonly HostDifference[]>;
 };

@@ -24,6 +24,12 @@ struct domain_info {
 void *xc_interface_open(void *logger, void *other, unsigned flags) { return handle; }
 int xc_interface_close(void *xch) { return 0; }
 int xc_version(void *xch, int what, void *answer) { return 0; }
+/* Xen 4.19 and later ask for these texts one by one. */
+char *xc_xenver_extraversion(void *xch) { return strdup(""); }
+char *xc_xenver_capabilities(void *xch) { return strdup(""); }
+char *xc_xenver_changeset(void *xch) { return strdup(""); }
+char *xc_xenver_commandline(void *xch) { return strdup(""); }
+char *xc_xenver_buildid(void *xch) { return strdup(""); }
 int xc_get_max_cpus(void *xch) { return 8; }
 int xc_physinfo(void *xch, void *info) { return 0; }
 long xc_sharing_freed_pages(void *xch) { return 0; }

@@ -8,12 +8,14 @@ import { execFileSync, type SpawnSyncReturns, spawnSync } from "node:child_proce
 import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
+import { gunzipSync } from "node:zlib";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
 import type { DomainSpec } from "../../node/hypervisors/hypervisor.ts";
 import { blockScriptEntry } from "../../node/hypervisors/xen/block-script.ts";
 import { parseXenConfig, type XenConfig, type XenHostOptions } from "../../node/hypervisors/xen/config.ts";
 import type { XenOptions } from "../../node/hypervisors/xen/options.ts";
 import { ownConfig } from "../../node/hypervisors/xen/received-config.ts";
+import { isTooNew } from "../../node/hypervisors/xen/xen-versions.ts";
 import { xlConfig } from "../../node/hypervisors/xen/xl-config.ts";
 import { BANNER } from "../../node/hypervisors/xen/xl-handshake.ts";
 import { importXl } from "../../node/hypervisors/xen/xl-import.ts";
@@ -21,18 +23,21 @@ import { xlStreamHead } from "../../node/hypervisors/xen/xl-stream.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { mayMount } from "../privileges.ts";
 
-const ROOT = join(import.meta.dirname, "..", "..", ".cache", "xen", "packages", "root");
+/** `XEN_ROOT` names the unpacked packages of another release. */
+const ROOT =
+  process.env.XEN_ROOT ?? join(import.meta.dirname, "..", "..", ".cache", "xen", "packages", "root");
 const LIBRARIES = join(ROOT, "usr", "lib");
 const version = existsSync(LIBRARIES)
   ? readdirSync(LIBRARIES).find((name) => /^xen-\d/.test(name))
   : undefined;
+const xen = version?.replace("xen-", "");
 const canRun = version !== undefined && isInstalled("gcc");
 
 const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
 const VIF = "mac=00:16:3e:0a:0b:0c, bridge=br0";
 
 /** A value for each option, as it would stand in a file. */
-const OPTIONS: Record<keyof typeof XenOptions.shape, string | number> = {
+const OPTIONS: Record<keyof typeof XenOptions.shape, string | number | string[]> = {
   pvshim: 1,
   maxvcpus: 4,
   cpu_weight: 512,
@@ -85,7 +90,15 @@ const OPTIONS: Record<keyof typeof XenOptions.shape, string | number> = {
   on_crash: "restart",
   on_watchdog: "restart",
   ms_vm_genid: "generate",
+  vendor_device: "xenserver",
+  mmio_hole: 3072,
+  hvm_pirq: 1,
+  smbios: ["system_manufacturer=Müller, Inc.", "oem=a=b"],
+  bootloader_restrict: 1,
 };
+const OPTIONS_HERE = Object.entries(OPTIONS).filter(
+  ([key]) => !isTooNew(key, xen) && !(key === "hvm_pirq" && xen === "4.17"),
+);
 
 /** The folder with complete configurations, as people use them. */
 const FILES_IN_USE = join(import.meta.dirname, "..", "node", "hypervisors", "xen", "xl-files");
@@ -100,6 +113,7 @@ const FILES: Record<string, string> = {
     ...["vnc = 1", "vnclisten = '127.0.0.1'", "serial = 'pty'", "usbdevice = 'tablet'", "viridian = 1"],
     `vif = [ 'type=ioemu, model=e1000, ${VIF}' ]`,
   ].join("\n"),
+  "HVM with a VLAN and two USB devices": `type = "hvm"\nusbdevice = [ "tablet", "keyboard" ]\nvif = [ "${VIF}, vlan=10p/20, untrusted, devid=3" ]`,
   "numbers in quotes": `type = "pvh"\nkernel = "/boot/vmlinuz"\nextra = "ro"\ncpu_weight = "300"`,
 };
 
@@ -129,7 +143,10 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
   function xl(args: readonly string[], input?: Uint8Array): SpawnSyncReturns<string> {
     const libraries = [join(LIBRARIES, "x86_64-linux-gnu"), join(LIBRARIES, version!, "lib")].join(":");
     const env = { LD_LIBRARY_PATH: libraries, LD_PRELOAD: join(folder, "no-xenstore.so") };
-    return spawnSync(join(LIBRARIES, version!, "bin", "xl"), args, {
+    // The packages of a newer release bring their own C library, which needs its own loader.
+    const loader = [join(LIBRARIES, "x86_64-linux-gnu", "ld-linux-x86-64.so.2")].filter(existsSync);
+    const [program, ...words] = [...loader, join(LIBRARIES, version!, "bin", "xl"), ...args];
+    return spawnSync(program!, words, {
       env,
       encoding: "utf8",
       ...(input && { input }),
@@ -207,7 +224,31 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
     });
   });
 
-  it.each(Object.entries(OPTIONS))("xl keeps the setting %s = %j through a migration", (key, value) => {
+  /** Returns the lines of one of xl's manual pages, without the lists inside its entries. */
+  function manual(name: string): string[] {
+    const text = gunzipSync(readFileSync(join(ROOT, "usr/share/man/man5", `${name}.5.gz`))).toString();
+    let depth = 0;
+    return text.split("\n").filter((line) => {
+      depth += Number(line.startsWith(".RS")) - Number(line.startsWith(".RE"));
+      return depth === 0;
+    });
+  }
+
+  it("the import knows every setting and every field of a card in xl's manual", () => {
+    const settings = manual("xl.cfg").flatMap((line) => /^\.IX Item "(\w+) ?=/.exec(line)?.[1] ?? []);
+    const fields = manual("xl-network-configuration").flatMap(
+      (line) => /^\.SS "?(\w+)/.exec(line)?.[1] ?? [],
+    );
+    expect([...settings, ...fields]).toEqual(expect.arrayContaining(["vcpus", "usbdevice", "mtu"]));
+    for (const line of [
+      ...settings.map((key) => `${key} = 1`),
+      ...fields.map((key) => `vif = [ "${key}=1" ]`),
+    ])
+      expect(() => importXl(line), line).not.toThrow("Sojourn does not know");
+    for (const key of [...settings, ...fields]) expect(isTooNew(key, xen), key).toBe(false);
+  });
+
+  it.each(OPTIONS_HERE)("xl keeps the setting %s = %j through a migration", (key, value) => {
     const domain = key === "pvshim" ? { type: "pvh", kernel: "vmlinuz" } : { type: "hvm" };
     const spec = specOf({ ...domain, options: { [key]: value } });
     const text = read(write(spec));
@@ -218,7 +259,7 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
 
   it.each(readdirSync(FILES_IN_USE))("xl finds the same domain in the imported file %s", (name) => {
     const original = readFileSync(join(FILES_IN_USE, name), "utf8");
-    const { vbds, config, ...domain } = importXl(original);
+    const { vbds, config, ...domain } = importXl(original, { xen });
     for (const kernel of [config.kernel, config.initrd]) if (kernel) writeFileSync(join(folder, kernel), "");
     const spec = {
       ...specOf(config),
@@ -232,7 +273,7 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
     const common =
       'name = "web"\nmemory = 512\nvcpus = 2\ndisk = [ "phy:/dev/vg/web,xvda,w" ]\non_crash = "preserve"';
     const original = `${common}\n${lines}\n`;
-    const { name, memoryBytes, vbds, config } = importXl(original);
+    const { name, memoryBytes, vbds, config } = importXl(original, { xen });
     const spec = {
       ...specOf(config),
       name,

@@ -20,10 +20,11 @@ const ANSWER_MS = 30_000;
 export async function differencesOf(
   deps: ApiDeps,
   id: string,
+  forceCpu = false,
 ): Promise<(host: string, asked?: Promise<HostAsker>) => Promise<readonly HostDifference[]>> {
   const { data, metadata, peers } = deps;
   const needs = await data()
-    .migrations.needs(id)
+    .migrations.needs(id, forceCpu)
     .catch(() => undefined);
   const record = await metadata.domains.get(id);
   if (record === undefined) return async () => [];

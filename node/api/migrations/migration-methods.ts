@@ -15,9 +15,9 @@ type Methods = "plan" | "differences" | "migrate" | "cancel" | "bandwidth" | "re
 export function migrationHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     plan: async ({ domain, ...options }) => plan(deps, await domainHere(deps, domain), options),
-    differences: async ({ domain, to }) => {
+    differences: async ({ domain, to, forceCpu }) => {
       const id = await domainHere(deps, domain);
-      return (await differencesOf(deps, id))(targetOf(deps, to).host);
+      return (await differencesOf(deps, id, forceCpu))(targetOf(deps, to).host);
     },
     migrate: (params, call) => migrate(deps, params, call),
     cancel: (params) => cancel(deps, params),
@@ -32,7 +32,7 @@ export function migrationHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
 
 async function migrate(
   deps: ApiDeps,
-  { domain, to, options, first = false, generation }: Api["migrate"]["params"],
+  { domain, to, options, first = false, forceCpu = false, generation }: Api["migrate"]["params"],
   { emit, signal }: ApiCall<"migrate">,
 ): Promise<HopReport> {
   const id = await domainHere(deps, domain, generation);
@@ -46,7 +46,7 @@ async function migrate(
       () => undefined,
     );
     await deps.recovery.knowCustody(id);
-    await refuseUnfit(deps, id, host);
+    await refuseUnfit(deps, id, { ...host, forceCpu });
     await refuseLeaseless(deps, id, host);
     const to = { host: host.host, name: host.hostName };
     const report = await deps.data().migrations.migrate(id, to, { ...options, first });
@@ -68,9 +68,9 @@ async function migrate(
 async function refuseUnfit(
   deps: ApiDeps,
   id: string,
-  { host, hostName }: { host: string; hostName: string },
+  { host, hostName, forceCpu }: { host: string; hostName: string; forceCpu: boolean },
 ): Promise<void> {
-  const differences = await (await differencesOf(deps, id))(host);
+  const differences = await (await differencesOf(deps, id, forceCpu))(host);
   for (const { text } of differences) deps.log.info("the hosts differ", { domain: id, to: hostName, text });
   const reasons = differences.filter(({ isFatal }) => isFatal).map(({ text }) => text);
   if (reasons.length > 0) throw new NodeError("HOST_UNFIT", { host: hostName, reasons });

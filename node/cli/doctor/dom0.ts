@@ -8,12 +8,16 @@ import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { MappedDevice } from "../../hypervisors/kernel/mapped-device.ts";
 import { MARKED_LOOPS_FOLDER, NBD_IDENTIFIER_WORD } from "../../hypervisors/kernel/udev-rules.ts";
+import { formatSize } from "../../system/sizes.ts";
 import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding, Run } from "./finding.ts";
 import { examineSetup } from "./service.ts";
 
 /** Dependencies of the checks. `root`: the folder below which they look for the host's system files. */
 type Deps = { run: Run; root: string };
+
+const FIXED_MEMORY =
+  "dom0_mem=2G,max:2G on Xen's command line (GRUB_CMDLINE_XEN_DEFAULT in /etc/default/grub, then `update-grub` and a reboot)";
 
 export async function examineDom0(
   { xl, ...unit }: UnitOptions & { xl: string },
@@ -40,13 +44,28 @@ export async function examineDom0Memory(xl: string, { run, root }: Deps): Promis
   const isFixed = /(?:^|\s)dom0_mem=\S/.test(commandLine);
   const mayShrink = ["on", "1"].includes(said) || (said === "auto" && !isFixed);
   const found = `${isFixed ? "fixed by dom0_mem" : "all that Xen has"}, autoballoon is "${said}"`;
-  if (isFixed && !mayShrink) return { what, state: "ok", found };
+  if (isFixed && !mayShrink) return (await smallDom0(what, root)) ?? { what, state: "ok", found };
   const costs = mayShrink
     ? "while a VM arrives, xl shrinks dom0, where the daemon runs, and no other VM can start or arrive"
     : "no memory is left for VMs";
-  const remedy =
-    'autoballoon="off" in /etc/xen/xl.conf, and dom0_mem=2G,max:2G on Xen\'s command line (GRUB_CMDLINE_XEN_DEFAULT in /etc/default/grub, then `update-grub` and a reboot)';
+  const remedy = `set autoballoon="off" in /etc/xen/xl.conf, and ${FIXED_MEMORY}`;
   return { what, state: "limited", found, costs, remedy };
+}
+
+/** What Linux reports of a dom0 of 2 GiB, less a margin for the kernel's own share. */
+const DOM0_BYTES_MIN = 1.7 * 2 ** 30;
+
+async function smallDom0(what: string, root: string): Promise<Finding | undefined> {
+  const memoryInfo = await readFile(`${root}proc/meminfo`, "latin1").catch(() => "");
+  const bytes = 1024 * Number(/^MemTotal:\s*(\d+)/m.exec(memoryInfo)?.[1] ?? Infinity);
+  if (bytes >= DOM0_BYTES_MIN) return undefined;
+  return {
+    what,
+    state: "limited",
+    found: `only ${formatSize(bytes)}`,
+    costs: "dom0 can run out of memory during a migration, while the daemon serves a guest's disks",
+    remedy: `set ${FIXED_MEMORY}`,
+  };
 }
 
 /**

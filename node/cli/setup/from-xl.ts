@@ -7,6 +7,7 @@ import { readdir, realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { NodeError } from "../../errors/errors.ts";
+import { runningXen } from "../../hypervisors/xen/xen-versions.ts";
 import {
   importXl,
   type PvWay,
@@ -93,7 +94,7 @@ function readConfiguration(file: string): string {
 async function importFile(file: string, options: XlImportOptions): Promise<XlImport> {
   const text = readConfiguration(file);
   try {
-    return importXl(text, options);
+    return importXl(text, { ...options, xen: runningXen() });
   } catch (cause) {
     if (!(cause instanceof XlImportError)) throw cause;
     const problems = cause.problems.map(({ line, reason, remedy }) => `line ${line}: ${reason} (${remedy})`);

@@ -48,6 +48,11 @@ const migrateOptions = z.strictObject({
   bandwidth: bandwidth.describe("limits by the hour, instead of bandwidthMaxBytesPerSecond").exactOptional(),
 });
 
+const forceCpu = z
+  .boolean()
+  .describe("move a running Xen VM even to a processor that lacks features which its guest has seen")
+  .exactOptional();
+
 const migrate = z.strictObject({
   domain: reference,
   to: reference,
@@ -57,6 +62,7 @@ const migrate = z.strictObject({
     .boolean()
     .describe("put this migration before all waiting ones, even if it waits already")
     .exactOptional(),
+  forceCpu,
   options: migrateOptions.exactOptional(),
 });
 
@@ -80,7 +86,7 @@ export const migrationMethods = {
     isOpenToMembers: true,
   }),
   differences: method({
-    params: z.strictObject({ domain: reference, to: reference }),
+    params: z.strictObject({ domain: reference, to: reference, forceCpu }),
     /**
      * The differences between the two hosts that matter to the VM. Empty if there are none, or if the other host cannot
      * be asked.
@@ -96,7 +102,7 @@ export const migrationMethods = {
     params: migrate,
     result: HopReport,
     event: MigrationSummary,
-    audited: ["to", "first", "options"],
+    audited: ["to", "first", "forceCpu", "options"],
   }),
   /** Cancels a migration. Answers when it is certain that the VM stays on this host. */
   cancel: method({

@@ -96,6 +96,11 @@ export class Leases implements LeaseSide {
   }
 
   async obstacle(domain: FailoverCandidate): Promise<string | undefined> {
+    const compatibility = this.#deps.hypervisors.get(domain.hypervisor)?.compatibility;
+    return (await compatibility?.bootObstacle?.(domain.config)) ?? this.#fencingObstacle(domain);
+  }
+
+  async #fencingObstacle(domain: FailoverCandidate): Promise<string | undefined> {
     const hypervisor = this.#deps.hypervisors.get(domain.hypervisor);
     if (hypervisor === undefined) return `this host cannot run ${domain.hypervisor} VMs`;
     const isFirst = (await this.#deps.ownGeneration(domain.id)) === 1;
@@ -107,7 +112,7 @@ export class Leases implements LeaseSide {
     return this.#turns.run(async () => {
       const known = this.#guarded.get(domain.id);
       if (known?.mark.hypervisor === domain.hypervisor) return this.#arm(domain, known.guest, lease);
-      const reason = await this.obstacle(domain);
+      const reason = await this.#fencingObstacle(domain);
       if (reason !== undefined) throw new NodeError("FUSE_FAILED", { domain: domain.name, reason });
       const mark = markOf(domain);
       await writeMark(this.#deps.paths.dataDir, domain.id, mark);

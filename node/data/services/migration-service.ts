@@ -75,18 +75,15 @@ export class MigrationService implements MigrationSide {
     }
   }
 
-  async needs(id: string): Promise<string | undefined> {
+  async needs(id: string, forceCpu = false): Promise<string | undefined> {
     const record = await this.#deps.domains.mine(id);
     const hypervisor = this.#deps.domains.hypervisor(record.hypervisor);
     const { state } = await hypervisor.status(record.id);
-    // Check a libvirt VM even if it is off, because its definition may name things that only this host has.
-    const hasNeeds = state === "running" || hypervisor.manager !== undefined;
-    if (!hasNeeds) return undefined;
     // Store the layers of the VM's kernel and CDs first, or the other host would warn that it lacks these files. Ignore
     // the error: the migration reports it.
-    if (hypervisor.files !== undefined && hypervisor.manager === undefined)
+    if (state === "running" && hypervisor.files !== undefined && hypervisor.manager === undefined)
       await this.#deps.domains.survey(record).catch(() => undefined);
-    return hypervisor.compatibility?.needs(record.id);
+    return hypervisor.compatibility?.needs(record, forceCpu);
   }
 
   async differences({ domain: asked, needs }: Needy): Promise<readonly HostDifference[]> {

@@ -166,7 +166,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return tryHere(this.#host, config);
   }
 
-  async needs(id: string): Promise<string> {
+  async needs({ id }: Pick<DomainSpec, "id">): Promise<string> {
     const { uuid } = parseLibvirtConfig((await this.#specOf(id)).config);
     return needsOf(this.#host, uuid, { isOff: isOff((await this.#ask(uuid)).state) });
   }

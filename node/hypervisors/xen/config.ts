@@ -34,6 +34,12 @@ const Rate = z
   .max(200)
   .regex(/^[\w./@]+$/, "as 10Mb/s or 1MB/s@20ms");
 
+/** A card's VLANs on a Linux bridge, as in xl-network-configuration(5). */
+export const Vlan = z
+  .string()
+  .max(200)
+  .regex(/^\d[\d/pux+-]*$/, "as 10, or 10p/20-30");
+
 const Settings = z.strictObject({
   type: z.enum(["pvh", "hvm", "pv"]).default("pvh").describe("pvh, hvm or pv"),
   cpus: z.int().min(1).max(CPUS_MAX).default(1).describe("virtual processors"),
@@ -59,12 +65,15 @@ const Settings = z.strictObject({
         ip: Addresses.exactOptional(),
         script: z.enum(["vif-openvswitch"]).exactOptional(),
         mtu: z.int().min(68).max(65_535).exactOptional(),
+        vlan: Vlan.exactOptional(),
+        devid: z.int().min(0).max(255).exactOptional(),
+        untrusted: z.literal(true).exactOptional(),
       }),
     )
     .max(NICS_MAX)
     .default([])
     .describe(
-      `network cards: \`{"mac": "00:16:3e:12:34:56", "bridge": "${DEFAULT_BRIDGE}"}\`; also type, model, rate, vifname, ip, script and mtu, as in xl.cfg`,
+      `network cards: \`{"mac": "00:16:3e:12:34:56", "bridge": "${DEFAULT_BRIDGE}"}\`; also type, model, rate, vifname, ip, script, mtu, vlan, devid and untrusted, as in xl.cfg`,
     ),
   vdevs: z
     .array(Vdev)
@@ -134,4 +143,9 @@ export function largestBytes(memoryBytes: number, { options }: Pick<XenConfig, "
 /** The guest's name for the disk with this index. */
 export function vdevOf({ vdevs }: Pick<XenConfig, "vdevs">, index: number): string {
   return vdevs[index] ?? `xvd${String.fromCharCode(97 + index)}`;
+}
+
+/** Returns a card's network as `migration.networksAllowed` names it. To allow a bridge does not allow its VLANs. */
+export function networkOf({ bridge, vlan }: { bridge: string; vlan?: string }): string {
+  return vlan === undefined ? `bridge:${bridge}` : `bridge:${bridge}.${vlan}`;
 }

@@ -9,10 +9,12 @@ import { z } from "zod";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
-import { cpuWordsOf, missingInstructions } from "./processor-features.ts";
+import { type CpuWords, cpuWordsOf, missingFeatures, offeredPart, vendorOf } from "./processor-features.ts";
+import { isOlder, isTooNew, newerSettings } from "./xen-versions.ts";
 import type { Xl } from "./xl.ts";
 
 const NETWORK_FOLDER = "/sys/class/net";
+const FEATURES_SHOWN_MAX = 16;
 
 /**
  * The things that a running VM needs from a host besides its settings. A field is missing if the VM's present host
@@ -25,14 +27,35 @@ const Needs = z.object({
     .regex(/^\d{1,4}\.\d{1,4}$/)
     .optional(),
   processor: z.record(z.string().max(20), z.string().regex(/^[\da-f]{8}$/)).optional(),
+  /** True if a lesser processor is refused. Missing with `--force-cpu`, and from version 0.4.0, which lacks that option. */
+  isStrict: z.boolean().optional(),
+  isOff: z.boolean().optional(),
 });
 
 type HostXl = Pick<Xl, "info" | "cpuPolicy">;
 
-export async function needsOf(xl: HostXl, domid: number): Promise<string> {
-  const [xen, policy] = await Promise.all([versionOf(xl), xl.cpuPolicy(domid)]);
-  const needs: z.infer<typeof Needs> = { ...(xen && { xen }), processor: cpuWordsOf(policy, /./) };
+type Here = { xl: HostXl; networkFolder?: string };
+
+/** The needs of a VM that is off: its settings say everything. */
+export const NEEDS_WHEN_OFF = JSON.stringify({ isOff: true });
+
+export async function needsOf(
+  xl: HostXl,
+  domid: number,
+  { type = "hvm", forceCpu = false }: { type?: XenConfig["type"]; forceCpu?: boolean } = {},
+): Promise<string> {
+  const [xen, seen, offered] = await Promise.all([versionOf(xl), xl.cpuPolicy(domid), xl.cpuPolicy()]);
+  const needs: z.infer<typeof Needs> = {
+    ...(xen && { xen }),
+    processor: offeredPart(cpuWordsOf(seen, /./), possibleIn(offered, type)),
+    ...(!forceCpu && { isStrict: true }),
+  };
   return JSON.stringify(needs);
+}
+
+/** Returns all that a host can show to a guest of this type. */
+function possibleIn(policies: string, type: XenConfig["type"]): CpuWords {
+  return cpuWordsOf(policies, type === "pv" ? /^PV Max$/ : /^HVM Max$/);
 }
 
 /**
@@ -40,25 +63,57 @@ export async function needsOf(xl: HostXl, domid: number): Promise<string> {
  * That host may be wrong, so the text is checked.
  */
 export async function differencesHere(
-  { xl, host, networkFolder = NETWORK_FOLDER }: { xl: HostXl; host: XenHostOptions; networkFolder?: string },
+  { host, ...here }: Here & { host: XenHostOptions },
   { config: text }: Pick<DomainSpec, "config">,
   needs: string,
 ): Promise<HostDifference[]> {
-  const { xen: theirs, processor = {} } = Needs.parse(JSON.parse(needs));
+  const { xen: theirs, processor = {}, isStrict = false, isOff } = Needs.parse(JSON.parse(needs));
   const config = parseXenConfig(text);
-  const [ours, policies] = await Promise.all([versionOf(xl), xl.cpuPolicy()]);
-  const possible = cpuWordsOf(policies, config.type === "pv" ? /^PV Max$/ : /^HVM Max$/);
-  const missing = Object.keys(possible).length === 0 ? [] : missingInstructions(processor, possible);
+  const obstacles = await bootObstacles(here, config);
+  if (isOff) return obstacles;
+  const [ours, policies] = await Promise.all([versionOf(here.xl), here.xl.cpuPolicy()]);
+  const lack = processorLack(processor, possibleIn(policies, config.type));
+  const remedy = "move the VM while it is off, or take the risk with `migrate --force-cpu`";
   return [
-    ...bridgesMissing(config, networkFolder),
-    ...(missing.length === 0
-      ? []
-      : [warning(`its processor lacks ${missing.join(", ")}, which the guest's programs may use`)]),
+    ...obstacles,
+    ...(lack === undefined ? [] : [{ text: isStrict ? `${lack} (${remedy})` : lack, isFatal: isStrict }]),
     ...(theirs !== undefined && ours !== undefined && isOlder(ours, theirs)
       ? [warning(`its Xen is ${ours}, and one older than ${theirs} need not understand the VM's memory`)]
       : []),
     ...filesMissing(config, host),
   ];
+}
+
+function processorLack(guest: CpuWords, host: CpuWords): string | undefined {
+  if (Object.keys(host).length === 0) return undefined;
+  const [theirs, ours] = [vendorOf(guest), vendorOf(host)];
+  if (theirs !== "" && theirs !== ours)
+    return `its processor is ${ours}, and the guest has booted on ${theirs}, so it may crash there`;
+  const missing = missingFeatures(guest, host);
+  if (missing.length === 0) return undefined;
+  const more = missing.splice(FEATURES_SHOWN_MAX).length;
+  const names = `${missing.join(", ")}${more === 0 ? "" : ` and ${more} more`}`;
+  return `its processor lacks ${names}, which the guest has seen, so it may crash there`;
+}
+
+/** Returns what keeps this host from booting the VM as its settings describe it. */
+export async function bootObstacles(
+  { xl, networkFolder = NETWORK_FOLDER }: Here,
+  config: XenConfig,
+): Promise<HostDifference[]> {
+  const ignored = await settingsIgnored(xl, config);
+  return [...bridgesMissing(config, networkFolder), ...ignored.map((text) => ({ text, isFatal: true }))];
+}
+
+/** Describes each setting of the VM that this host's xl would ignore. */
+export async function settingsIgnored(xl: HostXl, config: XenConfig): Promise<string[]> {
+  const newer = newerSettings(config);
+  const xen = newer.length === 0 ? undefined : await versionOf(xl);
+  return newer
+    .filter(([setting]) => isTooNew(setting, xen))
+    .map(
+      ([setting, since]) => `Xen ${xen} would ignore the VM's setting ${setting}, which needs Xen ${since}`,
+    );
 }
 
 /**
@@ -110,10 +165,4 @@ function warning(text: string): HostDifference {
 async function versionOf(xl: HostXl): Promise<string | undefined> {
   const { xen_major: major, xen_minor: minor } = await xl.info();
   return major === undefined || minor === undefined ? undefined : `${major}.${minor}`;
-}
-
-function isOlder(version: string, than: string): boolean {
-  const [major = 0, minor = 0] = version.split(".").map(Number);
-  const [otherMajor = 0, otherMinor = 0] = than.split(".").map(Number);
-  return major === otherMajor ? minor < otherMinor : major < otherMajor;
 }

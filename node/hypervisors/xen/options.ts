@@ -30,6 +30,13 @@ const HypervGroup = z
   .regex(/^!?[a-z_]{1,40}$/)
   .meta({ examples: ["all"] });
 
+const UsbDevice = z.enum(["tablet", "mouse", "keyboard"]);
+/** A text in the tables by which the firmware describes the machine. Windows' activation and cloud-init read them. */
+const SmbiosText = z
+  .string()
+  .max(300)
+  .regex(/^[a-z_]{1,40}=[^\p{C}"\\]*$/u, "as system_serial_number=1234, without quotes and backslashes");
+
 export const XenOptions = z.strictObject({
   /** 1: runs a PV guest in a PVH domain. */
   pvshim: Flag.exactOptional(),
@@ -79,6 +86,12 @@ export const XenOptions = z.strictObject({
   viridian: z.union([Flag, z.array(HypervGroup).max(32)]).exactOptional(),
   ms_vm_genid: z.enum(["generate", "none"]).exactOptional(),
   xen_platform_pci: Flag.exactOptional(),
+  vendor_device: z.enum(["none", "xenserver"]).exactOptional(),
+  /** In MiB. */
+  mmio_hole: z.int().min(256).max(3840).exactOptional(),
+  hvm_pirq: Flag.exactOptional(),
+  smbios: z.array(SmbiosText).min(1).max(128).exactOptional(),
+  bootloader_restrict: Flag.exactOptional(),
   bios: z.enum(["rombios", "seabios", "ovmf"]).exactOptional(),
   firmware: z.enum(["bios", "uefi", "seabios", "rombios", "ovmf"]).exactOptional(),
   boot: z
@@ -107,6 +120,6 @@ export const XenOptions = z.strictObject({
     .exactOptional(),
   usb: Flag.exactOptional(),
   usbversion: z.int().min(1).max(3).exactOptional(),
-  usbdevice: z.enum(["tablet", "mouse", "keyboard"]).exactOptional(),
+  usbdevice: z.union([UsbDevice, z.array(UsbDevice).min(2).max(8)]).exactOptional(),
   soundhw: z.enum(["", "ac97", "es1370", "hda", "sb16"]).exactOptional(),
 });

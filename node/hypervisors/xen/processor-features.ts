@@ -1,21 +1,60 @@
 /**
- * Compares the instructions that a guest's processor has with those that a host can offer. Xen also moves a guest to a
- * processor that lacks some of them, and the guest's programs then fail. `xen-cpuid --policy` prints both, as registers
- * of CPUID.
+ * Compares the processor that a guest has seen with the one that a host can offer. Xen itself drops a missing feature in
+ * silence, and the guest faults at its next use. `xen-cpuid --policy` prints both, as registers of CPUID and MSRs.
  */
 
-/** The values of CPUID registers in hexadecimal, by leaf and register, such as `00000007:ebx`. */
+/** Registers in hexadecimal, by leaf, subleaf and name: `00000007:ebx`, `00000007.1:eax`, `msr-0000010a:edx`. */
 export type CpuWords = Readonly<Record<string, string>>;
 
 const REGISTERS = ["eax", "ebx", "ecx", "edx"];
-/** The instruction sets that programs use if the processor has them, by CPUID register and bit. */
-const INSTRUCTIONS: Record<string, Record<number, string>> = {
+/** These spell the vendor's name. */
+const VENDOR = ["00000000:ebx", "00000000:edx", "00000000:ecx"];
+/** These hold the number of the highest leaf, subleaf of leaf 7, and extended leaf. */
+const HIGHEST_LEAVES = ["00000000:eax", "00000007:eax", "80000000:eax"];
+/**
+ * The registers whose bits are features, each with the bits that are none. Those mirror the guest's own state or
+ * topology, or describe a flaw, which a guest does not miss.
+ */
+const FEATURES: Readonly<Record<string, readonly number[]>> = {
+  // OSXSAVE
+  "00000001:ecx": [27],
+  // HTT
+  "00000001:edx": [28],
+  // FDP_EXCP_ONLY, NO_FPU_SEL
+  "00000007:ebx": [6, 13],
+  // OSPKE
+  "00000007:ecx": [4],
+  // RTM_ALWAYS_ABORT
+  "00000007:edx": [11],
+  "00000007.1:eax": [],
+  "00000007.1:ebx": [],
+  "00000007.1:ecx": [],
+  "00000007.1:edx": [],
+  "00000007.2:edx": [],
+  "0000000d.1:eax": [],
+  // CMP_LEGACY
+  "80000001:ecx": [1],
+  "80000001:edx": [],
+  "80000007:edx": [],
+  // NO_LMSL
+  "80000008:ebx": [20],
+  // FS_GS_NS
+  "80000021:eax": [1],
+  "80000021:ecx": [],
+  // RSBA, RRSBA
+  "msr-0000010a:eax": [2, 19],
+  "msr-0000010a:edx": [],
+};
+const COMPARED = [...VENDOR, ...HIGHEST_LEAVES, ...Object.keys(FEATURES)];
+/** The names of the best-known features, by register and bit. Messages give the others by their place. */
+const NAMES: Record<string, Record<number, string>> = {
   "00000001:ecx": {
     0: "sse3",
     1: "pclmulqdq",
     9: "ssse3",
     12: "fma",
     13: "cx16",
+    17: "pcid",
     19: "sse4.1",
     20: "sse4.2",
     22: "movbe",
@@ -27,20 +66,37 @@ const INSTRUCTIONS: Record<string, Record<number, string>> = {
     30: "rdrand",
   },
   "00000007:ebx": {
+    0: "fsgsbase",
     3: "bmi1",
     5: "avx2",
+    7: "smep",
     8: "bmi2",
+    9: "erms",
+    10: "invpcid",
     11: "rtm",
     16: "avx512f",
     17: "avx512dq",
     18: "rdseed",
     19: "adx",
+    20: "smap",
+    23: "clflushopt",
+    24: "clwb",
     28: "avx512cd",
     29: "sha",
     30: "avx512bw",
     31: "avx512vl",
   },
-  "00000007:ecx": { 1: "avx512vbmi", 8: "gfni", 9: "vaes", 10: "vpclmulqdq", 11: "avx512vnni" },
+  "00000007:ecx": {
+    1: "avx512vbmi",
+    2: "umip",
+    3: "pku",
+    8: "gfni",
+    9: "vaes",
+    10: "vpclmulqdq",
+    11: "avx512vnni",
+    22: "rdpid",
+  },
+  "0000000d.1:eax": { 0: "xsaveopt", 1: "xsavec", 3: "xsaves" },
   "80000001:ecx": { 5: "lzcnt", 6: "sse4a", 8: "prefetchw", 11: "xop", 16: "fma4" },
   "80000001:edx": { 27: "rdtscp" },
 };
@@ -52,26 +108,53 @@ export function cpuWordsOf(output: string, policy: RegExp): CpuWords {
   const words: Record<string, string> = {};
   const rows = section.matchAll(/^\s+([\da-f]{8}):([\da-f]{8}) -> ([\da-f]{8}(?::[\da-f]{8}){3})$/gm);
   for (const [, leaf, subleaf, values = ""] of rows) {
-    if (subleaf !== "ffffffff" && subleaf !== "00000000") continue;
-    for (const [index, value] of values.split(":").entries()) {
-      const name = `${leaf}:${REGISTERS[index]}`;
-      if (Object.hasOwn(INSTRUCTIONS, name)) words[name] = value;
+    const place = subleaf === "ffffffff" || numberOf(subleaf) === 0 ? leaf : `${leaf}.${numberOf(subleaf)}`;
+    for (const [index, value] of values.split(":").entries()) words[`${place}:${REGISTERS[index]}`] = value;
+  }
+  for (const [, msr, edx, eax] of section.matchAll(/^\s+([\da-f]{8}) -> ([\da-f]{8})([\da-f]{8})$/gm))
+    Object.assign(words, { [`msr-${msr}:eax`]: eax, [`msr-${msr}:edx`]: edx });
+  return Object.fromEntries(Object.entries(words).filter(([name]) => COMPARED.includes(name)));
+}
+
+/**
+ * Leaves out what a guest sees although its present host does not offer it. Xen's tools or the VM's settings have made
+ * that up, and do so on any host. So a guest can always move to a host with the same processor.
+ */
+export function offeredPart(guest: CpuWords, host: CpuWords): CpuWords {
+  if (Object.keys(host).length === 0) return guest;
+  const partOf = (name: string): number => {
+    const [seen, offered] = [numberOf(guest[name]), numberOf(host[name])];
+    if (VENDOR.includes(name)) return offered;
+    return HIGHEST_LEAVES.includes(name) ? Math.min(seen, offered) : (seen & offered) >>> 0;
+  };
+  return Object.fromEntries(
+    Object.keys(guest).map((name) => [name, partOf(name).toString(16).padStart(8, "0")]),
+  );
+}
+
+/** Returns a name such as GenuineIntel; empty if it is not known. */
+export function vendorOf(words: CpuWords): string {
+  const parts = VENDOR.map((name) => Buffer.from(words[name] ?? "", "hex").reverse());
+  return Buffer.concat(parts).toString("latin1").replace(/\W/g, "");
+}
+
+/** Returns what the guest has seen and a host could not give it, the best-known features first. */
+export function missingFeatures(guest: CpuWords, host: CpuWords): string[] {
+  const named: string[] = [];
+  const others: string[] = [];
+  for (const [register, ignored] of Object.entries(FEATURES)) {
+    const missing = numberOf(guest[register]) & ~numberOf(host[register]);
+    for (let bit = 0; bit < 32; bit++) {
+      if (((missing >>> bit) & 1) === 0 || ignored.includes(bit)) continue;
+      const name = NAMES[register]?.[bit];
+      if (name === undefined) others.push(`bit ${bit} of ${register}`);
+      else named.push(name);
     }
   }
-  return words;
+  const leaves = HIGHEST_LEAVES.filter((name) => numberOf(guest[name]) > numberOf(host[name]));
+  return [...named, ...others, ...leaves.map((name) => `the CPUID leaves up to ${guest[name]} (${name})`)];
 }
 
-/** The instructions that the guest has and a host could not give it. */
-export function missingInstructions(guest: CpuWords, host: CpuWords): string[] {
-  return Object.entries(INSTRUCTIONS).flatMap(([register, names]) => {
-    const had = Number.parseInt(guest[register] ?? "0", 16);
-    const there = Number.parseInt(host[register] ?? "0", 16);
-    return Object.entries(names)
-      .filter(([bit]) => isSet(had, Number(bit)) && !isSet(there, Number(bit)))
-      .map(([, name]) => name);
-  });
-}
-
-function isSet(word: number, bit: number): boolean {
-  return ((word >>> bit) & 1) === 1;
+function numberOf(word = "0"): number {
+  return Number.parseInt(word, 16);
 }

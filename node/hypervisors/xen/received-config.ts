@@ -17,7 +17,9 @@ import { bootFileName } from "./boot-files.ts";
 import {
   DEFAULT_BRIDGE,
   largestBytes,
+  networkOf,
   parseXenConfig,
+  Vlan,
   type XenConfig,
   type XenHostOptions,
 } from "./config.ts";
@@ -34,6 +36,10 @@ const DEVICE_NUMBER_MAX = 255;
 /** A list that must be empty: libxl writes an empty list or leaves the field out. */
 const None = z.array(z.unknown()).length(0).nullish();
 const Ignored = z.unknown().optional();
+const Flag = z
+  .enum(["True", "False"])
+  .transform((word) => Number(word === "True"))
+  .optional();
 const Kib = z.int().min(0);
 const GrantFrames = z.int().min(1).max(GRANT_FRAMES_MAX).optional();
 
@@ -41,6 +47,7 @@ const Nic = z.object({
   devid: z.int().min(0).max(DEVICE_NUMBER_MAX).optional(),
   mac: MacAddress,
   bridge: Word.optional(),
+  vlan: Vlan.optional(),
 });
 /** `pdev_path` is empty or missing for a CD-ROM drive without a medium. */
 const Disk = z.object({
@@ -73,7 +80,8 @@ const Received = z
           cap: XenOptions.shape.cap.optional().catch(undefined),
         })
         .optional(),
-      arch_x86: z.object({ msr_relaxed: z.enum(["True", "False"]).optional() }).optional(),
+      arch_x86: z.object({ msr_relaxed: Flag }).optional(),
+      "type.hvm": z.object({ pirq: Flag }).optional(),
     }),
     disks: z.array(Disk).default([]),
     nics: z.array(Nic).max(NICS_MAX).default([]),
@@ -112,7 +120,8 @@ export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDep
   const { memoryBytes, settings } = detailsOf(b_info, { spec, config });
   const cpus = b_info.avail_vcpus?.length ?? config.cpus;
   const vifs = vifsOf(nics, { config, mayJoin }).map((vif) => ({
-    ...(host.vifScript !== undefined && { script: host.vifScript }),
+    // Only Xen's own script sets VLANs up.
+    ...(host.vifScript !== undefined && vif.vlan === undefined && { script: host.vifScript }),
     ...vif,
   }));
   const running = { ...config, cpus, vifs, ...(cdroms && { cdroms }) };
@@ -170,7 +179,9 @@ function detailsOf(
     maxvcpus: config.options.maxvcpus ?? config.cpus,
     maxmem: memoryBytes < maxBytes ? maxBytes / MIB : undefined,
     videoram: config.type === "hvm" && videoKib > 0 ? Math.ceil(videoKib / KIB) : undefined,
-    msr_relaxed: arch_x86?.msr_relaxed && Number(arch_x86.msr_relaxed === "True"),
+    msr_relaxed: arch_x86?.msr_relaxed,
+    // xl turns this off for a boot, and on for an arriving guest, unless it is told.
+    hvm_pirq: machine["type.hvm"]?.pirq,
   };
   const known = Object.entries(settings).filter((entry): entry is [string, number] => entry[1] !== undefined);
   return { memoryBytes, settings: Object.fromEntries(known) };
@@ -184,12 +195,13 @@ function vifsOf(
   nics: Received["nics"],
   { config, mayJoin }: { config: XenConfig } & Pick<ReceivedDeps, "mayJoin">,
 ): Vif[] {
-  return nics.map(({ devid, mac, bridge = DEFAULT_BRIDGE }) => {
+  return nics.map(({ devid, mac, bridge = DEFAULT_BRIDGE, vlan }) => {
+    const attached: Vif = { mac, bridge, type: "vif", ...(vlan !== undefined && { vlan }) };
     const known = config.vifs.find((vif) => vif.mac === mac);
-    if (known === undefined && !mayJoin(`bridge:${bridge}`)) {
+    if (known === undefined && !mayJoin(networkOf(attached))) {
       const reason = `its guest has a network card on the bridge ${bridge}, which this host's migration.networksAllowed lacks`;
       throw badStream(reason);
     }
-    return { ...(known ?? { mac, bridge, type: "vif" }), ...(devid !== undefined && { devid }) };
+    return { ...(known ?? attached), ...(devid !== undefined && { devid }) };
   });
 }

@@ -15,7 +15,7 @@ import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log as HostLog } from "../../system/log.ts";
 import { runProgram, SLOW_MS } from "../../system/run.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
-import { badState, HypervisorError } from "../errors.ts";
+import { badSpec, badState, HypervisorError } from "../errors.ts";
 import type { GuardedCap } from "../guarded-cap.ts";
 import {
   type Compatibility,
@@ -38,7 +38,13 @@ import { changedXenSettings } from "./changed-settings.ts";
 import { largestBytes, parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
 import { removeConfig, showConfig } from "./config-file.ts";
 import { type XenCapNote, xenCpuCap } from "./cpu-cap.ts";
-import { differencesHere, needsOf } from "./host-comparison.ts";
+import {
+  bootObstacles,
+  differencesHere,
+  NEEDS_WHEN_OFF,
+  needsOf,
+  settingsIgnored,
+} from "./host-comparison.ts";
 import { incomingXen } from "./incoming-memory.ts";
 import { hasQdisks, KnownDisks } from "./known-disks.ts";
 import { XenOutgoingMemory } from "./outgoing-memory.ts";
@@ -154,6 +160,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   async start(spec: DomainSpec): Promise<void> {
+    const [ignored] = await settingsIgnored(this.#xl, parseXenConfig(spec.config));
+    if (ignored !== undefined) throw badSpec("config", ignored);
     const text = await this.#textOf(spec);
     await this.#makeRoom(spec.id);
     installBlockScript();
@@ -290,8 +298,14 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   /** Tries nothing: `differences` compares the hosts. */
   async tryOut(): Promise<void> {}
 
-  async needs(id: string): Promise<string> {
-    return needsOf(this.#xl, (await this.#domain(id)).domid);
+  async needs({ id, config }: Pick<DomainSpec, "id" | "config">, forceCpu: boolean): Promise<string> {
+    const domain = await this.#xl.find(id);
+    if (domain === undefined || isOff((await this.#statusOf(domain)).state)) return NEEDS_WHEN_OFF;
+    return needsOf(this.#xl, domain.domid, { type: parseXenConfig(config).type, forceCpu });
+  }
+
+  async bootObstacle(config: string): Promise<string | undefined> {
+    return (await bootObstacles({ xl: this.#xl }, parseXenConfig(config)))[0]?.text;
   }
 
   differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {

@@ -16,7 +16,7 @@ export const MEMORY_BYTES_MIN = 32 << 20;
 const VBDS_MAX = 26;
 
 /** A network card. A running guest knows it by its device number. */
-export type Vif = Omit<XenConfig["vifs"][number], "script"> & { devid?: number; script?: string };
+export type Vif = Omit<XenConfig["vifs"][number], "script"> & { script?: string };
 
 type Settings = Omit<XenConfig, "vifs"> & { vifs: readonly Vif[] };
 /**
@@ -180,7 +180,7 @@ function optionLines(options: Readonly<Record<string, unknown>>, type: XenConfig
 
 function vifOf(vif: Vif): string {
   return Object.entries(vif)
-    .map(([key, value]) => `${key}=${value}`)
+    .map(([key, value]) => (value === true ? key : `${key}=${value}`))
     .join(", ");
 }
 

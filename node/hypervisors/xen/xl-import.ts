@@ -12,9 +12,10 @@ import { allowedValues } from "../allowed-values.ts";
 import { KernelName } from "../settings.ts";
 import type { XenConfig } from "./config.ts";
 import { XenOptions } from "./options.ts";
+import { isKnownXen, isTooNew } from "./xen-versions.ts";
 import { refusedByHosts, refusedName, type XlImportProblem } from "./xl-check.ts";
 import { parseXlDisk, type XlDisk, XlRefusal } from "./xl-disk.ts";
-import { LEFT_OUT, REFUSED, treatmentOf } from "./xl-settings.ts";
+import { LEFT_OUT, NEVER_READ, REFUSED, treatmentOf } from "./xl-settings.ts";
 import { parseXlSyntax, type XlSetting, XlSyntaxError, type XlValue } from "./xl-syntax.ts";
 import { parseXlVif, type XlDefaults } from "./xl-vif.ts";
 
@@ -37,6 +38,8 @@ export type XlImportOptions = {
   name?: string;
   /** The path of the file, for remedies. */
   file?: string;
+  /** The version of the Xen that has run the VM. Without it, a setting of an unknown name may have had an effect. */
+  xen?: string | undefined;
 };
 
 export class XlImportError extends Error {
@@ -67,6 +70,7 @@ type Draft = XlImport & {
   /** Names in the file that xl does not know as settings. */
   unread: string[];
   defaults: XlDefaults;
+  xen: string | undefined;
 };
 type Taker = (value: XlValue, draft: Draft) => void;
 
@@ -165,8 +169,9 @@ const TAKERS: Record<string, Taker> = {
     }
   },
   vif: (value, draft) => {
-    const { defaults, notes } = draft;
-    draft.config.vifs = listOf(value).map((each) => parseXlVif(textOf(each), defaults, notes));
+    const vifs = listOf(value).map((each) => parseXlVif(textOf(each), draft));
+    const isInOrder = vifs.every(({ devid }, index) => (devid ?? index) === index);
+    draft.config.vifs = isInOrder ? vifs.map(({ devid: _devid, ...vif }) => vif) : vifs;
   },
 };
 
@@ -181,6 +186,7 @@ export function importXl(text: string, options: XlImportOptions = {}): XlImport 
     notes: [],
     unread: [],
     defaults,
+    xen: options.xen,
     kernel: "",
     ramdisk: "",
     root: "",
@@ -238,13 +244,22 @@ function take({ key, value }: XlSetting, draft: Draft): void {
     return;
   }
   const isOption = Object.hasOwn(XenOptions.shape, key);
+  const treatment = treatmentOf(key);
+  const isUnknown = treatment === "unread" && !isOption;
+  if (isUnknown && !NEVER_READ.has(key) && !isKnownXen(draft.xen))
+    throw new XlRefusal(
+      `${key}: Sojourn does not know this setting, and this host's xl may obey it`,
+      "put a # before it if the VM runs without it",
+    );
+  if (isUnknown || isTooNew(key, draft.xen)) {
+    if (!isOff(value)) draft.unread.push(key);
+    return;
+  }
   if (isOption && carry(draft, key as keyof typeof XenOptions.shape, value)) return;
   // A setting that is switched off is no obstacle.
   if (isOff(value)) return;
-  const treatment = treatmentOf(key);
   if (treatment === "left-out") draft.notes.push(`${key} is left out: ${LEFT_OUT[key]}`);
-  if (treatment === "unread" && !isOption) draft.unread.push(key);
-  if (treatment !== "refused" && !(treatment === "unread" && isOption)) return;
+  if (treatment === "left-out" || treatment === "idle") return;
   const [reason, remedy] = entryOf(REFUSED, key) ?? [
     isOption ? `${JSON.stringify(value)} is not a value that is carried` : "not a setting that is carried",
     `${isOption ? `write ${allowedValues(XenOptions.shape[key as keyof typeof XenOptions.shape])}, or ` : ""}take it out if the VM runs without it; \`xl.cfg(5)\` says what it does`,

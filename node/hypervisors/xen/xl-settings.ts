@@ -23,6 +23,10 @@ export const REFUSED: Record<string, readonly [reason: string, remedy: string]> 
     ["device_model_args", "device_model_args_pv", "device_model_args_hvm"],
     ["arguments for the device model are not carried", "take it out"],
   ),
+  bootloader_user: [
+    "it names a user of this host",
+    "take it out: with bootloader_restrict, Xen then takes one of its own users for QEMU",
+  ],
   driver_domain: ["driver domains are not carried", "take it out"],
   ...group(
     ["firmware_override", "bios_path_override", "smbios_firmware", "acpi_firmware", "pvshim_path"],
@@ -53,21 +57,19 @@ const BESIDE_OTHERS = /^(?:pci_\w+|spice\w+|opengl|display|xauthority|rdm\w*|stu
 const KNOWN_TO_XL = new Set([
   ...["init_seclabel", "seclabel", "oos", "pvshim_cmdline", "pvshim_extra", "period", "slice", "latency"],
   ...["extratime", "vuart", "vnuma", "max_grant_version", "e820_host", "passthrough", "device_tree"],
-  ...[
-    "bootloader_args",
-    "acpi_laptop_slate",
-    "mmio_hole",
-    "altp2mhvm",
-    "mca_caps",
-    "altp2m",
-    "vmtrace_buf_kb",
-  ],
+  ...["bootloader_args", "acpi_laptop_slate", "altp2mhvm", "mca_caps", "altp2m", "vmtrace_buf_kb"],
   ...["vdispl", "pvcalls", "vsnd", "device_model_stubdomain_seclabel", "device_model_user"],
-  ...["dm_restrict", "vkb_device", "vendor_device", "gic_version", "tee", "vkb", "nr_spis", "sve", "virtio"],
+  ...["dm_restrict", "vkb_device", "gic_version", "tee", "vkb", "nr_spis", "sve", "virtio"],
   ...["xend_suspend_evtchn_compat", "msr_relaxed", "vpmu", "xenstore_quota", "llc_colors"],
 ]);
 
-/** Returns what to do with a setting that Sojourn does not take over. `unread`: xl does not know its name. */
+/** Names that xen-tools, libvirt and Xen's former toolstack wrote, and that no xl reads. */
+export const NEVER_READ: ReadonlySet<string> = new Set([
+  ...["dhcp", "ip", "netmask", "gateway", "broadcast", "hostname", "nfs_server", "nfs_root", "xen_shell"],
+  ...["parallel", "cdrom", "vncconsole", "description", "on_xend_start", "on_xend_stop"],
+]);
+
+/** Returns what to do with a setting that Sojourn does not take over. `unread`: no known xl has its name. */
 export function treatmentOf(key: string): "refused" | "left-out" | "idle" | "unread" {
   if (Object.hasOwn(REFUSED, key)) return "refused";
   if (Object.hasOwn(LEFT_OUT, key)) return "left-out";

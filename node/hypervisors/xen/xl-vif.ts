@@ -4,6 +4,7 @@ import { randomBytes } from "node:crypto";
 import { basename } from "node:path";
 import type { z } from "zod";
 import { DEFAULT_BRIDGE, type XenConfig } from "./config.ts";
+import { isKnownXen, isTooNew } from "./xen-versions.ts";
 import { refuseMissingComma, XlRefusal } from "./xl-disk.ts";
 
 /** The defaults in `/etc/xen/xl.conf`, for what a network interface does not say itself. */
@@ -27,13 +28,22 @@ const KNOWN = new Set([
   "vifname",
   "ip",
   "mtu",
+  "vlan",
+  "devid",
+  "trusted",
+  "untrusted",
 ]);
+/** Fields that xl reads, but that mean nothing for a card on a bridge. */
+const IDLE = new Set(["gatewaydev", "netdev", "accel"]);
 
 /**
  * Parses one network interface of xl's configuration. Adds a text to `notes` for each setting that is not taken over
  * as it is. Throws `XlRefusal` if the interface cannot be taken over at all.
  */
-export function parseXlVif(text: string, defaults: XlDefaults, notes: string[]): Vif {
+export function parseXlVif(
+  text: string,
+  { defaults, notes, xen }: { defaults: XlDefaults; notes: string[]; xen: string | undefined },
+): Vif {
   const fields = fieldsOf(text);
   const script = basename(fields.get("script") ?? defaults.script ?? BRIDGE_SCRIPT);
   if (script !== BRIDGE_SCRIPT && script !== OPEN_VSWITCH_SCRIPT) {
@@ -57,17 +67,27 @@ export function parseXlVif(text: string, defaults: XlDefaults, notes: string[]):
     );
   }
   const type = ["vif", "ioemu"].find((each): each is "vif" | "ioemu" => each === fields.get("type"));
-  const isIdle = (name: string): boolean => !KNOWN.has(name) || (name === "type" && type === undefined);
+  const unknown = [...fields.keys()].find((name) => !KNOWN.has(name) && !IDLE.has(name));
+  if (unknown !== undefined && !isKnownXen(xen))
+    throw new XlRefusal(
+      `Sojourn does not know the field ${unknown} of a network interface`,
+      "take it out if the VM runs without it",
+    );
+  const isIdle = (name: string): boolean =>
+    !KNOWN.has(name) || isTooNew(name, xen) || (name === "type" && type === undefined);
   const idle = [...fields.keys()].filter(isIdle);
   if (idle.length > 0) notes.push(`without effect in the network interface "${text}": ${idle.join(", ")}`);
+  for (const name of idle) fields.delete(name);
   const mtu = Number(fields.get("mtu") ?? 0);
   return {
     mac: macOf(fields.get("mac"), notes),
     bridge: bridgeOf(fields.get("bridge"), defaults, notes),
     ...(type && { type }),
-    ...textsOf(fields, ["model", "rate", "vifname", "ip"]),
+    ...textsOf(fields, ["model", "rate", "vifname", "ip", "vlan"]),
     ...(script === OPEN_VSWITCH_SCRIPT && { script }),
     ...(mtu > 0 && { mtu }),
+    ...(fields.has("devid") && { devid: Number(fields.get("devid")) }),
+    ...(fields.has("untrusted") && { untrusted: true }),
   };
 }
 

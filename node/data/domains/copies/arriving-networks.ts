@@ -14,7 +14,7 @@ import { cardNetworksOf } from "../../../hypervisors/libvirt/domain-xml.ts";
 import { snapshotMachines } from "../../../hypervisors/libvirt/snapshots.ts";
 import { parseXml } from "../../../hypervisors/libvirt/xml.ts";
 import { parseQemuConfig } from "../../../hypervisors/qemu/config.ts";
-import { parseXenConfig } from "../../../hypervisors/xen/config.ts";
+import { networkOf, parseXenConfig } from "../../../hypervisors/xen/config.ts";
 import type { ControlSide } from "../../../ipc/control-side.ts";
 
 export type ArrivingNetworksDeps = {
@@ -71,8 +71,8 @@ const NETWORKS: Readonly<Record<HypervisorKind, (config: string) => string[]>> =
   },
   wasm: () => [],
   xen: (config) =>
-    parseXenConfig(config).vifs.flatMap(({ bridge, vifname }) => [
-      `bridge:${bridge}`,
+    parseXenConfig(config).vifs.flatMap(({ vifname, ...card }) => [
+      networkOf(card),
       ...(vifname === undefined ? [] : [`vif:${vifname}`]),
     ]),
 };

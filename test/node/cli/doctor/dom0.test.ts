@@ -55,6 +55,15 @@ describe("when `doctor` checks dom0's memory", () => {
     expect(finding.state).toBe(state);
     if (state !== "ok") expect(finding.remedy).toMatch(/autoballoon="off".*dom0_mem=/);
   });
+
+  test.each([
+    ["1G", 930_000, "limited"],
+    ["2G", 1_950_000, "ok"],
+  ])("a dom0 of %s, with %i KiB, is %s", async (size, kib, state) => {
+    put("proc/meminfo", `MemTotal:  ${kib} kB\n`);
+    const run = answers({ xl: `xen_commandline : dom0_mem=${size}\n` });
+    expect(await examineDom0Memory("xl", { run, root })).toMatchObject({ state });
+  });
 });
 
 describe("when `doctor` checks LVM's filter", () => {

@@ -2,22 +2,36 @@ import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { differencesHere, needsOf } from "../../../../node/hypervisors/xen/host-comparison.ts";
+import {
+  differencesHere,
+  NEEDS_WHEN_OFF,
+  needsOf,
+} from "../../../../node/hypervisors/xen/host-comparison.ts";
+
+type Words = { ecx: string; ebx: string; first?: string; xsave?: string; msr?: string };
+const INTEL = "0000000d:756e6547:6c65746e:49656e69";
+const AMD = "0000000d:68747541:444d4163:69746e65";
 
 /** The output of `xen-cpuid --policy` in Xen 4.17, without the parts that do not matter here. */
-function policy(name: string, { ecx, ebx }: { ecx: string; ebx: string }): string {
+function policy(
+  name: string,
+  { ecx, ebx, first = INTEL, xsave = "0000000f", msr = "0000000000000021" }: Words,
+): string {
   return `${name} policy: 30 leaves, 3 MSRs
  CPUID:
   leaf     subleaf  -> eax      ebx      ecx      edx     
+  00000000:ffffffff -> ${first}
   00000001:ffffffff -> 000206a7:00010800:${ecx}:1fc9cbf5
   00000007:00000000 -> 00000000:${ebx}:00000000:9c000000
+  0000000d:00000001 -> ${xsave}:00000000:00000000:00000000
  MSRs:
   index    -> value           
   000000ce -> 0000000080000000
+  0000010a -> ${msr}
 `;
 }
 const OLD = { ecx: "07f83223", ebx: "00000000" };
-const NEW = { ecx: "fffa3223", ebx: "d19f07a9" };
+const NEW: Words = { ecx: "fffa3223", ebx: "d19f07a9" };
 
 function xlOf({ xen = "4.17", guest = NEW, possible = NEW }): Parameters<typeof needsOf>[0] {
   const [xen_major, xen_minor] = xen.split(".");
@@ -55,7 +69,7 @@ test("a Xen host that is equal or newer has no difference that matters to a doma
 test("a Xen host whose processor lacks instructions of the guest is reported with their names", async () => {
   expect(await differ({ possible: OLD })).toEqual([
     expect.stringMatching(
-      /^its processor lacks .*avx.*avx2, .*avx512f.*, which the guest's programs may use$/,
+      /^fatal: its processor lacks .*avx.*avx2, .*avx512f.* more, which the guest has seen.*--force-cpu/,
     ),
   ]);
 });
@@ -101,4 +115,52 @@ test("Xen hosts whose tools say nothing of processors are compared in everything
   expect(await differencesHere({ xl: silent, host }, { config: "{}" }, await needsOf(xlOf({}), 3))).toEqual(
     [],
   );
+});
+
+test.each([
+  [{ first: AMD }, "is AuthenticAMD, and the guest has booted on GenuineIntel"],
+  [{ first: INTEL.replace("d", "b") }, "lacks the CPUID leaves up to 0000000d"],
+  [{ ebx: "d19f03a9" }, "lacks invpcid, which"],
+  [{ xsave: "00000007" }, "lacks xsaves, which"],
+  [{ msr: "0000000000000001" }, "lacks bit 5 of msr-0000010a:eax, which"],
+])("a processor with %j is refused", async (words, text) => {
+  expect(await differ({ possible: { ...NEW, ...words } })).toEqual([
+    expect.stringContaining(`fatal: its processor ${text}`),
+  ]);
+});
+
+test("a processor without a flaw of the present one is accepted", async () => {
+  const flawed = { ...NEW, msr: "0000000000080025" };
+  expect(await differ({}, {}, { guest: flawed, possible: flawed })).toEqual([]);
+});
+
+test("an equal processor is accepted, whatever the guest was shown", async () => {
+  const guest = { ...NEW, first: AMD.replace("d", "f") };
+  expect(await differ({ possible: OLD }, {}, { guest, possible: OLD })).toEqual([]);
+});
+
+test("with --force-cpu, a lesser processor is only a warning", async () => {
+  const here = {
+    xl: xlOf({ possible: OLD }),
+    host: { xl: "xl", kernelFolder: folder, configFolder: folder },
+  };
+  const needs = await needsOf(xlOf({}), 3, { forceCpu: true });
+  expect(await differencesHere(here, { config: "{}" }, needs)).toMatchObject([{ isFatal: false }]);
+});
+
+test("a VM that is off needs its bridges, and a Xen that knows its VLAN", async () => {
+  const config = JSON.stringify({ vifs: [{ mac: "00:16:3e:00:00:01", bridge: "lan", vlan: "20" }] });
+  const host = { xl: "xl", kernelFolder: folder, configFolder: folder };
+  const on = (xen: string) =>
+    differencesHere(
+      { xl: xlOf({ xen, possible: OLD }), host, networkFolder: folder },
+      { config },
+      NEEDS_WHEN_OFF,
+    );
+  expect(await on("4.17")).toEqual([
+    { text: expect.stringContaining("no bridge lan"), isFatal: true },
+    { text: expect.stringContaining("would ignore the VM's setting vlan"), isFatal: true },
+  ]);
+  writeFileSync(join(folder, "lan"), "");
+  expect(await on("4.20")).toEqual([]);
 });

@@ -206,3 +206,22 @@ describe("when a Xen domain arrives with its xl configuration", () => {
     expect(() => own(config)).toThrow(/HYPERVISOR_BAD_STREAM/);
   });
 });
+
+describe("when an arriving guest has settings of a newer Xen", () => {
+  const attached = { ...CONFIG, nics: [NIC, { devid: 1, mac: OTHER_MAC, bridge: "br8", vlan: "20" }] };
+
+  it("a card keeps its VLAN, and is left to Xen's own script", () => {
+    const deps = { spec: SPEC, host: { ...HOST, vifScript: "vif-sojourn" }, mayJoin: () => true };
+    expect(ownConfig(JSON.stringify(attached), deps)).toContain(
+      `"script=vif-sojourn, mac=${MAC}, bridge=br7, devid=0", "mac=${OTHER_MAC}, bridge=br8, type=vif, vlan=20, devid=1"`,
+    );
+  });
+
+  it("an allowed bridge does not allow its VLANs", () => {
+    expect(() => own(attached)).toThrow("networksAllowed");
+  });
+
+  it("the guest keeps the routing of its interrupts", () => {
+    expect(own(withMachine({ "type.hvm": { pirq: "False" } }))).toContain("hvm_pirq = 0");
+  });
+});

@@ -53,7 +53,7 @@ const EXPECTED: Record<string, string> = {
 };
 
 function summaryOf(text: string): string {
-  const { name, memoryBytes, vbds, config } = importXl(text);
+  const { name, memoryBytes, vbds, config } = importXl(text, { xen: "4.20" });
   const { type, cpus, vifs, options, cdroms = [] } = parseXenConfig(JSON.stringify(config));
   const disks = vbds.map((vbd) => `${vbd.name}=${vbd.path}`);
   const drives = cdroms.map(({ vdev, image = "" }) => `${vdev}:${image}`);

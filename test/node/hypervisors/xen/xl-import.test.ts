@@ -118,9 +118,28 @@ describe("when an xl configuration is imported", () => {
   });
 
   it("the import leaves out settings that xl does not read, and says so", () => {
-    const { config, notes } = importXl(`${WEB}dhcp = 'dhcp'\nconstructor = 1\n__proto__ = 1\nowner = "me"`);
+    const { config, notes } = importXl(`${WEB}dhcp = 'dhcp'\nconstructor = 1\n__proto__ = 1\nowner = "me"`, {
+      xen: "4.17",
+    });
     expect(config).toEqual(importXl(WEB).config);
     expect(notes.join("\n")).toContain("xl does not read them: dhcp, constructor, __proto__, owner");
+  });
+
+  it.each([undefined, "4.21"])("the import refuses what it does not know if the host's Xen is %s", (xen) => {
+    expect(() => importXl(`${WEB}novelty = 0`, { xen })).toThrow("does not know this setting");
+    expect(() => importXl(`${WEB}vif = [ "novelty=1" ]`, { xen })).toThrow("does not know the field novelty");
+    expect(importXl(`${WEB}dhcp = "dhcp"`, { xen }).notes.join()).toContain("xl does not read them: dhcp");
+  });
+
+  it("the import keeps a VLAN and firmware texts, unless this host's xl has ignored them", () => {
+    const text = `${WEB}smbios = [ "oem=a" ]\nvif = [ "vlan=10p/20, untrusted, devid=2" ]`;
+    expect(importXl(text, { xen: "4.20" }).config).toMatchObject({
+      options: { smbios: ["oem=a"] },
+      vifs: [{ vlan: "10p/20", untrusted: true, devid: 2 }],
+    });
+    const { config, notes } = importXl(text, { xen: "4.17" });
+    expect(JSON.stringify(config)).not.toMatch(/vlan|smbios/);
+    expect(notes.join()).toMatch(/without effect.*: vlan.*does not read them: smbios/);
   });
 
   it("the import keeps the size up to which the memory can grow", () => {
@@ -203,7 +222,7 @@ describe("when an xl configuration is imported", () => {
   });
 
   it.each([
-    ["usbdevice = ['tablet', 'mouse']", 'write "tablet", "mouse" or "keyboard", or take it out'],
+    ["usbdevice = ['tablet', 'host:1.2']", 'write "tablet", "mouse" or "keyboard", or take it out'],
     ["soundhw = 'all'", 'write "ac97", "es1370", "hda" or "sb16", or'],
     ["vncdisplay = 5100", "write 0 to 99, or"],
     ["serial = 'file:/x'", 'write "pty" or "none", or'],
