@@ -219,20 +219,17 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
       end: (domain) => domains.endWindow(domain),
     },
   });
-  const isMoving = (domain: string): boolean =>
-    migrations.outgoing(domain) !== undefined || migrations.incoming(domain) !== undefined;
   const leases = hostLeases({
     ...host,
     config,
-    isMoving,
+    isMoving: (domain): boolean => domains.jobs.isMoving(domain),
     hypervisors: unleased,
     domains: (): HostDomains => domains,
     outgoing: (domain) => migrations.outgoing(domain),
     ended: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
   });
   const hypervisors = claiming(leases.hypervisors, host);
-  const refuseBusy: HostDomainsDeps["refuseBusy"] = (domain) => migrations.refuseBusy(domain);
-  const domains = new HostDomains({ ...host, hypervisors, attach, exports, isMoving, refuseBusy });
+  const domains = new HostDomains({ ...host, hypervisors, attach, exports });
   const peers = {
     addressOf: (peer: string) => control.peers.dataAddressOf(peer),
     nameOf: async (peer: string) => control.peers.nameOf(peer),
@@ -246,22 +243,18 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     freezer,
     domains,
     managedDisks: domains.disks,
-    isMoving,
     link: config.migration,
   };
   const marks = new BackupMarks(host);
   const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
   const replication = new Replication(shared);
-  const seeding = new Seeding({ ...shared, points, replication, refuseBusy });
-  const withoutPoints = <T>(domain: string, work: () => Promise<T>): Promise<T> =>
-    seeding.without(domain, () => replication.without(domain, work));
+  const seeding = new Seeding({ ...shared, points, replication });
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
     mayRun: (domain) => control.mayRun(domain),
     restartBusy: (request) => control.restartBusy(request),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),
-    withoutPoints,
     replication,
     points,
   });
@@ -279,12 +272,11 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     replication,
     points,
     seeding,
-    restores: new Restores({ ...shared, hypervisors, points, refuseBusy, withoutPoints }),
+    restores: new Restores({ ...shared, hypervisors, points }),
     readers: new Readers({
       ...shared,
       exports,
       marks,
-      replication,
       points,
       libvirt: config.libvirt,
       xl: config.xen.xl,

@@ -45,8 +45,6 @@ export type BackupsDeps = ReplicaSnapshotDeps &
     marks: BackupMarks;
     points: Pick<IncomingPoints, "held">;
     room: Pick<ReceptionRoom, "reserves">;
-    /** True while a migration of the VM to or from this host is not over. */
-    isMoving(domain: string): boolean;
   };
 
 const SOCKET = /^backup-[0-9a-f]{8}$/;
@@ -135,7 +133,7 @@ export class Backups implements BackupSide {
     { domain: id, point, since, sinceAtMs }: BackupRequest,
     onEnd: (reason: string) => Promise<void>,
   ): Promise<{ instant: DiskSnapshot; source: ServedPoint["source"] }> {
-    const { metadata, self, hostName: host, domains, marks, isMoving } = this.#deps;
+    const { metadata, self, hostName: host, domains, marks } = this.#deps;
     const domain = await metadata.domains.get(id);
     if (domain === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const refuse = (reason: string, remedy: string): never => {
@@ -144,7 +142,8 @@ export class Backups implements BackupSide {
     // After a handover, the files lack blocks until the migration is over.
     const entries = await metadata.journal.list();
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
-    if (isMoving(id) || isArriving) refuse("the domain migrates", "try again when the migration is over");
+    if (domains.jobs.isMoving(id) || isArriving)
+      refuse("the domain migrates", "try again when the migration is over");
     const { setAside = [] } = point === undefined ? {} : await this.#deps.points.held(id);
     if (domain.owner !== self || setAside.some(({ name }) => name === point))
       return {

@@ -3,17 +3,14 @@
 import { randomBytes } from "node:crypto";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { Replication } from "../replication/replication.ts";
-import { type Disks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { type Disks, runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
 import { type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
 import type { WriteTracker } from "../snapshot/write-tracking.ts";
 import { MARKS_MAX } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
-export type OwnSnapshotDeps = SnapshotDeps & {
-  domains: StoppedDeps;
-  replication: Pick<Replication, "lend">;
-};
+export type OwnSnapshotDeps = SnapshotDeps & { domains: StoppedDeps & Pick<HostDomains, "jobs"> };
 
 /** Per running VM: the writes since each of its last `MARKS_MAX` backups, by the backup's name, the oldest first. */
 const marks = new WeakMap<Disks, Map<string, WriteTracker>>();
@@ -30,8 +27,11 @@ export function snapshotRunning(
     closing.resolve();
     return returned;
   };
-  const lent = deps.replication.lend(domain.id, ({ disks, signal }) =>
-    disks.hold(async () => {
+  const lent = deps.domains.jobs.run(domain, "backup", ({ signal }) => {
+    const attachment = deps.domains.vbds.attachment(domain.id);
+    if (attachment?.points === undefined) throw new Error("the VM's disks are not open");
+    const disks = runningDisks(attachment);
+    return disks.hold(async () => {
       const marked: Pick<DiskSnapshot, "name" | "changed"> = { name: "" };
       const snapshot = await takeSnapshot(deps, disks, {
         domain,
@@ -50,8 +50,8 @@ export function snapshotRunning(
       } finally {
         await snapshot.end();
       }
-    }),
-  );
+    });
+  });
   const returned: Promise<void> = lent.catch(taken.reject);
   return taken.promise;
 }

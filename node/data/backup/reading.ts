@@ -3,7 +3,7 @@
 import { NodeError } from "../../errors/errors.ts";
 
 export class Reading<Outcome> {
-  readonly #undo: (() => Promise<unknown>)[] = [];
+  readonly #undo = new AsyncDisposableStack();
   readonly #opened = Promise.withResolvers<void>();
   readonly #ended = Promise.withResolvers<Outcome>();
   /** Resolves when all resources are released. */
@@ -37,7 +37,7 @@ export class Reading<Outcome> {
 
   /** Registers a clean-up function; they run in reverse order at the end. Call this only within `open`. */
   defer(undo: () => Promise<unknown>): void {
-    this.#undo.push(undo);
+    this.#undo.defer(async () => void (await undo()));
   }
 
   /** Ends the reading; only the first call's outcome counts. Resolves when all resources are released. */
@@ -54,8 +54,8 @@ export class Reading<Outcome> {
   }
 
   async #undoAll(): Promise<void> {
-    // Ignore errors: the other resources must still be released, and the next daemon removes what is left.
-    for (const undo of this.#undo.splice(0).reverse()) await undo().catch(() => undefined);
+    // Ignore errors: the next daemon removes what is left.
+    await this.#undo.disposeAsync().catch(() => undefined);
   }
 }
 

@@ -2,9 +2,6 @@
  * Creates, starts, stops and removes the VMs of this host. `HostVbds` handles their disks. A generation is a VM's time
  * on one host. A VM runs here only if the journal gives its newest generation to this host (architecture.md rule 5),
  * also after a restart.
- *
- * `exclusive` allows one operation on a VM at a time. A migration does not hold this lock, so callers check whether the
- * VM migrates before they do anything else with it.
  */
 
 import { randomUUID } from "node:crypto";
@@ -15,6 +12,7 @@ import { diskLayersOf, withLayers } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
@@ -35,22 +33,21 @@ import { fitToGuest } from "./guests/present-guest.ts";
 import { StartUpChecks } from "./guests/start-up-checks.ts";
 import { sharedFiles, twinsOf } from "./guests/twins.ts";
 import { HostLocks } from "./host-locks.ts";
+import { Jobs } from "./jobs.ts";
 import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
 import { type SaveWarning, saveWarningOf } from "./save-warnings.ts";
-import { type Shutdown, Shutdowns } from "./shutdowns.ts";
 
 export type HostDomainsDeps = HostVbdsDeps &
   Pick<HostLayersDeps, "room"> & {
     /** Called when a VM's record has changed, so that watchers read it again. */
     changed(domain: string): void;
-    /** True while the VM migrates. Its disks must not be changed then. */
-    isMoving(domain: string): boolean;
-    /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
-    refuseBusy(domain: DomainRecord): void;
   };
 
 /** Per disk: the blocks that were written, and why their list cannot be trusted; undefined if it can. */
 type Writes = { written: readonly BlockBitmap[]; untrusted: readonly (string | undefined)[] };
+
+/** `isDrain`: `undrain` has to start the VM again. `isOvertaken`: `destroy` was called during the shutdown. */
+type Shutdown = { isDrain: boolean; isOvertaken: boolean; ended: Promise<DomainRecord> };
 
 /** Tells the user how the result differs from the request. */
 type Note = (text: string) => void;
@@ -62,7 +59,8 @@ export class HostDomains {
   readonly #deps: HostDomainsDeps;
   readonly #areOwnedOpen = Promise.withResolvers<void>();
   readonly #drained: DrainNotes;
-  readonly #shutdowns = new Shutdowns();
+  readonly #shutdowns = new Map<string, Shutdown>();
+  readonly jobs: Jobs;
   readonly vbds: HostVbds;
   readonly layers: HostLayers;
   readonly disks: ManagedDisks;
@@ -74,6 +72,7 @@ export class HostDomains {
   readonly unfinishedRestores = new Map<string, { stamp: string; settle(): Promise<readonly string[]> }>();
 
   constructor(deps: HostDomainsDeps) {
+    this.jobs = new Jobs(deps, this.locks.domain);
     this.vbds = new HostVbds(deps);
     this.layers = new HostLayers(deps);
     this.disks = new ManagedDisks(this, deps);
@@ -97,18 +96,14 @@ export class HostDomains {
     return { id, name, hypervisor, memoryBytes, config, vbds };
   }
 
-  /** Runs `work` when no other operation on the VM is in progress. */
+  /** Runs `work` with the VM's lock, which a migration does not hold. Commands use `jobs` instead. */
   exclusive<T>(domain: string, work: () => Promise<T>): Promise<T> {
     return this.locks.domain.run(domain, work);
   }
 
-  /**
-   * Like `exclusive`, for commands that users wait for. Throws DOMAIN_STOPPING if the VM is being shut down: that may
-   * take minutes.
-   */
-  async promptly<T>(record: DomainRecord, work: () => Promise<T>): Promise<T> {
-    this.#shutdowns.refuse(record);
-    return this.exclusive(record.id, work);
+  /** Like `exclusive`, for commands that users wait for. Throws DOMAIN_STOPPING. */
+  promptly<T>(record: DomainRecord, work: () => Promise<T>): Promise<T> {
+    return this.jobs.run(record, "survey", work);
   }
 
   /** Returns the hypervisor that would run the VM here. Throws HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
@@ -343,7 +338,7 @@ export class HostDomains {
 
   async start(query: string): Promise<DomainRecord> {
     const found = await this.mine(query);
-    return this.exclusive(found.id, async () => {
+    return this.jobs.run(found, isOffState(found.state) ? "switch" : "upkeep", async () => {
       for (const note of (await this.unfinishedRestores.get(found.id)?.settle()) ?? [])
         this.#deps.log.warn("an interrupted restore was finished with a problem", { domain: found.id, note });
       const record = await this.mine(found.id);
@@ -351,12 +346,7 @@ export class HostDomains {
       const { state } = await hypervisor.status(record.id);
       if (state === "running") return record;
       if (state === "suspended") await hypervisor.resume(record.id);
-      else {
-        // A VM that is off may migrate, too, and its disks must not change then. The migration may have begun while
-        // this call waited for the lock.
-        this.#deps.refuseBusy(record);
-        await this.boot(record);
-      }
+      else await this.boot(record);
       return this.#setState(record, "running");
     });
   }
@@ -397,12 +387,13 @@ export class HostDomains {
    * already, waits for that. Throws DOMAIN_DESTROYED if `destroy` was faster than the guest.
    */
   async stop(query: string, { isDrain = false } = {}): Promise<DomainRecord> {
-    const { id } = await this.mine(query);
-    const known = this.#shutdowns.of(id);
-    if (known === undefined)
-      return this.#shutdowns.begin(id, isDrain, (shutdown) =>
-        this.exclusive(id, () => this.#stop(id, shutdown)),
-      );
+    const { id, name } = await this.mine(query);
+    const known = this.#shutdowns.get(id);
+    if (known === undefined) {
+      const ended = this.jobs.run({ id, name }, "shutdown", () => this.#stop(id, this.#shutdowns.get(id)!));
+      this.#shutdowns.set(id, { isDrain, isOvertaken: false, ended });
+      return ended.finally(() => this.#shutdowns.delete(id));
+    }
     // A user who stops a VM does not want `undrain` to start it.
     if (!isDrain) {
       known.isDrain = false;
@@ -446,7 +437,7 @@ export class HostDomains {
       isFree = true;
       return this.#destroy(id);
     });
-    const shutdown = this.#shutdowns.of(id);
+    const shutdown = this.#shutdowns.get(id);
     if (shutdown !== undefined) shutdown.isOvertaken = true;
     else await Promise.race([destroyed, after(LAST_WINDOW_TIMEOUT_MS)]);
     if (!isFree) await this.hypervisor(hypervisor).destroy(id);

@@ -1,8 +1,6 @@
-/**
- * Runs this host's exports and imports (offline seeding): decides whether one may begin, and ends an export when its
- * disks are needed.
- */
+/** Runs this host's exports and imports (offline seeding). */
 
+import { addAbortListener } from "node:events";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
@@ -36,14 +34,12 @@ export type SeedingDeps = ExportDeps &
     domains: StoppedDeps &
       Pick<
         HostDomains,
-        "closeLeft" | "describe" | "fit" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
+        "closeLeft" | "describe" | "fit" | "jobs" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
       >;
     points: Pick<IncomingPoints, "receiveFromFile">;
     replication: Pick<Replication, "nextNumber">;
     freezer: Pick<Freezer, "refuseWithout">;
     room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
-    /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
-    refuseBusy(domain: DomainRecord): void;
   };
 
 type ExportRequest = Parameters<SeedingSide["export"]>[1];
@@ -55,9 +51,6 @@ const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "LAYER_DAMAGED", "IM
 export class Seeding implements SeedingSide {
   readonly #deps: SeedingDeps;
   readonly #links = new Map<string, FileSocket>();
-  readonly #exports = new Map<string, { link: FileSocket; ended: Promise<unknown> }>();
-  /** The VMs that must not be exported now, each with the number of `without` calls in progress. */
-  readonly #barred = new Map<string, number>();
 
   constructor(deps: SeedingDeps) {
     this.#deps = deps;
@@ -72,37 +65,16 @@ export class Seeding implements SeedingSide {
 
   async stop(): Promise<void> {
     for (const link of this.#links.values()) link.end("the daemon stops");
-    await Promise.all([...this.#exports.values()].map(({ ended }) => ended));
-  }
-
-  /** Ends the VM's export, and runs `work` before another one can begin. */
-  async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
-    try {
-      const running = this.#exports.get(domain);
-      running?.link.end("another command needs the domain's disks");
-      await running?.ended;
-      return await work();
-    } finally {
-      const left = this.#barred.get(domain)! - 1;
-      if (left > 0) this.#barred.set(domain, left);
-      else this.#barred.delete(domain);
-    }
+    await this.#deps.domains.jobs.stop(["export"]);
   }
 
   export(socket: string, request: ExportRequest): Promise<Exported> {
     return this.#over(socket, async (link) => {
       const known = await this.#deps.domains.mine(request.domain);
-      const { id, name } = known;
-      this.#deps.refuseBusy(known);
-      if (this.#exports.has(id)) throw stopped(`export of ${name}`, "another export of it is in progress");
-      if (this.#barred.has(id))
-        throw stopped(`export of ${name}`, "another command needs the domain's disks");
-      const exporting = this.#export(link, known, request);
-      const ended = exporting.catch(() => undefined).then(() => this.#exports.delete(id));
-      this.#exports.set(id, { link, ended });
-      await ended;
-      return exporting;
+      return this.#deps.domains.jobs.run(known, "export", ({ signal }) => {
+        addAbortListener(signal, () => link.end(messageOf(signal.reason)));
+        return this.#export(link, known, request);
+      });
     });
   }
 

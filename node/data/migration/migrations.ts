@@ -40,10 +40,6 @@ export type MigrationsDeps = CopiesDeps &
   ThawDeps & {
     network: Network;
     limits: { atOnceMax: number };
-    /**
-     * Aborts the VM's recovery point or export that is in progress, and lets no new one begin until `work` has ended.
-     */
-    withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
     points: IncomingDeps["points"];
     freezer: Pick<Freezer, "isThawedSoon">;
   };
@@ -69,6 +65,8 @@ export class Migrations {
 
   constructor(deps: MigrationsDeps) {
     this.#deps = deps;
+    deps.domains.jobs.migrationOf = (domain) =>
+      this.outgoing(domain)?.context.migration ?? this.#incoming.idOf(domain);
     this.#restarting = new Restarting(deps);
     this.#incoming = new IncomingMigrations({
       ...deps,
@@ -204,18 +202,6 @@ export class Migrations {
     return this.#incoming.state(domain);
   }
 
-  /** Throws MIGRATION_BUSY if a migration of the VM has begun. One that only waits for its turn is no obstacle. */
-  refuseBusy({ id, name }: { id: string; name: string }): void {
-    const outgoing = this.outgoing(id);
-    if (outgoing !== undefined) {
-      throw new NodeError("MIGRATION_BUSY", { domain: name, migration: outgoing.context.migration });
-    }
-    const state = this.incoming(id);
-    if (state !== undefined && "begun" in state) {
-      throw new NodeError("MIGRATION_BUSY", { domain: name, migration: state.begun.migration });
-    }
-  }
-
   /**
    * Call this whenever a VM has ended or changed its owner: takes its waiting migration off the queue if it can no
    * longer begin.
@@ -285,7 +271,7 @@ export class Migrations {
   /** As `movable`, for a VM that this host must own. Also throws MIGRATION_BUSY, DOMAIN_ELSEWHERE. */
   async #movable(id: string): Promise<DomainRecord> {
     const record = await this.#deps.domains.mine(id);
-    this.refuseBusy(record);
+    this.#deps.domains.jobs.refuse(record, "migration");
     return movable(this.#deps, record);
   }
 
@@ -309,7 +295,7 @@ export class Migrations {
 
   /** Begins the migration whose turn has come. Throws the error for its caller if it cannot begin. */
   async #begin(place: MigrationPlace): Promise<void> {
-    const { domains, withoutPoints, freezer, hostName: host } = this.#deps;
+    const { domains, freezer, hostName: host } = this.#deps;
     const { domain } = place.record;
     const layers = await this.#sendLayers(place);
     const depart = async (): Promise<OutgoingMigration> => {
@@ -317,9 +303,9 @@ export class Migrations {
       if (obstacle !== undefined) throw obstacle;
       return this.#depart(place, await this.#movable(domain), layers);
     };
-    const outgoing = await withoutPoints(domain, async () => {
+    const outgoing = await domains.jobs.run({ id: domain, name: place.names.domain }, "switch", async () => {
       // Wait until the guest's file systems are thawed: the destination would not know that it has to thaw them.
-      if (await freezer.isThawedSoon(domain)) return domains.exclusive(domain, depart);
+      if (await freezer.isThawedSoon(domain)) return depart();
       const reason = "its guest agent has not confirmed the thaw of its file systems after --quiesce";
       throw new NodeError("MIGRATION_FAILED", { domain: place.names.domain, host, reason });
     });

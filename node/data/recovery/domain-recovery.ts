@@ -28,7 +28,7 @@ export type DomainRecoveryDeps = TestimonyDeps &
   DataDeps<"hostName" | "clock" | "log" | "changed"> & {
     migrations: Migrations;
     points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
-    replication: Pick<Replication, "without" | "ownEnd">;
+    replication: Pick<Replication, "ownEnd">;
     sign: HostSigner;
   };
 
@@ -69,7 +69,7 @@ export class DomainRecovery {
    */
   async carryOut(id: string, { asked, theirs, description }: Heard): Promise<Deed> {
     const { self } = this.#deps;
-    return this.#alone(id, async () => {
+    return this.#deps.domains.jobs.run({ id }, "recovery", async () => {
       const mine = await this.testify(id);
       if (!isAbout(asked, mine)) return STALE;
       const decision = decide({ mine, theirs });
@@ -85,7 +85,7 @@ export class DomainRecovery {
   /** Like `carryOut`, without a report from the other host: does only what this host's journal alone allows. */
   async carryOutAlone(id: string): Promise<Deed> {
     const { self } = this.#deps;
-    return this.#alone(id, async () => {
+    return this.#deps.domains.jobs.run({ id }, "recovery", async () => {
       const mine = await this.testify(id);
       const theirs = "unreachable";
       const decision = decide({ mine, theirs });
@@ -104,12 +104,14 @@ export class DomainRecovery {
    * Throws OWNERSHIP_UNCERTAIN if nothing here can run.
    */
   async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
-    return this.#alone(id, () => this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)));
+    return this.#deps.domains.jobs.run({ id }, "recovery", () =>
+      this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)),
+    );
   }
 
   retire(id: string): Promise<void> {
     const { metadata, domains, migrations, self, log } = this.#deps;
-    return this.#alone(id, async () => {
+    return this.#deps.domains.jobs.run({ id }, "recovery", async () => {
       const known = await metadata.domains.get(id);
       if (known === undefined || known.owner === self || known.state === "gone") return;
       const record: DomainRecord = { ...known, state: "gone" };
@@ -130,12 +132,6 @@ export class DomainRecovery {
         domain: id,
       });
     });
-  }
-
-  /** Runs `work` with the VM's lock, while no recovery point of the VM is sent. */
-  #alone<T>(id: string, work: () => Promise<T>): Promise<T> {
-    const { domains, replication } = this.#deps;
-    return replication.without(id, () => domains.exclusive(id, work));
   }
 
   /** Takes the copy back to the point that the operator has named, if any. Returns the copy's state. */

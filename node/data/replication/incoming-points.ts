@@ -1,5 +1,6 @@
 /** Receives recovery points of other hosts' VMs. There is one session for each VM at a time. */
 
+import { addAbortListener } from "node:events";
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import type { Point, SourceMessage } from "../../../protocol/messages.ts";
@@ -14,6 +15,7 @@ import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import type { Job, Jobs } from "../domains/jobs.ts";
 import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
@@ -26,10 +28,8 @@ import { SetAsidePoints } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> & {
-  domains: Pick<HostDomains, "hypervisor">;
+  domains: Pick<HostDomains, "hypervisor" | "jobs">;
   control: Pick<ControlSide, "isPointLost">;
-  /** True while a migration of the VM to or from this host is not over. */
-  isMoving(domain: string): boolean;
 };
 
 /** A session that has not sent its first message after this time is ended. */
@@ -42,13 +42,11 @@ const SWEEP_EVERY_MS = 3_600_000;
 /** A failover copies at most this much to set points aside, because the VM is down meanwhile. */
 const FAILOVER_COPY_BYTES_MAX = 2 * 2 ** 30;
 
-type Arrival = { channel: Channel; isFromFile: boolean; ended: Promise<void> };
+const ARRIVALS = ["reception", "import"] as const;
 
 export class IncomingPoints {
   readonly #deps: IncomingPointsDeps & ReceptionDeps;
-  readonly #arrivals = new Map<string, Arrival>();
-  /** The VMs for which no point may arrive now, each with the number of `without` calls in progress. */
-  readonly #barred = new Map<string, number>();
+  readonly #jobs: Jobs;
   /** The replicas that are going back to their last complete state. */
   readonly #goingBack = new Map<string, Promise<WholeState | undefined>>();
   readonly #aside: SetAsidePoints;
@@ -57,6 +55,8 @@ export class IncomingPoints {
   constructor(deps: IncomingPointsDeps) {
     this.#deps = { ...deps, kept: new KeptPoints(deps) };
     this.#aside = new SetAsidePoints(this.#deps);
+    this.#jobs = deps.domains.jobs;
+    this.#jobs.endPins = (domain, reason) => this.#deps.kept.endPins(domain, reason);
   }
 
   /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
@@ -82,9 +82,7 @@ export class IncomingPoints {
 
   async stop(): Promise<void> {
     clearInterval(this.#sweeping);
-    await Promise.all(
-      [...this.#arrivals.keys()].map((domain) => this.#end(domain, "this host's daemon is stopping")),
-    );
+    await this.#jobs.stop(ARRIVALS);
   }
 
   /** Returns the states that this host's replica can be started from, the newest first. */
@@ -99,7 +97,8 @@ export class IncomingPoints {
    */
   async held(domain: string): Promise<HeldPoints> {
     const { metadata, self } = this.#deps;
-    const arriving = this.#arrivals.has(domain) && (await presentPoint(metadata, { domain, self }));
+    const arriving =
+      this.#jobs.list(ARRIVALS, domain).length > 0 && (await presentPoint(metadata, { domain, self }));
     const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#deps, domain);
     const listed = await this.list(domain);
     const write =
@@ -120,12 +119,7 @@ export class IncomingPoints {
 
   /** Keeps a state of the replica readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
   pin(domain: string, request: PinRequest): Promise<PinnedPoint> {
-    const { kept, isMoving, hostName } = this.#deps;
-    return kept.pin(domain, request, () => {
-      if (!this.#barred.has(domain) && !isMoving(domain)) return;
-      const reason = `the VM is moving to or from ${hostName}, so its replica there cannot be read now`;
-      throw new NodeError("USAGE", { reason });
-    });
+    return this.#deps.kept.pin(domain, request, () => this.#jobs.refuse({ id: domain }, "pin"));
   }
 
   /** Like `pin`, for a point that was set aside. Undefined if there is none of that name, or the replica has it too. */
@@ -149,7 +143,7 @@ export class IncomingPoints {
    * Sets aside the points that a migration to this host would destroy. Call this after `settle`. Throws POINTS_KEPT.
    */
   async setAside(domain: string, signal: AbortSignal): Promise<void> {
-    await this.without(domain, () => this.#aside.add(domain, { signal }));
+    await this.#jobs.run({ id: domain }, "rollback", () => this.#aside.add(domain, { signal }));
   }
 
   /**
@@ -195,7 +189,7 @@ export class IncomingPoints {
     await this.#aside.remove(domain);
     const { isGivenUp, whole, cutShort } = await unwantedOf(this.#deps, domain);
     if (whole !== undefined) {
-      const left = await this.without(domain, async () => {
+      const left = await this.#jobs.run({ id: domain }, "rollback", async () => {
         // A point may have become complete meanwhile.
         const isStill = (await unwantedOf(this.#deps, domain)).whole !== undefined;
         return isStill ? discardReplica(this.#deps, domain) : undefined;
@@ -223,23 +217,9 @@ export class IncomingPoints {
     return this.#deps.kept.goBackTo(domain, point);
   }
 
-  /** Aborts the VM's arriving point, and refuses new ones until `work` has ended. */
-  async without<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    this.#barred.set(domain, (this.#barred.get(domain) ?? 0) + 1);
-    try {
-      await this.#end(domain, "another operation on this host needs the replica");
-      await this.#deps.kept.endPins(domain, "another operation needs the replica");
-      return await work();
-    } finally {
-      const left = this.#barred.get(domain)! - 1;
-      if (left > 0) this.#barred.set(domain, left);
-      else this.#barred.delete(domain);
-    }
-  }
-
-  /** Like `without`, but first brings the replica back to its last complete state, which `work` gets. */
+  /** Runs `work` with the replica to itself, after a rollback to its last complete state, which `work` gets. */
   fromWhole<T>(domain: string, work: (whole: WholeState | undefined) => Promise<T>): Promise<T> {
-    return this.without(domain, async () => work(await this.#goBack(domain)));
+    return this.#jobs.run({ id: domain }, "rollback", async () => work(await this.#goBack(domain)));
   }
 
   /**
@@ -265,12 +245,6 @@ export class IncomingPoints {
     return going;
   }
 
-  async #end(domain: string, reason: string): Promise<void> {
-    const arrival = this.#arrivals.get(domain);
-    arrival?.channel.abort(new Error(reason));
-    await arrival?.ended;
-  }
-
   async #accept(channel: Channel, isFromFile = false): Promise<void> {
     const decoder = pointCodec.decodeSender();
     const messages = senderMessages(channel, decoder);
@@ -284,14 +258,9 @@ export class IncomingPoints {
       throw new Error("the first replication message must be `begin`");
     const begin = first.value;
     const { domain } = begin;
-    // A new session from the same host replaces its earlier one, whose lost connection may not have been noticed yet.
-    const earlier = this.#arrivals.get(domain.id);
-    if (earlier?.channel.peer === channel.peer && !earlier.isFromFile)
-      await this.#end(domain.id, "the VM's host began to send another recovery point");
-    const refusal = this.#refusal(domain.id, begin.version);
-    if (refusal !== undefined) return refuse(channel, refusal);
-    const ended = Promise.withResolvers<void>();
-    this.#arrivals.set(domain.id, { channel, isFromFile, ended: ended.promise });
+    const job = await this.#admit(begin, channel.peer, isFromFile).catch((error) => refuse(channel, error));
+    if (job === undefined) return;
+    addAbortListener(job.signal, () => channel.abort(job.signal.reason as Error));
     const reception = new PointReception(
       { ...this.#deps, aside: this.#aside },
       { channel, begin, isFromFile },
@@ -319,8 +288,7 @@ export class IncomingPoints {
         .catch((error: unknown) =>
           this.#deps.log.warn("a replica could not be closed cleanly", { domain: domain.id, error }),
         );
-      this.#arrivals.delete(domain.id);
-      ended.resolve();
+      job.finish();
     }
   }
 
@@ -331,27 +299,35 @@ export class IncomingPoints {
   ): Promise<void> {
     const known = await this.#deps.metadata.domains.get(domain);
     if (known?.owner === channel.peer && known.generation === generation)
-      await (this.#barred.has(domain) ? keepTerms : takeSchedules)(this.#deps, {
-        domain,
-        owner: channel.peer,
-        generation,
-        schedules,
-      });
+      await (this.#jobs.list(["rollback", "purge"], domain).length > 0 ? keepTerms : takeSchedules)(
+        this.#deps,
+        {
+          domain,
+          owner: channel.peer,
+          generation,
+          schedules,
+        },
+      );
     await channel.close();
   }
 
-  #refusal(domain: string, version: number): NodeError | undefined {
-    const { hostName: host, isMoving } = this.#deps;
+  async #admit(
+    { domain: { id }, version }: Extract<SourceMessage, { type: "begin" }>,
+    peer: string,
+    isFromFile: boolean,
+  ): Promise<Job> {
+    const { hostName: host } = this.#deps;
+    // A new session from the same host replaces its earlier one, whose lost connection may not have been noticed yet.
+    const [earlier] = this.#jobs.list(["reception"], id);
+    if (earlier?.host === peer) await earlier.end("the VM's host began to send another recovery point");
     if (version !== PROTOCOL_VERSION)
-      return new NodeError("PEER_VERSION", { host, ours: version, theirs: PROTOCOL_VERSION });
-    const refused = (reason: string): NodeError => new NodeError("PEER_REFUSED", { host, reason });
-    if (isMoving(domain)) return refused("a migration of the VM is still in progress there");
-    if (this.#barred.has(domain)) return refused("its replica of the VM is in use");
-    if (this.#arrivals.get(domain)?.isFromFile) return refused("its replica of the VM is being imported");
-    if (this.#arrivals.has(domain)) return refused("another host is already sending it this VM");
-    if (this.#arrivals.size >= AT_ONCE_MAX)
-      return refused(`it is already receiving ${AT_ONCE_MAX} recovery points, which is the limit`);
-    return undefined;
+      throw new NodeError("PEER_VERSION", { host, ours: version, theirs: PROTOCOL_VERSION });
+    if (this.#jobs.list(ARRIVALS).length >= AT_ONCE_MAX)
+      throw new NodeError("PEER_REFUSED", {
+        host,
+        reason: `it is already receiving ${AT_ONCE_MAX} recovery points, which is the limit`,
+      });
+    return this.#jobs.begin({ id, host: peer }, isFromFile ? "import" : "reception");
   }
 }
 

@@ -4,6 +4,7 @@
  * gets one last point.
  */
 
+import { addAbortListener } from "node:events";
 import { backOffMs } from "../../../protocol/back-off.ts";
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -17,8 +18,8 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { JOBS, type JobKind } from "../domains/job-table.ts";
 import type { SaveWarning } from "../domains/save-warnings.ts";
-import type { Disks } from "../snapshot/disks.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { asLastAccepted, noteAccepted } from "./accepted-settings.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
@@ -40,19 +41,9 @@ export type ReplicationDeps = OutgoingPointDeps &
     domains: HostDomains;
     log: Log;
     nameOf(host: string): Promise<string>;
-    /** True while a migration of the VM to or from this host is not over. */
-    isMoving(domain: string): boolean;
     /** Called when another host has got its first point of the VM's present generation. */
     changed(domain: string): void;
   };
-
-/** Work that reads the VM's disks now: a point for `host`, or a caller of `lend`, which has no `host`. */
-type Running = { host?: string; point?: OutgoingPoint; stop: AbortController; ended: Promise<void> };
-
-/**
- * A block on new work. While it exists, no point is sent to `host`. Without `host`, nothing may read the VM's disks.
- */
-type Bar = { host: string | undefined };
 
 /**
  * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
@@ -60,19 +51,11 @@ type Bar = { host: string | undefined };
  */
 const RETRY_MS = 15_000;
 
-const DISKS_NEEDED = "another operation needs the VM's disks";
-
-/** Stands for all hosts with replicas, but not for backups. No host has this id. */
-const EVERY_HOST = "*";
-
 export class Replication {
   readonly #deps: ReplicationDeps;
   readonly #sources: PointSources;
   readonly #schedules = new Map<string, Map<string, Schedule>>();
-  readonly #running = new Map<string, Set<Running>>();
   readonly #timers = new Map<string, NodeJS.Timeout>();
-  /** Per VM: one entry for each `without` call in progress. */
-  readonly #bars = new Map<string, Set<Bar>>();
   /** The highest number that a point of the VM has had. */
   readonly #numbers = new Map<string, number>();
   /** Per VM: the generation whose schedules were read. */
@@ -83,6 +66,7 @@ export class Replication {
   constructor(deps: ReplicationDeps) {
     this.#deps = deps;
     this.#sources = new PointSources(deps);
+    deps.domains.jobs.onFinish = (domain) => this.#plan(domain);
   }
 
   /** Resumes the schedules that this host has stored, or has received with a VM. */
@@ -96,9 +80,7 @@ export class Replication {
   async stop(): Promise<void> {
     this.#isStopped = true;
     for (const timer of this.#timers.values()) clearTimeout(timer);
-    await Promise.all(
-      [...this.#running.keys()].map((domain) => this.#end(domain, "this host's daemon is stopping")),
-    );
+    await this.#deps.domains.jobs.stop(["point"]);
   }
 
   /** Call this at once when a VM has started, ended, come or gone. Never rejects. */
@@ -136,7 +118,7 @@ export class Replication {
       );
     if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
     if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
-      await this.#without(id, host, async () =>
+      await domains.jobs.run({ id, host }, "protect", async () =>
         greet(this.#deps, await this.#described(id), { host, keep, name }),
       );
     const more = { ...(keep > 1 && { keep }), ...(quiesce && { quiesce }) };
@@ -174,7 +156,7 @@ export class Replication {
     const domain = await domains.mine(query);
     const { id } = domain;
     await this.#load(id);
-    return this.#without(id, host ?? EVERY_HOST, async () => {
+    return domains.jobs.run({ id, host }, "protect", async () => {
       const all = (await metadata.replications.list(id)).filter(isScheduled);
       const ended = all.filter((each) => host === undefined || each.host === host);
       for (const { everyMs: _everyMs, ...record } of ended) {
@@ -190,9 +172,9 @@ export class Replication {
   /** Returns the status of each scheduled replica. Empty for a VM without replication. */
   look(domain: string): readonly ReplicaStatus[] {
     return [...(this.#schedules.get(domain)?.values() ?? [])].map((schedule) => {
-      const { host } = schedule.record;
-      const look = lookOf(schedule, this.#sending(domain, host)?.point, this.#sources.running(domain));
-      return this.#isBarred(domain, host) ? { ...look, problem: DISKS_NEEDED } : look;
+      const look = lookOf(schedule, schedule.sending, this.#sources.running(domain));
+      const obstacle = this.#obstacle(schedule) ?? "point";
+      return obstacle === "point" ? look : { ...look, problem: JOBS[obstacle].says };
     });
   }
 
@@ -213,9 +195,10 @@ export class Replication {
   async catchUp(domain: string): Promise<void> {
     await this.#load(domain);
     const catchUp = async (host: string): Promise<void> => {
-      while (this.#sending(domain, host) !== undefined) await this.#sending(domain, host)!.ended;
+      for (const job of this.#deps.domains.jobs.list(["point"], domain))
+        if (job.host === host) await job.finished;
       const schedule = this.#schedules.get(domain)?.get(host);
-      if (schedule === undefined || this.#isStopped || this.#isBarred(domain, host)) return;
+      if (schedule === undefined || this.#isStopped) return;
       if (schedule.dueAtMs <= this.#deps.clock.nowMs()) await this.#begin(schedule);
     };
     await Promise.all([...(this.#schedules.get(domain)?.keys() ?? [])].map(catchUp));
@@ -245,77 +228,13 @@ export class Replication {
     return this.#sources.since(record, host, point);
   }
 
-  /** See `ownEndOf`. Call this within `without`. */
+  /** See `ownEndOf`. Call this within a job that takes the disks. */
   ownEnd(known: DomainRecord, owner: string): ReturnType<typeof ownEndOf> {
     return ownEndOf(this.#deps, this.#sources, { known, owner });
   }
 
-  /** Ends the VM's points that are being sent, and its backups. Runs `work` before others can begin. */
-  without<T>(domain: string, work: () => Promise<T>): Promise<T> {
-    return this.#without(domain, undefined, work);
-  }
-
-  /**
-   * Lets `work` take snapshots of a running VM, beside its points and other readers. `without` aborts the signal, and
-   * waits for `work`. Throws DOMAIN_STATE if the VM is off, or its disks are needed for something else.
-   */
-  async lend<T>(
-    domain: string,
-    work: (loan: { disks: Disks; signal: AbortSignal }) => Promise<T>,
-  ): Promise<T> {
-    const { domains, isMoving } = this.#deps;
-    const { name } = await domains.mine(domain);
-    const refused = (state: string): NodeError =>
-      new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "running" });
-    const copies = this.#sources.running(domain);
-    if (copies === undefined) throw refused("off");
-    if (isMoving(domain)) throw refused("migrating");
-    if (this.#isBarred(domain, undefined) || this.#isStopped) throw refused("busy");
-    return this.#run(domain, {}, ({ stop }) => work({ disks: copies.disks, signal: stop.signal }));
-  }
-
-  /** Like `without`. With `host`, only that host's points are ended and held back. */
-  async #without<T>(domain: string, host: string | undefined, work: () => Promise<T>): Promise<T> {
-    const bar: Bar = { host };
-    addTo(this.#bars, domain, bar);
-    this.#plan(domain);
-    try {
-      await this.#end(domain, DISKS_NEEDED, bar);
-      return await work();
-    } finally {
-      removeFrom(this.#bars, domain, bar);
-      this.#plan(domain);
-    }
-  }
-
-  #isBarred(domain: string, host: string | undefined): boolean {
-    return [...(this.#bars.get(domain) ?? [])].some((bar) => covers(bar, host));
-  }
-
-  #sending(domain: string, host: string): Running | undefined {
-    return [...(this.#running.get(domain) ?? [])].find((running) => running.host === host);
-  }
-
-  /** Runs `work` as a reader of the VM's disks. */
-  #run<T>(domain: string, about: Pick<Running, "host">, work: (running: Running) => Promise<T>): Promise<T> {
-    const ended = Promise.withResolvers<void>();
-    const running: Running = { ...about, stop: new AbortController(), ended: ended.promise };
-    addTo(this.#running, domain, running);
-    this.#plan(domain);
-    return work(running).finally(() => {
-      removeFrom(this.#running, domain, running);
-      this.#plan(domain);
-      ended.resolve();
-    });
-  }
-
-  async #end(domain: string, reason: string, bar: Bar = { host: undefined }): Promise<void> {
-    const ending = [...(this.#running.get(domain) ?? [])].filter(({ host }) => covers(bar, host));
-    for (const { stop, point } of ending) {
-      stop.abort(new Error(reason));
-      point?.end(stop.signal.reason as Error);
-    }
-    await Promise.all(ending.map(({ ended }) => ended));
+  #obstacle({ record: { domain: id, host } }: Schedule): JobKind | undefined {
+    return this.#deps.domains.jobs.obstacle({ id, host }, "point");
   }
 
   /** Brings the schedules in memory up to date with where the VM is, and whether it runs. */
@@ -381,15 +300,13 @@ export class Replication {
     return all.get(host)!;
   }
 
-  /** Sets the timer for the VM's next point. Leaves out hosts that are getting one, or are blocked by a `Bar`. */
+  /** Sets the timer for the VM's next point. Leaves out hosts that wait for a job, whose end calls this again. */
   #plan(domain: string): void {
     clearTimeout(this.#timers.get(domain));
     this.#timers.delete(domain);
     if (this.#isStopped) return;
     const [next] = [...(this.#schedules.get(domain)?.values() ?? [])]
-      .filter(
-        ({ record: { host } }) => this.#sending(domain, host) === undefined && !this.#isBarred(domain, host),
-      )
+      .filter((schedule) => (this.#obstacle(schedule) ?? "migration") === "migration")
       .sort((a, b) => a.dueAtMs - b.dueAtMs);
     if (next === undefined) return;
     const inMs = Math.max(0, next.dueAtMs - this.#deps.clock.nowMs());
@@ -398,29 +315,42 @@ export class Replication {
     this.#timers.set(domain, setTimeout(begin, Math.min(inMs, 2 ** 31 - 1)).unref());
   }
 
-  #begin(schedule: Schedule): Promise<void> {
-    const { domain, host } = schedule.record;
-    return this.#run(domain, { host }, (running) => this.#attempt(schedule, running));
+  async #begin(schedule: Schedule): Promise<void> {
+    const { domain: id, host } = schedule.record;
+    const { jobs } = this.#deps.domains;
+    const obstacle = this.#obstacle(schedule);
+    const sent = obstacle ?? jobs.run({ id, host }, "point", ({ signal }) => this.#attempt(schedule, signal));
+    // The end of a migration is not reported, so try again as after a failure.
+    if (obstacle === "migration") this.#conclude(schedule, JOBS.migration.says);
+    this.#plan(id);
+    await sent;
   }
 
-  async #attempt(schedule: Schedule, running: Running): Promise<void> {
+  async #attempt(schedule: Schedule, signal: AbortSignal): Promise<void> {
     const { clock, log } = this.#deps;
     const { domain, host } = schedule.record;
     const beganMs = clock.nowMs();
     // No next point is due during this attempt. If the VM stops meanwhile, `#load` sets a due time.
     schedule.dueAtMs = Number.POSITIVE_INFINITY;
     try {
-      schedule.problem = await this.#send(schedule, running);
+      this.#conclude(schedule, await this.#send(schedule, signal), beganMs);
       schedule.refusals = 0;
     } catch (error) {
       if (error instanceof PointRefused) schedule.refusals = (schedule.refusals ?? 0) + 1;
       // Offer the layers again next time: the other host may have lost one, for example to a purge.
       schedule.layersThere = undefined;
-      schedule.problem = await this.#reasonOf(error, schedule);
-      if (!running.stop.signal.aborted)
+      this.#conclude(schedule, await this.#reasonOf(error, schedule));
+      if (!signal.aborted)
         log.info("a point was cut short", { domain, peer: host, reason: schedule.problem });
     }
+  }
+
+  /** Notes how an attempt has ended, and when the next one is due. */
+  #conclude(schedule: Schedule, problem: string | undefined, beganMs = 0): void {
+    const { clock } = this.#deps;
     const { everyMs } = schedule.record;
+    schedule.sending = undefined;
+    schedule.problem = problem;
     schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
     const retryAtMs =
       clock.nowMs() + backOffMs(schedule.failures, { firstMs: 500, maxMs: Math.min(everyMs, RETRY_MS) });
@@ -429,34 +359,33 @@ export class Replication {
   }
 
   /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
-  async #send(schedule: Schedule, running: Running): Promise<string | undefined> {
-    const { domains, metadata, self, isMoving } = this.#deps;
+  async #send(schedule: Schedule, signal: AbortSignal): Promise<string | undefined> {
+    const { domains, metadata, self } = this.#deps;
     const { domain: id, host, point } = schedule.record;
     const known = await metadata.domains.get(id);
     if (known?.owner !== self) {
       this.#forget(id);
       return "the VM has left this host";
     }
-    if (isMoving(id)) return "the VM is being migrated";
     const isAsked = schedule.isAsked === true;
     schedule.isAsked = false;
     if (isAsked) schedule.checkAtMs = 0;
-    const hasOtherDisks = await untilAborted(domains.disks.prepare(known), running.stop.signal);
+    const hasOtherDisks = await untilAborted(domains.disks.prepare(known), signal);
     const isLast =
       isOffState(known.state) && !hasOtherDisks && (await this.#sources.isLast(known, host, point));
-    schedule.isLast = isLast && (await this.#isStillThere(schedule, running));
+    schedule.isLast = isLast && (await this.#isStillThere(schedule, signal));
     if (schedule.isLast) return undefined;
     const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
     const replaced = mayBeNewer ? await replacedProblem(this.#deps, known, host) : undefined;
     if (replaced !== undefined) return replaced;
     try {
-      const problem = await this.#sendAs(() => this.#described(id), schedule, running);
+      const problem = await this.#sendAs(() => this.#described(id), schedule, signal);
       schedule.refusedSettings = undefined;
       return problem;
     } catch (error) {
       const asAccepted = asLastAccepted(this.#deps, schedule.record, error);
       if (asAccepted === undefined) throw error;
-      const problem = await this.#sendAs(() => this.#described(id).then(asAccepted), schedule, running);
+      const problem = await this.#sendAs(() => this.#described(id).then(asAccepted), schedule, signal);
       schedule.refusedSettings = await this.#reasonOf(error, schedule);
       return problem;
     }
@@ -466,15 +395,15 @@ export class Replication {
   async #sendAs(
     describe: () => Promise<DomainRecord>,
     schedule: Schedule,
-    running: Running,
+    signal: AbortSignal,
   ): Promise<string | undefined> {
     const { domains } = this.#deps;
     const { domain: id, host } = schedule.record;
-    const domain = await afterLayers(this.#deps, { schedule, signal: running.stop.signal, describe });
+    const domain = await afterLayers(this.#deps, { schedule, signal, describe });
     if (!isOffState(domain.state)) {
       const copies = this.#sources.running(id);
       if (copies === undefined) return "the VM's disks are not open";
-      return void (await this.#sendFrom(copies, { schedule, running, domain }));
+      return void (await this.#sendFrom(copies, { schedule, signal, domain }));
     }
     const resting = await domains.exclusive(id, async () => {
       const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
@@ -482,7 +411,7 @@ export class Replication {
     });
     if (resting === undefined) return "the VM is starting";
     const { copies, rest } = resting;
-    const last = await this.#sendFrom(copies, { schedule, running, domain }).finally(() =>
+    const last = await this.#sendFrom(copies, { schedule, signal, domain }).finally(() =>
       copies.disks.close(),
     );
     await this.#sources.noteRest(domain, rest, { host, point: last });
@@ -491,9 +420,9 @@ export class Replication {
   }
 
   /** Whether the other host still has its last point, as far as is known. If it has not, forgets that point. */
-  async #isStillThere(schedule: Schedule, { stop }: Running): Promise<boolean> {
-    const isLost = await hasLostPoint(this.#deps, schedule, stop.signal).catch((error: unknown) => {
-      if (stop.signal.aborted) return false;
+  async #isStillThere(schedule: Schedule, signal: AbortSignal): Promise<boolean> {
+    const isLost = await hasLostPoint(this.#deps, schedule, signal).catch((error: unknown) => {
+      if (signal.aborted) return false;
       schedule.isLast = false;
       throw error;
     });
@@ -506,15 +435,16 @@ export class Replication {
 
   async #sendFrom(
     copies: LackingCopies,
-    { schedule, running, domain }: { schedule: Schedule; running: Running; domain: DomainRecord },
+    { schedule, signal, domain }: { schedule: Schedule; signal: AbortSignal; domain: DomainRecord },
   ): Promise<Point> {
     const { metadata, changed } = this.#deps;
     const { record: protection, limiter, more } = schedule;
     const schedules = await schedulesOf(this.#deps, domain.id);
     const quiesce = more.quiesce === true;
     const point = new OutgoingPoint(this.#deps, { domain, protection, limiter, schedules, quiesce });
-    running.point = point;
-    running.stop.signal.throwIfAborted();
+    schedule.sending = point;
+    addAbortListener(signal, () => point.end(signal.reason as Error));
+    signal.throwIfAborted();
     const sent = await point.send(copies, async () => {
       const number = await this.nextNumber(domain.id);
       // Store the number before it is used: the other host takes a repeated number as a sign of a restored backup.
@@ -563,19 +493,4 @@ export class Replication {
       ...more,
     });
   }
-}
-
-/** Whether the `Bar` blocks the points of `host`; for an undefined `host`, whether it blocks backups. */
-function covers(bar: Bar, host: string | undefined): boolean {
-  return bar.host === undefined || (host !== undefined && (bar.host === EVERY_HOST || bar.host === host));
-}
-
-function addTo<T>(sets: Map<string, Set<T>>, domain: string, item: T): void {
-  sets.set(domain, (sets.get(domain) ?? new Set<T>()).add(item));
-}
-
-function removeFrom<T>(sets: Map<string, Set<T>>, domain: string, item: T): void {
-  const set = sets.get(domain);
-  set?.delete(item);
-  if (set?.size === 0) sets.delete(domain);
 }

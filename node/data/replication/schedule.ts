@@ -21,6 +21,7 @@ export type Schedule = {
   record: ScheduledRecord;
   more: Pick<ToldSchedule, "keep" | "quiesce">;
   limiter: RateLimiter;
+  sending?: OutgoingPoint | undefined;
   /** When the next recovery point is due. */
   dueAtMs: number;
   /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */

@@ -5,7 +5,7 @@
 
 import { isDeepStrictEqual } from "node:util";
 import { untilAborted } from "../../../storage/turns.ts";
-import type { CloseLater } from "../../system/closing.ts";
+import { type CloseLater, closingWith } from "../../system/closing.ts";
 import { LinkLost, retrying } from "../transfer/connection.ts";
 import type { RestoreSource } from "./restore-source.ts";
 
@@ -27,30 +27,24 @@ export async function reconnecting(
 ): Promise<RestoreSource> {
   const closed = new AbortController();
   const { signal } = closed;
-  const resources: { close(): unknown }[] = [];
-  const closeOldest = async (count = resources.length): Promise<void> => {
-    for (const resource of resources.splice(0, count).reverse()) await resource.close();
-  };
-  const keep: CloseLater = (resource) => {
-    resources.push(resource);
-    // Close a connection that was established after the restore ended.
-    if (signal.aborted) void closeOldest();
-    return resource;
-  };
+  let connections = new AsyncDisposableStack();
   later({
     close: () => {
       closed.abort(new Error("it was interrupted"));
-      return closeOldest();
+      return connections.disposeAsync();
     },
   });
-  let current = open(point, keep);
+  let current = open(point, closingWith(connections));
   const state = await (await current).describe();
 
   const reopen = async (): Promise<RestoreSource> => {
-    const stale = resources.length;
-    const source = await open(state.point, keep);
+    signal.throwIfAborted();
+    const stale = connections;
+    connections = new AsyncDisposableStack();
+    connections.use(stale);
+    const source = await open(state.point, closingWith(connections));
     // Close the old connection only now: if it was merely silent, it has kept the point pinned.
-    await closeOldest(stale);
+    await stale.disposeAsync();
     // Check that it is the same point: while the connection was lost, another point may have got its name.
     if (isDeepStrictEqual(await source.describe(), state)) return source;
     throw new Error(`point ${state.point} has changed on ${hostName} while the connection was lost`);

@@ -11,7 +11,6 @@ import { existsSync } from "node:fs";
 import { dirname } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -24,7 +23,8 @@ import type {
   RestoreSide,
   RestoreTarget,
 } from "../../ipc/restore-side.ts";
-import type { CloseLater } from "../../system/closing.ts";
+import { type CloseLater, closingWith } from "../../system/closing.ts";
+import type { Job } from "../domains/jobs.ts";
 import { FileSocket } from "../export/file-socket.ts";
 import type { BulkDeps } from "../transfer/connection.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
@@ -44,10 +44,6 @@ export type RestoresDeps = SwitchDeps &
   ServingDeps & {
     room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
     addressOf(host: string): Promise<string>;
-    /** Throws MIGRATION_BUSY if a migration of the VM has begun. */
-    refuseBusy(domain: DomainRecord): void;
-    /** Ends the VM's snapshots, and lets none begin until `work` has ended. */
-    withoutPoints<T>(domain: string, work: () => Promise<T>): Promise<T>;
   };
 
 /** One restore. Its steps run one at a time, so that `end` can wait for the present one. */
@@ -55,20 +51,17 @@ class Run {
   readonly turns = new Turns();
   readonly stop = new AbortController();
   readonly progress = { doneBytes: 0, totalBytes: 0 };
-  readonly #open: { close(): unknown }[] = [];
+  readonly #open = new AsyncDisposableStack();
   link?: FileSocket;
   opened?: { origin: RestoreOrigin; source: RestoreSource; state: RestoredState };
   plan?: Plan;
   pending?: PendingRestore | undefined;
-
-  readonly later: CloseLater = (resource) => {
-    this.#open.push(resource);
-    return resource;
-  };
+  job?: Job;
+  readonly later = closingWith(this.#open);
 
   async closeSource(): Promise<void> {
-    this.link?.end("the transfer has already ended");
-    for (const resource of this.#open.splice(0).reverse()) await resource.close();
+    this.link?.end("it is over");
+    await this.#open.disposeAsync();
   }
 }
 
@@ -137,19 +130,13 @@ export class Restores implements RestoreSide {
   plan(id: string, target: RestoreTarget): Promise<RestorePlan> {
     return this.#step(id, async (run) => {
       const { origin, state } = run.opened!;
-      const { domains, refuseBusy } = this.#deps;
+      const { domains } = this.#deps;
       const planned = (): Promise<Plan> =>
         planRestore(this.#deps, { state, target, isPoint: origin !== "folder" });
       const known = "domain" in target ? await domains.mine(target.domain) : undefined;
-      if (known !== undefined) refuseBusy(known);
+      if (known !== undefined) domains.jobs.refuse(known, "restore");
       const plan = await (known === undefined ? planned() : domains.promptly(known, planned));
-      const { id: domain, name } = plan.record;
-      if ([...this.#runs.values()].some((other) => other.plan?.record.id === domain))
-        throw new NodeError("RESTORE_REFUSED", {
-          domain: name,
-          reason: "another restore of it is in progress",
-          remedy: "wait until that has finished",
-        });
+      run.job = await domains.jobs.begin(plan.record, "restore");
       run.plan = plan;
       return { config: plan.config, losses: plan.losses, notes: [...state.notes, ...plan.notes] };
     });
@@ -179,7 +166,7 @@ export class Restores implements RestoreSide {
 
   commit(id: string): Promise<RestoreOutcome> {
     return this.#step(id, async (run) => {
-      const { domains, paths, withoutPoints } = this.#deps;
+      const { domains, paths } = this.#deps;
       const plan = run.plan!;
       const { id: domain } = plan.record;
       const step = {
@@ -192,7 +179,7 @@ export class Restores implements RestoreSide {
         try {
           if (plan.before === undefined) await commitNew(this.#deps, step);
           else {
-            await this.#refuseUnsettled(plan.record);
+            await domains.jobs.refuseUnsettled(plan.record);
             unkept = await commitOver(this.#deps, step);
           }
         } catch (error) {
@@ -206,7 +193,7 @@ export class Restores implements RestoreSide {
           ];
         });
       };
-      const notes = await withoutPoints(domain, () => domains.exclusive(domain, work));
+      const notes = await domains.jobs.run(plan.record, "switch", work);
       const replaced = replacedFolder(paths, domain, plan.stamp);
       return {
         domain,
@@ -222,18 +209,13 @@ export class Restores implements RestoreSide {
     run.stop.abort(new Error("it was interrupted"));
     // This ends a step that waits for the source.
     await run.closeSource();
-    await run.turns.run(async () => {
-      await run.closeSource();
-      await this.#settle(run).finally(() => this.#runs.delete(id));
-    });
-  }
-
-  /** Throws MIGRATION_BUSY while a migration may still need the VM's disks as they are. */
-  async #refuseUnsettled(record: DomainRecord): Promise<void> {
-    this.#deps.refuseBusy(record);
-    for (const { domain, role, record: entry } of await this.#deps.metadata.journal.list())
-      if (domain === record.id && !(role === "destination" && entry.phase === "aborted"))
-        throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration: entry.migration });
+    await run.turns
+      .run(() => this.#settle(run))
+      .finally(() => {
+        run.link?.end("it is over");
+        run.job?.finish();
+        this.#runs.delete(id);
+      });
   }
 
   async #reserves({ disks }: Plan): Promise<Reserve[]> {

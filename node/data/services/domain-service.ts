@@ -1,5 +1,4 @@
 import { existsSync } from "node:fs";
-import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
@@ -13,7 +12,6 @@ import { resizeVbd } from "../domains/changes/resize-vbd.ts";
 import { leftOverOf, removeLeftOver } from "../domains/copies/left-over.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import type { Seeding } from "../export/seeding.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { Replication } from "../replication/replication.ts";
@@ -26,7 +24,6 @@ export type DomainServiceDeps = PurgeDeps & {
   migrations: Migrations;
   replication: Replication;
   points: IncomingPoints;
-  seeding: Seeding;
   qemuExecutable: string;
 };
 
@@ -58,17 +55,15 @@ export class DomainService implements DomainSide {
     return withMachine(config, machines);
   }
 
-  async start(query: string): Promise<DomainRecord> {
-    const { id, state } = await this.#idle(query);
-    const start = (): Promise<DomainRecord> => this.#deps.domains.start(query);
-    // A VM that is off may still be sending its last point to another host. Abort that before the start.
-    return isOffState(state) ? this.#withoutPoints(id, start) : start();
+  start(query: string): Promise<DomainRecord> {
+    return this.#deps.domains.start(query);
   }
 
   async halt(query: string, options: { isDrain?: boolean } = {}): Promise<DomainRecord> {
-    await this.#idle(query);
+    const { domains } = this.#deps;
+    domains.jobs.refuse(await domains.mine(query), "shutdown");
     const { id } = await this.#there(query);
-    const record = await this.#withoutPoints(id, () => this.#deps.domains.stop(query, options));
+    const record = await domains.stop(query, options);
     await this.#deps.migrations.recheck(record.id);
     // This host may shut down next, so give the VM's copies some time to get their last point.
     const last = options.isDrain ? this.#deps.replication.catchUp(id) : Promise.resolve();
@@ -77,8 +72,8 @@ export class DomainService implements DomainSide {
   }
 
   async destroy(query: string): Promise<DomainRecord> {
-    const { id } = await this.#idle(query);
-    const record = await this.#withoutPoints(id, () => this.#deps.domains.destroy(query));
+    const { domains } = this.#deps;
+    const record = await domains.jobs.run(await domains.mine(query), "destroy", () => domains.destroy(query));
     await this.#deps.migrations.recheck(record.id);
     return record;
   }
@@ -88,38 +83,26 @@ export class DomainService implements DomainSide {
    * Throws MIGRATION_BUSY, DOMAIN_STATE.
    */
   async purge(id: string): Promise<readonly string[]> {
-    const { domains, metadata, points } = this.#deps;
-    const record = await metadata.domains.get(id);
-    if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
-    const purge = async (): Promise<readonly string[]> => domains.purge(await this.#settled(id));
-    return this.#withoutPoints(id, () =>
-      points.without(id, () => this.#deps.replication.removing(id, () => domains.promptly(record, purge))),
+    const { domains, replication } = this.#deps;
+    return domains.jobs.run(await this.#settled(id), "purge", () =>
+      replication.removing(id, async () => domains.purge(await this.#settled(id))),
     );
   }
 
-  async release(id: string): Promise<ReleasedHere> {
-    const { domains } = this.#deps;
-    const record = await domains.mine(id);
-    const release = async (): Promise<ReleasedHere> => {
-      domains.refuseHalfRestored(await domains.mine(id));
-      return releaseDomain(this.#deps, await this.#settled(id));
-    };
-    return this.#withoutPoints(id, () =>
-      this.#deps.replication.removing(id, () => domains.promptly(record, release)),
-    );
+  release(id: string): Promise<ReleasedHere> {
+    const { domains, replication } = this.#deps;
+    return this.#change(id, (record) => {
+      domains.refuseHalfRestored(record);
+      return replication.removing(id, async () => releaseDomain(this.#deps, await this.#settled(id)));
+    });
   }
 
   /** Returns the VM's record. Throws DOMAIN_UNKNOWN, or MIGRATION_BUSY while a migration still needs the VM. */
   async #settled(id: string): Promise<DomainRecord> {
-    const { migrations, metadata } = this.#deps;
+    const { domains, metadata } = this.#deps;
     const record = await metadata.domains.get(id);
     if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
-    migrations.refuseBusy(record);
-    for (const { domain, role, record: entry } of await metadata.journal.list()) {
-      if (domain !== id || (role === "destination" && entry.phase === "aborted")) continue;
-      // The VM's migration is over, but this host still has to tell the other host how it ended.
-      throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration: entry.migration });
-    }
+    await domains.jobs.refuseUnsettled(record);
     return record;
   }
 
@@ -137,11 +120,9 @@ export class DomainService implements DomainSide {
    * Deletes files of the VM that this host keeps but does not use, and returns those that it did not delete, because
    * Sojourn did not create them. Throws MIGRATION_BUSY.
    */
-  removeLeftOver(id: string): Promise<readonly string[]> {
-    const { domains, migrations, metadata } = this.#deps;
-    return domains.exclusive(id, async () => {
-      const record = await metadata.domains.get(id);
-      if (record !== undefined) migrations.refuseBusy(record);
+  async removeLeftOver(id: string): Promise<readonly string[]> {
+    const { domains, metadata } = this.#deps;
+    return domains.jobs.run((await metadata.domains.get(id)) ?? { id }, "upkeep", async () => {
       await removeReplacedStates(this.#deps.paths, id);
       const left = await this.#deps.points.removeLeftOver(id);
       const files = await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id));
@@ -151,25 +132,14 @@ export class DomainService implements DomainSide {
   }
 
   /** Enlarges a disk and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */
-  async resize(query: string, request: Resize): Promise<VbdRecord> {
-    const { domains, migrations, metadata } = this.#deps;
-    const known = await domains.mine(query);
-    const resize = async (): Promise<VbdRecord> => {
-      const record = await domains.mine(known.id);
-      migrations.refuseBusy(record);
-      return resizeVbd({ domains, metadata }, record, request);
-    };
-    return this.#withoutPoints(known.id, () => domains.promptly(known, resize));
+  resize(query: string, request: Resize): Promise<VbdRecord> {
+    return this.#change(query, (record) => resizeVbd(this.#deps, record, request));
   }
 
-  async change(request: SetParams): Promise<ChangedDomain> {
-    const { domains } = this.#deps;
-    const known = await domains.mine(request.domain);
-    const change = async (): Promise<ChangedDomain> => {
-      await domains.mine(known.id);
-      return changeDomain(this.#deps, await this.#settled(known.id), request);
-    };
-    return this.#withoutPoints(known.id, () => domains.promptly(known, change));
+  change(request: SetParams): Promise<ChangedDomain> {
+    return this.#change(request.domain, async ({ id }) =>
+      changeDomain(this.#deps, await this.#settled(id), request),
+    );
   }
 
   /** The VM's record with the present sizes of its disks. Throws VBD_RESIZED. */
@@ -215,15 +185,11 @@ export class DomainService implements DomainSide {
     throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
   }
 
-  /** Stops the recovery point or export of the VM that is in progress, and starts no new one until `work` has ended. */
-  #withoutPoints<T>(id: string, work: () => Promise<T>): Promise<T> {
-    return this.#deps.seeding.without(id, () => this.#deps.replication.without(id, work));
-  }
-
-  /** Returns the VM's record. Throws MIGRATION_BUSY if a migration of the VM has begun. */
-  async #idle(query: string): Promise<DomainRecord> {
-    const record = await this.#deps.domains.mine(query);
-    this.#deps.migrations.refuseBusy(record);
-    return record;
+  /** Runs `work` as a `change`, with the record that the VM has when the job's turn has come. */
+  async #change<T>(query: string, work: (record: DomainRecord) => Promise<T>): Promise<T> {
+    const { domains } = this.#deps;
+    return domains.jobs.run(await domains.mine(query), "change", async ({ id }) =>
+      work(await domains.mine(id)),
+    );
   }
 }

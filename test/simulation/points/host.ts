@@ -119,12 +119,10 @@ export class Host {
       clock,
       log,
       changed,
-      isMoving: () => false,
     };
     this.domains = new HostDomains({
       ...basics,
       exports: new ExportRegistry(),
-      refuseBusy: () => undefined,
       hypervisors: new Map([["wasm", this.#hypervisor()]]),
       attach: (_domain, options) => NbdAttachment.open(options),
     });
@@ -169,7 +167,7 @@ export class Host {
     this.machine.isDead = true;
     this.cutLinks();
     await this.replication.stop();
-    await this.points.without(ID, async () => undefined);
+    await this.domains.jobs.run({ id: ID }, "rollback", async () => undefined);
     await this.domains.vbds.stopAll().catch(() => undefined);
     await this.rested();
     this.machine.isDead = false;

@@ -296,7 +296,7 @@ export class World {
     const host = this.#owner;
     const isOn = host.guest === "running";
     this.lines.push(`the domain ${isOn ? "stops" : "starts"} on ${host.name}`);
-    await host.replication.without(ID, () => (isOn ? host.domains.stop(ID) : host.domains.start(ID)));
+    await (isOn ? host.domains.stop(ID) : host.domains.start(ID));
     await host.rested();
   }
 
@@ -311,7 +311,9 @@ export class World {
   async #resize(request: { vbd: string; sizeBytes: number }): Promise<void> {
     const host = this.#owner;
     this.lines.push(`${request.vbd} grows`);
-    await host.replication.without(ID, async () => resizeVbd(host, await host.domains.mine(ID), request));
+    await host.domains.jobs.run({ id: ID }, "change", async () =>
+      resizeVbd(host, await host.domains.mine(ID), request),
+    );
     await host.rested();
     await this.#noteDisks(host);
   }

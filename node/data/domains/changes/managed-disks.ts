@@ -29,13 +29,14 @@ import { withFormats } from "../disks/qcow2-vbds.ts";
 import { rearrangedLog } from "../disks/stored-log.ts";
 import { refuseOtherDomains } from "../disks/vbd-users.ts";
 import type { HostLocks } from "../host-locks.ts";
+import type { Jobs } from "../jobs.ts";
 import { type HostLayers, layersIn, type NewOverlay } from "../layers/host-layers.ts";
 import { newVbds } from "./new-vbd.ts";
 
-type Deps = HostVbdsDeps & { isMoving(domain: string): boolean; changed(domain: string): void };
+type Deps = HostVbdsDeps & { changed(domain: string): void };
 
 /** The members of `HostDomains` that this class needs. */
-type Host = { vbds: HostVbds; layers: HostLayers; locks: HostLocks };
+type Host = { vbds: HostVbds; layers: HostLayers; locks: HostLocks; jobs: Jobs };
 
 /**
  * How libvirt's disks differ from the records. `other`: disks without a matching record. `former`: records without a
@@ -62,7 +63,7 @@ export class ManagedDisks {
    * file would have to be read. After a change, the disks are closed.
    */
   async follow(known: DomainRecord, { isHurried = false } = {}): Promise<DomainRecord> {
-    if (this.#deps.isMoving(known.id)) return known;
+    if (this.#host.jobs.isMoving(known.id)) return known;
     const hypervisor = hypervisorOf(this.#deps, known.hypervisor);
     // Change nothing if libvirt does not answer. The callers report that themselves.
     if (hypervisor.manager === undefined || (await hypervisor.status(known.id)).isSilent) return known;

@@ -20,22 +20,20 @@ import { NodeError } from "../../../errors/errors.ts";
 import { type Hypervisor, isOff } from "../../../hypervisors/hypervisor.ts";
 import { formatSize } from "../../../system/sizes.ts";
 import { growQcow2Log } from "../../attachment/grown-log.ts";
+import type { Jobs } from "../jobs.ts";
 import type { HostVbds, HostVbdsDeps } from "./host-vbds.ts";
 import { qcow2SizeOf } from "./qcow2-vbds.ts";
 import { readGenerationLog, storedEntries } from "./stored-log.ts";
 
-type Host = { vbds: HostVbds; hypervisor(kind: string): Hypervisor };
+type Host = { jobs: Jobs; vbds: HostVbds; hypervisor(kind: string): Hypervisor };
 
-export type GrowthDeps = Pick<HostVbdsDeps, "metadata" | "paths" | "log"> & {
-  isMoving(domain: string): boolean;
-  changed(domain: string): void;
-};
+export type GrowthDeps = Pick<HostVbdsDeps, "metadata" | "paths" | "log"> & { changed(domain: string): void };
 
 /** Detects disks that have grown, and returns the VM's updated record: see `HostDomains.fit`. */
 export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainRecord): Promise<DomainRecord> {
-  const { metadata, paths, log, isMoving, changed } = deps;
+  const { metadata, paths, log, changed } = deps;
   const { id } = record;
-  if (isMoving(id)) return record;
+  if (host.jobs.isMoving(id)) return record;
   const vbds = await host.vbds.vbdsOf(record);
   const files = await host.vbds.guestsFilesOf(record);
   const sizesBytes = measured(files);

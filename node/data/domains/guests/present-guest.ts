@@ -9,9 +9,11 @@ import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { HostVbds } from "../disks/host-vbds.ts";
 import { fitRecord, type GrowthDeps } from "../disks/vbd-growth.ts";
+import type { Jobs } from "../jobs.ts";
 
 /** The methods of `HostDomains` that this needs. */
 type Domains = {
+  jobs: Jobs;
   vbds: HostVbds;
   hypervisor(kind: string): Hypervisor;
   mine(id: string): Promise<DomainRecord>;
@@ -27,7 +29,7 @@ export async function fitToGuest(
 ): Promise<DomainRecord> {
   const { vbds } = domains;
   const { id } = known;
-  if (deps.isMoving(id)) return known;
+  if (domains.jobs.isMoving(id)) return known;
   if (isInLine(domains, known) || (await lacksBlocks(deps.metadata, id)))
     return fitRecord(domains, deps, known);
   const hypervisor = domains.hypervisor(known.hypervisor);

@@ -6,14 +6,14 @@ import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { HostVbds, HostVbdsDeps } from "../disks/host-vbds.ts";
 import { tellSizes } from "../disks/vbd-growth.ts";
+import type { Jobs } from "../jobs.ts";
 import { twinsOf } from "./twins.ts";
 
-type Deps = Pick<HostVbdsDeps, "self" | "metadata" | "hypervisors" | "log"> & {
-  isMoving(id: string): boolean;
-};
+type Deps = Pick<HostVbdsDeps, "self" | "metadata" | "hypervisors" | "log">;
 
 /** The methods of `HostDomains` that the checks need. */
 type Domains = {
+  jobs: Jobs;
   vbds: HostVbds;
   hypervisor(kind: string): Hypervisor;
   exclusive<T>(id: string, work: () => Promise<T>): Promise<T>;
@@ -71,7 +71,7 @@ export class StartUpChecks {
   }
 
   async #repeat({ id, generation }: DomainRecord): Promise<void> {
-    const { self, metadata, isMoving } = this.#deps;
+    const { self, metadata } = this.#deps;
     while (this.isPending(id)) {
       await pause(AGAIN_MS, undefined, { ref: false });
       const known = await metadata.domains.get(id);
@@ -80,7 +80,7 @@ export class StartUpChecks {
       await this.#domains.exclusive(id, async () => {
         const record = await metadata.domains.get(id);
         if (record?.owner !== self || record.generation !== generation) this.#pending.delete(id);
-        else if (!isMoving(id)) await this.#check(record);
+        else if (!this.#domains.jobs.isMoving(id)) await this.#check(record);
       });
     }
   }

@@ -95,10 +95,13 @@ export class IncomingMigrations {
     return this.#drivers.has(migration);
   }
 
-  /** The state of the VM's migration into this host, unless that is over. */
+  /** The id of the VM's migration into this host, unless that is over. */
+  idOf(domain: string): string | undefined {
+    return [...this.#drivers].find(([, each]) => each.domain.id === domain && !isOver(each.state))?.[0];
+  }
+
   state(domain: string): destination.DestinationState | undefined {
-    const states = this.all().filter(({ domain: { id } }) => id === domain);
-    return states.map(({ state }) => state).find((state) => !isOver(state));
+    return this.#drivers.get(this.idOf(domain) ?? "")?.state;
   }
 
   /** Resolves when this host is not loading the memory of any guest that is frozen at its source. */

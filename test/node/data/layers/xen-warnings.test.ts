@@ -47,8 +47,6 @@ function startHost(name: string) {
     clock: systemClock,
     hypervisors: new Map([["xen", hypervisor]]),
     changed: () => {},
-    isMoving: () => false,
-    refuseBusy: () => {},
     attach: (_domain, options) => NbdAttachment.open(options),
   });
   return { paths, metadata, service: new MigrationService({ domains } as MigrationServiceDeps) };

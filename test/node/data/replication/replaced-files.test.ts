@@ -38,7 +38,9 @@ test.each([
     beta.steps.on = (step) => void (step === "destination-point-before-whole" && change(rootOf(beta)));
     await expect(hosts.send()).rejects.toThrow("deleted or replaced");
     beta.steps.on = () => undefined;
-    const write = await hosts.points.without(ID, () => foreignWriteOf(beta.parts, ID));
+    const write = await hosts.beta.domains.jobs.run({ id: ID }, "rollback", () =>
+      foreignWriteOf(beta.parts, ID),
+    );
     expect(write).toEqual({ path: rootOf(beta), isWritten: true });
     await hosts.send();
     expectReplica(readFileSync(rootOf(alpha)));

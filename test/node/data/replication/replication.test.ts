@@ -9,12 +9,10 @@ import { ID, TwoHosts } from "./two-hosts.ts";
 
 let hosts: TwoHosts;
 let replication: Replication;
-let isMoving = false;
 let aheadMs = 0;
 const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + aheadMs };
 
 beforeEach(async () => {
-  isMoving = false;
   hosts = new TwoHosts();
   await hosts.start();
   replication = newReplication();
@@ -27,7 +25,6 @@ afterEach(async () => {
 function newReplication(): Replication {
   return new Replication({
     ...hosts.alpha.parts,
-    isMoving: () => isMoving,
     changed: () => {},
     clock,
     pointsOf: () => hosts.points.held(ID),
@@ -58,7 +55,7 @@ async function protectOff(): Promise<void> {
 test("a disk that was replaced while the domain is off overwrites the copy only after another `protect`", async () => {
   await protectOff();
   const before = hosts.beta.disks();
-  await replication.without(ID, async () =>
+  await hosts.alpha.domains.jobs.run({ id: ID }, "change", async () =>
     writeFileSync(hosts.alpha.paths.vbdFile(ID, "root"), Buffer.alloc(before[0]!.length, 7)),
   );
   await expect.poll(() => look()?.problem).toContain("`sojourn protect web --on beta`");
@@ -72,11 +69,13 @@ test.each(["an hour", "`protect`"])(
   "a lost copy of a domain that is off is made again after %s",
   async (when) => {
     await protectOff();
-    await replication.without(ID, () => hosts.points.stop());
+    await hosts.alpha.domains.jobs.run({ id: ID }, "change", () => hosts.points.stop());
     await protect(20);
     await replication.catchUp(ID);
     expect(look()).toMatchObject({ isLast: true, point: { number: 1 } });
-    await replication.without(ID, async () => rmSync(hosts.beta.paths.vbdFile(ID, "root")));
+    await hosts.alpha.domains.jobs.run({ id: ID }, "change", async () =>
+      rmSync(hosts.beta.paths.vbdFile(ID, "root")),
+    );
     if (when === "an hour") aheadMs += 3_600_000;
     else await protect(20);
     await expect.poll(look).toMatchObject({ isLast: true, point: { number: 2 } });
@@ -99,7 +98,7 @@ test("no point is taken while the domain's disks are needed for something else",
   await protect(20);
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
   let began = 0;
-  await replication.without(ID, async () => {
+  await hosts.alpha.domains.jobs.run({ id: ID }, "change", async () => {
     // Waits until the last session has ended on beta, too.
     await hosts.points.stop();
     hosts.beta.steps.on = () => {
@@ -127,17 +126,17 @@ test("a point that is being sent ends when the domain's disks are needed, and th
     bandwidth: [{ bytesPerSecond: 1 }],
   });
   await sending.promise;
-  await replication.without(ID, async () => expect(look()?.point).toBeUndefined());
+  await hosts.alpha.domains.jobs.run({ id: ID }, "change", async () => expect(look()?.point).toBeUndefined());
   await replication.protect("web", { host: "beta", name: "beta", everyMs: 20, bandwidth: [] });
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
 });
 
 test("while the domain migrates there are no points, and `show` says why", async () => {
-  isMoving = true;
+  hosts.alpha.domains.jobs.migrationOf = () => "m";
   await protect(20);
   await expect.poll(() => look()?.problem).toBe("the VM is being migrated");
   expect(look()).not.toHaveProperty("point");
-  isMoving = false;
+  hosts.alpha.domains.jobs.migrationOf = () => undefined;
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
   expect(look()).not.toHaveProperty("problem");
 });
@@ -170,7 +169,9 @@ test("a host with an earlier version is refused by name, and so is the domain's 
 test("a domain that was purged gets no more points", async () => {
   await protect(20);
   await expect.poll(() => look()?.point?.number).toBeGreaterThan(0);
-  await replication.without(ID, () => hosts.alpha.metadata.domains.remove(ID, { sync: true }));
+  await hosts.alpha.domains.jobs.run({ id: ID }, "change", () =>
+    hosts.alpha.metadata.domains.remove(ID, { sync: true }),
+  );
   await expect.poll(() => replication.look(ID)).toEqual([]);
   expect(await hosts.alpha.metadata.replications.list()).toEqual([]);
 });
@@ -183,7 +184,7 @@ test.each(["--off", "a release"])(
     expect(await hosts.points.leftOver()).toEqual([]);
     const remove = () => hosts.alpha.metadata.domains.remove(ID, { sync: true });
     if (how === "--off") await replication.unprotect("web", "beta");
-    else await replication.without(ID, () => replication.removing(ID, remove));
+    else await hosts.alpha.domains.jobs.run({ id: ID }, "change", () => replication.removing(ID, remove));
     // A point that was being sent at that moment is offered, too.
     const older = async () =>
       (await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("cut short"));
@@ -216,7 +217,7 @@ test("points go on during backups, each backup keeps its instant, and all end wh
       ends.push(reason);
       await snapshot.close();
     };
-    const snapshot = await snapshotRunning({ ...hosts.alpha.parts, replication }, domain, { since, onEnd });
+    const snapshot = await snapshotRunning(hosts.alpha.parts, domain, { since, onEnd });
     return snapshot;
   };
   await hosts.write(0, 1, 1);
@@ -233,5 +234,5 @@ test("points go on during backups, each backup keeps its instant, and all end wh
   for (const [at, { vbds }] of [first, second].entries())
     await vbds[0]!.store.read(4096, bytes.subarray(at, at + 1));
   expect([...bytes, ...ends]).toEqual([1, 2]);
-  await replication.without(ID, async () => expect(ends).toHaveLength(2));
+  await hosts.alpha.domains.jobs.run({ id: ID }, "change", async () => expect(ends).toHaveLength(2));
 });

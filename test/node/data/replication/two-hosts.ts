@@ -111,8 +111,6 @@ export class PointHost {
       attach: (_domain, options) => NbdAttachment.open(options),
       log: NO_LOG,
       changed: (domain) => this.onChange(domain),
-      isMoving: () => false,
-      refuseBusy: () => {},
     });
   }
 
@@ -140,7 +138,6 @@ export class PointHost {
         runDir: paths.runDir,
         libvirt: new Libvirt(paths.runDir),
       }),
-      isMoving: () => false,
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
       nameOf: async (host: string) => host,
     };

@@ -26,8 +26,6 @@ beforeEach(async () => {
     ...parts,
     hypervisors: new Map(),
     points: hosts.points,
-    refuseBusy: () => {},
-    withoutPoints: (domain, work) => replication.without(domain, work),
   });
 });
 afterEach(async () => {

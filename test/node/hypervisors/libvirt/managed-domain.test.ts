@@ -98,7 +98,6 @@ beforeEach(async () => {
   domains = new HostDomains({
     ...deps(),
     exports: new ExportRegistry(),
-    refuseBusy: () => {},
     attach: async (domain, options) => {
       await hypervisor.hasAllBlocks(domain);
       return NbdAttachment.open(options);

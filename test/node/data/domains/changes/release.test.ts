@@ -66,8 +66,6 @@ beforeEach(() => {
     attach: (_domain, options) => NbdAttachment.open(options),
     log: NO_LOG,
     changed: () => {},
-    isMoving: () => false,
-    refuseBusy: () => {},
   });
 });
 afterEach(() => rmSync(folder, { recursive: true }));

@@ -11,7 +11,6 @@ import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachmen
 import { openResting } from "../../../../../node/data/domains/disks/resting-domain.ts";
 import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
 import { movable } from "../../../../../node/data/migration/source/movable-domain.ts";
-import { NodeError } from "../../../../../node/errors/errors.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
@@ -45,11 +44,8 @@ beforeAll(async () => {
     metadata,
     hypervisors: new Map([["wasm", new WasmHypervisor({ runDir: paths.runDir })]]),
     attach: (_domain, options) => NbdAttachment.open(options),
-    isMoving: () => migration !== undefined,
-    refuseBusy: ({ name: domain }) => {
-      if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain, migration });
-    },
   });
+  domains.jobs.migrationOf = () => migration;
   const vbds = [{ name: "root", sizeBytes: 1 << 20 }];
   const { id } = await domains.create({
     name: "web",

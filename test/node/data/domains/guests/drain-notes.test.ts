@@ -34,8 +34,6 @@ beforeAll(async () => {
     metadata: new MemoryMetadata(),
     hypervisors: new Map([["wasm", new WasmHypervisor({ runDir: paths.runDir })]]),
     attach: (_domain, options) => NbdAttachment.open(options),
-    isMoving: () => false,
-    refuseBusy: () => {},
   });
 });
 

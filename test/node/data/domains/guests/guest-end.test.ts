@@ -47,8 +47,6 @@ test("a guest that is still being started is never taken for one that has ended"
     exports,
     clock: systemClock,
     hypervisors: new Map([["wasm", hypervisor]]),
-    isMoving: () => false,
-    refuseBusy: () => {},
     attach: (_domain, options) => NbdAttachment.open(options),
   });
   const migrations = { outgoing: () => undefined, recheck: async () => undefined } as unknown as Migrations;

@@ -57,8 +57,6 @@ beforeEach(async () => {
     exports,
     clock: systemClock,
     hypervisors,
-    isMoving: () => false,
-    refuseBusy: () => {},
     attach: (_domain, options) => NbdAttachment.open(options),
   });
   const migrations = { outgoing: () => undefined, incoming: () => undefined, recheck: async () => undefined };

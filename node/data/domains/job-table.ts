@@ -1,0 +1,95 @@
+/** The kinds of work on a VM, and what happens when two of them meet. architecture.md prints all pairs. */
+
+import { NodeError } from "../../errors/errors.ts";
+
+/** `disks`: those of a VM of this host. `replica`: this host's replica of it. `points`: the sending of its points. */
+type Resource = "disks" | "replica" | "points";
+
+export type Row<Kind = JobKind> = {
+  /** The reason that a job gets when this one ends or refuses it. */
+  says: string;
+  /** A job that takes one of these ends this job, and refuses it. */
+  uses?: readonly Resource[];
+  takes?: readonly Resource[];
+  /** Refusals by a migration and a shutdown are MIGRATION_BUSY and DOMAIN_STOPPING, if they are listed here. */
+  refusedBy?: readonly Kind[];
+  /** This job waits for those, and they wait for it. */
+  takesTurnsWith?: readonly Kind[];
+  /** The job holds the VM's lock. It takes the lock after the jobs that it ends have ended, as they may need it. */
+  locks?: true;
+  /** Two such jobs for different hosts never meet. */
+  isPerHost?: true;
+  /** The error with which this job is refused; by default USAGE. */
+  error?(facts: { reason: string; domain: string; host: string }): NodeError;
+};
+
+const COMMAND = { says: "another command needs the VM's disks", takes: ["disks"] } as const;
+const ARRIVAL = {
+  uses: ["replica"],
+  refusedBy: ["reception", "import"],
+  error: ({ host, reason }) => new NodeError("PEER_REFUSED", { host, reason }),
+} as const satisfies Partial<Row<string>>;
+
+const ROWS = {
+  point: { says: "a point is being sent", uses: ["disks", "points"], refusedBy: ["point"], isPerHost: true },
+  /** Of a running VM. */
+  backup: { says: "a backup is in progress", uses: ["disks"] },
+  export: {
+    says: "another export of it is in progress",
+    uses: ["disks"],
+    refusedBy: ["migration", "export"],
+    error: ({ domain, reason }) => new NodeError("COURIER_STOPPED", { what: `export of ${domain}`, reason }),
+  },
+  reception: { ...ARRIVAL, says: "another host is already sending it this VM" },
+  import: { ...ARRIVAL, says: "its replica of the VM is being imported" },
+  /** A backup, test boot or restore reads a point. */
+  pin: {
+    says: "a point is being read",
+    uses: ["replica"],
+    error: ({ host, reason }) =>
+      new NodeError("USAGE", { reason: `${host} cannot read the point now: ${reason}` }),
+  },
+  /** From its plan to its end. Its last step is a `switch`. */
+  restore: {
+    says: "another restore of it is in progress",
+    refusedBy: ["migration", "restore"],
+    error: ({ domain, reason }) =>
+      new NodeError("RESTORE_REFUSED", { domain, reason, remedy: "wait until it has finished" }),
+  },
+  protect: { says: "its replication is being changed", takes: ["points"], isPerHost: true },
+  /** Also adoption from a replica, and setting its points aside. */
+  rollback: { says: "another operation needs the replica", takes: ["replica"] },
+  /** A short look for a user who waits, while a shutdown may take minutes. */
+  survey: { says: "the VM is being examined", refusedBy: ["shutdown"], locks: true },
+  /** Resumes a paused guest, or deletes left-over files. */
+  upkeep: { says: "another command is in progress", refusedBy: ["migration"], locks: true },
+  /** Gives the disks to a new guest, a restored state or a migration. */
+  switch: { ...COMMAND, refusedBy: ["migration"], locks: true },
+  shutdown: { ...COMMAND, refusedBy: ["migration"], locks: true },
+  /** It ends the guest even while another job has the lock. */
+  destroy: { ...COMMAND, refusedBy: ["migration"] },
+  /** `resize`, `set` and `release`. */
+  change: { ...COMMAND, refusedBy: ["migration", "shutdown"], locks: true },
+  purge: { ...COMMAND, takes: ["disks", "replica"], refusedBy: ["migration", "shutdown"], locks: true },
+  recovery: { ...COMMAND, locks: true },
+  /** Begins with a `switch` at its source, and with a `rollback` at its destination. */
+  migration: { says: "the VM is migrating", takes: ["disks", "replica"], refusedBy: ["migration"] },
+} as const satisfies Record<string, Row<string>>;
+
+export type JobKind = keyof typeof ROWS;
+export const JOBS: Record<JobKind, Row> = ROWS;
+
+export type Answer = "is refused" | "ends it" | "waits" | "runs beside it";
+
+/** Returns what a new job does about a running one, apart from the VM's lock. */
+export function answerOf(wanted: JobKind, running: JobKind): Answer {
+  const [next, old] = [JOBS[wanted], JOBS[running]];
+  if (next.refusedBy?.includes(running) || takesFrom(old, next)) return "is refused";
+  if (takesFrom(next, old)) return "ends it";
+  const takeTurns = next.takesTurnsWith?.includes(running) || old.takesTurnsWith?.includes(wanted);
+  return takeTurns ? "waits" : "runs beside it";
+}
+
+function takesFrom({ takes = [] }: Row, { uses = [] }: Row): boolean {
+  return takes.some((resource) => uses.includes(resource));
+}

@@ -1,0 +1,139 @@
+/** Lists the jobs that run on each VM, and admits new ones by `job-table.ts`. */
+
+import { type KeyedLock, untilAborted } from "../../../storage/turns.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { DataDeps } from "../deps.ts";
+import { type Answer, answerOf, JOBS, type JobKind } from "./job-table.ts";
+
+/** `name` is for error messages. `host` is the other host of a job that has one. */
+type Subject = { id: string; name?: string; host?: string | undefined };
+
+export type Job = Subject & {
+  kind: JobKind;
+  /** Fires when the job has to end. */
+  signal: AbortSignal;
+  finished: Promise<void>;
+  /** Fires the signal, and resolves when the job has finished. */
+  end(reason: string): Promise<void>;
+  /** Takes the job off the list. Only for the caller of `begin`. */
+  finish(): void;
+};
+
+export class Jobs {
+  /** Returns the id of the VM's migration. `Migrations` lists those itself, because they outlast a restart. */
+  migrationOf: (domain: string) => string | undefined = () => undefined;
+  /** `KeptPoints` lists the pins itself, under the lock of the points. */
+  endPins: (domain: string, reason: string) => Promise<void> = async () => undefined;
+  /** Called when a job of the VM has finished. */
+  onFinish: (domain: string) => void = () => undefined;
+  readonly #deps: DataDeps<"hostName" | "metadata">;
+  readonly #lock: KeyedLock;
+  readonly #running = new Set<Job>();
+
+  constructor(deps: DataDeps<"hostName" | "metadata">, lock: KeyedLock) {
+    this.#deps = deps;
+    this.#lock = lock;
+  }
+
+  /** Runs `work` as a job. Throws the table's error if it is refused. */
+  async run<T>(vm: Subject, kind: JobKind, work: (job: Job) => Promise<T>): Promise<T> {
+    const job = await this.begin(vm, kind);
+    const locked = (): Promise<T> => {
+      // A migration may have begun while the job waited for the lock.
+      if (answerOf(kind, "migration") === "is refused") this.refuseMoving(vm);
+      return work(job);
+    };
+    try {
+      return await (JOBS[kind].locks ? this.#lock.run(vm.id, locked) : work(job));
+    } finally {
+      job.finish();
+    }
+  }
+
+  /** Like `run`, for a job without the lock that outlasts its caller. The job is listed before the first await. */
+  async begin(vm: Subject, kind: JobKind): Promise<Job> {
+    this.refuse(vm, kind);
+    const [ending, earlier] = [this.#met(vm, kind, "ends it"), this.#met(vm, kind, "waits")];
+    const job = this.#add(vm, kind);
+    try {
+      await Promise.all(ending.map((other) => other.end(JOBS[kind].says)));
+      if (answerOf(kind, "pin") === "ends it") await this.endPins(vm.id, JOBS[kind].says);
+      for (const { finished } of earlier) await untilAborted(finished, job.signal);
+      return job;
+    } catch (error) {
+      job.finish();
+      throw error;
+    }
+  }
+
+  /** Returns the running jobs of these kinds: those of one VM, or of all. */
+  list(kinds: readonly JobKind[], domain?: string): Job[] {
+    return [...this.#running].filter(({ id, kind }) => kinds.includes(kind) && id === (domain ?? id));
+  }
+
+  /** Ends all jobs of these kinds, because the daemon stops. */
+  async stop(kinds: readonly JobKind[]): Promise<void> {
+    await Promise.all(this.list(kinds).map((job) => job.end("this host's daemon is stopping")));
+  }
+
+  /** Returns the kind of a running job that would refuse this one now. */
+  obstacle(vm: Subject, kind: JobKind): JobKind | undefined {
+    if (answerOf(kind, "migration") === "is refused" && this.isMoving(vm.id)) return "migration";
+    return this.#met(vm, kind, "is refused")[0]?.kind;
+  }
+
+  /** Throws the table's error if the job would be refused now. */
+  refuse(vm: Subject, kind: JobKind): void {
+    const obstacle = this.obstacle(vm, kind);
+    if (obstacle === undefined) return;
+    const { refusedBy = [], error } = JOBS[kind];
+    const [domain, reason] = [vm.name ?? vm.id, JOBS[obstacle].says];
+    if (refusedBy.includes("migration")) this.refuseMoving(vm);
+    if (obstacle === "shutdown" && refusedBy.includes(obstacle))
+      throw new NodeError("DOMAIN_STOPPING", { domain });
+    throw error?.({ domain, reason, host: this.#deps.hostName }) ?? new NodeError("USAGE", { reason });
+  }
+
+  /** True while a migration of the VM to or from this host is not over. One that waits for its turn does not count. */
+  isMoving(domain: string): boolean {
+    return this.migrationOf(domain) !== undefined;
+  }
+
+  /** Throws MIGRATION_BUSY if the VM is moving. */
+  refuseMoving({ id, name = id }: Subject): void {
+    const migration = this.migrationOf(id);
+    if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });
+  }
+
+  /** Throws MIGRATION_BUSY if this host still has to tell another one how a migration of the VM has ended. */
+  async refuseUnsettled({ id, name = id }: Subject): Promise<void> {
+    for (const { domain, role, record } of await this.#deps.metadata.journal.list())
+      if (domain === id && !(role === "destination" && record.phase === "aborted"))
+        throw new NodeError("MIGRATION_BUSY", { domain: name, migration: record.migration });
+  }
+
+  /** Returns the running jobs for which the table has this answer. */
+  #met({ id, host }: Subject, kind: JobKind, answer: Answer): Job[] {
+    const isApart = (job: Job): boolean | undefined =>
+      JOBS[kind].isPerHost && JOBS[job.kind].isPerHost && (host ?? job.host) !== (job.host ?? host);
+    return [...this.#running].filter(
+      (job) => job.id === id && !isApart(job) && answerOf(kind, job.kind) === answer,
+    );
+  }
+
+  #add({ id, host }: Subject, kind: JobKind): Job {
+    const stop = new AbortController();
+    const { promise: finished, resolve } = Promise.withResolvers<void>();
+    const end = (reason: string): Promise<void> => {
+      stop.abort(new Error(reason));
+      return finished;
+    };
+    const finish = (): void => {
+      if (this.#running.delete(job)) this.onFinish(id);
+      resolve();
+    };
+    const job: Job = { id, host, kind, signal: stop.signal, finished, end, finish };
+    this.#running.add(job);
+    return job;
+  }
+}

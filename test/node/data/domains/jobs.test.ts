@@ -1,0 +1,58 @@
+/** Tests the list of a VM's jobs, and that the manual has their table. */
+
+import { readFileSync } from "node:fs";
+import { expect, test } from "vitest";
+import { answerOf, JOBS, type JobKind } from "../../../../node/data/domains/job-table.ts";
+import { Jobs } from "../../../../node/data/domains/jobs.ts";
+import { KeyedLock } from "../../../../storage/turns.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+
+const WEB = { id: "1", name: "web" };
+
+function newJobs(): Jobs {
+  return new Jobs({ hostName: "alpha", metadata: new MemoryMetadata() }, new KeyedLock());
+}
+
+test("architecture.md has the table; `vitest -u` writes it", async () => {
+  const kinds = Object.keys(JOBS) as JobKind[];
+  const rows = kinds.map((kind) => {
+    const [ends, refusals, waits] = ["ends it", "is refused", "waits"].map((answer): string[] =>
+      kinds.filter((other) => answerOf(kind, other) === answer),
+    );
+    if (JOBS[kind].locks) waits!.push("the lock");
+    return `| ${[[`\`${kind}\``], ends!, refusals!, waits!].map((cell) => cell.join(", ")).join(" | ")} |\n`;
+  });
+  const head = "| a new job | ends | is refused by | waits for |\n| --- | --- | --- | --- |\n";
+  const path = `${import.meta.dirname}/../../../../docs/internals/architecture.md`;
+  const [before, after] = readFileSync(path, "utf8").split(/\| a new job .*\n(?:\|.*\n)*/);
+  await expect(before + head + rows.join("") + after).toMatchFileSnapshot(path);
+});
+
+test("a shutdown that has waited for the lock is refused if a migration has begun meanwhile", async () => {
+  const jobs = newJobs();
+  const departure = jobs.run(WEB, "switch", async () => {
+    jobs.migrationOf = () => "m";
+  });
+  await expect(jobs.run(WEB, "shutdown", async () => {})).rejects.toMatchObject({ code: "MIGRATION_BUSY" });
+  await departure;
+  expect(jobs.list(["shutdown", "switch"])).toEqual([]);
+});
+
+test("a job that is being ended still gets the lock, and other VMs are left alone", async () => {
+  const jobs = newJobs();
+  const [reader, other] = [await jobs.begin(WEB, "export"), await jobs.begin({ id: "2" }, "export")];
+  const steps: string[] = [];
+  const change = jobs.run(WEB, "change", async () => steps.push("change"));
+  await jobs.run(WEB, "survey", async () => steps.push("survey"));
+  reader.finish();
+  await change;
+  expect([steps, reader.signal.aborted, other.signal.aborted]).toEqual([["survey", "change"], true, false]);
+});
+
+test("a second restore is refused until the first has finished", async () => {
+  const jobs = newJobs();
+  const first = await jobs.begin(WEB, "restore");
+  await expect(jobs.begin(WEB, "restore")).rejects.toMatchObject({ code: "RESTORE_REFUSED" });
+  first.finish();
+  await jobs.begin(WEB, "restore");
+});
