@@ -73,7 +73,7 @@ const ROWS = {
   purge: { ...COMMAND, takes: ["disks", "replica"], refusedBy: ["migration", "shutdown"], locks: true },
   recovery: { ...COMMAND, locks: true },
   /** Begins with a `switch` at its source, and with a `rollback` at its destination. */
-  migration: { says: "the VM is migrating", takes: ["disks", "replica"], refusedBy: ["migration"] },
+  migration: { says: "the VM is being migrated", takes: ["disks", "replica"], refusedBy: ["migration"] },
 } as const satisfies Record<string, Row<string>>;
 
 export type JobKind = keyof typeof ROWS;
