@@ -9,12 +9,13 @@
  */
 
 import { createHash, randomUUID } from "node:crypto";
-import { closeSync, constants, openSync, statSync } from "node:fs";
-import { type FileHandle, open, readdir, readFile, readlink, stat } from "node:fs/promises";
+import { closeSync, constants, lstatSync, openSync, readlinkSync, statSync } from "node:fs";
+import { type FileHandle, open, readdir, readFile, stat } from "node:fs/promises";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { errnoOf, StorageError, storageErrorOf } from "../errors.ts";
 import { currentBootId } from "./boot-id.ts";
-import { deviceNumberOf, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
+import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
 import { diskIdOf } from "./disk-id.ts";
 import { linuxCalls } from "./linux.ts";
 
@@ -166,10 +167,11 @@ export async function findOpenElsewhere(path: string): Promise<Opener[]> {
   const nodes = new Set([nodeOf(info)]);
   for (const loop of loops) nodes.add(nodeOf(await stat(loop, { bigint: true })));
   const openers: Opener[] = loops.map((loop) => ({ pid: 0, command: loop }));
-  for (const entry of await readdir("/proc")) {
-    const pid = Number(entry);
-    if (!Number.isInteger(pid) || pid === process.pid) continue;
-    if (await writesTo(pid, nodes)) openers.push({ pid, command: await commandOf(pid) });
+  for await (const { pid, link } of filesOpenForWriting()) {
+    if (openers.at(-1)?.pid === pid) continue;
+    // This call is asynchronous, because the file may be on a file system that hangs.
+    const found = await stat(link, { bigint: true }).catch(() => undefined);
+    if (found !== undefined && nodes.has(nodeOf(found))) openers.push({ pid, command: await commandOf(pid) });
   }
   return openers;
 }
@@ -244,32 +246,48 @@ function nodeOf(info: Stat): string {
 
 async function loopDevicesOn(path: string): Promise<string[]> {
   const target = nodeOf(await stat(path, { bigint: true }));
-  const names = await readdir("/sys/block").catch(() => []);
+  const names = listSysfs("/sys/block");
   const loops: string[] = [];
   for (const name of names.filter((candidate) => candidate.startsWith("loop"))) {
-    const readOnly = await readFile(`/sys/block/${name}/ro`, "utf8").catch(() => "1");
-    const backing = await readFile(`/sys/block/${name}/loop/backing_file`, "utf8").catch(() => undefined);
-    if (backing === undefined || readOnly.trim() === "1") continue;
-    const info = await stat(backing.trimEnd(), { bigint: true }).catch(() => undefined);
+    const backing = readSysfs(`/sys/block/${name}/loop/backing_file`);
+    if (backing === undefined || readSysfs(`/sys/block/${name}/ro`) !== "0") continue;
+    const info = await stat(backing, { bigint: true }).catch(() => undefined);
     if (info !== undefined && nodeOf(info) === target) loops.push(`/dev/${name}`);
   }
   return loops;
 }
 
-async function writesTo(pid: number, nodes: ReadonlySet<string>): Promise<boolean> {
-  // The process may end at any of these steps, or deny us access. Ignore such errors.
-  const fds = await readdir(`/proc/${pid}/fd`).catch(() => []);
-  for (const fd of fds) {
-    const link = await readlink(`/proc/${pid}/fd/${fd}`).catch(() => "");
-    if (!link.startsWith("/")) continue;
-    const info = await stat(`/proc/${pid}/fd/${fd}`, { bigint: true }).catch(() => undefined);
-    if (info === undefined || !nodes.has(nodeOf(info))) continue;
-    const details = await readFile(`/proc/${pid}/fdinfo/${fd}`, "utf8").catch(() => "");
-    const flags = Number.parseInt(/^flags:\s*([0-7]+)/m.exec(details)?.[1] ?? "0", 8);
-    // These two flags are the access mode; 0 means that the file is open for reading only.
-    if ((flags & 3) !== 0) return true;
+/** The search through /proc lets the guests' requests run after this many processes and descriptors. */
+const STEPS_PER_TURN = 64;
+
+/**
+ * Yields the links in /proc to the files that other processes have open for writing. A host has thousands of
+ * descriptors, so they are read synchronously: /proc waits for no disk, and a call through Node's threads costs far more.
+ */
+async function* filesOpenForWriting(): AsyncGenerator<{ pid: number; link: string }> {
+  let steps = 0;
+  for (const pid of (await readdir("/proc")).map(Number)) {
+    if (!Number.isInteger(pid) || pid === process.pid) continue;
+    if (++steps % STEPS_PER_TURN === 0) await nextTurn();
+    for (const fd of listSysfs(`/proc/${pid}/fd`)) {
+      const link = `/proc/${pid}/fd/${fd}`;
+      if (isWritableFile(link)) yield { pid, link };
+      if (++steps % STEPS_PER_TURN === 0) await nextTurn();
+    }
   }
-  return false;
+}
+
+function isWritableFile(link: string): boolean {
+  try {
+    const target = readlinkSync(link);
+    // The link's own permissions show the mode in which the file was opened.
+    return (
+      target.startsWith("/") && target !== "/dev/null" && (lstatSync(link).mode & constants.S_IWUSR) !== 0
+    );
+  } catch {
+    // The process has closed the file, or denies us access.
+    return false;
+  }
 }
 
 async function commandOf(pid: number): Promise<string> {
