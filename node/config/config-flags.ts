@@ -3,10 +3,11 @@
  * `migration.iterationsMax` becomes the flag `--migration-iterations-max <number>`. A flag overrides the value in the
  * file, and the schema checks the result.
  */
+
 import { resolve } from "node:path";
 import { Option } from "commander";
 import { z } from "zod";
-import { isRecord } from "./handed-json.ts";
+import { isRecord } from "../system/json-object.ts";
 
 /** One setting of the configuration, with the texts for its flag and for the reference. */
 export type ConfigOption = {

@@ -5,6 +5,7 @@
 
 import { isDeepStrictEqual } from "node:util";
 import { LOST_LETTER, lostLetterAt } from "../system/handed-text.ts";
+import { isRecord } from "../system/json-object.ts";
 
 /** A key that appears twice in one object, with different values. The last value counts. */
 export type Repeated = { readonly path: readonly string[]; readonly lines: readonly [number, number] };
@@ -233,9 +234,4 @@ class Reader {
   #fail(message: string): never {
     throw new SyntaxError(`line ${this.#line()}: ${message}`);
   }
-}
-
-/** Whether a value of JSON is an object, and no list. */
-export function isRecord(value: unknown): value is Record<string, unknown> {
-  return typeof value === "object" && value !== null && !Array.isArray(value);
 }

@@ -1,7 +1,7 @@
 /** Changes the settings of a VM that is off, for all adapters: see `Hypervisor.changeSettings`. */
 
 import { randomBytes } from "node:crypto";
-import { isRecord } from "../config/handed-json.ts";
+import { isRecord } from "../system/json-object.ts";
 import { plainMac } from "../system/mac-address.ts";
 import { badSpec } from "./errors.ts";
 import type { SettingsChange } from "./hypervisor.ts";
