@@ -1,4 +1,4 @@
-/** Types the commands of the README and of the libvirt guide, in their order, on hosts with a real libvirt. */
+/** Types the commands of the README and of two guides, in their order, on hosts with a real libvirt. */
 
 import { readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
@@ -21,8 +21,14 @@ describe.skipIf(LACK !== undefined)(`the manual${LACK ? ` (this machine lacks ${
 
   beforeAll(async () => {
     libvirt = await LibvirtHosts.start(NAMES);
-    cluster = await Cluster.start({ names: NAMES, place: (name) => libvirt.place(name) });
+    cluster = await Cluster.start({
+      names: NAMES,
+      config: { qemu: { acceleration: "tcg" } },
+      place: (name) => libvirt.place(name),
+    });
     await libvirt.run("alpha", "qemu-img", "create", `${IMAGES}/web.raw`, "8M");
+    await libvirt.run("alpha", "mkdir", "-p", "/srv");
+    await libvirt.run("alpha", "qemu-img", "create", "/srv/vm.img", "8M");
     await writeFile(libvirt.path("alpha", "/var/tmp/web.xml"), WEB);
     await libvirt.virsh("alpha", "define /var/tmp/web.xml; start web");
   });
@@ -31,20 +37,20 @@ describe.skipIf(LACK !== undefined)(`the manual${LACK ? ` (this machine lacks ${
     await libvirt?.stop();
   });
 
-  /** Types the page's first block that registers a VM. A line runs on alpha, unless its comment names other hosts. */
+  /**
+   * Types the `sojourn` commands of the page's first block that creates a VM. A line runs on alpha, unless its prompt
+   * or its comment names other hosts.
+   */
   async function typeBlockOf(page: string): Promise<void> {
     const text = readFileSync(new URL(`../../${page}`, import.meta.url), "utf8");
-    const block = [...text.matchAll(/```sh\n(.*?)\n```/gs)].find(([all]) =>
-      all.includes("--from-libvirt"),
-    )![1]!;
-    for (const line of block.split("\n")) {
-      const [command = "", comment = ""] = line.split("# ");
-      const [program, ...words] = command.trim().split(" ");
-      expect(program).toBe("sojourn");
+    const block = text.match(/```\w+\n.*?\n```/gs)!.find((each) => each.includes("sojourn create"))!;
+    for (const [line, prompt = "alpha", command] of block.matchAll(/^(?:(\w+)# )?sojourn ([^#\n]+).*$/gm)) {
+      const words = command!.trim().split(" ");
+      // `Cluster.start` has formed the cluster.
+      if (["init", "invite", "join"].includes(words[0]!)) continue;
       // The test has no terminal in which to agree, and its guest has no system that could shut down.
       if (words[0] === "restore") words.push("--yes", "--force");
-      const hosts = comment.includes("on each host") ? NAMES : [/^on (\w+):/.exec(comment)?.[1] ?? "alpha"];
-      for (const name of hosts) {
+      for (const name of prompt === "both" || line.includes("on each host") ? NAMES : [prompt]) {
         await libvirt.run(name, "env", `SOJOURN_DATA=${cluster.host(name).dataDir}`, ...commandLine(words));
         // These hosts have no systemd, through which `setup` would do this.
         if (words[0] === "setup") libvirt.reload(name);
@@ -52,8 +58,18 @@ describe.skipIf(LACK !== undefined)(`the manual${LACK ? ` (this machine lacks ${
     }
   }
 
-  test("the libvirt guide's first block moves a VM there and back", async () => {
-    await typeBlockOf("docs/guides/libvirt.md");
+  test.each([
+    ["qemu", "vm"],
+    ["libvirt", "web"],
+  ])("the %s guide's first block moves a VM there and back", async (guide, domain) => {
+    await typeBlockOf(`docs/guides/${guide}.md`);
+    const alpha = cluster.host("alpha");
+    expect(await alpha.call("show", { domain })).toMatchObject({
+      hostName: "alpha",
+      state: "running",
+      generation: 3,
+    });
+    await alpha.call(guide === "qemu" ? "destroy" : "release", { domain });
     expect(await libvirt.virsh("alpha", "domstate", "web")).toBe("running");
   });
 
