@@ -6,11 +6,11 @@ import { entry } from "./error-entry.ts";
 export const LAYER_ERRORS = {
   LAYER_CHANGED: entry<{ domain: string; path: string; use: string }>(
     1,
-    "A base image, CD or kernel has other contents than its name says.",
+    "A base image, CD or kernel has changed: it no longer matches its checksum.",
     ({ domain, path, use }) =>
-      `${path}, ${use} of ${domain}, has been written to, by this name or by the one that it had before Sojourn`,
+      `${path}, ${use} of ${domain}, has been written to, under this name or its original one`,
     () =>
-      "put its old contents back, from a backup or from the file of this name on another host: a disk is sound only on the base image on which it was written",
+      "put its old contents back, from a backup or from the file of this name on another host: a disk is valid only with its unchanged base image",
   ),
   LAYER_DAMAGED: entry<{ domain: string; path: string; use: string }>(
     1,

@@ -12,10 +12,10 @@ export const REPLICATION_ERRORS = {
   ),
   POINT_UNKNOWN: entry<{ domain: string; host: string; point?: string; points: readonly string[] }>(
     1,
-    "The host has no such point of the VM.",
+    "The host has no such recovery point of the VM.",
     ({ domain, host, point, points }) =>
       points.length === 0
-        ? `${host} has no whole replica of ${domain}`
+        ? `${host} has no complete replica of ${domain}`
         : `${host} has no point ${point} of ${domain}; it has ${points.slice(0, 5).join(", ")}${points.length > 5 ? " and older ones" : ""}`,
     // Without any recovery point, only the VM's own host answers `points`. A copy that a migration left behind is no
     // recovery point.
@@ -53,7 +53,7 @@ export const REPLICATION_ERRORS = {
     ({ domain, host, point, way }) =>
       way === "repair"
         ? `the next point repairs the replica, and ${toType`sojourn protect ${domain} --on ${host}`} on the VM's host asks for one`
-        : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} takes the disks as they are`,
+        : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} uses the disks as they are`,
   ),
   POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string }>(
     1,
@@ -61,6 +61,6 @@ export const REPLICATION_ERRORS = {
     ({ domain, host, what, reason }) =>
       `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot set that aside: ${reason}`}`,
     ({ domain, host }) =>
-      `make room on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} gives that up`,
+      `make room on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} deletes those recovery points`,
   ),
 };

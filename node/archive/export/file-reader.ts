@@ -48,13 +48,13 @@ export class FileReader implements ImportSource {
     try {
       file = await PartedFile.open(path);
       const anew = /\.part\d+$/.test(path)
-        ? "name the first part, which has no number"
+        ? "name the export's first file, the one without a number at its end"
         : "check the name; or copy the file again, or export the VM again";
       const opened = await Records.open(file, { ...options, anew });
       if (options.mustBeEncrypted && !opened.records.seal.isEncrypted)
         throw badFile(
           path,
-          "it is not encrypted; if the export was, this is another file",
+          "it is not encrypted; if you encrypted the export, this is a different file",
           "export the VM again; or leave out --encrypted, if you trust this file",
         );
       const end = await opened.records.last();
@@ -64,7 +64,7 @@ export class FileReader implements ImportSource {
       throw badFile(
         path,
         reason,
-        `bring all of it here (${finish} finishes an export); or ${salvageOf(path)}`,
+        `copy all its parts here (${finish} finishes an export); or ${salvageOf(path)}`,
       );
     } catch (error) {
       await file?.close();

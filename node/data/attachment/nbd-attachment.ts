@@ -299,7 +299,8 @@ export class NbdAttachment implements Attachment {
     // Flush first: `lastChangeOf` does not notice writes that are still in the page cache and have not reached the
     // device.
     await this.flush();
-    const reason = "its VM ended by itself, and another process may have written to it since";
+    const reason =
+      "its VM stopped outside Sojourn's control, and another process may have written to it since";
     const changed = new Set<Stack>();
     for (const stack of this.#stacks) {
       if ((await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);

@@ -67,7 +67,7 @@ export class Backups implements BackupSide {
   }
 
   async stop(): Promise<void> {
-    await Promise.all(this.#open.all().map((backup) => backup.end("the daemon stops")));
+    await Promise.all(this.#open.all().map((backup) => backup.end("the daemon is stopping")));
   }
 
   begin(request: BackupRequest): Promise<ServedPoint> {
@@ -163,7 +163,7 @@ export class Backups implements BackupSide {
     if (isOff(state) && !isSilent)
       return { instant: await snapshotStopped(this.#deps, present), source: "off" };
     const instant = await snapshotRunning(this.#deps, present, { since, onEnd }).catch((error: unknown) =>
-      refuse(messageOf(error), "try again when that is over"),
+      refuse(messageOf(error), "try again when that operation has finished"),
     );
     return { instant, source: "running" };
   }

@@ -65,7 +65,8 @@ export class Readings<R extends Pick<Reading<unknown>, "open">> {
 
   /** Opens the reading. It is listed from the beginning, so that it can be ended meanwhile. */
   async add<T>(id: string, reading: R, open: () => Promise<T>): Promise<T> {
-    if (this.#all.has(id)) throw new NodeError("USAGE", { reason: `the id ${id} is in use` });
+    if (this.#all.has(id))
+      throw new NodeError("USAGE", { reason: `another operation already uses the id ${id}` });
     this.#all.set(id, reading);
     try {
       return await reading.open(open);

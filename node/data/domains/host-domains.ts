@@ -126,7 +126,7 @@ export class HostDomains {
   /** Throws RESTORE_UNFINISHED if the definition and saved memory that the VM's manager has may not fit its disks. */
   refuseHalfRestored({ id, name, hypervisor }: DomainRecord): void {
     if (!this.unfinishedRestores.has(id)) return;
-    const reason = `${hypervisor} has not taken its definition`;
+    const reason = `${hypervisor} has not accepted its definition`;
     throw new NodeError("RESTORE_UNFINISHED", { domain: name, reason });
   }
 

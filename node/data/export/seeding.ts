@@ -64,7 +64,7 @@ export class Seeding implements SeedingSide {
   }
 
   async stop(): Promise<void> {
-    for (const link of this.#links.values()) link.end("the daemon stops");
+    for (const link of this.#links.values()) link.end("the daemon is stopping");
     await this.#deps.domains.jobs.stop(["export"]);
   }
 
@@ -109,7 +109,7 @@ export class Seeding implements SeedingSide {
     try {
       const attachment = domains.vbds.attachment(id);
       if (isRunning && attachment?.points === undefined)
-        throw new Error("the daemon does not have its disks yet");
+        throw new Error("the daemon has not opened the VM's disks yet");
       const file = await link.file<ExportTarget>();
       await file.begin(contents, await this.#deps.room.reserves(await metadata.vbds.list()));
       const run = new ExportRun(this.#deps, { domain, file, signal: link.signal });
@@ -183,7 +183,7 @@ export class Seeding implements SeedingSide {
       return { ...facts, ...(await importFile(points, { contents, ending, file, takeLayers })) };
     } catch (error) {
       if (!(error instanceof PointRefused)) throw error;
-      return refuse(error.message, "mend that, and run the same command again: it continues");
+      return refuse(error.message, "fix that, and run the same command again: it continues");
     } finally {
       changed(domain.id);
     }
@@ -203,11 +203,11 @@ export class Seeding implements SeedingSide {
     const elsewhere = "import it on the host that shall get the copy";
     if (known?.owner === self && known.state !== "gone")
       refuse(`the domain itself is on ${hostName}`, elsewhere);
-    if (source === self) refuse(`${hostName} has exported it itself`, elsewhere);
+    if (source === self) refuse(`${hostName} is the host that exported it`, elsewhere);
     const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that copy lacks`;
     if (known !== undefined && known.generation > generation)
       refuse(
-        `it has generation ${generation}, and ${hostName} has had generation ${known.generation}`,
+        `it is outdated: it has generation ${generation} of the VM, and ${hostName} already knows generation ${known.generation}`,
         needless,
       );
     // Raw disks never shrink. The size of a qcow2 file says nothing about its age.
@@ -236,11 +236,11 @@ export class Seeding implements SeedingSide {
 
   async #over<T>(socket: string, work: (link: FileSocket) => Promise<T>): Promise<T> {
     const link = this.#links.get(socket);
-    if (link === undefined) throw stopped("transfer", "the command has ended");
+    if (link === undefined) throw stopped("transfer", "the export or import command has exited");
     try {
       return await work(link);
     } finally {
-      link.end("it is over");
+      link.end("the transfer has already ended");
     }
   }
 }

@@ -48,7 +48,7 @@ export async function receiveLayers(
   await serveLayers(network, deps);
   let sessions = 0;
   return network.handle(LAYERS_PROTOCOL, async (channel, connection) => {
-    if (sessions >= SESSIONS_MAX) throw new Error("too many hosts send layers");
+    if (sessions >= SESSIONS_MAX) throw new Error("too many hosts are sending base images or CDs at once");
     sessions += 1;
     try {
       await new LayerReception(deps, channel).run(connection);
@@ -126,7 +126,7 @@ class LayerReception {
         });
       } catch (error) {
         if (!(error instanceof WrongLayer)) throw error;
-        const reason = `${layerName(placed.layer)} is not stored: ${error.message}`;
+        const reason = `${layerName(placed.layer)} could not be stored: ${error.message}`;
         throw new NodeError("PEER_MISBEHAVED", { reason });
       }
     }
@@ -134,7 +134,10 @@ class LayerReception {
 
   async #readOffer(): Promise<{ offer: Offer; domain: DomainDescription }> {
     const late = setTimeout(
-      () => this.#channel.abort(new Error("the sender sent no offer")),
+      () =>
+        this.#channel.abort(
+          new Error("the other host did not say which base images or CDs it wants to send"),
+        ),
       OFFER_TIMEOUT_MS,
     );
     try {
@@ -146,7 +149,7 @@ class LayerReception {
       const images = domain.vbds.map(({ name }) => name).filter((name) => qcow2Names(domain).includes(name));
       if (diskLayersOf(domain).some(({ disk }) => !images.includes(disk)))
         throw new NodeError("PEER_MISBEHAVED", {
-          reason: "a layer belongs to none of the VM's qcow2 images",
+          reason: "a base image belongs to none of the VM's qcow2 images",
         });
       return { offer, domain };
     } finally {
@@ -201,7 +204,10 @@ class LayerReception {
     } catch (error) {
       if (!(error instanceof WrongLayer) || (!isResumed && similar === undefined)) throw error;
       // A loss of power may have damaged the part that an earlier attempt has left, or the similar file has changed.
-      log.warn("a layer that was continued is wrong, and is received again", { path, reason: error.message });
+      log.warn("a base image or CD is damaged after a resumed transfer, and is received again", {
+        path,
+        reason: error.message,
+      });
       await domains.layers.store.write(placed, (writer) => this.#fill(writer, placed, spaceBytes));
     }
     log.info("a layer has arrived", { path, sizeBytes: layer.sizeBytes, from: this.#channel.peer });
@@ -242,7 +248,8 @@ class LayerReception {
         const digests = Buffer.concat(await chunkDigests(file, chunks)).toString("base64");
         await this.#answer({ type: "compare", sha256, offset: writer.offset, digests });
         const differs = Buffer.from(await this.#next());
-        if (differs.length !== chunks.length) throw badField("compare", "not one byte for each chunk");
+        if (differs.length !== chunks.length)
+          throw badField("compare", "its length does not match the number of chunks");
         for (const [index, chunk] of chunks.entries()) {
           const bytes = differs[index] === 0 ? await readChunk(file, chunk) : undefined;
           yield bytes === undefined ? decodePiece(await this.#next()) : { bytes, isHole: isZero(bytes) };
@@ -255,7 +262,7 @@ class LayerReception {
 
   async #next(): Promise<Uint8Array> {
     const { done, value } = await this.#frames.next();
-    if (done) throw badField("layers", "the sender has ended the session too early");
+    if (done) throw badField("layers", "the sender closed the connection before the transfer was complete");
     return value;
   }
 

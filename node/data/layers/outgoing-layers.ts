@@ -155,7 +155,7 @@ class LayerSending {
         sending = this.#compare(answer, channel, bulk).catch((error) => failed.abort(error));
       else sending = this.#send(answer, channel, bulk).catch((error) => failed.abort(error));
     }
-    throw new LinkLost("the host has ended the session");
+    throw new LinkLost("the other host has closed the connection");
   }
 
   async #send(
@@ -209,7 +209,7 @@ class LayerSending {
   #sourceOf(sha256: string, offset: number): { path: string; sizeBytes: number } {
     const source = this.#sources.get(sha256);
     if (source === undefined || offset > source.sizeBytes)
-      throw badField("want", "no part of a layer of the VM");
+      throw badField("want", "the requested range is not in any base image or CD of the VM");
     if (source.path === undefined) throw source.missing;
     return { path: source.path, sizeBytes: source.sizeBytes };
   }

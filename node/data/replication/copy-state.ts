@@ -46,7 +46,9 @@ export async function wholeCommit(
   const label = { domain: id, host: self, generation: whole.generation, updatedAt: labelledAt };
   // Earlier versions know only replicas from a generation's end. Label any other replica "unknown", so that they
   // compare it.
-  const reason = whole.point ? "it is from within a generation" : "another program may have written to it";
+  const reason = whole.point
+    ? "it is a recovery point, not the state in which the VM left a host"
+    : "another program may have written to it";
   const replica: ReplicaRecord = isAtEnd({ ...record, whole })
     ? { ...label, state: "whole" }
     : { ...label, state: "unknown", reason };
@@ -66,7 +68,7 @@ export function receivingCommit(
   const { domain, whole } = record;
   const label = { domain, host: self, generation: whole?.generation ?? 0, updatedAt: labelledAt };
   return {
-    replicas: [{ ...label, state: "receiving", reason: "a point of the VM was cut short" }],
+    replicas: [{ ...label, state: "receiving", reason: "the transfer of a recovery point was interrupted" }],
     point: { ...record, labelledAt },
   };
 }

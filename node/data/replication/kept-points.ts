@@ -137,7 +137,10 @@ export class KeptPoints {
     if (!(await control.isPointLost(domain, { owner, point }))) return;
     const later = { ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS, isLaterState: true as const };
     await this.commit(domain, {}, (held) => ({ ...held, newest: { ...held.newest, ...later } }));
-    log.warn("a VM was adopted from an older state than a point here, which is kept", { domain, point });
+    log.warn(
+      "a VM was taken over from an older state than a recovery point on this host; that point is kept",
+      { domain, point },
+    );
   }
 
   async endPins(domain: string, reason: string): Promise<void> {
@@ -395,7 +398,10 @@ export class KeptPoints {
   async #end(pins: readonly Pin[], reason: string): Promise<void> {
     for (const pin of pins)
       await pin.end(reason).catch((error: unknown) => {
-        this.#deps.log.warn("a reader of a point did not end in order", { domain: pin.domain.id, error });
+        this.#deps.log.warn("a backup, restore or test boot did not release its recovery point cleanly", {
+          domain: pin.domain.id,
+          error,
+        });
       });
   }
 

@@ -211,7 +211,7 @@ export class PointReception {
       case "point":
         return this.#complete(message);
       default:
-        throw new Error(`${message.type} was not expected`);
+        throw new Error(`the other host sent an unexpected message: ${message.type}`);
     }
   }
 
@@ -403,7 +403,7 @@ export class PointReception {
     const { domain } = this.#begin;
     const { whole: from, arriving } = this.#arriving ?? {};
     if (generation !== this.#begin.generation || arriving === undefined)
-      throw new Error("this point was not expected");
+      throw new Error("the other host sent an unexpected recovery point");
     if (layersOf(domain).length > 0) {
       await this.#deps.domains.layers.place(domain).catch(async (error: unknown) => {
         await this.#failed(error);
@@ -447,7 +447,7 @@ export class PointReception {
     await kept
       .prune(domain.id)
       .catch((error: unknown) =>
-        log.warn("an older point could not be dropped", { domain: domain.id, error }),
+        log.warn("an older recovery point could not be deleted", { domain: domain.id, error }),
       );
   }
 }
@@ -464,7 +464,7 @@ export async function takeSchedules(deps: ReceptionDeps, told: Told): Promise<vo
   if (everyMs === undefined) return;
   await kept
     .prune(domain, { keepMax })
-    .catch((error: unknown) => log.warn("an older point could not be dropped", { domain, error }));
+    .catch((error: unknown) => log.warn("an older recovery point could not be deleted", { domain, error }));
 }
 
 function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {
@@ -496,7 +496,7 @@ function copiesOf(
   const copy: CopyAtDestination =
     isReplica && whole !== undefined
       ? { kind: "replica", generation: whole.generation }
-      : { kind: "unknown", reason: "it is from within a generation" };
+      : { kind: "unknown", reason: "it is a recovery point, not the state in which the VM left a host" };
   return vbds.map(() => copy);
 }
 

@@ -108,7 +108,9 @@ export class Rearrangement {
     const shelved = (await aside.shelves(id)).map(({ domain }) => domain);
     await domains.layers
       .keepOnly(id, [changes.domain, ...shelved])
-      .catch((error: unknown) => log.warn("a VM's former layers stay", { domain: id, error }));
+      .catch((error: unknown) =>
+        log.warn("base images that a VM no longer uses could not be deleted", { domain: id, error }),
+      );
   }
 
   /** No undo log leads back from the new disks to the older points. Throws PEER_REFUSED. */
@@ -121,7 +123,7 @@ export class Rearrangement {
     } catch (error) {
       if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
       const why = (error.detail as { reason: string }).reason;
-      const remedy = `free some space there, or give them up with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
+      const remedy = `free some space there, or delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
       const reason = `the VM has other disks now, and its older points cannot be set aside: ${why}; ${remedy}`;
       throw new NodeError("PEER_REFUSED", { host, reason });
     }

@@ -149,7 +149,7 @@ export function meterAt(path: string, reserves: readonly Reserve[]): TakeSpace {
     if (meter.take(bytes)) return;
     const reserve = formatSize(spaceAt(path, reserves).reserveBytes);
     throw new Error(
-      `there is no room for ${path}: a restore needs space for the restored data beside the present disks, and ${reserve} stay free for the guests`,
+      `there is no room for ${path}: a restore needs space for the restored data beside the present disks, and ${reserve} must stay free for the guests`,
     );
   };
 }

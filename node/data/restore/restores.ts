@@ -60,7 +60,7 @@ class Run {
   readonly later = closingWith(this.#open);
 
   async closeSource(): Promise<void> {
-    this.link?.end("it is over");
+    this.link?.end("the transfer has already ended");
     await this.#open.disposeAsync();
   }
 }
@@ -212,7 +212,7 @@ export class Restores implements RestoreSide {
     await run.turns
       .run(() => this.#settle(run))
       .finally(() => {
-        run.link?.end("it is over");
+        run.link?.end("the transfer has already ended");
         run.job?.finish();
         this.#runs.delete(id);
       });

@@ -111,7 +111,7 @@ export const XenConfig = Settings.refine(({ type, backend }) => type !== "hvm" |
   path: ["backend"],
   // With the back end `qdisk`, QEMU would give an HVM guest a second, emulated device for each disk. We could not track
   // the writes to that device.
-  error: "an HVM guest has no qdisks",
+  error: "an HVM guest cannot use the disk backend qdisk",
 });
 export type XenConfig = z.infer<typeof XenConfig>;
 

@@ -78,7 +78,7 @@ export async function differencesHere(
     ...obstacles,
     ...(lack === undefined ? [] : [{ text: isStrict ? `${lack} (${remedy})` : lack, isFatal: isStrict }]),
     ...(theirs !== undefined && ours !== undefined && isOlder(ours, theirs)
-      ? [warning(`its Xen is ${ours}, and one older than ${theirs} need not understand the VM's memory`)]
+      ? [warning(`its Xen is ${ours}, and one older than ${theirs} may be unable to load the VM's memory`)]
       : []),
     ...filesMissing(config, host),
   ];

@@ -9,7 +9,7 @@ import { z } from "zod";
  * Tells the user how to turn a running PV guest into a VM that can migrate. Debian's Xen cannot migrate a running PV guest.
  */
 export const PV_WAY_OUT =
-  "from its next boot on the same guest can: `sojourn stop` and `sojourn release` give it back to xl, `sojourn create --from-xl FILE --type pvshim` takes it over as a PVH guest";
+  "convert it to PVH, which needs a reboot: `sojourn stop`, `sojourn release`, then `sojourn create --from-xl FILE --type pvshim`";
 
 const Flag = z.literal([1, 0]);
 /** Processors as `xl` names them, such as "2-5,^3", or one such text for each virtual processor. */

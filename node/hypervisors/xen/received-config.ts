@@ -110,12 +110,13 @@ export type ReceivedDeps = {
  */
 export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDeps): string {
   const { c_info, b_info, disks, nics, vfbs } = parse(received);
-  if (c_info.name !== spec.name || c_info.uuid !== spec.id) throw badStream("it is another VM's");
+  if (c_info.name !== spec.name || c_info.uuid !== spec.id)
+    throw badStream("the received configuration belongs to another VM");
   const config = parseXenConfig(spec.config);
   if (b_info.max_memkb * KIB > largestBytes(spec.memoryBytes, config) + MEMORY_SLACK_BYTES)
-    throw badStream("it wants more memory than it said");
+    throw badStream("the received configuration has more memory than the source announced");
   if (vfbs?.length && (config.type === "hvm" || config.options.vnc !== 1))
-    throw badStream("its guest has a screen, which its settings lack");
+    throw badStream("its guest has a graphical console, which its settings lack");
   const cdroms = cdromsOf(disks, { spec, config });
   const { memoryBytes, settings } = detailsOf(b_info, { spec, config });
   const cpus = b_info.avail_vcpus?.length ?? config.cpus;
@@ -140,7 +141,8 @@ function cdromsOf(
   const isDrive = ({ vdev, is_cdrom }: Received["disks"][number]): boolean =>
     is_cdrom !== 0 && config.cdroms?.some((drive) => drive.vdev === vdev) === true;
   const lost = disks.find((disk) => !places.includes(disk.pdev_path) && !isDrive(disk));
-  if (lost !== undefined) throw badStream(`its guest has the disk ${lost.pdev_path}, which does not move`);
+  if (lost !== undefined)
+    throw badStream(`its guest has the disk ${lost.pdev_path}, which is not part of the migration`);
   return config.cdroms?.map(({ vdev }) => {
     const path = disks.find((disk) => disk.vdev === vdev)?.pdev_path ?? "";
     const image = KernelName.safeParse(bootFileName(path, config)).data;
@@ -199,7 +201,7 @@ function vifsOf(
     const attached: Vif = { mac, bridge, type: "vif", ...(vlan !== undefined && { vlan }) };
     const known = config.vifs.find((vif) => vif.mac === mac);
     if (known === undefined && !mayJoin(networkOf(attached))) {
-      const reason = `its guest has a network card on the bridge ${bridge}, which this host's migration.networksAllowed lacks`;
+      const reason = `its guest has a network card on the bridge ${bridge}, which this host's migration.networksAllowed does not allow`;
       throw badStream(reason);
     }
     return { ...(known ?? attached), ...(devid !== undefined && { devid }) };

@@ -546,7 +546,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     } catch (error) {
       folder.writeExit({
         state: "crashed",
-        detail: `it rebooted, and was not created anew: ${String(error)}`,
+        detail: `it rebooted, and could not be started again: ${String(error)}`,
       });
       throw error;
     } finally {

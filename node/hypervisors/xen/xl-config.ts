@@ -100,15 +100,15 @@ function textOf(
 
 /** Throws `HYPERVISOR_BAD_SPEC` for a VM that no Xen host can run. */
 export function checkXenSpec({ id, name, memoryBytes, vbds }: DomainSpec): void {
-  if (!/^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$/.test(id)) throw badSpec("id", "Xen wants a UUID");
+  if (!/^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$/.test(id)) throw badSpec("id", "Xen needs a UUID");
   if (!isXenName(name)) {
     throw badSpec(
       "name",
-      'Xen wants a letter, then letters, digits, ".", "_" and "-", and xl has suffixes of its own',
+      'Xen needs a letter, then letters, digits, ".", "_" and "-", and no suffix that xl reserves, such as --incoming',
     );
   }
   if (memoryBytes % MIB !== 0 || memoryBytes < MEMORY_BYTES_MIN) {
-    throw badSpec("memoryBytes", `must be whole MiB, ${MEMORY_BYTES_MIN / MIB} at least`);
+    throw badSpec("memoryBytes", `must be a whole number of MiB, at least ${MEMORY_BYTES_MIN / MIB}`);
   }
   if (vbds.length > VBDS_MAX) throw badSpec("vbds", `${VBDS_MAX} at most`);
 }

@@ -121,7 +121,7 @@ const TAKERS: Record<string, Taker> = {
     if (name !== "pygrub")
       throw new XlRefusal(
         `the boot loader ${name}`,
-        "use pygrub, or a kernel: PVH and PV boot a grub as one",
+        "use pygrub, or set kernel to a GRUB image for PVH or PV",
       );
     draft.config.bootloader = name;
   },
@@ -158,13 +158,13 @@ const TAKERS: Record<string, Taker> = {
   },
   vfb: (value, draft) => {
     const [first, ...others] = listOf(value);
-    if (others.length > 0) throw new XlRefusal("more than one screen", "leave the first one in vfb");
+    if (others.length > 0) throw new XlRefusal("more than one screen", "keep only the first entry of vfb");
     if (first !== undefined) takeScreen(textOf(first), draft);
   },
   disk: (value, draft) => {
     for (const disk of listOf(value).map(textOf).map(parseXlDisk)) {
       if (draft.disks.some(({ vdev }) => vdev === disk.vdev))
-        throw new XlRefusal(`two disks ${disk.vdev}`, "give each a vdev of its own");
+        throw new XlRefusal(`two disks are called ${disk.vdev}`, "give each a vdev of its own");
       draft.disks.push(disk);
     }
   },
@@ -232,7 +232,7 @@ function readSettings(text: string): XlSetting[] {
     return parseXlSyntax(text);
   } catch (error) {
     if (!(error instanceof XlSyntaxError)) throw error;
-    const remedy = "`xl -N create FILE` says what xl makes of it";
+    const remedy = "`xl -N create FILE` shows how xl reads the file";
     throw new XlImportError([{ line: error.line, reason: error.message, remedy }]);
   }
 }
@@ -261,7 +261,7 @@ function take({ key, value }: XlSetting, draft: Draft): void {
   if (treatment === "left-out") draft.notes.push(`${key} is left out: ${LEFT_OUT[key]}`);
   if (treatment === "left-out" || treatment === "idle") return;
   const [reason, remedy] = entryOf(REFUSED, key) ?? [
-    isOption ? `${JSON.stringify(value)} is not a value that is carried` : "not a setting that is carried",
+    isOption ? `${JSON.stringify(value)} is not a supported value` : "not a supported setting",
     `${isOption ? `write ${allowedValues(XenOptions.shape[key as keyof typeof XenOptions.shape])}, or ` : ""}take it out if the VM runs without it; \`xl.cfg(5)\` says what it does`,
   ];
   throw new XlRefusal(`${key}: ${reason}`, remedy);
@@ -336,7 +336,7 @@ function takeCdroms({ name, disks, config, notes }: Draft): void {
   if (cdroms.length === 0) return;
   if (config.type !== "hvm") {
     notes.push(
-      `left out: ${namesOf(cdroms).join(", ")}, because only HVM guests have CD-ROM drives that move`,
+      `left out: ${namesOf(cdroms).join(", ")}, because only HVM guests have CD-ROM drives that can migrate`,
     );
     return;
   }
@@ -407,7 +407,7 @@ function missing(
     problems.push({ line: lineOf("maxmem"), reason: "maxmem is less than memory", remedy: "raise it" });
   if (config.type !== "hvm" && !["kernel", "bootloader"].some(has)) {
     const remedy = 'kernel = "…", bootloader = "pygrub", or type = "hvm"';
-    problems.push({ line: 1, reason: "it says nothing of how it boots", remedy });
+    problems.push({ line: 1, reason: "it has no kernel or boot loader", remedy });
   }
   if (way !== undefined && config.type !== "pv") {
     const reason = `--type is for PV guests, and this is an ${config.type?.toUpperCase()} guest, which moves as it is`;
@@ -444,13 +444,13 @@ function takeKernel(draft: Draft): void {
 
 function textOf(value: XlValue): string {
   if (typeof value === "string") return value;
-  throw new XlRefusal(`${JSON.stringify(value)} is no text`, "put it into quotes");
+  throw new XlRefusal(`${JSON.stringify(value)} is not a string`, "put it into quotes");
 }
 
 function numberOf(value: XlValue): number {
   const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : value;
   if (typeof number === "number" && Number.isSafeInteger(number) && number > 0) return number;
-  throw new XlRefusal(`${JSON.stringify(value)} is no number`, "write a whole number from 1 on");
+  throw new XlRefusal(`${JSON.stringify(value)} is not a number`, "write a whole number of at least 1");
 }
 
 /** More MiB than any host has: the file's author probably meant bytes or KiB. */
@@ -461,7 +461,7 @@ function memoryOf(value: XlValue): number {
   const text = typeof value === "string" && /[a-z]/i.test(value) ? value.replace(/([kmgt])b$/i, "$1iB") : "";
   const sizeBytes = parseSize(text);
   if (sizeBytes !== undefined)
-    throw new XlRefusal(`"${value}" is no number of MiB`, `write ${Math.ceil(sizeBytes / MIB)}`);
+    throw new XlRefusal(`"${value}" is not a number of MiB`, `write ${Math.ceil(sizeBytes / MIB)}`);
   const count = numberOf(value);
   if (count < MEMORY_MIB_MAX) return count * MIB;
   throw new XlRefusal(`${count} MiB are more than any host has`, "write the memory in MiB: 1024 is 1 GiB");
@@ -469,7 +469,7 @@ function memoryOf(value: XlValue): number {
 
 function listOf(value: XlValue): readonly XlValue[] {
   if (typeof value === "object") return value;
-  throw new XlRefusal(`${JSON.stringify(value)} is no list`, "put it into brackets");
+  throw new XlRefusal(`${JSON.stringify(value)} is not a list`, "put it into brackets");
 }
 
 function isOff(value: XlValue): boolean {
@@ -481,5 +481,5 @@ function oneOf<const T extends string>(value: XlValue, allowed: readonly T[], ke
   const found = allowed.find((each) => each === String(value).toLowerCase());
   if (found !== undefined) return found;
   const what = key === "" ? JSON.stringify(value) : `${key} = ${JSON.stringify(value)}`;
-  throw new XlRefusal(`${what} is not carried`, `${allowed.join(", ")}`);
+  throw new XlRefusal(`${what} is not supported`, `${allowed.join(", ")}`);
 }

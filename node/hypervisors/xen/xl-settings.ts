@@ -10,27 +10,27 @@ export const REFUSED: Record<string, readonly [reason: string, remedy: string]> 
     ["pci", "usbdev", "usbctrl", "dtdev", "ioports", "irqs", "iomem", "gfx_passthru"],
     ["a device of this host is passed through", "take it out: it cannot move to another host"],
   ),
-  nomigrate: ["the VM says itself that it must not migrate", "take it out if it may"],
+  nomigrate: ["the configuration forbids migration", "remove this setting if the VM may migrate"],
   vtpm: ["a virtual TPM keeps its state in a domain of its own", "take it out"],
   p9: ["a folder of this host is shared with the guest", "take it out, or give the guest a disk"],
   channel: ["a program of this host talks to the guest", "take it out, or use the network"],
-  spice: ["SPICE is not carried", "use vnc = 1"],
+  spice: ["SPICE is not supported", "use vnc = 1"],
   ...group(
     ["device_model_override", "device_model_stubdomain_override", "stubdomain_kernel", "stubdomain_ramdisk"],
-    ["a device model of one's own is not carried", "take it out"],
+    ["a custom device model is not supported", "take it out"],
   ),
   ...group(
     ["device_model_args", "device_model_args_pv", "device_model_args_hvm"],
-    ["arguments for the device model are not carried", "take it out"],
+    ["arguments for the device model are not supported", "take it out"],
   ),
   bootloader_user: [
     "it names a user of this host",
     "take it out: with bootloader_restrict, Xen then takes one of its own users for QEMU",
   ],
-  driver_domain: ["driver domains are not carried", "take it out"],
+  driver_domain: ["driver domains are not supported", "take it out"],
   ...group(
     ["firmware_override", "bios_path_override", "smbios_firmware", "acpi_firmware", "pvshim_path"],
-    ["a firmware of one's own is not carried", "take it out"],
+    ["a custom firmware is not supported", "take it out"],
   ),
 };
 
@@ -41,7 +41,7 @@ export const LEFT_OUT: Record<string, string> = {
   vncviewer: "`xl vncviewer` opens a viewer",
   sdl: "a window on a host's own screen cannot move; use vnc = 1",
   vncpasswd:
-    "a VM's settings travel, so they have no password; only dom0 itself reaches the screen, as with `ssh -L`",
+    "a VM's settings are sent to other hosts, so they hold no password; only dom0 itself reaches the screen, as with `ssh -L`",
   cpus: "`xl vcpu-pin` pins the VM to processors where it is",
   cpus_soft: "`xl vcpu-pin` pins the VM to processors where it is",
   pool: "`xl cpupool-migrate` puts the VM into a pool where it is",

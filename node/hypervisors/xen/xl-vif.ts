@@ -59,11 +59,11 @@ export function parseXlVif(
     if (fields.has("backend"))
       throw new XlRefusal(
         `the network driver domain ${backend}`,
-        "take backend out: dom0 then has the bridge",
+        "remove `backend`, so that the card uses a bridge in dom0",
       );
     throw new XlRefusal(
       `the network driver domain ${backend}, which is vif.default.backend in ${XL_CONF}`,
-      "add backend=0 to this interface: dom0 then has the bridge",
+      "add backend=0 to this interface: the card then uses a bridge in dom0",
     );
   }
   const type = ["vif", "ioemu"].find((each): each is "vif" | "ioemu" => each === fields.get("type"));

@@ -42,7 +42,7 @@ test("a change that no host could start is refused", () => {
   );
   expect(() => changedQemuSettings(domain({}), change({ settings: '{"cpu": 2}' }))).toThrow(/cpu/);
   expect(() => changedQemuSettings(domain({}), change({ settings: "[]" }))).toThrow(/must be an object/);
-  expect(() => changedXenSettings({ ...domain({}), name: "9web" }, change())).toThrow(/Xen wants a letter/);
+  expect(() => changedXenSettings({ ...domain({}), name: "9web" }, change())).toThrow(/Xen needs a letter/);
   expect(() => changedXenSettings(domain({}), change({ cpus: 999 }))).toThrow(/cpus/);
   expect(() => changedGuestSettings(domain({}), change({ cpus: 2 }))).toThrow(/one processor/);
   expect(() => changedGuestSettings(domain({}), change({ nics: [{ bridge: "br0" }] }))).toThrow(/no network/);

@@ -40,7 +40,7 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
         path: former,
         isOwn: isOwnCopy(deps, vbd, copy),
         generation,
-        reason: `kept, because a source did not prove that it had the VM: ${reason}`,
+        reason: `kept, because the host that sent the VM here did not prove that it owned it: ${reason}`,
       });
     }
     const record = await metadata.domains.get(domain);

@@ -242,7 +242,7 @@ export class HostVbds {
       this.#late.get(staged)!.contexts = await generationContexts(this.#deps.metadata, record);
     } catch (error) {
       const reason = messageOf(error);
-      this.#deps.log.warn("an export cannot report changed blocks", { domain: record.id, reason });
+      this.#deps.log.warn("an NBD export cannot report changed blocks", { domain: record.id, reason });
     }
   }
 

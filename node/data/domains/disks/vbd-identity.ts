@@ -52,7 +52,7 @@ export async function identifiedAsHeld(vbd: VbdRecord, held: readonly HeldFile[]
 
 /** Why the file's data may have changed since it was closed; undefined if it has not. */
 export async function changeOf({ path, identity }: VbdRecord): Promise<string | undefined> {
-  if (identity === undefined) return "it was not closed in order";
+  if (identity === undefined) return "it was not closed cleanly";
   const before = identity as unknown as FileIdentity;
   const difference = compareIdentity(before, await asFarAs(before, path));
   return difference === undefined ? undefined : `it was modified by someone else: ${difference}`;

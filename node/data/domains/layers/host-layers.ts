@@ -357,7 +357,7 @@ export class HostLayers {
       // While the VM has files here, it may be arriving. Otherwise they are left over, and the layers go with them.
       const mayArrive = this.#arriving.includes(id) || (await metadata.vbds.list(id)).length > 0;
       const paths = mayArrive ? [] : claims.map(([path]) => path);
-      return { paths, reason: "a layer of a VM that has not arrived on this host" };
+      return { paths, reason: "a base image, CD or kernel of a VM that has not arrived on this host" };
     }
     const files = record.owner === self ? claims.filter(([, isBase]) => !isBase) : [];
     const names = layersOf(record).map(layerName);
@@ -492,8 +492,8 @@ export class HostLayers {
         path: damaged.path,
         use: useOf(layers[0]!),
       });
-    const reason = `libvirt's XML lists it below the disk ${disk.name}, and it or a file below it has other contents now`;
-    const remedy = `take <backingStore> out with ${toType`virsh edit ${domain.name}`} and start the guest again: it then reads the layers, which have the old contents`;
+    const reason = `libvirt's XML lists it as a backing file of the disk ${disk.name}, and it or one of its own backing files has changed`;
+    const remedy = `take <backingStore> out with ${toType`virsh edit ${domain.name}`} and start the guest again: it then reads Sojourn's copies, which have the old contents`;
     throw new NodeError("FILE_UNUSABLE", { path: files[0]!.path, reason, remedy });
   }
 

@@ -43,7 +43,11 @@ export class LayerNotes {
       schema: Notes,
       empty: { hashes: {}, headers: {}, claims: {}, released: [] },
       // No VM needs the notes to run: files are hashed again, and `release` leaves the layers' names in the headers.
-      onDamage: (error) => log.warn("the notes about layers cannot be read, and begin anew", { path, error }),
+      onDamage: (error) =>
+        log.warn("the index of base images, CDs and kernels cannot be read, and starts empty", {
+          path,
+          error,
+        }),
     });
   }
 

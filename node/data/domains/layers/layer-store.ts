@@ -219,7 +219,7 @@ export class LayerStore {
 
   async #refuseDisk(path: string): Promise<void> {
     if (!(await this.#deps.isDisk?.(path))) return;
-    const reason = "a layer needs this name, but a commit has made the file the disk of a VM";
+    const reason = "a base image needs this file name, but a block commit has made the file a VM's disk";
     const remedy = "give that disk another file with `virsh blockcopy VM DISK FILE --transient-job --pivot`";
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
   }
@@ -227,7 +227,7 @@ export class LayerStore {
   /** Never makes libvirt's folder: its guests could not enter it, and its file system may only be unmounted. */
   async #makeFolder(path: string): Promise<void> {
     if (this.#deps.isForeign(path) && !existsSync(path)) {
-      const reason = "this folder for libvirt's disks and layers is missing";
+      const reason = "this folder for libvirt's disks and base images is missing";
       const remedy = "mount or create it, or name another with libvirt.imageFolder in config.json";
       throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
     }
@@ -249,7 +249,7 @@ export class LayerStore {
  */
 function refuseOtherFiles({ layer, below, path }: Placed): void {
   const other = layer.format === "qcow2" ? otherFileOf(path, below) : undefined;
-  if (other !== undefined) throw new WrongLayer(`it names a ${other} that is none of the VM's layers`);
+  if (other !== undefined) throw new WrongLayer(`it names a ${other} that is not among the VM's base images`);
 }
 
 async function sha256Now(source: LayerSource): Promise<string> {

@@ -188,7 +188,7 @@ export class DomainReception {
     const { domain, migration, source } = this.#incoming;
     const generation = (await metadata.replicas.get(domain.id, self))?.generation ?? 0;
     log.warn(
-      "a source has not proved that it has the VM: its replica gets new files, and the old replica is kept",
+      "a migration's source has not proved that it owns the VM: the disks go to new files, and the old replica is kept",
       {
         domain: domain.id,
         migration,
@@ -335,7 +335,7 @@ export class DomainReception {
    */
   async #keepWhole(missing: readonly BlockBitmap[]): Promise<void> {
     if (missing.some(({ population }) => population > 0))
-      throw new Error("the source hands over a VM that is off before it has sent all blocks");
+      throw new Error("the source tried to hand over a stopped VM before it had sent all blocks");
     await this.#copies!.flush();
     await this.#startGeneration();
   }

@@ -76,7 +76,7 @@ export class MemoryReception {
   async read(attempt: number, offset: number, frames: AsyncIterable<Uint8Array>): Promise<void> {
     const incoming = this.#incoming;
     if (incoming === undefined || incoming.attempt !== attempt || offset > incoming.taken) {
-      throw new Error(`no memory stream ${attempt} is expected at offset ${offset}`);
+      throw new Error(`the source sent memory that was not expected (stream ${attempt}, offset ${offset})`);
     }
     await incoming.read(frames);
   }
@@ -103,7 +103,7 @@ export class MemoryReception {
   /** Posts `loaded` when the hypervisor has built the VM from `memoryBytes` of memory. */
   load({ attempt, memoryBytes }: Extract<DestinationEffect, { type: "load" }>): void {
     const incoming = this.#incoming;
-    if (incoming === undefined) throw new Error("no memory stream was begun");
+    if (incoming === undefined) throw new Error("the source has not started to send the VM's memory");
     const loaded = incoming.memory.loaded(memoryBytes);
     void incoming.upTo(memoryBytes).then(() => {
       if (this.#loading?.attempt === attempt) this.#loading.resolve({ loaded });

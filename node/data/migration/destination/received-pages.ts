@@ -22,7 +22,8 @@ export function withChangesApplied(
   let from = 0;
   let length = 0;
   const next = (count: number): Uint8Array => {
-    if (from + count > data.length) throw badField("memory-changes.data", "shorter than its pages");
+    if (from + count > data.length)
+      throw badField("memory-changes.data", "the data is shorter than the memory pages that it lists");
     from += count;
     return data.subarray(from - count, from);
   };
@@ -35,7 +36,8 @@ export function withChangesApplied(
     length = place + PAGE_BYTES;
   }
   const rest = data.subarray(from);
-  if (length + rest.length > whole.length) throw badField("memory-changes.data", "longer than a chunk");
+  if (length + rest.length > whole.length)
+    throw badField("memory-changes.data", "the memory data exceeds the size limit of a message");
   whole.set(rest, length);
   const stream = whole.subarray(0, length + rest.length);
   return Buffer.compare(digestOf(stream), digest) === 0 ? stream : undefined;

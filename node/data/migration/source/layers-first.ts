@@ -64,7 +64,7 @@ export class LayersFirst {
       onProgress: (progress) => this.#see(progress, linkChanged),
     }).catch((error: unknown) => {
       if (error instanceof NodeError && error.code === "LAYER_DAMAGED") throw error;
-      const reason = `its layers were not sent: ${messageOf(error)}`;
+      const reason = `its base images, CDs or kernels could not be sent: ${messageOf(error)}`;
       throw place.offWith ?? new NodeError("MIGRATION_FAILED", { domain, host, reason }, { cause: error });
     });
     const refused = (cause: string, reason: string): Error =>

@@ -125,7 +125,10 @@ test("every block of a vbd counts as written if another program has changed the 
     writeSync(fd, "x", 5000);
     closeSync(fd);
     await attachment.distrustChanged();
-    expect(attachment.untrusted()).toEqual(["it was edited", expect.stringContaining("ended by itself")]);
+    expect(attachment.untrusted()).toEqual([
+      "it was edited",
+      expect.stringContaining("stopped outside Sojourn's control"),
+    ]);
     expect(written()).toEqual([all, all]);
   } finally {
     await attachment.close();

@@ -148,7 +148,7 @@ describe("when a Xen domain arrives with its xl configuration", () => {
     const { pdev_path: _path, ...empty } = drive;
     for (const disks of [[DISK, empty], [DISK]]) own({ ...CONFIG, disks, nics: [] }, spec);
     expect(() => own({ ...CONFIG, disks: [DISK, { ...drive, vdev: "hdd" }], nics: [] }, spec)).toThrow(
-      /the disk \/etc\/shadow, which does not move/,
+      /the disk \/etc\/shadow, which is not part of the migration/,
     );
   });
 
@@ -178,7 +178,7 @@ describe("when a Xen domain arrives with its xl configuration", () => {
     expect(own({ ...screen, nics: [] }, spec)).toContain(
       'vfb = [ "vnclisten=127.0.0.1, vncunused=1, vnc=1" ]',
     );
-    expect(() => own(screen)).toThrow(/a screen, which its settings lack/);
+    expect(() => own(screen)).toThrow(/a graphical console, which its settings lack/);
   });
 
   it("an arriving domain keeps a network card that was attached by hand, with its number", () => {

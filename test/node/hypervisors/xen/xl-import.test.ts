@@ -202,20 +202,23 @@ describe("when an xl configuration is imported", () => {
 
   it.each([
     ["pci = [ '0000:03:00.0' ]", "12: pci: a device of this host is passed through"],
-    ["nomigrate = 1", "12: nomigrate: the VM says itself that it must not migrate"],
-    ["keymap = '../../x'", '12: keymap: "../../x" is not a value that is carried'],
-    ["vnuma = [ 'pnode=0' ]", "12: vnuma: not a setting that is carried"],
-    ["spice = 1", "12: spice: SPICE is not carried"],
-    ["device_model_args = [ '-s' ]", "12: device_model_args: arguments for the device model are not carried"],
-    ["on_poweroff = 'preserve'", '12: on_poweroff = "preserve" is not carried'],
+    ["nomigrate = 1", "12: nomigrate: the configuration forbids migration"],
+    ["keymap = '../../x'", '12: keymap: "../../x" is not a supported value'],
+    ["vnuma = [ 'pnode=0' ]", "12: vnuma: not a supported setting"],
+    ["spice = 1", "12: spice: SPICE is not supported"],
+    [
+      "device_model_args = [ '-s' ]",
+      "12: device_model_args: arguments for the device model are not supported",
+    ],
+    ["on_poweroff = 'preserve'", '12: on_poweroff = "preserve" is not supported'],
     ["maxmem = 256", "12: maxmem is less than memory"],
     ["bootloader = '/srv/own-loader'", "12: the boot loader own-loader"],
     ["vif = [ 'bridge=br0,script=vif-route' ]", "12: the network script vif-route"],
     ["vif = [ 'backend=net' ]", "12: the network driver domain net"],
     ["vif = [ 'mac=00:16:3e' ]", '12: the address "00:16:3e" of a network interface'],
     ["disk += [ '/dev/x,raw,xvda1,rw' ]", "12: two disks xvda1"],
-    ["memory = 'much'", '12: "much" is no number'],
-    ["memory = '1GiB'", '12: "1GiB" is no number of MiB'],
+    ["memory = 'much'", '12: "much" is not a number'],
+    ["memory = '1GiB'", '12: "1GiB" is not a number of MiB'],
     ["memory = 1073741824", "12: 1073741824 MiB are more than any host has"],
   ])("the import of an xl configuration refuses %s, with its line", (line, problem) => {
     expect(problemsOf(`${WEB}${line}\n`)).toEqual([problem]);
@@ -276,7 +279,7 @@ describe("when an xl configuration is imported", () => {
       "1: a disk of format qcow2",
       "1: it has no name",
       "1: it has no memory",
-      "1: it says nothing of how it boots",
+      "1: it has no kernel or boot loader",
       "2: pci: a device of this host is passed through",
     ]);
   });
