@@ -37,6 +37,7 @@ import {
   type SourceFile,
   sources,
 } from "./sources.ts";
+import { wordsOfTheCode } from "./vocabulary.ts";
 
 type Rule = (file: SourceFile) => string[];
 
@@ -323,6 +324,23 @@ describe("docs/internals/architecture.md", () => {
 });
 
 describe("texts for users", () => {
+  const isOurs = ({ path }: SourceFile): boolean =>
+    /^(?:protocol|storage|node)\//.test(path) && !path.startsWith("node/test-guest/guest/");
+
+  it("texts say VM, disk, replica and failover, and not the code's names for them", () => {
+    const found = (text: string): string[] => wordsOfTheCode({ path: "node/page/a.tsx", text });
+    const broken = [
+      'f("no such domain");',
+      "f(`two vbds`);",
+      'f("RUNG");',
+      'f("add --restart");',
+      "<b>hop</b>;",
+    ];
+    for (const code of broken) expect(found(code), code).toHaveLength(1);
+    expect(found('f(domain, "domain", "--vbd", "see `vbds` in /domains/{domain}"); // a vbd')).toEqual([]);
+    expect(sources().filter(isOurs).flatMap(wordsOfTheCode)).toEqual([]);
+  }, 60_000);
+
   it("command lines to type are made with `toType` or `commandLine`, which quote the names in them", () => {
     const found = (code: string): string[] =>
       commandsByHand({ path: "node/page/a.tsx", text: code.replaceAll("#{", "${") });
@@ -336,8 +354,6 @@ describe("texts for users", () => {
     for (const code of broken) expect(found(code), code).toHaveLength(1);
     expect(found("f(toType`sojourn start #{name}`);")).toEqual([]);
     expect(found("f(`#{name} is off; \\`sojourn list\\` shows all`);")).toEqual([]);
-    const isOurs = ({ path }: SourceFile): boolean =>
-      /^(?:protocol|storage|node)\//.test(path) && !path.startsWith("node/test-guest/guest/");
     expect(sources().filter(isOurs).flatMap(commandsByHand)).toEqual([]);
   });
 });

@@ -143,7 +143,7 @@ export class Backups implements BackupSide {
     const entries = await metadata.journal.list();
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
     if (domains.jobs.isMoving(id) || isArriving)
-      refuse("the domain migrates", "try again when the migration is over");
+      refuse("the VM migrates", "try again when the migration is over");
     const { setAside = [] } = point === undefined ? {} : await this.#deps.points.held(id);
     if (domain.owner !== self || setAside.some(({ name }) => name === point))
       return {
@@ -152,8 +152,8 @@ export class Backups implements BackupSide {
       };
     if (point !== undefined)
       refuse(
-        setAside.length === 0 ? "the domain's own host keeps no earlier points" : `it has no point ${point}`,
-        "leave out --point, or type this on the host with the copy",
+        setAside.length === 0 ? "the VM's own host keeps no earlier points" : `it has no point ${point}`,
+        "leave out --point, or type this on the host with the replica",
       );
     const present = await this.#present(domain).catch((error: unknown) => {
       if (!(error instanceof HypervisorError) || error.detail.code !== "HYPERVISOR_IMMOVABLE") throw error;
@@ -200,7 +200,7 @@ export class Backups implements BackupSide {
         canMultiConn: true,
         listed: true,
         store: new WatchedStore(store, (error) => void backup.end(messageOf(error))),
-        description: `vbd ${name} of ${instant.domain.name}, point ${instant.name}`,
+        description: `disk ${name} of ${instant.domain.name}, point ${instant.name}`,
         contexts: () => [{ name: CHANGED_CONTEXT, extentsOf }],
       });
     }

@@ -166,7 +166,7 @@ export class HostDomains {
   async fitIfPossible(record: DomainRecord): Promise<DomainRecord> {
     return this.fit(record, { isHurried: true }).catch(async (error: unknown) => {
       const reason = messageOf(error);
-      this.#deps.log.error("the size of a domain's vbds could not be checked", {
+      this.#deps.log.error("the size of a VM's disks could not be checked", {
         domain: record.id,
         reason,
       });
@@ -328,7 +328,7 @@ export class HostDomains {
     } catch (error) {
       // This host cannot check whether the VM can migrate, but the destination may be able to: let the migration go on.
       if (!(error instanceof HypervisorError) || error.code !== "HYPERVISOR_PROCESS_FAILED") throw error;
-      this.#deps.log.warn("this host cannot check whether the domain can migrate", {
+      this.#deps.log.warn("this host cannot check whether the VM can migrate", {
         domain: record.id,
         reason: error.message,
       });
@@ -525,7 +525,7 @@ export class HostDomains {
       await this.vbds.attachment(domain)?.endWindow();
     } catch (error) {
       const reason = messageOf(error);
-      this.#deps.log.warn("the domain's vbds stay on our exports", { domain, reason });
+      this.#deps.log.warn("the VM's disks stay on our exports", { domain, reason });
     }
   }
 
@@ -555,7 +555,7 @@ export class HostDomains {
       return true;
     } catch (error) {
       const reason = messageOf(error);
-      this.#deps.log.warn("the domain's last writes are not known: every block counts as written", {
+      this.#deps.log.warn("the VM's last writes are not known: every block counts as written", {
         domain,
         reason,
       });

@@ -200,11 +200,10 @@ export class Seeding implements SeedingSide {
   ): Promise<boolean> {
     const { metadata, self, hostName } = this.#deps;
     const known = await metadata.domains.get(domain.id);
-    const elsewhere = "import it on the host that shall get the copy";
-    if (known?.owner === self && known.state !== "gone")
-      refuse(`the domain itself is on ${hostName}`, elsewhere);
+    const elsewhere = "import it on the host that shall get the replica";
+    if (known?.owner === self && known.state !== "gone") refuse(`the VM itself is on ${hostName}`, elsewhere);
     if (source === self) refuse(`${hostName} is the host that exported it`, elsewhere);
-    const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that copy lacks`;
+    const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that replica lacks`;
     if (known !== undefined && known.generation > generation)
       refuse(
         `it is outdated: it has generation ${generation} of the VM, and ${hostName} already knows generation ${known.generation}`,
@@ -218,7 +217,7 @@ export class Seeding implements SeedingSide {
     );
     if (grown !== undefined)
       refuse(
-        `it is from before the disk ${grown.name} was enlarged, and the copy on ${hostName} is not`,
+        `it is from before the disk ${grown.name} was enlarged, and the replica on ${hostName} is not`,
         needless,
       );
     const record = await presentPoint(metadata, { domain: domain.id, self });
@@ -226,7 +225,7 @@ export class Seeding implements SeedingSide {
     if (point?.generation !== generation) return false;
     if (ending === undefined || point.atMs > ending.atMs)
       refuse(
-        `${hostName} has a ${ending ? "newer" : "whole"} copy, of ${new Date(point.atMs).toISOString()}`,
+        `${hostName} has a ${ending ? "newer" : "whole"} replica, of ${new Date(point.atMs).toISOString()}`,
         needless,
       );
     if (point.atMs < ending.atMs || record?.arriving !== undefined) return false;
