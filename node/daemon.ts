@@ -52,6 +52,7 @@ import { heardBy } from "./control/membership/heard.ts";
 import { HostNetworks } from "./control/networks/host-networks.ts";
 import { type HostAnswers, serveRequests } from "./control/peers/host-requests.ts";
 import { OffenceLog } from "./control/peers/offence-log.ts";
+import { holdersOf } from "./control/placement/holders.ts";
 import { takeOverFolder } from "./control/recovery/new-key.ts";
 import { Recovery } from "./control/recovery/recovery.ts";
 import { HostLinks } from "./control/switch/host-links.ts";
@@ -197,6 +198,7 @@ function buildDeps(host: Host): DaemonDeps {
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
       isPointLost: (domain, asked) => recovery.isPointLost(domain, asked),
+      holdersOf: (domain) => holdersOf({ self: identity.hostId, metadata, placements, membership }, domain),
       lendLease: (domain, destination) => failover.lendLease(domain, destination),
       restartBusy: async (request) => (await restarts.promise).restart(request),
     },

@@ -48,6 +48,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/api.ts",
   "protocol/guard/claim.ts",
   "node/contract/caller-name.ts",
+  "node/contract/check-words.ts",
   "node/contract/client.ts",
   "node/contract/drain.ts",
   "node/contract/fields.ts",

@@ -7,6 +7,7 @@ import type { ApiHandlers } from "../contract/api.ts";
 import { backupHandlers } from "./backups/backup-methods.ts";
 import { lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
+import { checkHandlers } from "./checks/check-methods.ts";
 import { accessHandlers } from "./cluster/access-methods.ts";
 import { allowHandlers } from "./cluster/allow-methods.ts";
 import { clusterHandlers } from "./cluster/cluster-methods.ts";
@@ -51,6 +52,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...failoverHandlers(deps, rowOf),
     ...allowHandlers(deps),
     ...backupHandlers(deps),
+    ...checkHandlers(deps),
     ...restoreHandlers(deps, replicationHandlers(deps)),
     ...trialHandlers(deps, tried),
     ...status,

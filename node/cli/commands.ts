@@ -121,6 +121,10 @@ export const COMMAND_GROUPS: readonly Group[] = [
         line: "list the replicas on other hosts, and how far each is behind",
         load: async () => (await import("./replicas.ts")).addReplicas,
       },
+      check: {
+        line: "check the replicas of a VM against checksums, and mend them",
+        load: async () => (await import("./check.ts")).addCheck,
+      },
       try: {
         line: "test a replica with a test boot, without a network",
         load: async () => (await import("./try.ts")).addTry,

@@ -14,6 +14,7 @@ import { BLOCKS_PER_MESSAGE_MAX, NAME_LENGTH_MAX } from "../../protocol/limits.t
 import { conflictIn, IF_BUSY, type IfBusy } from "../../protocol/pause-policy.ts";
 import { NodeError } from "../errors/errors.ts";
 import { Announce, Listen, ListenOrNone, Networks, Seeds, WebNames, withPort } from "./address-types.ts";
+import { Check } from "./check-settings.ts";
 import { optionsOf } from "./config-flags.ts";
 import { issueTexts } from "./config-issues.ts";
 import { isLoopback, parseListen } from "./listen.ts";
@@ -441,6 +442,7 @@ export const NodeConfigSchema = z
     libvirt: Libvirt.prefault({}),
     hooks: Hooks.prefault({}),
     protect: Protect.prefault({}),
+    check: Check.prefault({}),
     restart: Restart.prefault({}),
     faults: option(z.boolean().default(false), {
       description: "allow tests to make this daemon fail on purpose; never set it where VMs matter",

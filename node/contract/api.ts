@@ -16,6 +16,7 @@ export type { MigrateOptions } from "./methods/migrations.ts";
 export type * from "./schemas/access.ts";
 export type * from "./schemas/audit.ts";
 export type * from "./schemas/backups.ts";
+export type * from "./schemas/checks.ts";
 export type * from "./schemas/cluster.ts";
 export type * from "./schemas/commands.ts";
 export type * from "./schemas/custody.ts";

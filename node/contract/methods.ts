@@ -2,6 +2,7 @@
 
 import type { MethodDefinition } from "./method.ts";
 import { backupMethods } from "./methods/backups.ts";
+import { checkMethods } from "./methods/checks.ts";
 import { clusterMethods } from "./methods/cluster.ts";
 import { domainMethods } from "./methods/domains.ts";
 import { exportMethods } from "./methods/export.ts";
@@ -15,6 +16,7 @@ import { trialMethods } from "./methods/trials.ts";
 
 export const METHODS = {
   ...backupMethods,
+  ...checkMethods,
   ...clusterMethods,
   ...exportMethods,
   ...domainMethods,

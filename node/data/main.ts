@@ -34,6 +34,7 @@ import { printableLines } from "../system/printable.ts";
 import { parentPort, Rpc } from "../system/rpc.ts";
 import { SpareCores } from "../system/spare-cores.ts";
 import { BackupMarks } from "./backup/backup-marks.ts";
+import { Checks } from "./check/checks.ts";
 import type { DataDeps } from "./deps.ts";
 import { KeptMemory } from "./domains/copies/kept-memory.ts";
 import { watchSizes } from "./domains/disks/size-watch.ts";
@@ -111,6 +112,7 @@ type DomainDeps = {
   seeding: Seeding;
   readers: Readers;
   restores: Restores;
+  checks: Checks;
   starts: GuestStarts;
 };
 
@@ -261,7 +263,10 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   watchers.push((domain) => void Promise.all([replication.changed(domain), points.changed(domain)]));
   const starts = new GuestStarts({ ...host, hypervisors, domains, migrations });
   watchers.push((domain) => starts.changed(domain));
+  const checks = new Checks({ ...shared, points, replication, settings: config.check });
+  watchers.push((domain) => void checks.changed(domain));
   return {
+    checks,
     starts,
     exports,
     exported,
@@ -306,6 +311,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
     seeding: deps.seeding,
     ...deps.readers.served,
     restores: deps.restores,
+    checks: deps.checks,
     dialBack: (address, nonce) => network.dialBack(address, nonce),
     meetings: deps.meetings,
     armFault: (spec) => deps.faults.arm(spec),
@@ -313,6 +319,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
       for (const stop of stopLooking) stop();
       stopMeasuring();
       stopMakingRoom();
+      await deps.checks.stop();
       await deps.seeding.stop();
       await deps.restores.stop();
       await deps.readers.stop();
@@ -338,6 +345,7 @@ async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migra
   await refuseGuestsLeftBehind(deps);
   await migrations.serve();
   await points.serve(network);
+  await deps.checks.serve(network);
   await deps.restores.start();
   await answerMeasurements(network);
   await receiveLayers(network, { ...deps, link });
@@ -347,6 +355,7 @@ async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migra
   deps.leases.vbdsAreOpen();
   deps.starts.start();
   await replication.start();
+  deps.checks.start();
   await deps.readers.start();
 }
 

@@ -10,6 +10,12 @@ export const REPLICATION_ERRORS = {
     ({ domain, host, reason }) => `${host} cannot keep a replica of ${domain}: ${reason}`,
     ({ remedy }) => remedy,
   ),
+  CONFLICT_STAYS: entry<{ domain: string; host: string; reason: string; remedy: string }>(
+    1,
+    "The blocks that a check has kept aside cannot be put back or given up.",
+    ({ domain, host, reason }) => `the conflict of ${domain} on ${host} stays open: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
   POINT_UNKNOWN: entry<{ domain: string; host: string; point?: string; points: readonly string[] }>(
     1,
     "The host has no such recovery point of the VM.",

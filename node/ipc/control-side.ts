@@ -7,6 +7,7 @@ import type { Point } from "../../protocol/messages.ts";
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { HopReport, MigrateOptions } from "../contract/api.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
+import type { Holders } from "./check-side.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { LinkSide } from "./link-side.ts";
 import type { ArrangingSide } from "./meeting-side.ts";
@@ -55,6 +56,7 @@ export type ControlSide = {
    * VM is frozen. Rejects unless the destination now runs the VM only with a lease.
    */
   lendLease(domain: string, destination: string): Promise<void>;
+  holdersOf(domain: string): Promise<Holders>;
   links: LinkSide;
   /** Shuts a busy guest down, migrates the VM, and boots it. Throws MIGRATION_…, which says where the VM is. */
   restartBusy(request: RestartRequest): Promise<HopReport>;

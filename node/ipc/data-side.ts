@@ -25,6 +25,7 @@ import type {
 } from "../contract/api.ts";
 import type { BusyOptions } from "../contract/fields.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
+import type { CheckSide } from "./check-side.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { MeetingSide } from "./meeting-side.ts";
 import type { BackupSide, TrialSide } from "./reader-side.ts";
@@ -395,6 +396,7 @@ export type DataSide = {
   status: StatusSide;
   readonly seeding: SeedingSide;
   backups: BackupSide;
+  checks: CheckSide;
   restores: RestoreSide;
   trials: TrialSide;
   /**

@@ -15,6 +15,7 @@ import type { EventLog } from "../events/event-log.ts";
 import type { MigrationBook } from "../migrations/migration-book.ts";
 import { API_PATH, type AppDeps, httpApp } from "./app.ts";
 import { callsFor } from "./calls.ts";
+import { checkRoutes } from "./checks.ts";
 import { commandRoutes } from "./commands.ts";
 import { limitConnections } from "./connections.ts";
 import { drainRoutes } from "./drains.ts";
@@ -86,6 +87,7 @@ export class HttpServer {
     const routes = [
       ...readingRoutes({ hostName, now }),
       ...commandRoutes({ apiPath: API_PATH }),
+      ...checkRoutes(),
       ...replicationRoutes({ hostName, now }),
       ...networkRoutes(),
       ...drainRoutes({ hostName, apiPath: API_PATH, now }),

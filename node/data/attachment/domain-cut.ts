@@ -29,6 +29,8 @@ export type PointAccess = {
    * written directly to its disks since the last `harvest`.
    */
   uncollected(): readonly BlockBitmap[] | undefined;
+  /** Counts these blocks as written, durably. Call `begin` first. */
+  addWritten(blocks: readonly BlockBitmap[]): Promise<void>;
   /**
    * Waits until no write is in flight, holds new writes back, and takes the snapshot. `blocks` is called at that
    * moment, and returns the blocks that will be read, per disk. Calls must not overlap, but their snapshots may.
@@ -78,6 +80,7 @@ export function pointsInWindow({
     },
     end,
     writtenSince: () => window().points.writtenSince(),
+    addWritten: (blocks) => window().points.addWritten(blocks),
     uncollected: () => since?.untaken,
     cut: async (...taken) => {
       const cut = await window().points.cut(...taken);

@@ -212,6 +212,7 @@ export class NbdAttachment implements Attachment {
       begin: async () => undefined,
       end: async () => undefined,
       writtenSince: () => this.#since?.take(this.#stacks.map(({ log }) => log.blockCount)),
+      addWritten: (blocks) => this.addWritten(blocks),
       uncollected: () => this.#since?.untaken,
       cut: (blocks, asideOf) => this.#cut(blocks, asideOf),
     };

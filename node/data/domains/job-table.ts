@@ -49,6 +49,14 @@ const ROWS = {
     error: ({ host, reason }) =>
       new NodeError("USAGE", { reason: `${host} cannot read the point now: ${reason}` }),
   },
+  /** Compares a slice of another host's copy with the disks. */
+  check: { says: "a replica is being checked", uses: ["disks"] },
+  /** A check writes to the replica, or to its sums. */
+  mend: {
+    says: "the replica is being mended",
+    uses: ["replica"],
+    takesTurnsWith: ["reception", "import", "mend"],
+  },
   /** From its plan to its end. Its last step is a `switch`. */
   restore: {
     says: "another restore of it is in progress",

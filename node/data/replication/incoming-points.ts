@@ -24,7 +24,7 @@ import { discardReplica, leftOverPoints, unwantedOf } from "./left-over-points.t
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
-import { SetAsidePoints } from "./set-aside.ts";
+import { SetAsidePoints, type Shelf } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> & {
@@ -120,6 +120,11 @@ export class IncomingPoints {
   /** Keeps a state of the replica readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
   pin(domain: string, request: PinRequest): Promise<PinnedPoint> {
     return this.#deps.kept.pin(domain, request, () => this.#jobs.refuse({ id: domain }, "pin"));
+  }
+
+  /** Returns the folders with points that were set aside. */
+  shelves(domain: string): Promise<Shelf[]> {
+    return this.#aside.shelves(domain);
   }
 
   /** Like `pin`, for a point that was set aside. Undefined if there is none of that name, or the replica has it too. */

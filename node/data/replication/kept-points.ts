@@ -61,15 +61,19 @@ export class KeptPoints {
    * Keeps a state readable until it is released. Throws POINT_UNKNOWN, POINT_CHANGED, POINT_DAMAGED. `refuse` throws if
    * the replica is in use.
    */
-  async pin(domain: string, { point, onEnd }: PinRequest, refuse: () => void): Promise<PinnedPoint> {
+  async pin(
+    domain: string,
+    { point, onEnd, isForCheck }: PinRequest,
+    refuse: () => void,
+  ): Promise<PinnedPoint> {
     const { metadata, domains, paths, self, hostName: host } = this.#deps;
     const pinned = await this.#locked(domain, async () => {
       refuse();
       const { held, state: found } = await this.#find(domain, point);
       const record = (await metadata.domains.get(domain))!;
       const names = { domain: record.name, host, isNamed: point !== undefined };
-      const write = await foreignWriteOf(this.#deps, domain);
-      const warning = warningOf(found, write, names);
+      const write = isForCheck ? undefined : await foreignWriteOf(this.#deps, domain);
+      const warning = isForCheck ? undefined : warningOf(found, write, names);
       const state: HeldState = { ...found, ...(write?.isWritten && { isChanged: true }) };
       const refuseChanged = async (): Promise<void> => {
         if (!state.isChanged)
@@ -87,7 +91,7 @@ export class KeptPoints {
       return pin;
     });
     // Read the logs without the lock: that may take long, and new points must not wait for it.
-    await pinned.verify().catch((error: unknown) => this.#refuseUnreadable(pinned, error));
+    if (!isForCheck) await pinned.verify().catch((error: unknown) => this.#refuseUnreadable(pinned, error));
     return pinned;
   }
 

@@ -33,6 +33,7 @@ export type PinnedVbd = {
 };
 
 export type PinnedPoint = {
+  readonly state: HeldState;
   /** Such as `7.412`, or `7.end` for the end of a generation. */
   readonly name: string;
   readonly atMs: number;
@@ -60,6 +61,8 @@ export type PinnedPoint = {
 export type PinRequest = {
   /** The state's name; by default the newest one. */
   point?: string | undefined;
+  /** The reader judges the files itself, so neither their changes nor their undo logs are checked. */
+  isForCheck?: boolean;
   /** Called and awaited when the replica is needed for something else. The pin is released afterwards. */
   onEnd(reason: string): Promise<void>;
 };

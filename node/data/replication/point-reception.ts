@@ -308,6 +308,7 @@ export class PointReception {
       bytesNeeded: dataBytes,
       // A point brings only disks, so treat the VM as off: it needs no memory here.
       isOff: true,
+      repairsEnds: true,
       hypervisor: domains.hypervisorFor(domain),
     });
     if (doubt !== undefined) {

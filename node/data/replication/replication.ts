@@ -228,6 +228,14 @@ export class Replication {
     return this.#sources.since(record, host, point);
   }
 
+  /** Call this when blocks of a VM that is off were added to its log of writes. Its replicas then get another point. */
+  async noteWrites(record: DomainRecord): Promise<void> {
+    this.#sources.forget(record.id);
+    if ((await this.#deps.metadata.terms.get(record.id))?.rest !== undefined)
+      await changeTerms(this.#deps, record, ({ rest: _rest, ...terms }) => terms);
+    await this.#load(record.id);
+  }
+
   /** See `ownEndOf`. Call this within a job that takes the disks. */
   ownEnd(known: DomainRecord, owner: string): ReturnType<typeof ownEndOf> {
     return ownEndOf(this.#deps, this.#sources, { known, owner });

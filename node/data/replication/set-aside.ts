@@ -348,7 +348,7 @@ export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
   return [newest, ...older];
 }
 
-function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {
+export function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {
   return join(folder, `${name}.${isQcow2 ? "qcow2" : "raw"}`);
 }
 
@@ -382,7 +382,7 @@ export function sumsOfShelf(
   return SumFile.create(path, { sizeBytes, readOnly: true });
 }
 
-function logIn(folder: string, vbd: string, undo: string): string {
+export function logIn(folder: string, vbd: string, undo: string): string {
   return join(folder, `${vbd}.undo-${undo}`);
 }
 

@@ -6,6 +6,7 @@ import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.t
 import { NodeError } from "../../errors/errors.ts";
 import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
 import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
+import { removeKeptBlocks, replacedBlocks } from "../check/kept-blocks.ts";
 import { changeDomain } from "../domains/changes/change-domain.ts";
 import { releaseDomain } from "../domains/changes/release.ts";
 import { resizeVbd } from "../domains/changes/resize-vbd.ts";
@@ -113,6 +114,7 @@ export class DomainService implements DomainSide {
       ...(await points.leftOver()),
       ...(await this.#deps.domains.layers.leftOver()),
       ...(await replacedStates(this.#deps)),
+      ...(await replacedBlocks(this.#deps)),
     ];
   }
 
@@ -124,6 +126,7 @@ export class DomainService implements DomainSide {
     const { domains, metadata } = this.#deps;
     return domains.jobs.run((await metadata.domains.get(id)) ?? { id }, "upkeep", async () => {
       await removeReplacedStates(this.#deps.paths, id);
+      await removeKeptBlocks(this.#deps, id);
       const left = await this.#deps.points.removeLeftOver(id);
       const files = await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id));
       await domains.layers.removeLeftOver(id);

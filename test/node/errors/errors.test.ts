@@ -133,6 +133,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   OWNERSHIP_UNPROVED: { domain: "web", host: "bravo", reason: "no proof", remedy: "remove the copy first" },
   RESTART_REFUSED: { domain: "web", reason: "that takes three hosts", remedy: "invite a third one" },
   DOMAIN_GUARDED: { domain: "web", reason: "it is being handed over", remedy: "wait half a minute" },
+  CONFLICT_STAYS: { domain: "web", host: "beta", reason: "its file is damaged", remedy: "restore a backup" },
   VBD_SIZE_MISMATCH: { vbd: "root", sizeBytes: 4097, foundBytes: 1023 },
   VBD_DEVICE_SMALL: {
     domain: "web",

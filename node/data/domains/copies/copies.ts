@@ -55,6 +55,7 @@ export async function examineCopies(
     source,
     bytesNeeded,
     isOff,
+    repairsEnds = false,
     hypervisor,
   }: {
     domain: DomainDescription;
@@ -63,6 +64,8 @@ export async function examineCopies(
     bytesNeeded: number;
     /** The VM is off and stays off, so it needs no memory here. */
     isOff: boolean;
+    /** The caller enlarges a file of the replica that has lost its end. */
+    repairsEnds?: boolean;
     hypervisor: Hypervisor;
   },
 ): Promise<ExaminedCopies> {
@@ -121,7 +124,7 @@ export async function examineCopies(
       continue;
     }
     if (place.record !== undefined) await refuseOtherDomains(metadata, [place.record]);
-    copies.push(await examineCopy(place, { domain, replica, hostName }));
+    copies.push(await examineCopy(place, { domain, replica, hostName, repairsEnds }));
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
   const need = { diskBytes: Math.min(bytesNeeded - presentBytes, fileBytesMax), memoryBytes, folder };
@@ -201,10 +204,21 @@ async function examineCopy(
     domain,
     replica,
     hostName,
-  }: { domain: DomainDescription; replica: ReplicaRecord | undefined; hostName: string },
+    repairsEnds,
+  }: {
+    domain: DomainDescription;
+    replica: ReplicaRecord | undefined;
+    hostName: string;
+    repairsEnds: boolean;
+  },
 ): Promise<CopyAtDestination> {
   if (!existsSync(path)) return { kind: "none" };
-  refuseOtherSize(path, { domain, vbd, hostName, knownBytes: record?.sizeBytes });
+  refuseOtherSize(path, {
+    domain,
+    vbd,
+    hostName,
+    knownBytes: record && (repairsEnds ? 0 : record.sizeBytes),
+  });
   await refuseOpenElsewhere(path, {
     vbd: `${domain.name}/${vbd.name} (${path} on ${hostName})`,
     isNew: record === undefined,
@@ -240,8 +254,12 @@ function refuseOtherSize(
   const vbd = `${domain.name}/${name} (${path} on ${hostName})`;
   const enlarge = `enlarge ${path} on ${hostName} (${toType`lvextend --size ${sizeBytes}b ${path}`}, if it is a logical volume)`;
   const resize = `${toType`sojourn resize ${domain.name} ${name} ${foundBytes}`} enlarges the VM's disk to match`;
+  const mend =
+    knownBytes === undefined
+      ? undefined
+      : `${toType`sojourn check ${domain.name}`} gives the file its end back`;
   const isSmaller = foundBytes < sizeBytes;
-  const remedy = isSmaller ? (isDevice ? enlarge : undefined) : resize;
+  const remedy = isSmaller ? (isDevice ? enlarge : mend) : resize;
   throw new NodeError("VBD_SIZE_MISMATCH", { vbd, sizeBytes, foundBytes, ...(remedy && { remedy }) });
 }
 

@@ -1,0 +1,63 @@
+/** Checks the stored copies of a VM, and lists what earlier checks have found. */
+
+import { randomUUID } from "node:crypto";
+import type { ApiHandlers } from "../../contract/api.ts";
+import { isFine } from "../../contract/check-words.ts";
+import type { CopyCheck } from "../../contract/schemas/checks.ts";
+import { holdersOf } from "../../control/placement/holders.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { endingWith } from "../backups/backup-methods.ts";
+import type { ApiDeps } from "../deps.ts";
+import { domainElsewhere, domainHere } from "../names.ts";
+
+type Named = { id: string; name: string };
+
+const PROGRESS_EVERY_MS = 500;
+const ANSWER_MS = 5_000;
+
+export function checkHandlers(deps: ApiDeps): Pick<ApiHandlers, "check" | "checks" | "resolve-conflicts"> {
+  return {
+    check: async ({ domain: query }, { emit, signal }) => {
+      const domain = await domainAnywhere(deps, query);
+      const { checks } = deps.data();
+      const id = randomUUID();
+      const timer = setInterval(async () => {
+        // Ignore the error: the data process has ended, and `everywhere` fails too.
+        const progress = await checks.progress(id).catch(() => undefined);
+        if (progress !== undefined) emit(progress);
+      }, PROGRESS_EVERY_MS);
+      const checking = checks.everywhere(id, domain).finally(() => clearInterval(timer));
+      const copies = await endingWith(signal, { end: () => checks.leave(id), work: () => checking });
+      return { domain: domain.id, name: domain.name, ok: copies.every(isFine), copies };
+    },
+    checks: async ({ domain: query }, { caller }) => {
+      if (query === undefined) return deps.data().checks.list();
+      const domain = await domainAnywhere(deps, query);
+      const { hosts } = caller.kind === "host" ? { hosts: [] } : await holdersOf(deps, domain.id);
+      const far = hosts.filter((host) => host !== deps.self).map((host) => checksOn(deps, host, domain));
+      return (await Promise.all([deps.data().checks.list(domain.id), ...far])).flat();
+    },
+    "resolve-conflicts": async ({ domain, how }) =>
+      deps.data().checks.resolve(await domainHere(deps, domain), how),
+  };
+}
+
+/** Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS. */
+async function domainAnywhere(deps: ApiDeps, query: string): Promise<Named> {
+  const found = (await domainElsewhere(deps, query)) ?? (await deps.metadata.domains.find(query));
+  if (found !== undefined) return { id: found.id, name: found.name };
+  const claim = deps.placements.find(query)?.claim;
+  if (claim === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+  return { id: claim.domain, name: claim.name };
+}
+
+async function checksOn({ reader, peers }: ApiDeps, host: string, { id, name }: Named): Promise<CopyCheck[]> {
+  const about = { domain: id, name, hostName: peers.nameOf(host) };
+  try {
+    const rows = await reader.read(host, { method: "checks", params: { domain: id } }, ANSWER_MS);
+    return rows.map((row) => ({ ...row, ...about }));
+  } catch {
+    const problem = `${about.hostName} does not answer, or runs Sojourn 0.4.0 or earlier`;
+    return [{ ...about, kind: "replica", verdict: "not-checked", findings: [], problem }];
+  }
+}

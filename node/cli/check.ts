@@ -1,0 +1,108 @@
+/** `sojourn check`: checks and mends the stored copies of a VM. The exit code is 0 only if all are sound afterwards. */
+
+import { type Command, Option } from "commander";
+import { toType } from "../../protocol/command-text.ts";
+import type { CheckReport, CopyCheck, ResolvedConflicts } from "../contract/api.ts";
+import { nameOfCopy, remedyOf, sentenceOf } from "../contract/check-words.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { formatSize } from "../system/sizes.ts";
+import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { tellingWhatGoesOn } from "./interrupted.ts";
+import { type Column, formatTable, printable } from "./output.ts";
+import { ProgressLine } from "./progress-line.ts";
+
+type Options = ApiOptions & { putBack?: boolean; accept?: boolean };
+
+const COLUMNS: readonly Column<CopyCheck>[] = [
+  { title: "HOST", cell: ({ hostName }) => hostName },
+  { title: "WHAT", cell: nameOfCopy },
+  { title: "READ", align: "right", cell: ({ readBytes }) => sizeOrNothing(readBytes) },
+  { title: "COMPARED WITH VM", align: "right", cell: ({ comparedBytes }) => sizeOrNothing(comparedBytes) },
+  { title: "RESULT", cell: resultOf },
+];
+
+export function addCheck(program: Command): void {
+  addApiCommand(program, "check", {
+    summary: "check all that the hosts store of a VM against its checksums and against the VM, and mend it",
+    example: "sojourn check web",
+  })
+    .argument("<vm>", "name or id")
+    .option("--put-back", "after a conflict: write the blocks that were kept aside to the stopped VM's disks")
+    .addOption(
+      new Option("--accept", "after a conflict: accept the VM's disks as they are").conflicts("putBack"),
+    )
+    .action((domain: string, options: Options) =>
+      withClient(options, (client) =>
+        (options.putBack || options.accept ? resolve : check)(client, domain, options),
+      ),
+    );
+}
+
+async function check(client: ControlClient, domain: string, options: Options): Promise<void> {
+  const line = new ProgressLine(`checking ${domain}`);
+  const checking = client.call(
+    "check",
+    { domain },
+    {
+      onEvent: ({ doneBytes, totalBytes }) => {
+        if (!options.json) line.show(() => `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`);
+      },
+    },
+  );
+  const report = await tellingWhatGoesOn(
+    () => "the check goes on within each host's rate limit; `sojourn status` reports any damage",
+    () => checking.finally(() => line.end()),
+  );
+  printResult(options, report, formatReport);
+  if (!report.ok) process.exitCode = 1;
+}
+
+async function resolve(client: ControlClient, domain: string, options: Options): Promise<void> {
+  const how = options.putBack ? "put-back" : "accept";
+  const result = await client.call("resolve-conflicts", { domain, how });
+  printResult(options, result, () => formatResolved(result, how));
+  if (result.unheard.length > 0) process.exitCode = 1;
+}
+
+function formatReport({ name, copies }: CheckReport): string {
+  if (copies.length > 0) return formatTable(COLUMNS, copies) + textOf(copies.flatMap(detailsOf));
+  const protect = toType`sojourn protect ${name} --on HOST`;
+  return textOf([`nothing to check: ${name} has no replica yet; ${protect} makes one`]);
+}
+
+function resultOf({ verdict, problem }: CopyCheck): string {
+  if (verdict === "not-checked") return "not checked";
+  return problem === undefined ? verdict : `${verdict}, but the check is incomplete`;
+}
+
+function detailsOf(copy: CopyCheck): string[] {
+  const { hostName, findings, problem, notes = [] } = copy;
+  const found = findings.flatMap((finding) => {
+    const remedy = remedyOf(copy, finding);
+    return [sentenceOf(copy, finding), ...(remedy === undefined ? [] : [`  remedy: ${remedy}`])];
+  });
+  const remarks = problem === undefined ? notes : [problem, ...notes];
+  return [...found, ...remarks.map((text) => `${nameOfCopy(copy)} on ${hostName}: ${text}`)];
+}
+
+function formatResolved(result: ResolvedConflicts, how: "put-back" | "accept"): string {
+  const { name, resolvedBytes, overwrittenBytes, unheard } = result;
+  const size = formatSize(resolvedBytes);
+  const lines = [
+    how === "accept" ? `accepted ${size} as ${name} has it` : `put ${size} back into the disks of ${name}`,
+    ...unheard.map(
+      (host) => `${host} does not answer, and keeps its conflicts; type this again when it is back`,
+    ),
+  ];
+  if (overwrittenBytes > 0)
+    lines.push(`${formatSize(overwrittenBytes)} was overwritten since the check, and stays`);
+  return textOf(lines);
+}
+
+function sizeOrNothing(bytes: number | undefined): string {
+  return bytes === undefined ? "" : formatSize(bytes);
+}
+
+function textOf(lines: readonly string[]): string {
+  return lines.map((line) => `${printable(line)}\n`).join("");
+}

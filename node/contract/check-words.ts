@@ -1,0 +1,79 @@
+/** Puts the findings of a check into words, for `check`, `status` and the page. */
+
+import { toType } from "../../protocol/command-text.ts";
+import { formatSize } from "../system/sizes.ts";
+import type { CopyCheck, Finding } from "./schemas/checks.ts";
+
+export type CheckProblem = { says: string; remedy: string; isUrgent: boolean };
+
+const KINDS: Record<CopyCheck["kind"], string> = {
+  replica: "replica",
+  "old-copy": "old copy",
+  "set-aside": "set-aside copy",
+  replaced: "replaced state",
+  layer: "base image",
+  live: "live disk",
+};
+
+const RANGES_SHOWN = 3;
+
+export function nameOfCopy({ kind, label }: Pick<CopyCheck, "kind" | "label">): string {
+  return label === undefined ? KINDS[kind] : `${KINDS[kind]} ${label}`;
+}
+
+/** Whether the copy was checked completely, and is sound now. */
+export function isFine(copy: CopyCheck): boolean {
+  return copy.verdict !== "not-checked" && copy.problem === undefined && problemsOf(copy).length === 0;
+}
+
+export function sentenceOf(copy: CopyCheck, finding: Finding): string {
+  const { name, hostName } = copy;
+  const { kind, point, reason } = finding;
+  const whole = `${nameOfCopy(copy)} of ${name} on ${hostName}`;
+  const subject = point === undefined ? `The ${whole}` : `Point ${point} in the ${whole}`;
+  const says: Record<Finding["kind"], string> = {
+    mended: `${subject} was damaged, and is mended`,
+    damaged: `${subject} is damaged`,
+    conflict: `The live disk of ${name} differs from its copy on ${hostName}, although no write was tracked`,
+    "live-damaged": `The live disk of ${name} differs from its own checksums`,
+    "sums-renewed": `${subject} had wrong checksums, which are renewed`,
+  };
+  return `${says[kind]}${placeOf(finding)}${reason === undefined ? "" : `: ${reason}`}`;
+}
+
+/** Returns undefined if the finding needs nothing from the operator. */
+export function remedyOf(
+  { name, hostName, kind: copy }: CopyCheck,
+  { kind, point }: Finding,
+): string | undefined {
+  if (kind === "mended" || kind === "sums-renewed") return undefined;
+  const again = toType`sojourn check ${name}`;
+  const accept = `${toType`sojourn check ${name} --accept`} accepts the disk as it is`;
+  if (copy === "live") return `check the guest's files, or restore a backup; on the VM's host, ${accept}`;
+  if (kind !== "damaged")
+    return `on the VM's host, stop it and type ${toType`sojourn check ${name} --put-back`} to get the blocks that ${hostName} has kept; or ${accept}`;
+  if (copy === "layer") return `when that is done, type ${again}`;
+  if (copy === "set-aside" || copy === "replaced")
+    return `${toType`sojourn purge ${name}`} on ${hostName} deletes it, with the VM's other left-over files`;
+  if (point !== undefined) return `use a newer point; ${toType`sojourn points ${name}`} lists them`;
+  if (copy === "replica") return `the next recovery point replaces these blocks; then type ${again}`;
+  return `a migration to ${hostName} replaces these blocks, and so does ${toType`sojourn protect ${name} --on ${hostName}`}`;
+}
+
+/** Returns the findings that the operator has to act on. */
+export function problemsOf(copy: CopyCheck): CheckProblem[] {
+  return copy.findings.flatMap((finding) => {
+    const remedy = remedyOf(copy, finding);
+    const isNeeded = ["replica", "layer", "live"].includes(copy.kind) && finding.point === undefined;
+    const isUrgent = finding.kind !== "damaged" || isNeeded;
+    return remedy === undefined ? [] : [{ says: sentenceOf(copy, finding), remedy, isUrgent }];
+  });
+}
+
+function placeOf({ disk, bytes, ranges }: Finding): string {
+  if (disk === undefined) return "";
+  if (ranges.length === 0) return ` (${disk})`;
+  const offsets = ranges.slice(0, RANGES_SHOWN).map(({ offset }) => offset);
+  const more = ranges.length > RANGES_SHOWN ? ", …" : "";
+  return ` (${formatSize(bytes)} of ${disk}, at byte ${offsets.join(", ")}${more})`;
+}

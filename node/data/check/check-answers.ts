@@ -1,0 +1,149 @@
+/** Answers the requests of `requests.ts`, and decides which host may ask what (CHECKS.md §24.4). */
+
+import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { sumOf } from "../../../storage/sums/block-sum.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import type { ControlSide } from "../../ipc/control-side.ts";
+import type { CheckResults } from "./check-results.ts";
+import { rowsOf } from "./check-rows.ts";
+import { type CheckRuns, FOLLOWED_MS } from "./check-runs.ts";
+import { resend } from "./conflicts.ts";
+import type { HostCopiesDeps } from "./host-copies.ts";
+import { nextConflict, readKept } from "./kept-blocks.ts";
+import { compareWithLive } from "./live-comparison.ts";
+import type { LiveDeps } from "./live-writes.ts";
+import { readBlocks } from "./matching-blocks.ts";
+import type { Answers, Params } from "./requests.ts";
+import type { StoredCopy } from "./stored-copy.ts";
+
+export type AnswersDeps = HostCopiesDeps &
+  LiveDeps & { control: Pick<ControlSide, "doubtOfArrival" | "holdersOf"> };
+type Deps = AnswersDeps & {
+  runs: CheckRuns;
+  results: CheckResults;
+  copiesOf(domain: string): Promise<StoredCopy[]>;
+};
+
+/** How long `follow` waits for the end of a check. */
+const FOLLOW_MS = 500;
+
+export function checkAnswers(deps: Deps): Answers {
+  const { metadata, domains, runs, results, clock, paths } = deps;
+  return {
+    holders: ({ domain }) => deps.control.holdersOf(domain),
+    begin: async ({ domain }) => {
+      if ((await metadata.domains.get(domain)) === undefined) return {};
+      const copies = await deps.copiesOf(domain);
+      const present = runs.of(domain);
+      const joins = present !== undefined && runs.isFollowed(present) && present.followedUntilMs !== Infinity;
+      return { run: (joins ? present : runs.begin(domain, copies, clock.nowMs() + FOLLOWED_MS)).id };
+    },
+    follow: async ({ domain, run: id }) => {
+      const run = runs.of(domain);
+      if (run?.id !== id)
+        throw new Error("the daemon on this host was restarted, or has begun another check");
+      run.followedUntilMs = clock.nowMs() + FOLLOWED_MS;
+      await untilAborted(run.ended, AbortSignal.timeout(FOLLOW_MS)).catch(() => undefined);
+      return { ...run.progress, ...(run.isOver && { copies: await rowsOf(deps, domain) }) };
+    },
+    compare: async (params, host) =>
+      domains.jobs.run(await ownedFor(deps, params.domain, host), "check", async ({ signal }) =>
+        compareWithLive(deps, { ...params, host, signal, record: await domains.mine(params.domain) }),
+      ),
+    resend: async ({ domain, disk, blocks }, host) => {
+      await resend(deps, await ownedFor(deps, domain, host), disk, blocks);
+      return {};
+    },
+    blocks: async (params, host) => {
+      const record = await metadata.domains.get(params.domain);
+      const mayRead =
+        record && ((await hasCopy(deps, record, host)) || (await isOwner(deps, record, host, params)));
+      const found = mayRead ? await matchingHere(deps, record, params) : [];
+      return { found: [...found].map(([block, contents]) => [block, contents.toString("base64")]) };
+    },
+    conflict: async ({ domain, resolved, how, generation }, host) => {
+      const record = await metadata.domains.get(domain);
+      const isLive = (result: { domain: string; kind: string }): boolean =>
+        result.domain === domain && result.kind === "live";
+      const hasAny =
+        results.all().some(isLive) || (await nextConflict(paths, domain, undefined)) !== undefined;
+      if (record === undefined || !hasAny) return {};
+      if (!(await isOwner(deps, record, host, { generation })))
+        throw new Error("this host knows another owner of the VM");
+      if (how === "accept") await results.drop(isLive);
+      const name = await nextConflict(paths, domain, resolved);
+      if (name === undefined) return {};
+      return {
+        next: {
+          name,
+          contents: how === "accept" ? "" : (await readKept(paths, domain, name)).toString("base64"),
+        },
+      };
+    },
+  };
+}
+
+/** Returns the record of one of this host's VMs, of which `host` has a copy. */
+async function ownedFor(deps: Deps, domain: string, host: string): Promise<DomainRecord> {
+  const record = await deps.metadata.domains.get(domain);
+  if (record?.owner !== deps.self) throw new Error("the VM is not on this host");
+  if (!(await hasCopy(deps, record, host))) throw new Error("this host has no record of that copy");
+  return record;
+}
+
+async function hasCopy({ metadata, self }: Deps, { id }: DomainRecord, host: string): Promise<boolean> {
+  const [labels, replications, terms] = await Promise.all([
+    metadata.replicas.list(id),
+    metadata.replications.list(id),
+    metadata.terms.get(id),
+  ]);
+  return (
+    host === self ||
+    [...labels, ...replications, ...(terms?.schedules ?? [])].some((each) => each.host === host)
+  );
+}
+
+async function isOwner(
+  { control }: Deps,
+  known: DomainRecord,
+  owner: string,
+  { generation = 0 }: { generation?: number | undefined },
+): Promise<boolean> {
+  if (known.owner === owner) return true;
+  return (
+    generation > known.generation &&
+    (await control.doubtOfArrival(known.id, { owner, generation })) === undefined
+  );
+}
+
+/** Looks in the live disk or the copy, and then in the undo logs of the copy's older points. */
+async function matchingHere(
+  { domains, points }: Deps,
+  record: DomainRecord,
+  { disk, wanted }: Params<"blocks">,
+): Promise<Map<BlockIndex, Buffer>> {
+  const sums = new Map(wanted);
+  const file = (await domains.vbds.filesOf(record)).find(({ name }) => name === disk);
+  const read = file === undefined ? [] : await readBlocks(file.path, sums.keys());
+  const found = new Map([...read].filter(([block, contents]) => sumOf(contents) === sums.get(block)));
+  const oldest = found.size < sums.size ? (await points.list(record.id)).at(-1) : undefined;
+  // Ignore the error: the logs are damaged, or the replica is in use.
+  const pinned =
+    oldest &&
+    (await points
+      .pin(record.id, { point: oldest.name, isForCheck: true, onEnd: async () => {} })
+      .catch(() => undefined));
+  try {
+    for (const log of pinned?.vbds.find(({ name }) => name === disk)?.segments() ?? [])
+      for (const [start, sum] of sums) {
+        if (found.has(start) || start >= log.blocks.blockCount || !log.blocks.has(start)) continue;
+        const contents = Buffer.alloc(BLOCK_SIZE_BYTES);
+        log.read({ start, count: 1 }, contents);
+        if (sumOf(contents) === sum) found.set(start, contents);
+      }
+    return found;
+  } finally {
+    await pinned?.release();
+  }
+}

@@ -1,0 +1,118 @@
+/** Reports this host's copies with the results of their checks. Leaves out damage that has gone since. */
+
+import { existsSync } from "node:fs";
+import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { type CopyCheck, FINDINGS_MAX, type Finding } from "../../contract/schemas/checks.ts";
+import type { DataDeps } from "../deps.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import { heldStates } from "../replication/copy-state.ts";
+import type { CheckResults, Result } from "./check-results.ts";
+import { UNMENDED, verdictOf } from "./findings.ts";
+import { conflictsOf, domainsWithKeptBlocks } from "./kept-blocks.ts";
+
+type Deps = DataDeps<"self" | "hostName" | "metadata" | "paths"> & {
+  domains: HostDomains;
+  results: CheckResults;
+};
+type Facts = Pick<CopyCheck, "kind" | "findings" | "unknownBytes">;
+
+export async function allRows(deps: Deps): Promise<CopyCheck[]> {
+  const { metadata, self, results, paths } = deps;
+  const labels = (await metadata.replicas.list()).filter(({ host }) => host === self);
+  const known = [...labels, ...results.all()].map(({ domain }) => domain);
+  const domains = new Set([...known, ...(await domainsWithKeptBlocks(paths))]);
+  return (await Promise.all([...domains].map((domain) => rowsOf(deps, domain)))).flat();
+}
+
+export async function rowsOf(deps: Deps, domain: string): Promise<CopyCheck[]> {
+  const record = await deps.metadata.domains.get(domain);
+  if (record === undefined) return [];
+  const others = deps.results
+    .all()
+    .filter((each) => each.domain === domain && each.kind !== "replica" && !isGone(each));
+  return [
+    ...(await replicaRows(deps, record)),
+    ...others.map((result) =>
+      rowOf(deps, record, result, { kind: result.kind, findings: findingsOf(result) }),
+    ),
+  ];
+}
+
+function isGone({ path }: Result): boolean {
+  return path !== undefined && !existsSync(path);
+}
+
+async function replicaRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[]> {
+  const { metadata, domains, paths, results } = deps;
+  const { id: domain } = record;
+  const [held, conflicts] = await Promise.all([heldStates(deps, domain), conflictsOf(paths, domain)]);
+  // A conflict outlasts its copy, for example if the VM has moved here.
+  if (held === undefined)
+    return conflicts.length === 0
+      ? []
+      : [rowOf(deps, record, undefined, { kind: "old-copy", findings: conflicts })];
+  const result = results.of({ domain, kind: "replica" });
+  const [sums, kept] = await Promise.all([
+    domains.vbds.sums.summary(domain),
+    metadata.keptPoints.get(domain),
+  ]);
+  const older =
+    kept !== undefined && isSameState(kept.newest, held.newest) ? kept.older.map(nameOfState) : [];
+  const isStill = ({ kind, disk, point, reason }: Finding): boolean => {
+    if (point !== undefined) return older.includes(point);
+    const now = sums.find(({ name }) => name === disk);
+    return (
+      kind !== "damaged" ||
+      reason !== UNMENDED ||
+      now?.damagedBlocks !== 0 ||
+      now.unknownBlocks === now.blocks
+    );
+  };
+  const findings = [...conflicts, ...findingsOf(result).filter(isStill)];
+  for (const { name: disk, damagedBlocks } of sums) {
+    const isTold = findings.some((each) => each.kind === "damaged" && each.disk === disk && !each.point);
+    if (damagedBlocks > 0 && !isTold)
+      findings.push({ kind: "damaged", disk, bytes: damagedBlocks * BLOCK_SIZE_BYTES, ranges: [] });
+  }
+  const unknownBytes = sums.reduce((sum, { unknownBlocks }) => sum + unknownBlocks * BLOCK_SIZE_BYTES, 0);
+  return [
+    rowOf(deps, record, result, { kind: held.newest.point ? "replica" : "old-copy", findings, unknownBytes }),
+  ];
+}
+
+/** A check that has not ended adds to the findings of the one before. */
+function findingsOf({ last, position }: Partial<Result> = {}): Finding[] {
+  const all = [...(last?.findings ?? []), ...(position?.tally.findings ?? [])];
+  return [
+    ...new Map(all.map((each) => [`${each.kind} ${each.disk} ${each.point} ${each.reason}`, each])).values(),
+  ];
+}
+
+function rowOf(
+  { hostName }: Deps,
+  { id, name }: DomainRecord,
+  result: Result | undefined,
+  facts: Facts,
+): CopyCheck {
+  const { label, last, failure } = result ?? {};
+  const problem = failure?.reason ?? last?.problem;
+  return {
+    domain: id,
+    name,
+    hostName,
+    ...(label !== undefined && { label }),
+    verdict: verdictOf(facts.findings, { isChecked: last !== undefined && failure === undefined }),
+    ...(last && {
+      checkedAt: new Date(last.atMs).toISOString(),
+      readBytes: last.readBytes,
+      unknownBytes: last.unknownBytes,
+    }),
+    ...(last?.comparedBytes !== undefined && { comparedBytes: last.comparedBytes }),
+    ...facts,
+    findings: facts.findings.slice(0, FINDINGS_MAX),
+    ...(problem !== undefined && { problem }),
+    ...(last !== undefined && last.notes.length > 0 && { notes: last.notes }),
+  };
+}

@@ -1,0 +1,191 @@
+/** Checks and mends stored copies (CHECKS.md). Each host checks its own; any host can ask all of them to do so. */
+
+import { messageOf } from "../../../protocol/errors.ts";
+import type { BlockIndex } from "../../../protocol/units.ts";
+import type { CheckSettings } from "../../config/check-settings.ts";
+import type { CheckProgress, CopyCheck, ResolvedConflicts } from "../../contract/schemas/checks.ts";
+import type { CheckSide, Holders } from "../../ipc/check-side.ts";
+import type { Network } from "../../network/network.ts";
+import type { DataDeps } from "../deps.ts";
+import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
+import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
+import { CheckResults, emptyTally, isSameCopy, type Tally } from "./check-results.ts";
+import { allRows, rowsOf } from "./check-rows.ts";
+import { CheckRuns, type Reach } from "./check-runs.ts";
+import { checkOnSchedule } from "./check-schedule.ts";
+import { resolveConflicts } from "./conflicts.ts";
+import { copiesOnHost, replicaOf } from "./host-copies.ts";
+import { fetchMatching } from "./matching-blocks.ts";
+import type { Answers } from "./requests.ts";
+import type { StoredCopy, WantedBlocks } from "./stored-copy.ts";
+
+export type ChecksDeps = AnswersDeps & LinksDeps & DataDeps<"log"> & { settings: CheckSettings };
+
+/** A call of `everywhere`, with the progress of each host. */
+type Call = { left: AbortController; progress: Map<string, CheckProgress> };
+
+export class Checks implements CheckSide {
+  readonly #deps: ChecksDeps & {
+    results: CheckResults;
+    runs: CheckRuns;
+    copiesOf(domain: string): Promise<StoredCopy[]>;
+  };
+  readonly #answers: Answers;
+  readonly #calls = new Map<string, Call>();
+  readonly #stopping = new AbortController();
+  #scheduling: Promise<void> | undefined;
+
+  constructor(deps: ChecksDeps) {
+    const results = new CheckResults(deps);
+    const runs = new CheckRuns({ ...deps, results, reach: (domain, signal) => this.#reach(domain, signal) });
+    this.#deps = { ...deps, results, runs, copiesOf: (domain) => this.#copiesOf(domain) };
+    this.#answers = checkAnswers(this.#deps);
+  }
+
+  /** Call this before the network starts. */
+  serve(network: Pick<Network, "handle">): Promise<void> {
+    return answerChecks(network, this.#answers);
+  }
+
+  /** Begins the scheduled checks, and those after a reader has met damage. */
+  start(): void {
+    const { domains, log } = this.#deps;
+    domains.vbds.sums.onDamage = (domain) =>
+      void this.#checkSoon(domain).catch((error: unknown) =>
+        log.warn("a check could not begin", { domain, error }),
+      );
+    this.#scheduling = checkOnSchedule(this.#deps, this.#stopping.signal);
+  }
+
+  async stop(): Promise<void> {
+    this.#stopping.abort(new Error("the daemon was stopped"));
+    await Promise.all([this.#deps.runs.stop(), this.#scheduling]);
+  }
+
+  /** Call this when a VM's record has changed. Forgets the results of copies that are gone. Never rejects. */
+  async changed(domain: string): Promise<void> {
+    // Ignore the error: the next check or round of the schedule does the same.
+    if (this.#deps.results.all().some((each) => each.domain === domain))
+      await this.#copiesOf(domain).catch(() => undefined);
+  }
+
+  list(domain?: string): Promise<CopyCheck[]> {
+    return domain === undefined ? allRows(this.#deps) : rowsOf(this.#deps, domain);
+  }
+
+  async everywhere(id: string, { id: domain, name }: { id: string; name: string }): Promise<CopyCheck[]> {
+    const { self, hostName, nameOf } = this.#deps;
+    const call: Call = { left: new AbortController(), progress: new Map() };
+    this.#calls.set(id, call);
+    const { links, holders } = this.#reach(domain, call.left.signal);
+    const checkOn = async (host: string): Promise<CopyCheck[]> => {
+      const about = { domain, name, hostName: host === self ? hostName : await nameOf(host) };
+      try {
+        const { run } = await links.ask(host, "begin", { domain });
+        while (run !== undefined) {
+          const { copies, ...progress } = await links.ask(host, "follow", { domain, run });
+          call.progress.set(host, progress);
+          if (copies !== undefined) return copies.map((copy) => ({ ...copy, ...about }));
+        }
+        return [];
+      } catch (error) {
+        const kind = host === (await holders()).owner ? "live" : "replica";
+        return [{ ...about, kind, verdict: "not-checked", findings: [], problem: messageOf(error) }];
+      }
+    };
+    try {
+      const { owner, hosts } = await holders();
+      // The owner knows of a new replica before the other hosts do. If it does not answer, `checkOn` reports that.
+      const told =
+        owner === undefined
+          ? undefined
+          : await links.ask(owner, "holders", { domain }).catch(() => undefined);
+      const copies = await Promise.all([...new Set([self, ...hosts, ...(told?.hosts ?? [])])].map(checkOn));
+      return copies.flat().sort((a, b) => a.hostName.localeCompare(b.hostName));
+    } finally {
+      this.#calls.delete(id);
+      await links.close();
+    }
+  }
+
+  async progress(id: string): Promise<CheckProgress | undefined> {
+    const all = [...(this.#calls.get(id)?.progress.values() ?? [])];
+    const sum = (key: keyof CheckProgress): number => all.reduce((bytes, each) => bytes + each[key], 0);
+    return all.length === 0 ? undefined : { doneBytes: sum("doneBytes"), totalBytes: sum("totalBytes") };
+  }
+
+  async leave(id: string): Promise<void> {
+    this.#calls.get(id)?.left.abort(new Error("the caller has gone"));
+  }
+
+  async resolve(domain: string, how: "put-back" | "accept"): Promise<ResolvedConflicts> {
+    const record = await this.#deps.domains.mine(domain);
+    const { links, holders } = this.#reach(domain, this.#stopping.signal);
+    const { hosts } = await holders();
+    return resolveConflicts(this.#deps, record, { how, hosts, links }).finally(() => links.close());
+  }
+
+  /** Returns the blocks that any host has with the wanted sums. */
+  fetch(domain: string, blocks: WantedBlocks, signal: AbortSignal): Promise<Map<BlockIndex, Uint8Array>> {
+    const { links, fetch } = this.#reach(domain, signal);
+    return fetch(blocks).finally(() => links.close());
+  }
+
+  /** Stores the result of a check of the live disks. It stays until the next one, or until the operator accepts it. */
+  note(domain: string, { kind, ...tally }: Partial<Tally> & { kind: "live" }): Promise<void> {
+    const { results, clock } = this.#deps;
+    return results.update({ domain, kind }, { last: { ...emptyTally(), ...tally, atMs: clock.wallMs() } });
+  }
+
+  /**
+   * Reads this host's replica at full speed, and mends it from the other copies. Does not ask the VM's host, which may be
+   * dead. Returns undefined if there is no replica.
+   */
+  async checkReplica(domain: string, { signal }: { signal: AbortSignal }): Promise<CopyCheck | undefined> {
+    const { metadata, runs } = this.#deps;
+    const record = await metadata.domains.get(domain);
+    const replica = record && (await replicaOf(this.#deps, record, { compares: false }));
+    if (replica === undefined) return undefined;
+    const { links, fetch } = this.#reach(domain, signal, { asksOwner: false });
+    const check: StoredCopy["check"] = (pass) =>
+      replica.check({ ...pass, fetch, signal: AbortSignal.any([signal, pass.signal]) });
+    await runs.begin(domain, [{ ...replica, check }], Infinity).ended;
+    await links.close();
+    return (await this.list(domain))[0];
+  }
+
+  async #checkSoon(domain: string): Promise<void> {
+    const { runs } = this.#deps;
+    const copies = await this.#copiesOf(domain);
+    if (runs.of(domain)?.isOver !== false) runs.begin(domain, copies);
+  }
+
+  /** Also forgets the results of the VM's copies that are gone. */
+  async #copiesOf(domain: string): Promise<StoredCopy[]> {
+    const { results, metadata, self } = this.#deps;
+    const copies = await copiesOnHost(this.#deps, domain);
+    const record = await metadata.domains.get(domain);
+    await results.drop((result) => {
+      if (result.domain !== domain) return false;
+      if (result.kind !== "live") return !copies.some((copy) => isSameCopy(copy, result));
+      // Damage of the live disks moves with the VM.
+      return record === undefined || (record.owner !== self && result.last?.findings.length === 0);
+    });
+    return copies;
+  }
+
+  #reach(domain: string, signal: AbortSignal, { asksOwner = true } = {}): Reach {
+    const { control, metadata, self } = this.#deps;
+    const links = new CheckLinks(this.#deps, this.#answers, AbortSignal.any([signal, this.#stopping.signal]));
+    const holders = (): Promise<Holders> => control.holdersOf(domain);
+    const fetch: Reach["fetch"] = async (blocks) => {
+      const [{ owner, hosts: all }, record] = await Promise.all([holders(), metadata.domains.get(domain)]);
+      const hosts = [...new Set([self, ...all])].filter((host) => asksOwner || host !== owner);
+      const generation = record?.owner === self ? record.generation : undefined;
+      const found = await fetchMatching(links, { domain, hosts, generation }, blocks);
+      signal.throwIfAborted();
+      return found;
+    };
+    return { links, holders, fetch };
+  }
+}

@@ -1,0 +1,139 @@
+/** Ends a VM's conflicts as the operator has decided: puts the kept blocks back, or accepts the live disks. */
+
+import { toType } from "../../../protocol/command-text.ts";
+import { BLOCK_SIZE_BYTES, type BlockIndex, blockCountOf } from "../../../protocol/units.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
+import { SumReader } from "../../../storage/sums/sum-reader.ts";
+import type { ResolvedConflicts } from "../../contract/schemas/checks.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { refuseUnlessOff } from "../domains/copies/purge.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
+import { showsWrite } from "../domains/disks/vbd-identity.ts";
+import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
+import { LinkLost } from "../transfer/connection.ts";
+import { type CheckLinks, HasNoChecks } from "./check-links.ts";
+import { blocksIn, type KeepingDeps, type KeptBlock, keptFileOf } from "./kept-blocks.ts";
+import { type LiveDeps, LiveWrites } from "./live-writes.ts";
+import { isUnwritten, renewedIdentity, writeTo } from "./own-writes.ts";
+import { replaceBlocks } from "./slice-check.ts";
+
+type Deps = LiveDeps & KeepingDeps & { nameOf(host: string): Promise<string> };
+type Decision = { how: "put-back" | "accept"; hosts: readonly string[]; links: CheckLinks };
+
+/** Counts blocks of one of this host's VMs as written. Ignores a disk that the VM no longer has. */
+export function resend(
+  deps: LiveDeps,
+  record: DomainRecord,
+  disk: string,
+  blocks: readonly BlockIndex[],
+): Promise<void> {
+  const { domains } = deps;
+  const isOpen = (): boolean => domains.vbds.attachment(record.id) !== undefined;
+  const wasOpen = isOpen();
+  return domains.jobs.run(record, wasOpen ? "check" : "change", async () => {
+    const present = await domains.mine(record.id);
+    if (wasOpen && !isOpen()) throw new Error("the VM was stopped meanwhile");
+    const vbd = present.vbds.findIndex(({ name }) => name === disk);
+    if (vbd >= 0) await new LiveWrites(deps, present, vbd).add(blocks);
+  });
+}
+
+/** May be repeated after a failure. Throws DOMAIN_STATE, VBD_BUSY, CONFLICT_STAYS. */
+export function resolveConflicts(
+  deps: Deps,
+  record: DomainRecord,
+  decision: Decision,
+): Promise<ResolvedConflicts> {
+  const { domains } = deps;
+  if (decision.how === "accept") return resolveEach(deps, record, decision);
+  const refuseRunning = (): Promise<void> => refuseUnlessOff(domains.hypervisor(record.hypervisor), record);
+  const work = async (): Promise<ResolvedConflicts> => {
+    await refuseRunning();
+    await domains.closeLeft(record);
+    const present = await domains.mine(record.id);
+    for (const { path } of await domains.vbds.vbdsOf(present)) await refuseOpenElsewhere(path);
+    return resolveEach(deps, present, decision);
+  };
+  // Refuse before the job ends a running VM's backups.
+  return refuseRunning().then(() => domains.jobs.run(record, "change", work));
+}
+
+async function resolveEach(
+  deps: Deps,
+  record: DomainRecord,
+  { how, hosts, links }: Decision,
+): Promise<ResolvedConflicts> {
+  const { id: domain, name, generation } = record;
+  const result = { domain, name, resolvedBytes: 0, overwrittenBytes: 0, unheard: [] as string[] };
+  for (const host of hosts) {
+    const stays = async (reason: string, remedy: string): Promise<NodeError> =>
+      new NodeError("CONFLICT_STAYS", { domain: name, host: await deps.nameOf(host), reason, remedy });
+    for (let resolved: string | undefined; ; ) {
+      const answer = await links
+        .ask(host, "conflict", { domain, generation, how, resolved })
+        .catch(async (error: Error) => {
+          if (!(error instanceof LinkLost))
+            throw await stays(error.message, "remove the cause, and type the command again");
+          if (!(error instanceof HasNoChecks)) result.unheard.push(await deps.nameOf(host));
+          return undefined;
+        });
+      if (answer?.next === undefined) break;
+      const file = keptFileOf(answer.next.name);
+      if (file === undefined || file.name <= (resolved ?? ""))
+        throw new NodeError("PEER_MISBEHAVED", { reason: "it names kept blocks wrongly" });
+      if (how === "accept") {
+        await resend(deps, record, file.disk, file.blocks);
+        result.resolvedBytes += file.blocks.length * BLOCK_SIZE_BYTES;
+      } else {
+        const blocks = blocksIn(file, Buffer.from(answer.next.contents, "base64"));
+        const accept = `restore a backup, or accept the disks with ${toType`sojourn check ${name} --accept`}`;
+        if (blocks === undefined) throw await stays(`its file ${file.name} is damaged`, accept);
+        const { written, overwritten } = await putBack(deps, record, file.disk, blocks);
+        result.resolvedBytes += written * BLOCK_SIZE_BYTES;
+        result.overwrittenBytes += overwritten * BLOCK_SIZE_BYTES;
+      }
+      resolved = file.name;
+    }
+  }
+  return result;
+}
+
+/** Writes the blocks that the live disk still has as the check found them. Returns numbers of blocks. */
+async function putBack(
+  deps: Deps,
+  record: DomainRecord,
+  disk: string,
+  blocks: readonly KeptBlock[],
+): Promise<{ written: number; overwritten: number }> {
+  const { domains, metadata } = deps;
+  const index = record.vbds.findIndex(({ name }) => name === disk);
+  const vbd = (await domains.vbds.vbdsOf(record))[index];
+  if (vbd === undefined) return { written: 0, overwritten: blocks.length };
+  const { path, identity, sizeBytes } = vbd;
+  const wanted = new Map<BlockIndex, Uint8Array>();
+  let overwritten = 0;
+  const reader = new SumReader(path, vbd);
+  try {
+    for (const { block, contents, liveSum } of blocks.filter(
+      ({ block }) => block < blockCountOf(sizeBytes),
+    )) {
+      const sum = reader.sumNow(block);
+      if (sum === liveSum || sum === SUM_UNKNOWN) wanted.set(block, contents);
+      else if (sum !== sumOf(contents)) overwritten++;
+    }
+  } finally {
+    reader.close();
+  }
+  if (wanted.size === 0) return { written: 0, overwritten };
+  const [isForeign, isCertain] = [await showsWrite(vbd), await isUnwritten(vbd)];
+  await new LiveWrites(deps, record, index).add([...wanted.keys()]);
+  await writeTo(withFormats(record, [vbd])[0]!, (file) =>
+    replaceBlocks(deps, { domain: record.id, disk, path, file }, wanted),
+  );
+  if (!isForeign)
+    await metadata.journal.commit({
+      vbds: [{ ...vbd, identity: await renewedIdentity(path, identity!, { isCertain }) }],
+    });
+  return { written: wanted.size, overwritten };
+}

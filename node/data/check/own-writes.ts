@@ -1,0 +1,51 @@
+/** Writes to a closed disk or copy, so that the write is not taken for another program's. */
+
+import { open } from "node:fs/promises";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { compareIdentity, type FileIdentity, fingerprint } from "../../../storage/files/file-identity.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
+import { type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
+import { enlarge } from "../domains/changes/resize-vbd.ts";
+
+type Identity = NonNullable<VbdRecord["identity"]>;
+
+/** Whether certainly no program has written to the file since it was closed. Ignores its contents, which damage changes. */
+export async function isUnwritten({ path, identity }: VbdRecord): Promise<boolean> {
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const now = await fingerprint(path, { seed: before.seed });
+  return compareIdentity(before, { ...now, spotHashes: before.spotHashes }) === undefined;
+}
+
+/**
+ * Returns the file's present identity. It keeps its seed, so the seal of the sums still applies. Unless `isCertain`, it
+ * keeps the outdated change time too, so that the next point or migration compares the file.
+ */
+export async function renewedIdentity(
+  path: string,
+  { seed, ctimeNs, taken }: Identity,
+  { isCertain }: { isCertain: boolean },
+): Promise<Identity> {
+  // A flush does not sync the file's times.
+  const file = await open(path, "r");
+  await file.sync().finally(() => file.close());
+  const now = await fingerprint(path, { seed: String(seed) });
+  return JSON.parse(JSON.stringify(isCertain ? now : { ...now, ctimeNs, taken })) as Identity;
+}
+
+export function hasLostEnd({ path, sizeBytes, isQcow2 }: CopyFile): boolean {
+  return !isQcow2 && sizeOfPath(path) < sizeBytes;
+}
+
+/** Gives the file its full size again, lets `work` write to it, and syncs it. The sums stay as they are. */
+export async function writeTo(file: CopyFile, work: (store: BlockStore) => Promise<void>): Promise<void> {
+  if (hasLostEnd(file)) enlarge(file.path, file.sizeBytes);
+  const store = openCopy(file);
+  try {
+    await work(store);
+    await store.flush();
+  } finally {
+    await store.close();
+  }
+}

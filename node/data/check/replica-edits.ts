@@ -1,0 +1,142 @@
+/** Changes the files and sums of this host's replica or old copy for a check, between two arriving points. */
+
+import { randomUUID } from "node:crypto";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { lastChangeOf } from "../../../storage/files/file-identity.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/turns.ts";
+import type { DataDeps } from "../deps.ts";
+import type { DiskSums } from "../domains/disks/disk-sums.ts";
+import { withFormats } from "../domains/disks/qcow2-vbds.ts";
+import { showsWrite } from "../domains/disks/vbd-identity.ts";
+import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
+import type { HostDomains } from "../domains/host-domains.ts";
+import type { PinnedPoint } from "../replication/point-pins.ts";
+import { hasLostEnd, isUnwritten, renewedIdentity, writeTo } from "./own-writes.ts";
+
+type Deps = DataDeps<"self" | "metadata"> & { domains: HostDomains };
+
+/** `closed` has the identity with which this host last closed the file. It has none while a point arrives. */
+type Records = { vbd: VbdRecord; closed: VbdRecord; point: PointRecord | undefined };
+
+export class ReplicaEdits {
+  readonly #deps: Deps;
+  readonly #pinned: PinnedPoint;
+  readonly #index: number;
+  readonly #signal: AbortSignal;
+
+  /** Edits the disk with this index, as long as the pin lasts. */
+  constructor(deps: Deps, pinned: PinnedPoint, { index, signal }: { index: number; signal: AbortSignal }) {
+    this.#deps = deps;
+    this.#pinned = pinned;
+    this.#index = index;
+    this.#signal = signal;
+  }
+
+  get #domain(): DomainRecord {
+    return this.#pinned.domain;
+  }
+
+  /** Whether another program has written to the file, or has cut it. */
+  isForeign(): Promise<boolean> {
+    // A point takes this lock before its first write.
+    return this.#deps.domains.locks.points.run(this.#domain.id, async () => {
+      const { closed } = await this.#records();
+      return closed.identity !== undefined && (await showsWrite(closed));
+    });
+  }
+
+  hasLostEnd(): boolean {
+    return hasLostEnd(withFormats(this.#domain, this.#pinned.vbds)[this.#index]!);
+  }
+
+  /** A crash before the new identity is stored makes the mend look like another program's write, which is safe. */
+  mend(work: (file: BlockStore) => Promise<void>): Promise<void> {
+    return this.#alone(async (records) => {
+      const { closed } = records;
+      await refuseOpenElsewhere(closed.path);
+      const [isForeign, isCertain] = [await showsWrite(closed), await isUnwritten(closed)];
+      try {
+        await writeTo(withFormats(this.#domain, [closed])[0]!, work);
+      } finally {
+        if (!isForeign) await this.#renewIdentity(records, { isCertain });
+      }
+    });
+  }
+
+  /** Returns false if no seal can apply to the file. */
+  editSums(edit: (sums: DiskSums, vbd: VbdRecord) => void): Promise<boolean> {
+    return this.#alone(async ({ vbd, closed, point }) => {
+      const sums = await this.#deps.domains.vbds.sums.edit(this.#domain.id);
+      try {
+        edit(sums, vbd);
+        await sums.store();
+        return closed.identity !== undefined || point?.arriving !== undefined;
+      } finally {
+        await sums.close();
+      }
+    });
+  }
+
+  /**
+   * Trusts the file again after another program's write, because all its blocks match their sums. `lastChange`: see
+   * `lastChangeOf`. Does nothing if the file has changed since.
+   */
+  trustAgain(lastChange: string): Promise<void> {
+    return this.#alone(async (records) => {
+      if ((await lastChangeOf(records.vbd.path)) === lastChange)
+        await this.#renewIdentity(records, { isCertain: false });
+    });
+  }
+
+  /** Unless `isCertain`, the replica gets a new state, so that the VM's host compares it: sums do not prove equality. */
+  async #renewIdentity(
+    { vbd, closed, point }: Records,
+    { isCertain }: { isCertain: boolean },
+  ): Promise<void> {
+    const { metadata, self } = this.#deps;
+    const isComparedByState = point?.whole?.point !== undefined && point.source !== self;
+    if (closed.identity === undefined) return;
+    const identity = await renewedIdentity(vbd.path, closed.identity, {
+      isCertain: isCertain || isComparedByState,
+    });
+    const next = point && { ...point, ...(!isCertain && { state: randomUUID() }) };
+    if (next?.arriving?.left === undefined)
+      await metadata.journal.commit({ vbds: [{ ...vbd, identity }], ...(next && { point: next }) });
+    else {
+      const arriving = { ...next.arriving, left: next.arriving.left.with(this.#index, identity) };
+      await metadata.journal.commit({ point: { ...next, arriving } });
+    }
+  }
+
+  /** The signal ends the wait for an arriving point, but not `work`. */
+  async #alone<T>(work: (records: Records) => Promise<T>): Promise<T> {
+    const { jobs, locks } = this.#deps.domains;
+    const begun = Promise.withResolvers<void>();
+    const done = jobs.run(this.#domain, "mend", () =>
+      locks.points.run(this.#domain.id, async () => {
+        this.#signal.throwIfAborted();
+        begun.resolve();
+        const records = await this.#records();
+        if (records.vbd.path !== this.#pinned.vbds[this.#index]!.path)
+          throw new Error("the replica has got other files");
+        return work(records);
+      }),
+    );
+    await untilAborted(Promise.race([begun.promise, done]), this.#signal);
+    return done;
+  }
+
+  async #records(): Promise<Records> {
+    const { metadata, self, domains } = this.#deps;
+    const vbd = (await domains.vbds.vbdsOf(this.#domain))[this.#index]!;
+    const point = await presentPoint(metadata, { domain: this.#domain.id, self });
+    if (point?.arriving === undefined) return { vbd, closed: vbd, point };
+    const { identity: _outdated, ...file } = vbd;
+    // After a reboot the identity says nothing, because a loss of power changes the file's times.
+    const identity =
+      point.arriving.bootId === domains.vbds.bootId ? point.arriving.left?.[this.#index] : undefined;
+    return { vbd, closed: { ...file, ...(identity && { identity }) }, point };
+  }
+}

@@ -1,0 +1,273 @@
+/**
+ * Checks one slice of one disk of a copy, and decides what each difference means (CHECKS.md §24.2).
+ *
+ *    read it against its sums ──▶ mend ──▶ compare it with the VM ──▶ keep conflicts aside ──▶ store new sums
+ */
+
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
+import { SUM_UNKNOWN, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
+import type { SumFile } from "../../../storage/sums/sum-file.ts";
+import { SumReader } from "../../../storage/sums/sum-reader.ts";
+import { addNote } from "./check-results.ts";
+import { addFinding, findingOf, UNMENDED } from "./findings.ts";
+import { type KeepingDeps, keepBlocks } from "./kept-blocks.ts";
+import { readBlocks } from "./matching-blocks.ts";
+import { type Answer, NAMED_BLOCKS_MAX } from "./requests.ts";
+import { Slice } from "./slice.ts";
+import type { Pass } from "./stored-copy.ts";
+
+export type Compared = Extract<Answer<"compare">, { count: number }>;
+
+/** One disk of a copy, for the time of one slice. */
+export type CheckedDisk = {
+  domain: string;
+  name: string;
+  path: string;
+  /** Read-only. */
+  sums: SumFile;
+  /** The sums have come from another host, so a mismatch does not say which side is wrong. */
+  isBorrowed: boolean;
+  /** Another program has written to the file, so what is read must not become a sum. */
+  isForeign: boolean;
+  /** The blocks that newer points have overwritten since `sums` was opened. Call this again after every `await`. */
+  overwritten(): readonly BlockBitmap[];
+  /** Lets `work` write to the file while nothing else does. The writes are durable afterwards. */
+  mend(work: (file: BlockStore) => Promise<void>): Promise<void>;
+  /** Lets `edit` change the sums, and stores them. Returns false if they cannot be changed now. */
+  editSums(edit: (sums: SumFile) => void): Promise<boolean>;
+  /** Absent if the copy cannot be compared with the VM. */
+  live?: {
+    /** Returns undefined if the slice was not compared. */
+    compare(slice: Slice): Promise<Compared | undefined>;
+    resend(blocks: BlockIndex[]): Promise<void>;
+  };
+};
+
+/** `count`: how many blocks from the run's start are checked. `readBytes`: the most that either host has read. */
+export type SliceOutcome = { count: number; readBytes: number; isCutShort: boolean };
+
+const LOST = "the live disk lacks the right bytes too, so check the guest's files";
+
+export class SliceCheck {
+  readonly #deps: KeepingDeps;
+  readonly #pass: Pass;
+  readonly #disk: CheckedDisk;
+
+  constructor(deps: KeepingDeps, pass: Pass, disk: CheckedDisk) {
+    this.#deps = deps;
+    this.#pass = pass;
+    this.#disk = disk;
+  }
+
+  /** Checks the beginning of the run. May be repeated after a failure. */
+  async check(run: BlockRun): Promise<SliceOutcome> {
+    const { tally } = this.#pass;
+    const { name: disk, live, isBorrowed } = this.#disk;
+    const { found, suspects } = await this.#read(run);
+    if (!isBorrowed) for (const blocks of batchesOf([...suspects])) await this.#mend(blocks, found, suspects);
+    const compared = await live?.compare(found);
+    const isCutShort = compared !== undefined && compared.count < found.count;
+    if (isCutShort) found.count = compared.count;
+    const written = compared && BlockBitmap.decode(Buffer.from(compared.written, "base64"), found.count);
+    const differing = new Map(compared?.differing.map((each) => [each.block, each]));
+
+    const [renewed, damaged]: [BlockIndex[], BlockIndex[]] = [[], []];
+    for (const block of suspects) {
+      if (block >= found.end || this.#isOverwritten(block)) continue;
+      const isCompared = written?.has(block - found.start) === false && found.sumOf(block) !== SUM_UNKNOWN;
+      if (isCompared && !differing.has(block)) renewed.push(block);
+      else if (!(isCompared && isBorrowed)) damaged.push(block);
+    }
+    const lost = damaged.filter((start) => {
+      const [sum] = this.#disk.sums.get({ start, count: 1 });
+      return sum !== SUM_UNKNOWN && (differing.get(start)?.sum ?? sum) !== sum;
+    });
+    // Damaged bytes are no side of a conflict: they must never be put back.
+    for (const block of damaged) differing.delete(block);
+    const conflicts = await this.#keepConflicts([...differing.values()], found);
+    const unsent = damaged.filter((block) => written?.has(block - found.start) === false);
+    for (const blocks of batchesOf([...conflicts, ...unsent])) await live?.resend(blocks);
+    const doubted = [...differing.keys()].filter((block) => suspects.has(block));
+    await this.#storeSums(found, { renewed: [...renewed, ...doubted], damaged, written });
+
+    addFinding(tally.findings, { kind: "sums-renewed", disk }, renewed);
+    addFinding(tally.findings, { kind: "damaged", disk, reason: UNMENDED }, damaged);
+    addFinding(tally.findings, { kind: "damaged", disk, reason: LOST }, lost);
+    tally.readBytes += found.dataBytes;
+    if (written !== undefined)
+      tally.comparedBytes = (tally.comparedBytes ?? 0) + comparedBytesOf(found, written);
+    return { count: found.count, readBytes: Math.max(found.dataBytes, compared?.readBytes ?? 0), isCutShort };
+  }
+
+  /** `suspects`: the blocks that differ from their sums, cannot be read, or have no sum and are marked as damaged. */
+  async #read(run: BlockRun): Promise<{ found: Slice; suspects: Set<BlockIndex> }> {
+    const { path, sums } = this.#disk;
+    const limits = { regionsMax: this.#pass.regionsMax(), signal: this.#pass.signal };
+    const stored = new Slice(run);
+    for (const part of sums.storedIn(run))
+      if (!stored.add(part.start, sums.get(part), limits.regionsMax)) break;
+    const reader = new SumReader(path, sums);
+    const found = await Slice.read(reader, stored, limits).finally(() => reader.close());
+    const suspects = [
+      ...found.differing(stored).filter((block) => !sums.unknown.has(block)),
+      ...found.unreadable(),
+      ...blocksOf(sums.damaged, found).filter((block) => sums.unknown.has(block)),
+    ];
+    return {
+      found,
+      suspects: new Set(suspects.filter((block) => !this.#isOverwritten(block)).sort((a, b) => a - b)),
+    };
+  }
+
+  /** Updates `found` and `suspects` for the blocks that it has mended. */
+  async #mend(blocks: readonly BlockIndex[], found: Slice, suspects: Set<BlockIndex>): Promise<void> {
+    const { domain, name: disk, path, sums } = this.#disk;
+    const wanted = new Map(blocks.map((start) => [start, sums.get({ start, count: 1 })[0]!]));
+    const matching = await this.#pass.fetch({ disk, wanted });
+    if (matching.size === 0) return;
+    let mended: BlockIndex[] = [];
+    await this.#disk.mend(async (file) => {
+      mended = blocks.filter((block) => matching.has(block) && !this.#isOverwritten(block));
+      await replaceBlocks(
+        this.#deps,
+        { domain, disk, path, file },
+        new Map(mended.map((block) => [block, matching.get(block)!])),
+      );
+    });
+    for (const block of mended) {
+      found.add(block, Uint32Array.of(wanted.get(block)!), Infinity);
+      suspects.delete(block);
+    }
+    addFinding(this.#pass.tally.findings, { kind: "mended", disk }, mended);
+  }
+
+  /** Keeps the copy's side of each conflict. Returns the blocks in which the copy is to follow the VM. */
+  async #keepConflicts(differing: Compared["differing"], found: Slice): Promise<BlockIndex[]> {
+    if (differing.length === 0) return [];
+    const { domain, name: disk, path } = this.#disk;
+    const asked = differing.filter(({ block }) => block >= found.start && block < found.end);
+    const read = await readBlocks(
+      path,
+      asked.map(({ block }) => block),
+    );
+    const kept = asked.flatMap(({ block, sum: liveSum, isLiveDamaged }) => {
+      const contents = read.get(block);
+      return contents === undefined || this.#isOverwritten(block)
+        ? []
+        : [{ block, contents, liveSum, isLiveDamaged }];
+    });
+    const kinds = Map.groupBy(kept, ({ isLiveDamaged }) => (isLiveDamaged ? "live-damaged" : "conflict"));
+    for (const [kind, blocks] of kinds) {
+      await keepBlocks(this.#deps, { domain, disk, kind }, blocks).catch((error: unknown) => {
+        const reason = "its blocks could not be kept aside, so the copy stays as it is";
+        addFinding(
+          this.#pass.tally.findings,
+          { kind, disk, reason },
+          blocks.map(({ block }) => block),
+        );
+        throw error;
+      });
+    }
+    return (kinds.get("conflict") ?? []).map(({ block }) => block);
+  }
+
+  /** Gives `renewed` and the blocks without a sum the sums that were read, and marks exactly `damaged` as damaged. */
+  async #storeSums(
+    found: Slice,
+    {
+      renewed,
+      damaged,
+      written,
+    }: { renewed: BlockIndex[]; damaged: BlockIndex[]; written: BlockBitmap | undefined },
+  ): Promise<void> {
+    const { tally } = this.#pass;
+    const { name: disk, sums: before, isForeign } = this.#disk;
+    const unknown = this.#withoutOverwritten(runsIn(before.unknown, found));
+    const isMarked = `${blocksOf(before.damaged, found)}` === `${damaged}`;
+    if (renewed.length === 0 && isMarked && unknown.population === 0) return;
+    const isStored = await this.#disk.editSums((sums) => {
+      const taken = this.#withoutOverwritten([
+        ...(isForeign ? [] : unknown.runs()),
+        ...renewed.map((start) => ({ start, count: 1 })),
+      ]);
+      for (const block of damaged) taken.delete(block);
+      for (const run of taken.runs()) sums.setZero(run);
+      for (const region of found.regions)
+        for (const run of runsIn(taken, region)) sums.set(run.start, found.sumsOf(run));
+      sums.damaged.deleteRange(found.start, found.count);
+      for (const block of damaged) if (!this.#isOverwritten(block)) sums.damaged.add(block);
+    });
+    if (!isStored || isForeign) {
+      tally.unknownBytes += unknown.population * BLOCK_SIZE_BYTES;
+      return;
+    }
+    if (
+      before.badSectors > 0 &&
+      !tally.findings.some((each) => each.kind === "sums-renewed" && each.disk === disk)
+    )
+      tally.findings.push(findingOf({ kind: "sums-renewed", disk }));
+    const isUnconfirmed = ({ start, count }: BlockRun): boolean =>
+      written === undefined || written.next(start - found.start, start - found.start + count) !== undefined;
+    if ([...unknown.runs()].some(isUnconfirmed))
+      addNote(
+        tally,
+        "some blocks got their first checksums without a comparison, so older damage there is not found",
+      );
+  }
+
+  #isOverwritten(block: BlockIndex): boolean {
+    return this.#disk.overwritten().some((blocks) => block < blocks.blockCount && blocks.has(block));
+  }
+
+  #withoutOverwritten(runs: Iterable<BlockRun>): BlockBitmap {
+    const blocks = new BlockBitmap(this.#disk.sums.blockCount);
+    for (const run of runs) {
+      blocks.addRange(run.start, run.count);
+      for (const overwritten of this.#disk.overwritten())
+        for (const { start, count } of runsIn(overwritten, run)) blocks.deleteRange(start, count);
+    }
+    return blocks;
+  }
+}
+
+/** Keeps the present bytes of the blocks aside, unless they are zero, and then writes the new ones. Does not flush. */
+export async function replaceBlocks(
+  deps: KeepingDeps,
+  { path, file, ...names }: { domain: string; disk: string; path: string; file: BlockStore },
+  blocks: ReadonlyMap<BlockIndex, Uint8Array>,
+): Promise<void> {
+  const present = [...(await readBlocks(path, blocks.keys()))].map(([block, contents]) => ({
+    block,
+    contents,
+  }));
+  await keepBlocks(
+    deps,
+    { ...names, kind: "replaced" },
+    present.filter(({ contents }) => sumOf(contents) !== SUM_ZERO),
+  );
+  for (const [start, contents] of blocks) {
+    const { offset, length } = byteRangeOf({ start, count: 1 }, file.sizeBytes);
+    await file.write(offset, contents.subarray(0, length));
+  }
+}
+
+/** `written` begins at the slice's start. */
+function comparedBytesOf(slice: Slice, written: BlockBitmap): number {
+  const skipped = slice.regions.flatMap(({ start, count }) => [
+    ...runsIn(written, { start: start - slice.start, count }),
+  ]);
+  return slice.dataBytes - skipped.reduce((sum, { count }) => sum + count, 0) * BLOCK_SIZE_BYTES;
+}
+
+function blocksOf(set: BlockBitmap, run: BlockRun): BlockIndex[] {
+  return [...runsIn(set, run)].flatMap(({ start, count }) =>
+    Array.from({ length: count }, (_, at) => start + at),
+  );
+}
+
+function* batchesOf(blocks: readonly BlockIndex[]): Generator<BlockIndex[]> {
+  for (let at = 0; at < blocks.length; at += NAMED_BLOCKS_MAX) yield blocks.slice(at, at + NAMED_BLOCKS_MAX);
+}

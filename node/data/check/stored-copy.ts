@@ -1,0 +1,36 @@
+/** What the kinds of stored copies have in common for a check. */
+
+import type { BlockIndex } from "../../../protocol/units.ts";
+import type { Holders } from "../../ipc/check-side.ts";
+import type { CheckLinks } from "./check-links.ts";
+import type { CopyName, Position, Tally } from "./check-results.ts";
+
+export type StoredCopy = CopyName & {
+  /** About how much a check reads. */
+  dataBytes: number;
+  /** Checks and mends the copy. Adds what it finds to `pass.tally` at once, so that a failure does not lose it. */
+  check(pass: Pass): Promise<void>;
+};
+
+/** The sum that each of some blocks of a disk should have. */
+export type WantedBlocks = { disk: string; wanted: ReadonlyMap<BlockIndex, number> };
+
+/** One check of one copy. */
+export type Pass = {
+  tally: Tally;
+  /** Where an interrupted check goes on. `tally` has its findings. */
+  from: Omit<Position, "tally"> | undefined;
+  /** An operator has asked for this check. */
+  isAsked: boolean;
+  signal: AbortSignal;
+  links: CheckLinks;
+  holders(): Promise<Holders>;
+  /** Returns the blocks that any host has with the wanted sums. */
+  fetch(blocks: WantedBlocks): Promise<Map<BlockIndex, Uint8Array>>;
+  /** How many regions with data the next slice may have. */
+  regionsMax(): number;
+  /** Counts progress, and waits as the rate limit demands. */
+  onRead(bytes: number): Promise<void>;
+  /** Notes that all before this block is checked. */
+  reached(position: Omit<Position, "tally">): Promise<void>;
+};

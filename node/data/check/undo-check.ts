@@ -1,0 +1,84 @@
+/** Checks an undo log: its records against their checksums, and its blocks against the sums that the replica had. */
+
+import { open } from "node:fs/promises";
+import { setImmediate } from "node:timers/promises";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { StorageError } from "../../../storage/errors.ts";
+import { linuxCalls } from "../../../storage/files/linux.ts";
+import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
+import type { UndoLog } from "../../../storage/logs/undo-log.ts";
+import { SUM_UNKNOWN, sumsOf } from "../../../storage/sums/block-sum.ts";
+import { addFinding, findingOf } from "./findings.ts";
+import { REGION_BLOCKS, REGION_BYTES } from "./slice.ts";
+import type { Pass } from "./stored-copy.ts";
+
+/** `point` is absent for the log that leads back to the newest point. */
+type Subject = { disk: string; point?: string };
+
+export type CheckedLog = Subject & {
+  path: string;
+  blocksMin: number;
+  /** Returns "dropped" if the point is no longer kept. */
+  open(): Promise<SharedLog | "dropped" | "missing">;
+};
+
+/** Returns false if the log is unusable. Older points need it too, so their logs need no check then. */
+export async function checkUndoLog(
+  pass: Pass,
+  { path, blocksMin, open, ...subject }: CheckedLog,
+): Promise<boolean> {
+  const lost = (how: string): false => {
+    const reason = `its undo log ${how}, so this point and all older ones are lost`;
+    pass.tally.findings.push(findingOf({ kind: "damaged", ...subject, reason }));
+    return false;
+  };
+  try {
+    await dropCached(path);
+    const shared = await open();
+    if (typeof shared === "string") return shared === "dropped" || lost("is missing");
+    try {
+      await checkBlocks(pass, shared.log, subject);
+      await shared.log.verify(blocksMin);
+      return true;
+    } finally {
+      await shared.release();
+    }
+  } catch (error) {
+    if (!(error instanceof StorageError) || !["STORAGE_CORRUPT", "STORAGE_IO"].includes(error.code))
+      throw error;
+    pass.tally.findings = pass.tally.findings.filter(
+      ({ point }) => point === undefined || point !== subject.point,
+    );
+    return lost("fails its checksums");
+  }
+}
+
+async function checkBlocks({ tally, onRead }: Pass, log: UndoLog, subject: Subject): Promise<void> {
+  const buffer = Buffer.allocUnsafe(REGION_BYTES);
+  const reason = "older points may have the same damage";
+  for (let run = log.blocks.nextRun(0, REGION_BLOCKS); run !== undefined; ) {
+    const { start, count } = run;
+    const contents = buffer.subarray(0, count * BLOCK_SIZE_BYTES);
+    log.read(run, contents);
+    const found = sumsOf(contents);
+    const damaged = [...log.sums(run)].flatMap((sum, at) =>
+      sum === SUM_UNKNOWN || sum === found[at] ? [] : [start + at],
+    );
+    addFinding(tally.findings, { kind: "damaged", ...subject, reason }, damaged);
+    tally.readBytes += contents.length;
+    await onRead(contents.length);
+    await setImmediate();
+    run = log.blocks.nextRun(start + count, REGION_BLOCKS);
+  }
+}
+
+/** A cached page would hide damage on the disk. */
+async function dropCached(path: string): Promise<void> {
+  const file = await open(path, "r").catch(() => undefined);
+  if (file === undefined) return;
+  try {
+    await linuxCalls()?.dropCachedLater(file.fd, { offset: 0, length: (await file.stat()).size });
+  } finally {
+    await file.close();
+  }
+}

@@ -1,0 +1,18 @@
+/** The calls by which the control process checks stored copies. `domain` is always a VM's id. */
+
+import type { CheckProgress, CopyCheck, ResolvedConflicts } from "../contract/schemas/checks.ts";
+
+/** The hosts that have a VM or a copy of it, as far as this host knows. `hosts` includes the owner. */
+export type Holders = { owner?: string | undefined; hosts: readonly string[] };
+
+export type CheckSide = {
+  /** Lists this host's copies, of one VM or of all, with what their last checks have found. */
+  list(domain?: string): Promise<CopyCheck[]>;
+  /** Checks the VM's copies on all hosts. `id` names this call for `progress` and `leave`. */
+  everywhere(id: string, domain: { id: string; name: string }): Promise<CopyCheck[]>;
+  progress(id: string): Promise<CheckProgress | undefined>;
+  /** Stops waiting for the hosts. They go on within their rate limits. */
+  leave(id: string): Promise<void>;
+  /** Throws DOMAIN_STATE for `put-back`, unless the VM is off. */
+  resolve(domain: string, how: "put-back" | "accept"): Promise<ResolvedConflicts>;
+};

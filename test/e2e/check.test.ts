@@ -1,0 +1,186 @@
+/** Tests `sojourn check` with real daemons: beside writing guests and migrations, and with damage. */
+
+import { mkdtemp, rm } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
+import type { CheckReport } from "../../node/contract/api.ts";
+import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/cluster.ts";
+import { isInstalled } from "../../testnet/is-installed.ts";
+import { until } from "../../testnet/waiting.ts";
+import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
+import { flipBit } from "../rot.ts";
+import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, vbdPath } from "./hosts.ts";
+import { LACK, startStage, Vm } from "./libvirt-disk-stage.ts";
+import { makeImage } from "./qcow2-images.ts";
+import { releasedProgram, whyMissing } from "./released-program.ts";
+import { CAN_RUN_QEMU } from "./sector-stage.ts";
+
+const PATIENCE_MS = 600_000;
+const domain = "vm";
+
+async function start(options: ClusterOptions): Promise<Cluster> {
+  const cluster = await Cluster.start(options);
+  onTestFinished(() => cluster.stop());
+  return cluster;
+}
+
+async function protect(owner: ClusterHost, { name }: ClusterHost, everyMs = 3_600_000): Promise<void> {
+  await owner.call("protect", { domain, host: name, everyMs, keep: 2 });
+  await until("a point", async () => (await owner.call("points", { domain }))[0]?.point);
+}
+
+/** Waits for a check that compares every copy with the VM. No check on the way may find anything. */
+async function expectSound(host: ClusterHost): Promise<void> {
+  await expect
+    .poll(
+      async () => {
+        const { ok, copies } = await host.call("check", { domain });
+        expect.soft(copies.flatMap(({ findings }) => findings)).toEqual([]);
+        const compared = copies.filter(({ kind }) => kind === "replica" || kind === "old-copy");
+        return (ok && compared.length > 0 && compared.every(({ comparedBytes }) => comparedBytes)) || copies;
+      },
+      { timeout: 40_000, interval: 500 },
+    )
+    .toBe(true);
+}
+
+async function moveBesideChecks(from: ClusterHost, to: ClusterHost): Promise<void> {
+  let isOver = false;
+  const moved = from.call("migrate", { domain, to: to.name }).finally(() => (isOver = true));
+  while (!isOver)
+    expect((await to.call("check", { domain })).copies.flatMap(({ findings }) => findings)).toEqual([]);
+  await moved;
+  await expectSound(from);
+}
+
+test.skipIf(whyMissing("b772e3d4") !== undefined)(
+  "a released host's replica gets sums after its update; damage is mended, and a conflict is put back",
+  async () => {
+    const cluster = await start({ names: ["alpha", "beta", "gamma"] });
+    const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+    beta.install(await releasedProgram("b772e3d4"));
+    await beta.restart();
+    await cluster.formed();
+    const { id } = await createDomain(alpha, domain, { workload: "idle" });
+    await protect(alpha, beta);
+    expect(await sojourn(gamma, "check", domain)).toMatchObject({
+      code: 1,
+      stdout: expect.stringContaining("beta runs Sojourn 0.4.0"),
+    });
+    beta.install("sources");
+    await beta.restart();
+    await cluster.formed();
+    await expectSound(gamma);
+
+    flipBit(join(beta.dataDir, "vbds", id, "root.raw"), 5 << 20);
+    expect(await sojourn(gamma, "check", domain)).toMatchObject({
+      code: 0,
+      stdout: expect.stringContaining("is mended (4KiB of root, at byte 5242880)"),
+    });
+    expect(await alpha.call("checks", { domain })).toContainEqual(
+      expect.objectContaining({ hostName: "beta", verdict: "mended", unknownBytes: 0 }),
+    );
+    expect((await sojourn(beta, "purge", domain)).stdout).toContain("kept-blocks");
+
+    flipBit(await vbdPath(alpha, domain), 6 << 20);
+    expect(await sojourn(beta, "check", domain)).toMatchObject({
+      code: 1,
+      stdout: expect.stringContaining("`sojourn check vm --put-back`"),
+    });
+    await refusal(alpha, ["check", domain, "--put-back"], "DOMAIN_STATE");
+    await refusal(beta, ["check", domain, "--accept"], "DOMAIN_ELSEWHERE");
+    await sojournJson(alpha, "stop", domain);
+    expect(await sojournJson(alpha, "check", domain, "--put-back")).toMatchObject({ resolvedBytes: 4096 });
+    await expectSound(alpha);
+    await sojournJson(alpha, "start", domain);
+    await moveBesideChecks(alpha, gamma);
+    await expectUnharmed(gamma, domain);
+
+    flipBit(join(alpha.dataDir, "vbds", id, "root.raw"), 20 << 20);
+    expect((await sojournJson<CheckReport>(beta, "check", domain)).copies[0]).toMatchObject({
+      kind: "old-copy",
+      verdict: "mended",
+    });
+    await moveBesideChecks(gamma, alpha);
+  },
+  PATIENCE_MS,
+);
+
+test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
+  "a QEMU guest whose qcow2 image grows raises no alarm, also across migrations and a killed daemon",
+  async () => {
+    const folder = await mkdtemp(join(tmpdir(), "sojourn-check-"));
+    onTestFinished(() => rm(folder, { recursive: true, force: true }));
+    const image = join(folder, "vm.qcow2");
+    await makeImage(image);
+    const config = { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" }, check: { everyMs: "10s" } };
+    const cluster = await start({ names: ["alpha", "beta"], config });
+    const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+    await sojournJson(
+      alpha,
+      "create",
+      domain,
+      "--hypervisor",
+      "qemu",
+      "--memory",
+      "32MiB",
+      "--disk",
+      `root=${image}`,
+    );
+    await moveBesideChecks(alpha, beta);
+    await protect(beta, alpha, 10_000);
+    for (let round = 0; round < 20; round++) await expectSound(alpha);
+    await beta.kill9();
+    await beta.start();
+    await cluster.formed();
+    await expectSound(alpha);
+    await moveBesideChecks(beta, alpha);
+    const asked = new Date().toISOString();
+    await until("a scheduled check", async () =>
+      (await beta.call("checks", {})).find(
+        ({ checkedAt = "", verdict }) => checkedAt > asked && verdict === "sound",
+      ),
+    );
+  },
+  PATIENCE_MS,
+);
+
+test.skipIf(LACK !== undefined)(
+  "a libvirt guest that writes and trims raises no alarm, and a write behind its back is a conflict",
+  async () => {
+    const stage = await startStage();
+    onTestFinished(() => stage.stop());
+    const { alpha, beta } = stage;
+    const driver = "discard='unmap'";
+    const vm = new Vm(stage, domain, [
+      { name: "vda", format: "qcow2", driver, hasBase: true },
+      { name: "vdb", format: "raw", driver },
+    ]);
+    await vm.start();
+    await vm.io("write -P 7 2M 1M", "flush");
+    await vm.register();
+    await protect(alpha, beta);
+    await vm.write();
+    await vm.io("discard 2M 256k", "write -z -u 2304k 256k", "flush");
+    await expectSound(beta);
+
+    await vm.run(
+      "sh",
+      "-c",
+      `echo x | dd of=${vm.firstPathOf(vm.disks[1]!)} bs=4k seek=900 conv=notrunc status=none`,
+    );
+    const { copies } = await beta.call("check", { domain });
+    expect(copies.flatMap(({ findings }) => findings)).toMatchObject([
+      { kind: "conflict", disk: "vdb", bytes: 4096 },
+    ]);
+    await vm.untilRestored();
+    await vm.sojourn("check", domain, "--accept");
+    await moveBesideChecks(alpha, beta);
+    vm.host = beta;
+    await vm.write();
+    await expectSound(alpha);
+    await vm.expectWrites();
+  },
+  PATIENCE_MS,
+);

@@ -1,0 +1,382 @@
+/** Tests what a check makes of each kind of damage (CHECKS.md §24.2). */
+
+import { readdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { afterEach, describe, expect, test } from "vitest";
+import { isFine, problemsOf } from "../../../../node/contract/check-words.ts";
+import { emptyTally, type Result } from "../../../../node/data/check/check-results.ts";
+import { isDue } from "../../../../node/data/check/check-schedule.ts";
+import { removeKeptBlocks, replacedBlocks } from "../../../../node/data/check/kept-blocks.ts";
+import { fetchMatching } from "../../../../node/data/check/matching-blocks.ts";
+import { BLOCK_SIZE_BYTES as BLOCK } from "../../../../protocol/units.ts";
+import { sumOf } from "../../../../storage/sums/block-sum.ts";
+import { flipBit } from "../../../rot.ts";
+import { ID, type PointHost } from "../replication/two-hosts.ts";
+import { CheckedHosts } from "./checked-hosts.ts";
+
+let hosts: CheckedHosts;
+let alpha: PointHost;
+let beta: PointHost;
+let gamma: PointHost;
+const MIB = 1 << 20;
+const { signal } = new AbortController();
+
+/** Blocks 0 to 9 and 1500 of `root` have the byte 8, and beta has a replica. */
+async function start({
+  keep = 1,
+  ...options
+}: Parameters<CheckedHosts["start"]>[0] & { keep?: number } = {}) {
+  hosts = new CheckedHosts();
+  await hosts.start(options);
+  ({ alpha, beta, gamma } = hosts);
+  for (const block of [...Array(10).keys(), 1500]) await hosts.write(0, block, 8);
+  await hosts.protect(beta, keep);
+}
+
+const at = (block: number, count = 1) => ({ offset: block * BLOCK, length: count * BLOCK });
+const byteOf = (host: PointHost, block: number) => host.disks()[0]![block * BLOCK];
+const fileOf = (host: PointHost) => host.paths.vbdFile(ID, "root");
+const listed = async (host: PointHost) => (await hosts.checks.get(host)!.list())[0]!;
+const resolve = (how: "put-back" | "accept") => hosts.checks.get(alpha)!.resolve(ID, how);
+const dropSums = () => beta.metadata.journal.commit({ sums: { domain: ID, isBorrowed: false, disks: [] } });
+
+describe("a check", () => {
+  afterEach(() => hosts.stop());
+
+  test("compares what was not written since, and its result outlasts the daemon", async () => {
+    await start();
+    expect(await listed(beta)).toMatchObject({ kind: "replica", verdict: "not-checked", unknownBytes: 0 });
+    await hosts.write(0, 3, 1);
+    const row = (await hosts.check(gamma)).at(-1)!;
+    expect(row).toMatchObject({ hostName: "beta", verdict: "sound", comparedBytes: row.readBytes! - BLOCK });
+    expect(await hosts.newChecks(beta).list()).toEqual([row]);
+  });
+
+  test("mends data and holes, keeps the replaced bytes, and leaves the replica trusted", async () => {
+    await start({ keep: 3 });
+    await hosts.rot(beta, 3, 4, 900);
+    const ranges = [at(3, 2), at(900)];
+    expect((await hosts.checkBeta()).findings).toEqual([
+      { kind: "mended", disk: "root", bytes: 3 * BLOCK, ranges },
+    ]);
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect(hosts.keptFiles(beta).map((file) => readFileSync(file)[0])).toEqual([9, 1]);
+    expect(await hosts.points.held(ID)).toHaveProperty("exact");
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound", unknownBytes: 0 });
+    expect(await replacedBlocks(beta)).toMatchObject([{ bytes: 3 * BLOCK }]);
+    await removeKeptBlocks(beta, ID);
+    expect(await replacedBlocks(beta)).toEqual([]);
+  });
+
+  test("never mends with newer bytes; the next point ends the damage", async () => {
+    await start();
+    await hosts.rot(beta, 3);
+    await hosts.write(0, 3, 1);
+    const row = await hosts.checkBeta();
+    expect(row).toMatchObject({ verdict: "damaged", findings: [{ ranges: [at(3)] }] });
+    expect([isFine(row), byteOf(beta, 3)]).toEqual([false, 9]);
+    await hosts.point();
+    expect((await listed(beta)).findings).toEqual([]);
+  });
+
+  test("has a block sent again that is damaged differently on both hosts", async () => {
+    await start();
+    await hosts.rot(beta, 3);
+    flipBit(fileOf(alpha), 3 * BLOCK, 1);
+    await hosts.check();
+    await hosts.point();
+    expect((await listed(beta)).findings).toMatchObject([
+      { reason: expect.stringContaining("live disk lacks") },
+    ]);
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+  });
+
+  test("mends from another replica's older point, also without the VM's host", async () => {
+    await start();
+    await hosts.protect(gamma, 3);
+    await hosts.replication.unprotect("web", "beta");
+    await hosts.write(0, 3, 1);
+    await hosts.point();
+    await hosts.rot(beta, 3, 4);
+    await alpha.network.stop();
+    expect(await hosts.checks.get(beta)!.checkReplica(ID, { signal })).toMatchObject({ verdict: "mended" });
+    expect([byteOf(beta, 3), byteOf(beta, 4)]).toEqual([8, 8]);
+    const rows = await hosts.check(gamma);
+    expect(rows[1]).toMatchObject({
+      verdict: "sound",
+      problem: "not compared with the VM: alpha does not answer",
+    });
+    expect(rows.some(isFine)).toBe(false);
+  });
+
+  test("mends a replica whose last point was interrupted, and keeps what has arrived", async () => {
+    await start();
+    await hosts.write(0, 3, 1);
+    beta.steps.on = (step) => {
+      if (step === "destination-point-before-whole") throw new Error("interrupted");
+    };
+    await hosts.point().catch(() => hosts.replication.stop());
+    for (const job of beta.domains.jobs.list(["reception"])) await job.finished;
+    flipBit(fileOf(beta), 4 * BLOCK);
+    expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "mended", ranges: [at(4)] }]);
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect((await hosts.points.held(ID)).points[0]).not.toHaveProperty("isChanged");
+  });
+
+  test("keeps a conflict aside before the replica follows, and puts back what the guest has not overwritten", async () => {
+    await start();
+    await hosts.rot(alpha, 3, 4);
+    expect(problemsOf(await hosts.checkBeta())).toMatchObject([{ isUrgent: true }]);
+    await hosts.point();
+    expect(byteOf(beta, 3)).toBe(9);
+    await removeKeptBlocks(beta, ID);
+    expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "conflict", ranges: [at(3, 2)] }]);
+    await hosts.write(0, 4, 1);
+    await hosts.turnOff();
+    await hosts.point();
+    expect(await resolve("put-back")).toMatchObject({ resolvedBytes: BLOCK, overwrittenBytes: BLOCK });
+    expect([byteOf(alpha, 3), byteOf(alpha, 4)]).toEqual([8, 1]);
+    expect(readFileSync(hosts.keptFiles(alpha)[0]!)[0]).toBe(9);
+    await hosts.point();
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+  });
+
+  test("finds a conflict of a VM that is off, and never puts damaged blocks back", async () => {
+    await start();
+    await hosts.turnOff();
+    await hosts.point();
+    await hosts.rot(alpha, 3);
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "conflict" });
+    await hosts.point();
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    flipBit(hosts.keptFiles(beta)[0]!, 100);
+    await expect(resolve("put-back")).rejects.toMatchObject({ code: "CONFLICT_STAYS" });
+    await resolve("accept");
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+  });
+
+  test("lets no replica follow a live disk that differs from its own sums, until the operator accepts it", async () => {
+    await start();
+    const sums = await alpha.domains.vbds.sums.edit(ID);
+    sums.of((await alpha.metadata.vbds.get(ID, "root"))!).setZero({ start: 20, count: 1 });
+    await sums.store().finally(() => sums.close());
+    await hosts.rot(alpha, 20);
+    await hosts.check();
+    await hosts.point();
+    expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "live-damaged", bytes: BLOCK }]);
+    expect(byteOf(beta, 20)).toBe(0);
+    await resolve("accept");
+    await hosts.point();
+    expect([byteOf(beta, 20), (await hosts.check()).every(isFine)]).toEqual([1, true]);
+  });
+
+  test("lets no replica follow a conflict that cannot be kept aside", async () => {
+    await start();
+    await hosts.rot(alpha, 3);
+    beta.limits.freeBytesMin = 2 ** 52;
+    expect(await hosts.checkBeta()).toMatchObject({
+      verdict: "conflict",
+      problem: expect.stringContaining("space"),
+    });
+    beta.limits.freeBytesMin = 1;
+    await hosts.point();
+    expect(byteOf(beta, 3)).toBe(8);
+  });
+
+  test("finds all of a live disk that was replaced unnoticed", async () => {
+    await start({ sizeBytes: 18 * MIB });
+    writeFileSync(fileOf(alpha), Buffer.alloc(18 * MIB, 5), { flag: "r+" });
+    expect((await hosts.checkBeta()).findings).toMatchObject([{ ranges: [{ offset: 0, length: 18 * MIB }] }]);
+  });
+
+  test("gives a replica of an earlier release its sums, and takes a difference for a conflict", async () => {
+    await start();
+    await dropSums();
+    await hosts.rot(beta, 3);
+    expect(await listed(beta)).toMatchObject({ unknownBytes: 16 * MIB });
+    const row = await hosts.checkBeta();
+    expect(row).toMatchObject({ unknownBytes: 0, findings: [{ kind: "conflict", ranges: [at(3)] }] });
+    expect(row.notes).toBeUndefined();
+    await resolve("accept");
+    await hosts.rot(beta, 4, 900);
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "mended" });
+  });
+
+  test("says so if it takes sums without a comparison", async () => {
+    await start();
+    await dropSums();
+    await hosts.write(0, 3, 1);
+    expect((await hosts.checkBeta()).notes).toEqual([expect.stringContaining("without a comparison")]);
+  });
+
+  test("does not mend by sums that have come from another host", async () => {
+    await start();
+    await beta.metadata.journal.commit({
+      sums: { ...(await beta.metadata.sums.get(ID))!, isBorrowed: true },
+    });
+    await hosts.rot(beta, 3);
+    expect([(await hosts.checkBeta()).verdict, byteOf(beta, 3)]).toEqual(["conflict", 9]);
+    expect(await beta.metadata.sums.get(ID)).toMatchObject({ isBorrowed: false });
+  });
+
+  test("renews damaged sums", async () => {
+    await start();
+    flipBit(beta.paths.sums(ID, "root"), 5);
+    expect(await hosts.checkBeta()).toMatchObject({ findings: [{ kind: "sums-renewed" }], unknownBytes: 0 });
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+  });
+
+  test("mends a lost end, so that the older points stay, and has the replica compared", async () => {
+    await start({ keep: 5 });
+    await hosts.point();
+    truncateSync(fileOf(beta), 5 * BLOCK + 7);
+    expect(isFine(await hosts.checkBeta())).toBe(true);
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect(await hosts.points.held(ID)).not.toHaveProperty("exact");
+    await hosts.point();
+    expect(await hosts.points.list(ID)).toHaveLength(3);
+  });
+
+  test("is not needed for a lost end: the next point repairs it too", async () => {
+    await start();
+    truncateSync(fileOf(beta), 5 * BLOCK + 7);
+    await hosts.point();
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+  });
+
+  test.each(["saved damage", "flipped", "cut", "deleted"])(
+    "names an older point whose log has: %s",
+    async (how) => {
+      await start({ keep: 2 });
+      if (how === "saved damage") await hosts.rot(beta, 3);
+      await hosts.write(0, 3, 1);
+      await hosts.point();
+      const folder = beta.paths.domainFolder(ID);
+      const log = join(folder, readdirSync(folder).find((name) => name.startsWith("root.undo-"))!);
+      if (how === "flipped") flipBit(log, readFileSync(log).indexOf(Buffer.alloc(100, 8)));
+      if (how === "cut") truncateSync(log, 1000);
+      if (how === "deleted") rmSync(log);
+      expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "damaged", point: "3.1" }]);
+      await hosts.point();
+      expect((await listed(beta)).findings).toEqual([]);
+    },
+  );
+
+  test("mends points that were set aside", async () => {
+    await start({ keep: 2 });
+    await hosts.point();
+    await hosts.points.setAside(ID, signal);
+    const image = join((await hosts.points.shelves(ID))[0]!.folder, "root.raw");
+    flipBit(image, 3 * BLOCK);
+    expect((await hosts.check()).at(-1)).toMatchObject({ kind: "set-aside", verdict: "mended" });
+    expect(readFileSync(image).equals(alpha.disks()[0]!)).toBe(true);
+  });
+
+  test("raises no alarm beside writes and points", async () => {
+    await start({ keep: 2 });
+    await dropSums();
+    let isOver = false;
+    const repeat = async (work: (round: number) => Promise<unknown>): Promise<void> => {
+      for (let round = 0; !isOver; round++) await Promise.all([work(round), new Promise(setImmediate)]);
+    };
+    const busy = [
+      repeat((round) => hosts.write(0, (round * 37) % 2048, round % 5)),
+      repeat(() => hosts.point()),
+    ];
+    try {
+      for (let round = 0; round < 10; round++)
+        expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+    } finally {
+      isOver = true;
+      await Promise.all(busy);
+    }
+  });
+
+  test("skips the holes of 1 TiB", async () => {
+    await start({ sizeBytes: 2 ** 40 });
+    await hosts.rot(beta, 2 ** 27 + 1);
+    const { findings, readBytes } = await hosts.checkBeta();
+    expect(findings).toMatchObject([{ kind: "mended", ranges: [at(2 ** 27 + 1)] }]);
+    expect(readBytes).toBeLessThan(8 * MIB);
+  });
+
+  test("reports a host of an earlier release as not checked", async () => {
+    await start({ isOld: ["beta"] });
+    expect(await hosts.checkBeta()).toMatchObject({
+      verdict: "not-checked",
+      problem: expect.stringContaining("0.4.0"),
+    });
+  });
+
+  test("gives a member without a copy neither blocks nor sums", async () => {
+    await start();
+    await hosts.rot(alpha, 3);
+    await hosts.check();
+    const links = hosts.linksOf(gamma);
+    const about = { domain: ID, disk: "root" };
+    for (const host of ["alpha", "beta"])
+      expect(
+        await links.ask(host, "blocks", { ...about, wanted: [[1, sumOf(Buffer.alloc(BLOCK, 8))]] }),
+      ).toEqual({ found: [] });
+    const compared = {
+      ...about,
+      state: { generation: 2 },
+      slice: { start: 0, count: 256, regions: [] },
+      regionsMax: 1,
+    };
+    await expect(links.ask("alpha", "compare", compared)).rejects.toThrow("no record");
+    await expect(links.ask("alpha", "resend", { ...about, blocks: [1] })).rejects.toThrow("no record");
+    await expect(links.ask("beta", "conflict", { domain: ID, how: "accept" })).rejects.toThrow(
+      "another owner",
+    );
+    await links.close();
+  });
+
+  test("runs unasked within the rate limit, and the next daemon resumes it", async () => {
+    await start();
+    await hosts.rot(beta, 3, 1500);
+    const slow = hosts.newChecks(beta, { everyMs: 40, bytesPerSecond: 1 });
+    slow.start();
+    await expect.poll(async () => (await listed(beta)).findings, { timeout: 20_000 }).toHaveLength(1);
+    await slow.stop();
+    expect([byteOf(beta, 3), byteOf(beta, 1500)]).toEqual([8, 9]);
+    await hosts.rot(beta, 4);
+    hosts.newChecks(beta).start();
+    beta.domains.vbds.sums.onDamage(ID);
+    await expect.poll(async () => (await listed(beta)).checkedAt, { timeout: 20_000 }).toBeDefined();
+    expect((await listed(beta)).findings).toMatchObject([{ ranges: [at(3), at(1500)] }]);
+  });
+
+  test("that runs unasked leaves another program's changes alone", async () => {
+    await start();
+    writeFileSync(fileOf(beta), Buffer.of(1), { flag: "r+" });
+    hosts.newChecks(beta, { everyMs: 40, bytesPerSecond: 1 << 30 }).start();
+    await expect
+      .poll(async () => (await listed(beta)).problem, { timeout: 20_000 })
+      .toContain("`sojourn check web`");
+    expect(byteOf(beta, 0)).toBe(1);
+  });
+});
+
+test("bytes from a host that lies are not used", async () => {
+  const liar = { ask: async () => ({ found: [[3, Buffer.alloc(BLOCK, 9).toString("base64")]] }) as never };
+  const wanted = new Map([[3, sumOf(Buffer.alloc(BLOCK, 8))]]);
+  const sources = { domain: ID, hosts: ["liar"], generation: undefined };
+  expect(await fetchMatching(liar, sources, { disk: "root", wanted })).toEqual(new Map());
+});
+
+const last = { ...emptyTally(), atMs: 0 };
+test.each<[string, Partial<Result>, number]>([
+  ["sound", { last }, 30 * 24],
+  ["new", {}, 24],
+  ["not compared", { last: { ...last, problem: "alpha does not answer" } }, 24],
+  ["not readable", { last, failure: { atMs: 0, reason: "the VM migrates" } }, 1],
+  ["checked in part", { last, position: { disk: "root", block: 256, tally: last } }, 0],
+])("a copy that was %s is due in time", (_, fields, hours) => {
+  const result: Result = { domain: ID, kind: "replica", firstSeenMs: 0, ...fields };
+  expect([...Array(1000).keys()].find((hour) => isDue(result, hour * 3_600_000, 30 * 86_400_000))).toBe(
+    hours,
+  );
+});
