@@ -106,6 +106,8 @@ export const CLI_MAY_IMPORT = [
   "node/archive/backup/backup-folder.ts",
   // For `restore --from`, which reads such a folder.
   "node/archive/backup/folder-source.ts",
+  // For `check --from`.
+  "node/archive/backup/folder-report.ts",
   "node/system/closing.ts",
   // For `nbd-serve`, which runs Sojourn's NBD server without a daemon.
   "storage/nbd/serve-file.ts",

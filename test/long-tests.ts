@@ -36,6 +36,7 @@ export const LONG_TESTS = [
   "test/node/api/http/feed.test.ts",
   "test/node/api/scale.test.ts",
   "test/node/archive/export/file.test.ts",
+  "test/node/archive/backup/folder-damage.test.ts",
   "test/simulation/guard/guard.test.ts",
   "test/storage/logs/dirty-log.test.ts",
   "test/protocol/simulation.test.ts",
@@ -60,6 +61,7 @@ export const LONGEST_TESTS = [
   "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
   "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
+  "test/e2e/damaged-backups.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{cluster,failover}.test.ts",
 ];

@@ -11,6 +11,7 @@ import { NodeError } from "../errors/errors.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { describeFailure, formatFields, printable, UsageError } from "./output.ts";
+import { ProgressLine } from "./progress-line.ts";
 
 type BackupOptions = ApiOptions & {
   point?: string;
@@ -18,6 +19,7 @@ type BackupOptions = ApiOptions & {
   to?: string;
   run?: string;
   replaceNewer?: boolean;
+  check?: boolean;
   forget?: boolean;
 };
 type Wish = { domain: string; point?: string | undefined; since?: string | undefined };
@@ -44,6 +46,10 @@ export function addBackup(program: Command): void {
       "with --to: replace the folder's backup even if it is newer than this recovery point",
     )
     .option(
+      "--check",
+      "with --to: check and mend the whole folder (default: a slice, so that all is read in 30 days)",
+    )
+    .option(
       "--since <point>",
       "the $POINT_ID of an earlier backup: NBD's context x-sojourn:changed has what was written since",
     )
@@ -57,6 +63,7 @@ export function addBackup(program: Command): void {
           "--since cannot be combined with --to: the folder records its last backup itself",
         );
       if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer needs --to");
+      if (to === undefined && options.check) throw new UsageError("--check needs --to");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
       if (options.forget && [to, run, point, since].some((each) => each !== undefined))
         throw new UsageError("--forget makes no backup, so it takes no other option");
@@ -146,6 +153,10 @@ async function toFolder(
   const { BackupFolder } = await import("../archive/backup/backup-folder.ts");
   const folder = await BackupFolder.open(options.folder);
   try {
+    const line = new ProgressLine(`check of ${folder.path}`);
+    const checkedBytes = await folder
+      .scrub({ isWhole: options.check === true, nowMs: Date.now(), onRead: line.byteCounter() })
+      .finally(() => line.end());
     let readBytes = 0;
     const base = folder.base;
     const backup = await reading(client, { ...request, since: base && pointId(base) }, async (served) => {
@@ -155,7 +166,7 @@ async function toFolder(
     const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
     const { domain, name, point, takenAt, since } = backup;
     const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
-    const result = { domain, name, point, takenAt, since, folder: folder.path, readBytes };
+    const result = { domain, name, point, takenAt, since, folder: folder.path, readBytes, checkedBytes };
     if (!options.json) warn(notes);
     printResult(
       options,

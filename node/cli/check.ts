@@ -6,12 +6,13 @@ import type { CheckReport, CopyCheck, ResolvedConflicts } from "../contract/api.
 import { nameOfCopy, remedyOf, sentenceOf } from "../contract/check-words.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
-import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { addFolderOptions, checkFolder, type FolderOptions } from "./check-folder.ts";
+import { addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
-import { type Column, formatTable, printable } from "./output.ts";
+import { type Column, formatTable, printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
 
-type Options = ApiOptions & { putBack?: boolean; accept?: boolean };
+type Options = FolderOptions & { putBack?: boolean; accept?: boolean };
 
 const COLUMNS: readonly Column<CopyCheck>[] = [
   { title: "HOST", cell: ({ hostName }) => hostName },
@@ -22,20 +23,23 @@ const COLUMNS: readonly Column<CopyCheck>[] = [
 ];
 
 export function addCheck(program: Command): void {
-  addApiCommand(program, "check", {
+  const command = addApiCommand(program, "check", {
     summary: "check all that the hosts store of a VM against its checksums and against the VM, and mend it",
     example: "sojourn check web",
   })
-    .argument("<vm>", "name or id")
+    .argument("[vm]", "name or id; not with --from")
     .option("--put-back", "after a conflict: write the blocks that were kept aside to the stopped VM's disks")
     .addOption(
       new Option("--accept", "after a conflict: accept the VM's disks as they are").conflicts("putBack"),
-    )
-    .action((domain: string, options: Options) =>
-      withClient(options, (client) =>
-        (options.putBack || options.accept ? resolve : check)(client, domain, options),
-      ),
     );
+  addFolderOptions(command).action((domain: string | undefined, options: Options) => {
+    const resolves = options.putBack || options.accept;
+    if (options.from !== undefined && (domain !== undefined || resolves))
+      throw new UsageError("--from checks only a folder: leave out the VM, --put-back and --accept");
+    if (options.from !== undefined || options.sample !== undefined) return checkFolder(options);
+    if (domain === undefined) throw new UsageError("say what to check: a VM, or --from FOLDER");
+    return withClient(options, (client) => (resolves ? resolve : check)(client, domain, options));
+  });
 }
 
 async function check(client: ControlClient, domain: string, options: Options): Promise<void> {

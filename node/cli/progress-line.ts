@@ -1,5 +1,6 @@
 /** Shows the progress of a long copy on stderr: in one line on a terminal, and else in a line every half minute. */
 
+import { formatSize } from "../system/sizes.ts";
 import { printable } from "./output.ts";
 
 export class ProgressLine {
@@ -18,6 +19,15 @@ export class ProgressLine {
     const line = printable(`${this.#title}: ${text()}`);
     process.stderr.write(isTTY ? `\r\x1b[K${line.slice(0, columns - 1)}` : `${line}\n`);
     this.#isOpen = isTTY;
+  }
+
+  /** Returns a function that adds up the bytes that were read, and shows their sum. */
+  byteCounter(): (bytes: number) => void {
+    let readBytes = 0;
+    return (bytes) => {
+      readBytes += bytes;
+      this.show(() => `${formatSize(readBytes)} read`);
+    };
   }
 
   end(): void {

@@ -22,6 +22,7 @@ type RestoreOptions = ApiOptions & {
   bandwidth?: BandwidthRule[];
   as?: string;
   force?: boolean;
+  salvage?: boolean;
   yes?: boolean;
   dryRun?: boolean;
 };
@@ -45,6 +46,7 @@ export function addRestore(program: Command): void {
     )
     .option("--as <name>", "create a new VM of this name on this host, and leave the VM itself alone")
     .option("--force", "power a running VM off, instead of shutting it down")
+    .option("--salvage", "with --from: restore a damaged backup as it is, and name what is damaged")
     .option("--yes", "do not ask before the VM is overwritten")
     .option("--dry-run", "only say what would be lost")
     .addHelpText(
@@ -57,6 +59,7 @@ export function addRestore(program: Command): void {
         throw new UsageError("say what to restore: either --from FOLDER, or --point POINT");
       if (on !== undefined && point === undefined) throw new UsageError("--on needs --point");
       if (options.bandwidth && point === undefined) throw new UsageError("--bandwidth needs --point");
+      if (options.salvage && from === undefined) throw new UsageError("--salvage needs --from");
       if (from === "") throw new UsageError("--from is empty");
       const params = {
         id: randomUUID(),
@@ -78,7 +81,11 @@ async function restore(client: ControlClient, { params, options, later }: Restor
   const { offerFile } = await import("../data/export/file-link.ts");
   const { openFolder } = await import("../archive/backup/folder-source.ts");
   const { dataDir } = await client.call("info", {});
-  const folder = params.from === undefined ? undefined : await openFolder(params.from, later, dataDir);
+  const search = new ProgressLine(`search for damage in ${params.from}`);
+  later({ close: () => search.end() });
+  const opening = { dataDir, isSalvage: options.salvage === true, onRead: search.byteCounter() };
+  const folder = params.from === undefined ? undefined : await openFolder(params.from, later, opening);
+  search.end();
   const line = new ProgressLine(`restore of ${params.domain}`);
   const planned = Promise.withResolvers<Restored>();
   const onEvent = (news: RestoreNews): void => {
@@ -96,7 +103,12 @@ async function restore(client: ControlClient, { params, options, later }: Restor
     ? canAsk && (await isYes(`${plan.isNew ? "Restore" : "Overwrite"} ${printable(plan.name)}?`))
     : !options.dryRun;
   await client.call("confirm-restore", { id: params.id, isConfirmed });
-  const result = await done.finally(() => line.end());
+  const result = await done
+    .finally(() => line.end())
+    .catch(async (error: unknown) => {
+      await folder?.refuseDamaged();
+      throw error;
+    });
   if (result.isDone || options.dryRun) return printResult(options, result, () => resultText(result, plan));
   if (!canAsk)
     throw new UsageError(

@@ -22,10 +22,16 @@ export const BACKUP_ERRORS = {
     ({ folder, reason }) => `the backup cannot go to ${folder}: ${reason}`,
     ({ remedy }) => remedy,
   ),
+  FOLDER_NOT_CHECKED: entry<{ folder: string; reason: string; remedy: string }>(
+    1,
+    "The backup folder could not be checked.",
+    ({ folder, reason }) => `${folder} could not be checked: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
   RESTORE_FOLDER: entry<{ folder: string; reason: string; remedy: string }>(
     1,
     "The folder has no backup that can be restored.",
-    ({ folder, reason }) => `nothing can be restored from ${folder}: ${reason}`,
+    ({ folder, reason }) => `the backup in ${folder} cannot be restored: ${reason}`,
     ({ remedy }) => remedy,
   ),
   RESTORE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(

@@ -9,7 +9,7 @@ import { type FileHandle, open, rename, rm } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import type { Layer } from "../../protocol/layers.ts";
 import { errnoOf } from "../errors.ts";
-import { alignedBuffer } from "../sums/sum-reader.ts";
+import { alignedBuffer } from "../files/aligned-buffer.ts";
 import { onBulkThread } from "./bulk-reader.ts";
 import { isZero } from "./digests.ts";
 import { otherFileOf } from "./qcow2-layout.ts";

@@ -8,6 +8,7 @@ import { promisify } from "node:util";
 import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, blockCountOf } from "../../protocol/units.ts";
 import { onBulkThread } from "../blocks/bulk-reader.ts";
 import { errnoOf, storageErrorOf } from "../errors.ts";
+import { alignedBuffer } from "../files/aligned-buffer.ts";
 import { openFile } from "../files/byte-file.ts";
 import { linuxCalls } from "../files/linux.ts";
 import { SUM_UNKNOWN, sumsOf } from "./block-sum.ts";
@@ -155,11 +156,4 @@ function openDirect(path: string, block: Uint8Array): number | undefined {
     if (fd !== undefined) closeSync(fd);
     return undefined;
   }
-}
-
-/** Returns memory that begins at a multiple of 4 KiB, as O_DIRECT needs it. */
-export function alignedBuffer(length: number): Uint8Array {
-  const bytes = new Uint8Array(length + BLOCK_SIZE_BYTES);
-  const at = BLOCK_SIZE_BYTES - Number((linuxCalls()?.addressOf(bytes) ?? 0n) % BigInt(BLOCK_SIZE_BYTES));
-  return bytes.subarray(at, at + length);
 }

@@ -139,7 +139,12 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
     expect(next.since).toBe(whole.point);
     expect(next.readBytes).toBeLessThan(whole.readBytes / 2);
     expect(sha256(join(folder, "root.raw"))).toBe(atThird);
-    expect(readdirSync(folder).sort()).toEqual(["backup.json", "root.raw"]);
+    expect(readdirSync(folder).sort()).toEqual([
+      "backup.json",
+      "backup.json.spare",
+      "root.raw",
+      "root.raw.sums",
+    ]);
   }, 240_000);
 
   test("the domain's own host reads a cut, whole and then the changes, and gives it up for `destroy`", async () => {

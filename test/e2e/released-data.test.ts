@@ -131,7 +131,10 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
     await beta.call("purge", { domain: "db-old", onlyCopy: true });
     const next = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(next.since).toBe(first.backup.point);
-    expect(next.readBytes).toBeLessThan(first.backup.readBytes / 2);
+    // The image gets its checksums once, by a comparison that finds no untracked write.
+    expect(next).toHaveProperty("notes", [expect.stringContaining("had no checksums yet")]);
+    const later = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
+    expect(later.readBytes).toBeLessThan(first.backup.readBytes / 2);
     expect(sha256(inFolder("backup", "root.raw"))).toBe(hash);
   });
 

@@ -118,7 +118,10 @@ test("a running VM goes back to a backup; the replaced state is kept, and a migr
   const { replaced } = await restore(alpha, "web", "--from", folder);
   expect(await alpha.call("show", { domain: "web" })).toMatchObject({ state: "shutoff" });
   const [restored, before] = [sha256(join(folder, "root.raw")), sha256(join(replaced!, "root.raw"))];
-  expect([sha256(disk), readdirSync(dirname(disk)).sort()]).toEqual([restored, ["root.raw", "root.written"]]);
+  expect([sha256(disk), readdirSync(dirname(disk)).sort()]).toEqual([
+    restored,
+    ["root.raw", "root.sums", "root.written"],
+  ]);
   expect(before).not.toBe(restored);
 
   const hop = await alpha.call("migrate", { domain: "web", to: "beta" });

@@ -4,7 +4,7 @@
  *
  * The folder has one complete backup at every moment, whatever fails:
  *
- * 1. The new data goes to temporary files beside the images, which stay as they are.
+ * 1. The new data and all checksums go to temporary files beside the images, which stay as they are.
  * 2. `backup.json` gets the field `next`. From now on, the images and the temporary files together are the new backup.
  * 3. The space that the changes need in the images is allocated. If it does not suffice, step 2 is undone.
  * 4. The images are replaced or patched, and `backup.json` describes them again.
@@ -25,6 +25,8 @@ import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
 import type { Backup } from "../../contract/api.ts";
 import {
   type BackupList,
+  examineList,
+  type FileSums,
   formatOf,
   LIST,
   listText,
@@ -34,11 +36,15 @@ import {
   stampOf,
   writeList,
 } from "../../data/backup/backup-list.ts";
+import { areChangesSound } from "../../data/backup/changes-file.ts";
+import { damageTexts, isSound, rangesText } from "../../data/backup/folder-check.ts";
+import { imagesIn, lostFileOf, sumFilesOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
 import type { TakeSpace } from "../../data/backup/image-blocks.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { FolderImage, lostFileOf, temporaryFilesOf } from "./folder-image.ts";
+import { FolderImage } from "./folder-image.ts";
 import { dropLayers, keepLayer } from "./folder-layers.ts";
+import { type Scrubbed, type ScrubOptions, scrubFolder } from "./folder-scrub.ts";
 
 /** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
 const BALLAST = `${LIST}.room`;
@@ -61,6 +67,15 @@ export class BackupFolder {
   #list: BackupList | undefined;
   /** The images of the backup in progress, by file name. */
   readonly #images = new Map<string, FolderImage>();
+  /** The checksums of the backup in progress, by file name. */
+  readonly #sums: Record<string, FileSums> = {};
+  #scrubbed = new Map<string, Scrubbed>();
+  #checkedAt = new Date().toISOString();
+  /** True if `#list` is the spare copy, which may be older than the images. */
+  #isSpare = false;
+  /** What the backup in progress mends, for the user. */
+  readonly #mended: string[] = [];
+  readonly #notes: string[] = [];
 
   private constructor(path: string, unlock: () => void) {
     this.path = path;
@@ -94,15 +109,22 @@ export class BackupFolder {
   }
 
   async #load(): Promise<void> {
-    const list = await readList(this.path);
-    if (list === "damaged") refuse(this.path, `its ${LIST} is not Sojourn's, or is damaged`);
+    const { state, list } = await examineList(this.path);
+    if (state === "damaged") refuse(this.path, `its ${LIST} is not Sojourn's, or is damaged`);
     this.#list = list;
+    this.#isSpare = state === "spare";
+    if (this.#isSpare) this.#mended.push(`${LIST} is damaged, edited or missing`);
     if (list?.next === undefined) return;
     for (const { file, ...image } of list.next.vbds) {
       const shape = { ...image, layer: baseNameOf(list.next, image.name) };
       this.#images.set(file, new FolderImage(this.#pathOf(file), shape, () => undefined));
     }
-    if (lostFileOf(this.path, list.next) !== undefined) return this.#giveUp(list);
+    let harmed = lostFileOf(this.path, list.next);
+    for (const { changes } of imagesIn(this.path, list))
+      if (changes !== undefined && !(await areChangesSound(changes))) harmed ??= changes.path;
+    if (harmed !== undefined) this.#mended.push(`${harmed} of an interrupted backup is missing or damaged`);
+    // Give such a backup up only when the VM can be read. Until then, a restore may salvage it.
+    if (harmed !== undefined || this.#isSpare) return;
     for (const image of this.#images.values()) await image.reserve();
     await this.#finish(list.next);
   }
@@ -117,7 +139,7 @@ export class BackupFolder {
   /** The recovery point that the images hold; undefined if there are no images, or another program has changed them. */
   get base(): Pick<Backup, "point" | "takenAt"> | undefined {
     const { point, takenAt, vbds = [] } = this.#list ?? {};
-    if (point === undefined || takenAt === undefined) return undefined;
+    if (point === undefined || takenAt === undefined || this.#isSpare) return undefined;
     return vbds.every((image) => this.#isIntact(image)) ? { point, takenAt } : undefined;
   }
 
@@ -139,19 +161,54 @@ export class BackupFolder {
       );
   }
 
+  /**
+   * Checks a slice of the folder. The backup then mends what is damaged. Call this before the daemon serves the disks, so
+   * that it does not hold its snapshot meanwhile. Returns the number of bytes read.
+   */
+  async scrub(options: ScrubOptions): Promise<number> {
+    this.#checkedAt = new Date(options.nowMs).toISOString();
+    if (this.#list === undefined || this.#isSpare) return 0;
+    this.#scrubbed = await scrubFolder(this.path, this.#list, options);
+    return [...this.#scrubbed.values()].reduce((sum, { readBytes }) => sum + readBytes, 0);
+  }
+
   /** Reads new layers, and then the disks, or only their changes, into temporary files. Returns the number of bytes read. */
   async read(backup: Backup): Promise<number> {
     const take = this.#meter(backup);
     await this.#claim(backup);
     const { socketPath, layers = [], settings } = backup;
     let bytes = 0;
-    for (const layer of layers) bytes += await keepLayer(this.path, layer, { socketPath, take });
+    for (const layer of layers) {
+      const scrubbed = this.#scrubbed.get(layer.file);
+      const { readBytes, seal, isReplaced } = await keepLayer(this.path, layer, {
+        socketPath,
+        take,
+        scrubbed,
+      });
+      if (isReplaced && (scrubbed === undefined || isSound(scrubbed)))
+        this.#mended.push(`${layer.file} is damaged`);
+      this.#sums[layer.file] = { seal, checkFrom: scrubbed?.checkFrom };
+      bytes += readBytes;
+    }
     for (const { name: exportName, file, sizeBytes } of imagesOf(backup)) {
       const layer = baseNameOf(settings, exportName);
       const image = new FolderImage(this.#pathOf(file), { sizeBytes, layer }, take);
       this.#images.set(file, image);
       const isIncremental = backup.since !== undefined;
-      bytes += await image.read({ socketPath, exportName, isIncremental });
+      const scrubbed = this.#scrubbed.get(file);
+      const asidePath = this.#pathOf(`${file}.differed-${timeInName(this.#list!)}`);
+      const { readBytes, conflicts, ...sums } = await image.read(
+        { socketPath, exportName, isIncremental },
+        { scrubbed, asidePath },
+      );
+      this.#sums[file] = { ...sums, checkFrom: scrubbed?.checkFrom };
+      bytes += readBytes;
+      if (isIncremental && image.how === "changes" && scrubbed === undefined)
+        this.#notes.push(`${file} had no checksums yet, so all of it was compared with the VM`);
+      if (conflicts.length > 0)
+        this.#notes.push(
+          `${rangesText(file, conflicts)} differed from the VM, although the guest did not write there: the backup or the VM's disk was damaged. The backup now equals the VM, and its former blocks are in ${asidePath}; ${toType`sojourn check ${backup.name}`} compares the VM with its replicas`,
+        );
     }
     return bytes;
   }
@@ -178,6 +235,7 @@ export class BackupFolder {
       ...settings,
       vbds,
       retired: this.#retired(former),
+      sums: { files: this.#sums, checkedAt: this.#checkedAt },
     };
     // Store no recovery point here. Earlier versions ignore `next`, and this makes them read the whole disks again.
     const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next };
@@ -200,6 +258,8 @@ export class BackupFolder {
     const isFirst = former.point === undefined;
     const isBesideGuests = spaceAt(this.path, backup.reserves ?? []).reserveBytes > 0;
     return [
+      ...this.#damageNotes(),
+      ...this.#notes,
       ...next.retired.map(
         ({ from, to }) =>
           `${name} no longer has the disk of ${from}; its last backup stays in ${this.#pathOf(to)} until you delete it`,
@@ -210,6 +270,20 @@ export class BackupFolder {
           ]
         : []),
     ];
+  }
+
+  #damageNotes(): string[] {
+    const mended = (text: string): string => `mended: ${text}`;
+    const found = [...this.#scrubbed.values()].flatMap((check) => {
+      const texts = damageTexts({ files: [check], problems: check.problems });
+      return texts.map(
+        check.file in this.#sums ? mended : (text) => `not mended, as the VM has it no more: ${text}`,
+      );
+    });
+    const notes = [...this.#mended.map(mended), ...found];
+    return notes.length === 0
+      ? []
+      : [`${this.path} was damaged or changed; its disk may be failing`, ...notes];
   }
 
   /** Turns a system error of `read` or `commit` into a message for the user. Returns other errors unchanged. */
@@ -236,29 +310,39 @@ export class BackupFolder {
     }
   }
 
-  async #finish({ vbds, retired, ...described }: NextBackup): Promise<void> {
+  async #finish({ vbds, retired, sums, ...described }: NextBackup): Promise<void> {
     const { domain, name } = this.#list!;
     for (const image of this.#images.values()) await image.finish();
-    for (const { from, to } of retired)
+    for (const { from, to } of retired) {
       if (existsSync(this.#pathOf(from))) await rename(this.#pathOf(from), this.#pathOf(to));
+      await rm(sumFilesOf(this.#pathOf(from))[0], { force: true });
+    }
+    const files: Record<string, FileSums> = {};
+    for (const [file, { seal, checkFrom }] of Object.entries(sums?.files ?? {})) {
+      const [present, next] = sumFilesOf(this.#pathOf(file));
+      if (existsSync(next)) await rename(next, present);
+      const fileBytes = this.#images.has(file) ? lstatSync(this.#pathOf(file)).size : undefined;
+      files[file] = { seal, checkFrom, fileBytes };
+    }
     await rm(this.#pathOf(BALLAST), { force: true });
     // The new names have to be durable before the list relies on them.
     syncDirectoryOf(this.#pathOf(LIST));
     const images = vbds.map(({ name, file }) => ({ name, file, asWritten: stampOf(this.#pathOf(file)) }));
-    await this.#write({ domain, name, ...described, vbds: images });
+    await this.#write({ domain, name, ...described, vbds: images, sums: sums && { ...sums, files } });
     await this.#removeTemporary();
     this.#images.clear();
   }
 
   async #removeTemporary(): Promise<void> {
     for (const image of this.#images.values()) await image.removeTemporary();
+    for (const file of Object.keys(this.#sums)) await rm(sumFilesOf(this.#pathOf(file))[1], { force: true });
     await rm(this.#pathOf(BALLAST), { force: true });
   }
 
   /** Chooses new names for the images of disks that the VM no longer has: each may be the last copy of its disk. */
-  #retired({ vbds, takenAt = new Date().toISOString() }: BackupList): NextBackup["retired"] {
-    const time = takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
-    return vbds
+  #retired(former: BackupList): NextBackup["retired"] {
+    const time = timeInName(former);
+    return former.vbds
       .filter(({ file }) => !this.#images.has(file) && existsSync(this.#pathOf(file)))
       .map(({ file: from }) => {
         const nameOf = (suffix: string): string =>
@@ -280,6 +364,10 @@ export class BackupFolder {
         `it has the backup of another VM, ${list.name} (${list.domain})`,
         `each VM needs its own folder, as in ${toType`sojourn backup ${name} --to ${own}`}; nothing was changed`,
       );
+    }
+    if (list.next !== undefined) {
+      await this.#giveUp(list);
+      return this.#claim(backup);
     }
     const images = imagesOf(backup);
     const added = images.filter(({ file }) => !list.vbds.some((known) => known.file === file));
@@ -338,6 +426,10 @@ export class BackupFolder {
   #pathOf(file: string): string {
     return join(this.path, file);
   }
+}
+
+function timeInName({ takenAt = new Date().toISOString() }: BackupList): string {
+  return takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
 }
 
 function nearestExisting(path: string): string {

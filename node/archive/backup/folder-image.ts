@@ -6,8 +6,8 @@
 
 import { closeSync, constants, existsSync, fstatSync, ftruncateSync, lstatSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
-import { join } from "node:path";
-import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { BLOCK_SIZE_BYTES, byteRangeOf } from "../../../protocol/units.ts";
+import { type BlockStore, blocksCovered } from "../../../storage/blocks/block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
@@ -16,13 +16,14 @@ import { openFile } from "../../../storage/files/byte-file.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
 import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { sumsOf } from "../../../storage/sums/block-sum.ts";
+import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { copyToFile, isCloned } from "../../data/attachment/copy-file.ts";
-import { formatOf, type NextBackup, stampOf } from "../../data/backup/backup-list.ts";
+import { type FileSums, formatOf } from "../../data/backup/backup-list.ts";
+import { Changes, ChangesWriter } from "../../data/backup/changes-file.ts";
+import { openSums, sumFilesOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
 import {
-  contentsOf,
   createImage,
-  dataPieces,
-  differingParts,
   type ImageShape,
   PIECE_BYTES,
   piecesOf,
@@ -31,7 +32,8 @@ import {
   writeSparse,
 } from "../../data/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
-import { Changes, ChangesWriter } from "./changes-file.ts";
+import type { Scrubbed } from "./folder-scrub.ts";
+import { ImageUpdate } from "./image-update.ts";
 
 /** NBD asks for the status of less than 4 GiB at a time. */
 const WINDOW_BYTES = 1 << 30;
@@ -40,6 +42,12 @@ const WINDOW_BYTES = 1 << 30;
  * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
  */
 export type ServedDisk = { socketPath: string; exportName: string; isIncremental: boolean };
+
+/** `scrubbed` is undefined for an image without checksums. `asidePath`: see `ImageUpdate`. */
+type Former = { scrubbed: Scrubbed | undefined; asidePath: string };
+
+/** `conflicts`: where the image differs from the VM, although no write was tracked and no checksum blames the image. */
+type Read = { readBytes: number; conflicts: ByteRange[]; changesSha256?: string };
 
 export class FolderImage {
   readonly #path: string;
@@ -64,31 +72,42 @@ export class FolderImage {
     this.#take = take;
   }
 
-  /** Reads the disk, or only its changes, into a temporary file. Returns the number of bytes read. */
-  async read({ socketPath, exportName, isIncremental }: ServedDisk): Promise<number> {
+  /** Reads the disk, or only its changes, into a temporary file, and writes the sums of the whole disk to another. */
+  async read(
+    { socketPath, exportName, isIncremental }: ServedDisk,
+    former: Former,
+  ): Promise<Read & FileSums> {
     await this.removeTemporary();
     const found = lstatSync(this.#path, { throwIfNoEntry: false });
     const whole = { offset: 0, length: this.#shape.sizeBytes };
     const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT];
     const disk = await NbdClient.connect({ unixPath: socketPath }, { exportName, contexts });
+    const sums = SumFile.create(sumFilesOf(this.#path)[1], { sizeBytes: whole.length, isZero: true });
     try {
-      if (found === undefined || found.size > whole.length) return await this.#readNew(disk, whole);
+      if (found === undefined || found.size > whole.length) {
+        const readBytes = await this.#readNew(disk, whole, sums);
+        return { readBytes, conflicts: [], seal: await sums.seal() };
+      }
       this.how = "changes";
       const marks = isIncremental ? await statusOf(disk, CHANGED_CONTEXT, whole) : [{ ...whole, flags: 1 }];
-      const changed = marks.filter(({ flags }) => flags !== 0);
-      return await closing((later) => this.#readChanges(disk, changed, later));
+      const written = marks.filter(({ flags }) => flags !== 0);
+      const read = await closing((later) => this.#readChanges(disk, { ...former, written, sums }, later));
+      return { ...read, seal: await sums.seal() };
     } finally {
       disk.destroy();
+      await sums.close();
     }
   }
 
-  async #readNew(disk: NbdClient, whole: ByteRange): Promise<number> {
+  async #readNew(disk: NbdClient, whole: ByteRange, sums: SumFile): Promise<number> {
     const image = await createImage(this.#newPath, this.#shape);
     let bytes = 0;
     try {
       for (const part of await allocationOf(disk, whole)) {
         for (const { offset, length } of part.isZero ? [] : piecesOf(part)) {
-          await writeSparse(image, { offset, contents: await disk.read(offset, length) }, this.#take);
+          const contents = await disk.read(offset, length);
+          sums.set(offset / BLOCK_SIZE_BYTES, sumsOf(contents));
+          await writeSparse(image, { offset, contents }, this.#take);
           bytes += length;
         }
       }
@@ -101,25 +120,30 @@ export class FolderImage {
   }
 
   /** Keeps only the blocks that differ from the image. So even reading a whole disk needs space only for those. */
-  async #readChanges(disk: NbdClient, ranges: readonly ByteRange[], later: CloseLater): Promise<number> {
+  async #readChanges(
+    disk: NbdClient,
+    { scrubbed, asidePath, written, sums }: Former & { written: readonly ByteRange[]; sums: SumFile },
+    later: CloseLater,
+  ): Promise<Read> {
     const image = later(readImage(this.#path, this.#shape.sizeBytes));
     const changes = later(new ChangesWriter(this.#changesPath, this.#take));
-    const keep = async (piece: ByteRange, contents: Uint8Array): Promise<void> => {
-      for (const { from, to } of differingParts(contents, await contentsOf(image, piece)))
-        changes.add(piece.offset + from, contents.subarray(from, to));
+    const known = {
+      written,
+      damaged: scrubbed?.damaged ?? [],
+      former: scrubbed && later(openSums(scrubbed.sums)),
     };
-    let bytes = 0;
-    for (const range of ranges) {
+    const update = later(new ImageUpdate({ image, changes, sums, asidePath, take: this.#take }, known));
+    let readBytes = 0;
+    for (const range of update.wanted) {
       for (const part of await allocationOf(disk, range)) {
-        if (part.isZero)
-          for await (const piece of dataPieces(image, part)) await keep(piece, Buffer.alloc(piece.length));
+        if (part.isZero) await update.takeZeroes(part);
         else
-          for (const piece of piecesOf(part)) await keep(piece, await disk.read(piece.offset, piece.length));
-        if (!part.isZero) bytes += part.length;
+          for (const piece of piecesOf(part))
+            await update.take(piece, await disk.read(piece.offset, piece.length));
+        if (!part.isZero) readBytes += part.length;
       }
     }
-    await changes.finish();
-    return bytes;
+    return { readBytes, conflicts: await update.finish(), changesSha256: await changes.finish() };
   }
 
   /** If the file system can clone the image, as btrfs and XFS can, patches the clone: that never touches the image. */
@@ -169,7 +193,8 @@ export class FolderImage {
   }
 
   async removeTemporary(): Promise<void> {
-    for (const path of [this.#newPath, this.#changesPath]) await rm(path, { force: true });
+    for (const path of [this.#newPath, this.#changesPath, sumFilesOf(this.#path)[1]])
+      await rm(path, { force: true });
   }
 
   /**
@@ -219,23 +244,6 @@ export class FolderImage {
   }
 }
 
-export function temporaryFilesOf(image: string): [newFile: string, changesFile: string] {
-  return [`${image}.new`, `${image}.changes`];
-}
-
-/** Returns a file that an unfinished backup needs, and that is missing or shorter than it was. */
-export function lostFileOf(folder: string, { vbds }: NextBackup): string | undefined {
-  for (const { file, how, asWritten, baseBytes = 0 } of vbds) {
-    const image = join(folder, file);
-    const [newFile, changesFile] = temporaryFilesOf(image);
-    if (how === "new" && asWritten !== undefined && asWritten === stampOf(image)) continue;
-    if (how === "changes" && !existsSync(changesFile)) return changesFile;
-    const base = how === "new" ? newFile : image;
-    if ((lstatSync(base, { throwIfNoEntry: false })?.size ?? -1) < baseBytes) return base;
-  }
-  return undefined;
-}
-
 async function statusOf(
   disk: NbdClient,
   context: string,
@@ -251,9 +259,17 @@ async function statusOf(
   return parts;
 }
 
-/** Splits the range into data and zeroes. A short range counts as data: reading it costs less than asking. */
+/** Splits whole blocks into data and zeroes. A short range counts as data: reading it costs less than asking. */
 async function allocationOf(disk: NbdClient, range: ByteRange): Promise<(ByteRange & { isZero: boolean })[]> {
   if (range.length <= PIECE_BYTES) return [{ ...range, isZero: false }];
-  const parts = await statusOf(disk, BASE_ALLOCATION, range);
-  return parts.map(({ flags, ...part }) => ({ ...part, isZero: (flags & NBD_STATE_ZERO) !== 0 }));
+  const parts: (ByteRange & { isZero: boolean })[] = [];
+  const end = range.offset + range.length;
+  let at = range.offset;
+  for (const { offset, length, flags } of await statusOf(disk, BASE_ALLOCATION, range)) {
+    const zeroes = byteRangeOf(blocksCovered(offset, length, end), end);
+    if ((flags & NBD_STATE_ZERO) === 0 || zeroes.length <= 0) continue;
+    parts.push({ offset: at, length: zeroes.offset - at, isZero: false }, { ...zeroes, isZero: true });
+    at = zeroes.offset + zeroes.length;
+  }
+  return [...parts, { offset: at, length: end - at, isZero: false }];
 }

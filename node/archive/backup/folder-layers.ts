@@ -7,11 +7,18 @@ import { lstatSync } from "node:fs";
 import { rm, utimes } from "node:fs/promises";
 import { join } from "node:path";
 import { type Layer, layerName, layersOf } from "../../../protocol/layers.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { isZero } from "../../../storage/blocks/digests.ts";
-import { hashOf, LayerWriter, PIECE_BYTES } from "../../../storage/blocks/layer-file.ts";
+import { LayerWriter, PIECE_BYTES, storedSha256, WrongLayer } from "../../../storage/blocks/layer-file.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
+import { sumsOf } from "../../../storage/sums/block-sum.ts";
+import { SumFile } from "../../../storage/sums/sum-file.ts";
+import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
+import { isSound } from "../../data/backup/folder-check.ts";
+import { sumFilesOf } from "../../data/backup/folder-files.ts";
 import type { TakeSpace } from "../../data/backup/image-blocks.ts";
 import { unnamedAmong } from "../../data/domains/layers/unused-layers.ts";
+import type { Scrubbed } from "./folder-scrub.ts";
 
 /** The modification time of a layer whose contents were checked. Any write changes it, and so do most ways to copy it. */
 const CHECKED_AT = new Date("2000-01-01T00:00:00Z");
@@ -19,15 +26,36 @@ const CHECKED_AT = new Date("2000-01-01T00:00:00Z");
 /** A layer that the daemon serves under its file name. `below`: the name of the next layer in its chain. */
 type ServedLayer = Layer & { below?: string };
 
-/** Copies the layer into the folder, unless it is there with the right contents. Returns the number of bytes read. */
+type Source = { socketPath: string; take: TakeSpace };
+
+/**
+ * Copies the layer into the folder, unless it is there with the right contents. `scrubbed`: what this backup's check has
+ * found in it. `isReplaced`: the folder had a damaged one.
+ */
 export async function keepLayer(
   folder: string,
   layer: ServedLayer,
-  { socketPath, take }: { socketPath: string; take: TakeSpace },
-): Promise<number> {
+  { scrubbed, ...source }: Source & { scrubbed: Scrubbed | undefined },
+): Promise<{ readBytes: number; seal: SumSeal; isReplaced: boolean }> {
+  const path = join(folder, layerName(layer));
+  await rm(sumFilesOf(path)[1], { force: true });
+  const found = lstatSync(path, { throwIfNoEntry: false });
+  if (found?.isFile() && found.size === layer.sizeBytes) {
+    const isTrusted = scrubbed !== undefined && isSound(scrubbed) && found.mtimeMs === CHECKED_AT.getTime();
+    const seal =
+      isTrusted && scrubbed.sums.seal.unknown === "" ? scrubbed.sums.seal : await sumLayer(path, layer);
+    if (seal !== undefined) return { readBytes: 0, seal, isReplaced: false };
+  }
+  const readBytes = await copyLayer(path, layer, source);
+  const seal = await sumLayer(path, layer);
+  if (seal === undefined)
+    throw Object.assign(new Error(`${path} does not keep what was written`), { code: "EIO" });
+  return { readBytes, seal, isReplaced: found !== undefined };
+}
+
+/** Returns the number of bytes read. */
+async function copyLayer(path: string, layer: ServedLayer, { socketPath, take }: Source): Promise<number> {
   const exportName = layerName(layer);
-  const path = join(folder, exportName);
-  if (await isIntact(path, layer)) return 0;
   const source = await NbdClient.connect({ unixPath: socketPath }, { exportName });
   try {
     const writer = await LayerWriter.open(path, layer);
@@ -42,10 +70,13 @@ export async function keepLayer(
         await writer.write(piece);
       }
       await writer.finish(layer.below);
+    } catch (error) {
+      if (!(error instanceof WrongLayer) || keptBytes === 0) throw error;
+      // The part that an earlier attempt has left was damaged, and is deleted now.
+      return await copyLayer(path, layer, { socketPath, take });
     } finally {
       await writer.close();
     }
-    await markChecked(path);
     return layer.sizeBytes - keptBytes;
   } finally {
     source.destroy();
@@ -61,16 +92,22 @@ export async function dropLayers(
   const spare = layersOf(former)
     .map(layerName)
     .filter((name) => !needed.has(name));
+  for (const name of spare) await rm(sumFilesOf(join(folder, name))[0], { force: true });
   for (const path of unnamedAmong(spare.map((name) => join(folder, name)))) await rm(path, { force: true });
 }
 
-async function isIntact(path: string, { sha256, sizeBytes }: Layer): Promise<boolean> {
-  const found = lstatSync(path, { throwIfNoEntry: false });
-  if (!found?.isFile() || found.size !== sizeBytes) return false;
-  if (found.mtimeMs === CHECKED_AT.getTime()) return true;
-  if ((await hashOf({ path })).digest("hex") !== sha256) return false;
-  await markChecked(path);
-  return true;
+/** Writes the sums of the layer's blocks, so that a check can read a part. Returns undefined if its SHA-256 is wrong. */
+async function sumLayer(path: string, { sha256, sizeBytes }: Layer): Promise<SumSeal | undefined> {
+  const sums = SumFile.create(sumFilesOf(path)[1], { sizeBytes, isZero: true });
+  try {
+    const onPiece = (offset: number, piece: Uint8Array): void =>
+      sums.set(offset / BLOCK_SIZE_BYTES, sumsOf(piece));
+    if ((await storedSha256(path, { onPiece })) !== sha256) return undefined;
+    await markChecked(path);
+    return await sums.seal();
+  } finally {
+    await sums.close();
+  }
 }
 
 /** Ignores the error: the file may be another user's, and the next backup then hashes it again. */

@@ -5,48 +5,62 @@ import { join, resolve } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layerName, layersOf } from "../../../protocol/layers.ts";
-import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
+import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
-import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import {
   type BackupList,
+  type ExaminedList,
+  examineList,
   formatOf,
   LIST,
+  listProblemOf,
   lockFolder,
-  type NextBackup,
-  readList,
   stampOf,
 } from "../../data/backup/backup-list.ts";
+import {
+  checkFile,
+  checkFolder,
+  damageTexts,
+  type FileCheck,
+  isSound,
+} from "../../data/backup/folder-check.ts";
+import { imagesIn, lostFileOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
 import { contentsOf, readImage } from "../../data/backup/image-blocks.ts";
 import { PIECE_BYTES, type RestoreSource, sourceOf } from "../../data/restore/restore-source.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import type { CloseLater } from "../../system/closing.ts";
-import { ChangedImage, Changes } from "./changes-file.ts";
-import { lostFileOf, temporaryFilesOf } from "./folder-image.ts";
+import { formatSize } from "../../system/sizes.ts";
+import { RestoredImage } from "./restored-image.ts";
 
-type OpenImage = { vbd: RestoredState["vbds"][number]; path: string; store: BlockStore; note?: string };
+/** `dataDir`: this host's. `isSalvage`: takes a damaged backup as it is. `onRead` reports a search for damage. */
+export type FolderOptions = ReadPace & { dataDir?: string; isSalvage?: boolean };
+
+export type FolderSource = RestoreSource & {
+  /** Call this when the restore has failed. If it has met damage, this finds all of it, and throws RESTORE_FOLDER. */
+  refuseDamaged(): Promise<void>;
+};
 
 const OTHER_BACKUP = "restore another backup";
 
-/** Opens the folder, and locks backups out until `later` closes it. `dataDir` is this host's. Throws RESTORE_FOLDER. */
+/** No backup can write to the folder until `later` closes it. Throws RESTORE_FOLDER. */
 export async function openFolder(
   folder: string,
   later: CloseLater,
-  dataDir?: string,
-): Promise<RestoreSource> {
+  options: FolderOptions = {},
+): Promise<FolderSource> {
   try {
-    return await open(folder, later, dataDir);
+    return await open(folder, later, options);
   } catch (error) {
     if (error instanceof NodeError) throw error;
     return refuse(folder, messageOf(error), `check the folder's disk and permissions, or ${OTHER_BACKUP}`);
   }
 }
 
-async function open(folder: string, later: CloseLater, dataDir: string | undefined): Promise<RestoreSource> {
+async function open(folder: string, later: CloseLater, options: FolderOptions): Promise<FolderSource> {
+  const { dataDir, isSalvage = false } = options;
   const nameIt = `name the folder that \`sojourn backup --to\` wrote, with ${LIST} in it`;
   if (!existsSync(folder))
     refuse(folder, "it does not exist", "check the name, and that its disk is mounted");
@@ -55,8 +69,10 @@ async function open(folder: string, later: CloseLater, dataDir: string | undefin
     (await lockFolder(folder)) ??
     refuse(folder, "a backup or another restore uses it now", "wait until that has finished");
   later({ close: unlock });
-  const list = (await readList(folder)) ?? refuse(folder, `it has no ${LIST}`, nameIt);
-  if (list === "damaged") refuse(folder, `its ${LIST} is not Sojourn's, or is damaged`, OTHER_BACKUP);
+  const examined = await examineList(folder);
+  const { list } = examined;
+  if (examined.state === "missing") refuse(folder, `it has no ${LIST}`, nameIt);
+  if (list === undefined) refuse(folder, `its ${LIST} is not Sojourn's, or is damaged`, OTHER_BACKUP);
   const { point, takenAt, generation, hypervisor, memoryBytes, config } = list.next ?? list;
   if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
     refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", OTHER_BACKUP);
@@ -68,10 +84,21 @@ async function open(folder: string, later: CloseLater, dataDir: string | undefin
       `its backup was interrupted, and ${lost} is missing or incomplete`,
       `put it back, or ${OTHER_BACKUP}`,
     );
-  const images =
-    list.next?.vbds.map((image) => openUnfinished(folder, image, later)) ??
-    list.vbds.flatMap(({ name, ...image }) => (name ? [openImage(folder, { ...image, name }, later)] : []));
+  const files = imagesIn(folder, list);
+  for (const { file, path } of files)
+    if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy it there, or ${OTHER_BACKUP}`);
+  const { checks, notes } = await (isSalvage
+    ? salvage(folder, options)
+    : precheck(folder, { ...examined, list }, options));
+  const images = files.map((file, index) => {
+    const store = new RestoredImage(file, checks[index]!.damaged, later);
+    const isPadded = file.sizeBytes !== undefined;
+    const vbd = { name: file.disk, format: formatOf(file.file), sizeBytes: store.sizeBytes, isPadded };
+    return { vbd, path: file.path, store };
+  });
   const layers = openLayers(folder, config, later);
+  // This host may have a sound one.
+  for (const { file, damaged } of checks) if (damaged.length > 0) layers.delete(file);
   const state: RestoredState = {
     domain: list.domain,
     name: list.name,
@@ -81,7 +108,7 @@ async function open(folder: string, later: CloseLater, dataDir: string | undefin
     settings: { hypervisor, memoryBytes, config },
     vbds: images.map(({ vbd }) => vbd),
     layers: [...layers.keys()],
-    notes: images.flatMap(({ note }) => note ?? []),
+    notes: [...notes, ...checks.flatMap((check) => doubtsOf(folder, list, check))],
   };
   const asOpened = await Promise.all(images.map(({ path }) => lastChangeOf(path)));
   const confirm = async (): Promise<void> => {
@@ -91,6 +118,9 @@ async function open(folder: string, later: CloseLater, dataDir: string | undefin
   };
   return {
     ...sourceOf(state, { stores: images.map(({ store }) => store), confirm }),
+    refuseDamaged: async () => {
+      if (images.some(({ store }) => store.hasFailed)) await refuseDamaged(folder, options);
+    },
     readLayer: (name, offset) => {
       const store = layers.get(name)!;
       return contentsOf(store, { offset, length: Math.min(PIECE_BYTES, store.sizeBytes - offset) });
@@ -129,47 +159,59 @@ function openLayers(folder: string, config: string, later: CloseLater): Map<stri
   return new Map([...sizes].map(([name, size]) => [name, later(readImage(join(folder, name), size))]));
 }
 
-function openImage(
+/** `checks` begins with those of the images, in their order. */
+type Checked = { checks: FileCheck[]; notes: string[] };
+
+/** Checks all but the images' data, which is checked as it is restored. Throws RESTORE_FOLDER. */
+async function precheck(
   folder: string,
-  { name, file, asWritten }: BackupList["vbds"][number] & { name: string },
-  later: CloseLater,
-): OpenImage {
-  const path = join(folder, file);
-  if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy it there, or ${OTHER_BACKUP}`);
-  const sizeBytes = sizeOfPath(path);
-  const writtenBytes = Math.max(BLOCK_SIZE_BYTES, Number.parseInt(asWritten ?? "0", 10));
-  if (sizeBytes < writtenBytes)
-    refuse(
-      folder,
-      `${file} has only ${sizeBytes} of ${writtenBytes} bytes`,
-      `copy it again, or ${OTHER_BACKUP}`,
-    );
-  // Accept a device: the disks that an earlier restore has set aside may include one.
-  const isDevice = statSync(path).isBlockDevice();
-  const store = later(
-    isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),
-  );
-  const isChanged = asWritten !== undefined && asWritten !== stampOf(path);
-  const note = `${file} has a different time or size than when the backup wrote it: it is a copy, or another program has changed it`;
+  examined: ExaminedList & { list: BackupList },
+  pace: ReadPace,
+): Promise<Checked> {
+  const { state, list } = examined;
+  const checks: FileCheck[] = [];
+  for (const file of imagesIn(folder, list)) {
+    // A user may copy only `backup.json` and the images. The spare list is valid only with its checksums.
+    const isLeftOut = state === "sound" && file.sums?.seal.stored && !existsSync(file.sums.path);
+    checks.push(await checkFile(isLeftOut ? { ...file, sums: undefined } : file, { choose: () => [] }));
+  }
+  if (state === "damaged" || !checks.every(isSound)) await refuseDamaged(folder, pace);
+  return { checks, notes: [listProblemOf(examined) ?? []].flat() };
+}
+
+async function salvage(folder: string, pace: ReadPace): Promise<Checked> {
+  const check = await checkFolder(folder, pace);
   return {
-    vbd: { name, format: formatOf(file), sizeBytes, isPadded: false },
-    path,
-    store,
-    ...(isChanged && { note }),
+    checks: check.files,
+    notes: damageTexts(check).map((text) => `salvaged, so the VM may have wrong data: ${text}`),
   };
 }
 
-/** Opens a disk of a backup that was interrupted while it updated the images. */
-function openUnfinished(
-  folder: string,
-  { name, file, sizeBytes, how }: NextBackup["vbds"][number],
-  later: CloseLater,
-): OpenImage {
-  const [newFile, changesFile] = temporaryFilesOf(join(folder, file));
-  const path = how === "new" && existsSync(newFile) ? newFile : join(folder, file);
-  const image = later(readImage(path, sizeBytes));
-  const store = how === "new" ? image : new ChangedImage(image, later(new Changes(changesFile)));
-  return { vbd: { name, format: formatOf(file), sizeBytes, isPadded: true }, path, store };
+async function refuseDamaged(folder: string, pace: ReadPace): Promise<never> {
+  const damage = damageTexts(await checkFolder(folder, pace));
+  if (damage.length === 0)
+    refuse(
+      folder,
+      "a read failed or gave wrong data, and a second one did not",
+      "check the folder's disk, and try again",
+    );
+  refuse(
+    folder,
+    damage.join("; "),
+    `no disk was changed; ${OTHER_BACKUP}, or add --salvage to restore this one with its damage`,
+  );
+}
+
+/** Says what the restore cannot check. */
+function doubtsOf(folder: string, { vbds }: BackupList, { file, unknownBytes }: FileCheck): string[] {
+  if (unknownBytes === 0) return [];
+  const doubts = [`${formatSize(unknownBytes)} of ${file} have no checksums, so damage there is not found`];
+  const { asWritten } = vbds.find((image) => image.file === file) ?? {};
+  if (asWritten !== undefined && asWritten !== stampOf(join(folder, file)))
+    doubts.push(
+      `${file} has a different time or size than when the backup wrote it: it is a copy, or another program has changed it`,
+    );
+  return doubts;
 }
 
 function refuse(folder: string, reason: string, remedy: string): never {

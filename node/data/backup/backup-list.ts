@@ -1,16 +1,22 @@
-/** Reads and writes `backup.json`, which says what the images in a backup folder contain. */
+/**
+ * Reads and writes `backup.json`, which says what the images in a backup folder contain
+ * (docs/reference/backup-format.md). A list with checksums has one of its own, and a spare copy.
+ */
 
+import { hash } from "node:crypto";
 import { once } from "node:events";
-import { statSync } from "node:fs";
-import { stat } from "node:fs/promises";
+import { existsSync, statSync } from "node:fs";
+import { rm, stat } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { z } from "zod";
 import { errnoOf } from "../../../storage/errors.ts";
+import { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { readSmallFile } from "../../system/handed-text.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 
 export const LIST = "backup.json";
+const SPARE = `${LIST}.spare`;
 /** A VM's settings have at most 2^20 characters, and JSON writes at most six bytes for one. */
 const LIST_BYTES_MAX = 8 << 20;
 
@@ -26,14 +32,36 @@ const Image = z.looseObject({
   asWritten: z.string().optional(),
 });
 
+const Time = z.string().refine((text) => !Number.isNaN(Date.parse(text)));
+
+const FileSums = z.object({
+  seal: SumSeal,
+  /** An image's length after the merge. */
+  fileBytes: z.int().optional(),
+  /** The block at which the next backup's check begins. */
+  checkFrom: z.int().min(0).optional(),
+  changesSha256: z.string().optional(),
+});
+export type FileSums = z.infer<typeof FileSums>;
+
+/** Earlier versions drop this before they change an image, so it never describes their data. */
+const Sums = z.object({
+  files: z.record(z.string().regex(/^[\w.-]+$/), FileSums),
+  /** When a backup last checked a slice of the files. */
+  checkedAt: Time,
+  /** Set by `listText`. */
+  listSha256: z.string().optional(),
+});
+
 /** The description of one complete backup. `generation` is missing in folders of version 5344a258 and before. */
 const described = {
   point: z.string(),
-  takenAt: z.string().refine((text) => !Number.isNaN(Date.parse(text))),
+  takenAt: Time,
   generation: z.int().optional(),
   hypervisor: z.string(),
   memoryBytes: z.int(),
   config: z.string(),
+  sums: Sums.optional(),
 };
 
 /**
@@ -68,31 +96,91 @@ const BackupList = z.looseObject({
 });
 export type BackupList = z.infer<typeof BackupList>;
 
-/** Returns undefined if the folder has no list, and "damaged" if the file is not a list. Throws the system's errors. */
+/**
+ * `spare`: `backup.json` is damaged or missing, and `list` is its copy. That is out of date if an earlier version has
+ * written to the folder since. `damaged`: there is no sound list; `list` has what still parses, without sums.
+ */
+export type ExaminedList =
+  | { state: "sound" | "spare"; list: BackupList }
+  | { state: "damaged"; list?: BackupList }
+  | { state: "missing"; list?: undefined };
+
+/** Throws the system's errors. */
+export async function examineList(folder: string): Promise<ExaminedList> {
+  const first = await examineFile(join(folder, LIST));
+  if (first === "foreign") return { state: "damaged" };
+  if (first.state === "sound") return first;
+  const spare = await examineFile(join(folder, SPARE));
+  if (spare === "foreign" || spare.state !== "sound") return first;
+  // The user may have deleted the list and the images, to begin anew.
+  const hasImages = spare.list.vbds.some(({ file }) => existsSync(join(folder, file)));
+  return first.state === "damaged" || hasImages ? { state: "spare", list: spare.list } : first;
+}
+
+/** Returns undefined if the folder has no list. Throws the system's errors. */
 export async function readList(folder: string): Promise<BackupList | "damaged" | undefined> {
-  const path = join(folder, LIST);
-  const found = await stat(path).catch((error: unknown) => {
-    if (errnoOf(error) !== "ENOENT") throw error;
-    return undefined;
-  });
-  if (found === undefined) return undefined;
-  // Read only a regular file: reading a pipe would wait for ever.
-  if (!found.isFile() || found.size > LIST_BYTES_MAX) return "damaged";
-  const bytes = readSmallFile(path, LIST_BYTES_MAX);
+  const { state, list } = await examineList(folder);
+  return state === "damaged" ? state : list;
+}
+
+export function listProblemOf({ state }: ExaminedList): string | undefined {
+  if (state === "spare") return `${LIST} is damaged, edited or missing, so its copy ${SPARE} is used`;
+  return state === "sound" ? undefined : `${LIST} is ${state}`;
+}
+
+async function examineFile(path: string): Promise<ExaminedList | "foreign"> {
+  let bytes: Uint8Array;
+  try {
+    const found = await stat(path);
+    // Reading a pipe would wait for ever.
+    if (!found.isFile() || found.size > LIST_BYTES_MAX) return "foreign";
+    bytes = readSmallFile(path, LIST_BYTES_MAX);
+  } catch (error) {
+    if (errnoOf(error) === "ENOENT") return { state: "missing" };
+    if (errnoOf(error) === "EIO") return { state: "damaged" };
+    throw error;
+  }
   try {
     // The decoder drops a byte order mark, which an editor may have added.
-    return BackupList.parse(JSON.parse(new TextDecoder().decode(bytes)));
+    const asStored = JSON.parse(new TextDecoder().decode(bytes)) as BackupList;
+    const list = BackupList.parse(asStored);
+    const { sums } = list.next ?? list;
+    // Damage may also have hit the names `sums` and `next`.
+    const isSound = sums
+      ? sums.listSha256 === sha256Of(asStored)
+      : !JSON.stringify(asStored).includes('"listSha256":');
+    if (isSound) return { state: "sound", list };
+    (list.next ?? list).sums = undefined;
+    return { state: "damaged", list };
   } catch {
-    return "damaged";
+    return { state: "damaged" };
   }
 }
 
-export function listText(list: BackupList): string {
-  return `${JSON.stringify(list, null, 2)}\n`;
+/** Leaves out what earlier versions change while they keep `sums`: `asWritten`, and entries without a name. */
+function sha256Of(list: BackupList): string {
+  const named = list.vbds.filter(({ name }) => name !== undefined).map(({ asWritten: _, ...image }) => image);
+  const text = JSON.stringify(list.next ? list : { ...list, vbds: named }, (key, value: unknown) => {
+    if (key === "listSha256") return undefined;
+    if (typeof value !== "object" || value === null || Array.isArray(value)) return value;
+    return Object.fromEntries(Object.entries(value).toSorted(([one], [other]) => (one < other ? -1 : 1)));
+  });
+  return hash("sha256", text);
 }
 
-export function writeList(folder: string, list: BackupList): Promise<void> {
-  return replaceFile(join(folder, LIST), listText(list));
+export function listText(list: BackupList): string {
+  const stored = structuredClone(list);
+  const { sums } = stored.next ?? stored;
+  if (sums !== undefined) sums.listSha256 = sha256Of(list);
+  return `${JSON.stringify(stored, null, 2)}\n`;
+}
+
+export async function writeList(folder: string, list: BackupList): Promise<void> {
+  const [text, spare] = [listText(list), join(folder, SPARE)];
+  await replaceFile(join(folder, LIST), text);
+  await rm(spare, { force: true });
+  // Ignore the error: the disk may be full, and the backup is whole without the copy.
+  if ((list.next ?? list).sums !== undefined) await replaceFile(spare, text).catch(() => undefined);
 }
 
 /** Returns the file's size and modification time, for `asWritten`. */

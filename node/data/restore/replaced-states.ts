@@ -13,15 +13,19 @@ import { link, mkdir, rm, rmdir, symlink } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { diskLayersOf, formatOfLayerName, layerName } from "../../../protocol/layers.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { sumsOf } from "../../../storage/sums/block-sum.ts";
+import { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
 import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
+import { sumFilesOf } from "../backup/folder-files.ts";
 import { isOwnFile, type PurgeDeps } from "../domains/copies/purge.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { meterAt } from "./fetch-disks.ts";
@@ -81,9 +85,40 @@ export async function prepareReplaced(
     images.push({ name: vbd.name, file, ...(statSync(holder).isFile() && { asWritten: stampOf(holder) }) });
   }
   const taken = { point: `before-restore-${plan.stamp}`, takenAt: new Date(atMs).toISOString(), generation };
-  await writeList(folder, { domain: id, name, ...taken, hypervisor, memoryBytes, config, vbds: images });
+  const sums = { files: {}, checkedAt: taken.takenAt };
+  await writeList(folder, {
+    domain: id,
+    name,
+    ...taken,
+    hypervisor,
+    memoryBytes,
+    config,
+    vbds: images,
+    sums,
+  });
   for (const path of [folder, dirname(folder), topOf(paths)]) syncDirectoryOf(path);
   return renames;
+}
+
+/**
+ * Gives a disk of a prepared state its checksums. `readAll` passes all of the disk's data to `take`, in whole blocks: the
+ * restore reads it anyway.
+ */
+export async function sumReplaced(
+  folder: string,
+  { name, sizeBytes }: VbdRecord,
+  readAll: (take: (offset: number, contents: Uint8Array) => void) => Promise<void>,
+): Promise<void> {
+  const list = (await readList(folder)) as BackupList;
+  const { file, asWritten = "0" } = list.vbds.find((image) => image.name === name)!;
+  const sums = SumFile.create(sumFilesOf(join(folder, file))[0], { sizeBytes, isZero: true });
+  try {
+    await readAll((offset, contents) => sums.set(offset / BLOCK_SIZE_BYTES, sumsOf(contents)));
+    list.sums!.files[file] = { seal: await sums.seal(), fileBytes: Number.parseInt(asWritten, 10) };
+  } finally {
+    await sums.close();
+  }
+  await writeList(folder, list);
 }
 
 /** Skips a lost layer, so that a restore can bring it back, and one that another disk has linked already. */

@@ -11,6 +11,7 @@ import { rm } from "node:fs/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { unsavedDisks, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
+import { syncPath } from "../../../storage/blocks/layer-file.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
@@ -31,7 +32,7 @@ import { changeOf } from "../domains/disks/vbd-identity.ts";
 import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
 import { differences } from "./differences.ts";
 import { type PendingRestore, pendingOf } from "./pending-restores.ts";
-import { prepareReplaced } from "./replaced-states.ts";
+import { prepareReplaced, replacedFolder, sumReplaced } from "./replaced-states.ts";
 import { type Plan, type PlanDeps, type PlannedDisk, surveyed } from "./restore-plan.ts";
 
 export type SwitchDeps = PlanDeps & PurgeDeps & { faults: FaultPoints };
@@ -72,13 +73,14 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
     reserves,
     atMs: clock.wallMs(),
   });
+  const replaced = replacedFolder(paths, before.id, plan.stamp);
   const vbds: VbdRecord[] = [];
   for (const disk of plan.disks) {
     const old = disk.present && present.find(({ name }) => name === disk.name);
     if (old !== undefined && disk.format === "raw" && sizeOfPath(disk.staged) < old.sizeBytes)
       enlarge(disk.staged, old.sizeBytes);
     const vbd = stagedVbd(plan, disk, old);
-    await logWrites(deps, before, vbd, old && (await changedBlocks(old, disk)));
+    await logWrites(deps, before, vbd, old && (await changedBlocks(old, disk, replaced)));
     vbds.push(vbd);
   }
   const { memoryBytes, config: settings } = plan.keepsSettings ? before : plan.record;
@@ -158,6 +160,7 @@ function stagedVbd(
 async function changedBlocks(
   old: VbdRecord,
   { staged, format }: PlannedDisk,
+  replaced: string,
 ): Promise<BlockBitmap | undefined> {
   const compare = closing(async (later) => {
     if ((await changeOf(old)) !== undefined) return undefined;
@@ -165,8 +168,13 @@ async function changedBlocks(
       openCopy({ ...old, ...(format === "qcow2" && { isQcow2: true }) }, { readOnly: true }),
     );
     const blocks = new BlockBitmap(blockCountOf(old.sizeBytes));
-    for await (const { offset, contents } of differences(present, later(readImage(staged, old.sizeBytes))))
-      blocks.addRange(offset / BLOCK_SIZE_BYTES, blockCountOf(contents.length));
+    const restored = later(readImage(staged, old.sizeBytes));
+    await sumReplaced(replaced, old, async (take) => {
+      for await (const { offset, contents } of differences(present, restored, take))
+        blocks.addRange(offset / BLOCK_SIZE_BYTES, blockCountOf(contents.length));
+      // Otherwise a loss of power could take writes from the disk that its checksums have.
+      await syncPath(old.path);
+    });
     return blocks;
   });
   return compare.catch(() => undefined);

@@ -39,6 +39,11 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   HOST_SHORT: { lacks: "open files", remedy: "raise the limit" },
   BACKUP_REFUSED: { domain: "web", host: "alpha", reason: "the VM migrates", remedy: "try again later" },
   BACKUP_CUT_SHORT: { domain: "web", reason: "the daemon stops" },
+  FOLDER_NOT_CHECKED: {
+    folder: "/backup/web",
+    reason: "it has no backup.json",
+    remedy: "name another folder",
+  },
   RESTORE_FOLDER: { folder: "/backup/web", reason: "it has no backup.json", remedy: "name another folder" },
   RESTORE_REFUSED: {
     domain: "web",

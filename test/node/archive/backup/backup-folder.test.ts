@@ -31,6 +31,8 @@ import { spaceAt } from "../../../../storage/files/free-space.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
 import { MIB, ServedDisks } from "../../data/backup/served-disks.ts";
 
+const FILES = ["backup.json", "backup.json.spare", "root.raw", "root.raw.sums"];
+
 let top: string;
 let folder: string;
 let vm: ServedDisks;
@@ -66,14 +68,14 @@ test("the changes take only their own size, even if the whole disk is read; zero
   vm.write("root", 0, Buffer.alloc(MIB));
   let sizes: number[] = [];
   const beforeCommit = (): void => {
-    const others = readdirSync(folder).filter((name) => name.startsWith("root.raw."));
+    const others = readdirSync(folder).filter((name) => /^root\.raw\.(?!sums)/.test(name));
     sizes = others.map((name) => statSync(join(folder, name)).size);
   };
   await vm.backUp(folder, { isWhole: true, beforeCommit });
   expect(sizes).toHaveLength(1);
   expect(sizes[0]).toBeLessThan(9000);
   expect(has(join(folder, "root.raw"), vm.contents("root"))).toBe(true);
-  expect(readdirSync(folder).sort()).toEqual(["backup.json", "root.raw"]);
+  expect(readdirSync(folder).sort()).toEqual(FILES);
 });
 
 test("a backup that is interrupted between two images can be restored, and is finished before the next one", async () => {
@@ -97,7 +99,7 @@ test("a backup that is interrupted between two images can be restored, and is fi
   expect(opened.base?.point).toBe("1.2");
   await opened.close();
   for (const name of ["root", "data"]) expect(has(join(folder, `${name}.raw`), vm.contents(name))).toBe(true);
-  expect(readdirSync(folder).sort()).toEqual(["backup.json", "data.raw", "root.raw"]);
+  expect(readdirSync(folder).sort()).toEqual([...FILES, "data.raw", "data.raw.sums"].sort());
 });
 
 test.each(["root.raw.new", "data.raw.changes"])(
@@ -243,7 +245,7 @@ test("a folder of version 5344a258 is restored and continued", async () => {
   vm.write("root", 8 * MIB, MIB);
   await vm.backUp(folder);
   expect(has(join(folder, "root.raw"), vm.contents("root"))).toBe(true);
-  expect(readdirSync(folder).sort()).toEqual(["backup.json", "root.raw"]);
+  expect(readdirSync(folder).sort()).toEqual(FILES);
 });
 
 for (const kind of ["ext4", "btrfs"] as const)
@@ -268,7 +270,7 @@ for (const kind of ["ext4", "btrfs"] as const)
       );
       expect(has(join(folder, "root.raw"), before)).toBe(true);
       expect(statSync(join(folder, "root.raw")).blocks * 512).toBeLessThan(3 * MIB);
-      expect(readdirSync(folder).sort()).toEqual(["backup.json", "root.raw"]);
+      expect(readdirSync(folder).sort()).toEqual(FILES);
       const opened = await BackupFolder.open(folder);
       expect(opened.base?.point).toBe("1.1");
       await opened.close();

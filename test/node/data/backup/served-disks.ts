@@ -1,13 +1,15 @@
 /** Serves disks from memory as the daemon does for a backup, and backs them up into a real folder. */
 
-import { randomBytes } from "node:crypto";
+import { hash, randomBytes } from "node:crypto";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { BackupFolder } from "../../../../node/archive/backup/backup-folder.ts";
 import type { Backup } from "../../../../node/contract/api.ts";
+import { writeSparse } from "../../../../node/data/backup/image-blocks.ts";
 import { writtenExtents } from "../../../../node/data/domains/disks/generation-contexts.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
+import { type DiskLayer, layerName, withLayers } from "../../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { CHANGED_CONTEXT } from "../../../../storage/nbd/metadata-contexts.ts";
@@ -19,10 +21,11 @@ export const MIB = 1 << 20;
 type Disk = { bytes: Buffer; changed: BlockBitmap };
 
 /** `beforeCommit` runs when all is read. The other fields replace what the daemon would say. */
-type Run = Partial<Backup> & { isWhole?: boolean; beforeCommit?(): void };
+type Run = Partial<Backup> & { isWhole?: boolean; nowMs?: number; beforeCommit?(): void };
 
 export class ServedDisks {
   readonly disks = new Map<string, Disk>();
+  readonly #layers = new Map<string, Disk & { layer: DiskLayer }>();
   #number = 0;
 
   add(name: string, sizeBytes: number): this {
@@ -31,6 +34,22 @@ export class ServedDisks {
       changed: BlockBitmap.full(blockCountOf(sizeBytes)),
     });
     return this;
+  }
+
+  /** Gives the disk `root` a base image. Returns its file name. */
+  addLayer(bytes: Buffer): string {
+    const layer: DiskLayer = {
+      disk: "root",
+      sha256: hash("sha256", bytes),
+      sizeBytes: bytes.length,
+      format: "raw",
+    };
+    this.#layers.set(layerName(layer), {
+      layer,
+      bytes,
+      changed: BlockBitmap.full(blockCountOf(bytes.length)),
+    });
+    return layerName(layer);
   }
 
   write(name: string, offset: number, data: Buffer | number): void {
@@ -44,13 +63,17 @@ export class ServedDisks {
   }
 
   /** Does what `sojourn backup --to` does. Returns the notes for the user. */
-  async backUp(path: string, { isWhole, beforeCommit, ...told }: Run = {}): Promise<string[]> {
+  async backUp(
+    path: string,
+    { isWhole, nowMs = Date.now(), beforeCommit, ...told }: Run = {},
+  ): Promise<string[]> {
     const folder = await BackupFolder.open(path);
     const sockets = mkdtempSync(join(tmpdir(), "sj-nbd-"));
     const server = new NbdServer({ exports: await this.#exports() });
     try {
       const socketPath = join(sockets, "nbd");
       await server.listen({ unixPath: socketPath });
+      await folder.scrub({ nowMs });
       const since = isWhole ? undefined : folder.base?.point;
       const backup = { ...this.#next(socketPath), ...(since !== undefined && { since }), ...told };
       folder.refuseOlder(backup);
@@ -70,9 +93,9 @@ export class ServedDisks {
 
   async #exports(): Promise<ExportRegistry> {
     const exports = new ExportRegistry();
-    for (const [name, { bytes, changed }] of this.disks) {
+    for (const [name, { bytes, changed }] of [...this.disks, ...this.#layers]) {
       const store = new MemoryBlockStore({ sizeBytes: bytes.length });
-      await store.write(0, bytes);
+      await writeSparse(store, { offset: 0, contents: bytes }, () => undefined);
       const extentsOf = (offset: number, length: number) => writtenExtents([changed], { offset, length });
       const contexts = () => [{ name: CHANGED_CONTEXT, extentsOf }];
       exports.add({
@@ -90,6 +113,7 @@ export class ServedDisks {
 
   #next(socketPath: string): Backup {
     this.#number += 1;
+    const layers = [...this.#layers.values()].map(({ layer }) => layer);
     return {
       domain: "d1",
       name: "web",
@@ -97,7 +121,8 @@ export class ServedDisks {
       takenAt: new Date(Date.UTC(2026, 0, this.#number)).toISOString(),
       generation: 1,
       source: "copy",
-      settings: { hypervisor: "wasm", memoryBytes: 4 * MIB, config: "{}" },
+      settings: { hypervisor: "wasm", memoryBytes: 4 * MIB, config: withLayers("{}", layers) },
+      layers: layers.map((layer) => ({ ...layer, file: layerName(layer), isBase: true, uri: "" })),
       socketPath,
       vbds: [...this.disks].map(([name, { bytes }]) => {
         return { name, format: "raw", sizeBytes: bytes.length, changedBytes: 0, uri: "" };

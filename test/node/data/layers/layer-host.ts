@@ -40,7 +40,7 @@ export function sha256Of(path: string): string {
 
 /** The names of the layers in the folder, and of those that have not fully arrived. */
 export function layersAt(folder: string): string[] {
-  return readdirSync(folder).filter((name) => name.includes("sojourn-layer-"));
+  return readdirSync(folder).filter((name) => name.includes("sojourn-layer-") && !name.endsWith(".sums"));
 }
 
 export class LayerHost {

@@ -7,13 +7,15 @@
  * A record of length 0 ends the file.
  */
 
-import { closeSync } from "node:fs";
+import { createHash } from "node:crypto";
+import { closeSync, fstatSync, statSync } from "node:fs";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
+import { storedSha256 } from "../../../storage/blocks/layer-file.ts";
 import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
 import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
 import { fdatasyncLater, openFile, readFully, writeFully } from "../../../storage/files/byte-file.ts";
-import { PIECE_BYTES, type TakeSpace } from "../../data/backup/image-blocks.ts";
+import { PIECE_BYTES, type TakeSpace } from "./image-blocks.ts";
 
 const HEAD_BYTES = 16;
 
@@ -23,6 +25,7 @@ type Change = ByteRange & { at: number | undefined };
 export class ChangesWriter {
   readonly #fd: number;
   readonly #take: TakeSpace;
+  readonly #hash = createHash("sha256");
   #sizeBytes = 0;
 
   /** Throws STORAGE_EXISTS. */
@@ -43,10 +46,11 @@ export class ChangesWriter {
     }
   }
 
-  /** Makes the file complete and durable. */
-  async finish(): Promise<void> {
+  /** Makes the file complete and durable. Returns its SHA-256. */
+  async finish(): Promise<string> {
     this.#append(Buffer.alloc(HEAD_BYTES));
     await fdatasyncLater(this.#fd);
+    return this.#hash.digest("hex");
   }
 
   close(): void {
@@ -56,6 +60,7 @@ export class ChangesWriter {
   #append(bytes: Uint8Array): void {
     this.#take(bytes.length);
     writeFully(this.#fd, this.#sizeBytes, bytes);
+    this.#hash.update(bytes);
     this.#sizeBytes += bytes.length;
   }
 }
@@ -64,20 +69,36 @@ export class Changes {
   readonly #fd: number;
   readonly #all: Change[] = [];
 
-  /** Throws if the file is not complete. */
-  constructor(path: string) {
+  /** False if the file is cut short, or its records do not fit together. */
+  readonly isComplete: boolean;
+
+  /** Throws if the file is not complete. With `isSalvage`, takes the records before the fault instead. */
+  constructor(path: string, { isSalvage = false } = {}) {
     this.#fd = openFile(path, "r");
-    const head = Buffer.alloc(HEAD_BYTES);
-    for (let at = 0; readFully(this.#fd, at, head) === HEAD_BYTES; ) {
-      const [offset, length] = [Number(head.readBigUInt64BE()), head.readUInt32BE(8)];
-      if (length === 0) return;
-      if (length > PIECE_BYTES) break;
-      const isZero = head.readUInt32BE(12) === 1;
-      this.#all.push({ offset, length, at: isZero ? undefined : at + HEAD_BYTES });
-      at += HEAD_BYTES + (isZero ? 0 : length);
-    }
+    this.isComplete = this.#readHeads();
+    if (this.isComplete || isSalvage) return;
     this.close();
     throw new Error(`${path} is damaged`);
+  }
+
+  #readHeads(): boolean {
+    const { size } = fstatSync(this.#fd);
+    const head = Buffer.alloc(HEAD_BYTES);
+    for (let at = 0, end = 0; readFully(this.#fd, at, head) === HEAD_BYTES; ) {
+      const [offset, length] = [Number(head.readBigUInt64BE()), head.readUInt32BE(8)];
+      // A block that reads as zeroes looks like the last record.
+      if (length === 0) return at + HEAD_BYTES === size;
+      const isZero = head.readUInt32BE(12) === 1;
+      const next = at + HEAD_BYTES + (isZero ? 0 : length);
+      if (length > PIECE_BYTES || offset < end || next > size) break;
+      this.#all.push({ offset, length, at: isZero ? undefined : at + HEAD_BYTES });
+      [at, end] = [next, offset + length];
+    }
+    return false;
+  }
+
+  get ranges(): readonly ByteRange[] {
+    return this.#all;
   }
 
   /** The ranges that get data, and so need space in the image. */
@@ -118,6 +139,21 @@ export class Changes {
     if (at !== undefined) readFully(this.#fd, at, contents);
     return contents;
   }
+}
+
+/** Without `sha256`, this finds only damage of the records' heads. */
+export async function areChangesSound({
+  path,
+  sha256,
+}: {
+  path: string;
+  sha256: string | undefined;
+}): Promise<boolean> {
+  if (!statSync(path, { throwIfNoEntry: false })?.isFile()) return false;
+  if (sha256 !== undefined) return (await storedSha256(path)) === sha256;
+  const changes = new Changes(path, { isSalvage: true });
+  changes.close();
+  return changes.isComplete;
 }
 
 /** Reads an image as it is once its changes are applied, however many of them were applied already. */

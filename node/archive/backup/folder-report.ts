@@ -1,0 +1,67 @@
+/** Checks a backup folder for `sojourn check --from`. It takes no lock, so that a long check keeps no backup out. */
+
+import { statSync } from "node:fs";
+import { toType } from "../../../protocol/command-text.ts";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
+import { examineList, LIST, lockFolder } from "../../data/backup/backup-list.ts";
+import { checkFolder, damageTexts, type FileCheck } from "../../data/backup/folder-check.ts";
+import { NodeError } from "../../errors/errors.ts";
+import { sampleOf } from "./slices.ts";
+
+/** `ok`: nothing that was read is damaged. `isComplete`: all data was read, and has checksums. */
+export type FolderReport = {
+  folder: string;
+  domain: string | undefined;
+  name: string | undefined;
+  point: string | undefined;
+  takenAt: string | undefined;
+  ok: boolean;
+  isComplete: boolean;
+  files: FileCheck[];
+  damage: string[];
+};
+
+/** `share`: how much of the data is read, up to 1. Throws FOLDER_NOT_CHECKED. */
+export async function reportOn(
+  folder: string,
+  { share = 1, ...pace }: ReadPace & { share?: number | undefined } = {},
+): Promise<FolderReport> {
+  const refuse = (reason: string, remedy: string): never => {
+    throw new NodeError("FOLDER_NOT_CHECKED", { folder, reason, remedy });
+  };
+  try {
+    const isFolder = statSync(folder, { throwIfNoEntry: false })?.isDirectory();
+    if (!isFolder || (await examineList(folder)).state === "missing")
+      refuse(
+        isFolder ? `it has no ${LIST}` : "there is no such folder",
+        "name a folder that `sojourn backup --to` wrote, and check that its disk is mounted",
+      );
+    const check = await checkFolder(
+      folder,
+      share < 1 ? { ...pace, choose: (sums) => sampleOf(sums, share) } : pace,
+    );
+    const { list, files } = check;
+    const damage = damageTexts(check);
+    if (damage.length > 0 && (await mayHaveChanged(folder, list)))
+      refuse(
+        "a backup or a restore has used it meanwhile",
+        `when that is over, ${toType`sojourn check --from ${folder}`}`,
+      );
+    const { point, takenAt } = list?.next ?? list ?? {};
+    const isComplete =
+      share === 1 && list !== undefined && files.every(({ unknownBytes }) => unknownBytes === 0);
+    const ok = damage.length === 0;
+    return { folder, domain: list?.domain, name: list?.name, point, takenAt, ok, isComplete, files, damage };
+  } catch (error) {
+    if (error instanceof NodeError) throw error;
+    return refuse(messageOf(error), "check the folder's disk and permissions");
+  }
+}
+
+/** The lock shows only this host's backups, so also compare the list. */
+async function mayHaveChanged(folder: string, list: unknown): Promise<boolean> {
+  const unlock = await lockFolder(folder);
+  unlock?.();
+  return unlock === undefined || JSON.stringify((await examineList(folder)).list) !== JSON.stringify(list);
+}

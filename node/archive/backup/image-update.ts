@@ -1,0 +1,137 @@
+/**
+ * Compares what a backup reads from the VM with the folder's image, and writes the differences to a changes file. Besides
+ * the blocks that the guest wrote, it asks for those that are damaged in the image, and those that have no checksum.
+ */
+
+import { rmSync } from "node:fs";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, byteRangeOf } from "../../../protocol/units.ts";
+import { type BlockStore, blocksTouched } from "../../../storage/blocks/block-store.ts";
+import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
+import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
+import { sumsOf } from "../../../storage/sums/block-sum.ts";
+import type { SumFile } from "../../../storage/sums/sum-file.ts";
+import { PAGE_BYTES } from "../../../storage/sums/sum-page.ts";
+import { ChangesWriter } from "../../data/backup/changes-file.ts";
+import {
+  contentsOf,
+  dataPieces,
+  differingParts,
+  piecesOf,
+  type TakeSpace,
+} from "../../data/backup/image-blocks.ts";
+
+type Parts = {
+  image: BlockStore;
+  changes: ChangesWriter;
+  /** The sums of the new backup. They begin as those of an empty disk. */
+  sums: SumFile;
+  /** Where the image's blocks are kept if the VM has others, although no write was tracked. */
+  asidePath: string;
+  take: TakeSpace;
+};
+
+/** `written`: what the guest wrote since the image's recovery point. `former`: the image's sums. */
+type Known = { written: readonly ByteRange[]; damaged: readonly ByteRange[]; former: SumFile | undefined };
+
+export class ImageUpdate {
+  readonly #parts: Parts;
+  readonly #written: BlockBitmap;
+  readonly #damaged: BlockBitmap;
+  readonly #conflicts: BlockBitmap;
+  #aside: ChangesWriter | undefined;
+  /** The ranges that the caller has to pass to `take` or `takeZeroes`, in their order and in whole blocks. */
+  readonly wanted: ByteRange[];
+
+  constructor(parts: Parts, { written, damaged, former }: Known) {
+    this.#parts = parts;
+    this.#written = this.#blocksOf(written);
+    this.#damaged = this.#blocksOf(damaged);
+    this.#conflicts = this.#blocksOf([]);
+    this.#copySums(former);
+    const wanted = this.#written.clone();
+    wanted.union(this.#damaged);
+    wanted.union(parts.sums.unknown);
+    this.wanted = this.#rangesOf(wanted);
+  }
+
+  /** Takes the VM's contents of a piece. */
+  async take(piece: ByteRange, contents: Uint8Array): Promise<void> {
+    const { image, changes, sums } = this.#parts;
+    const run = blocksTouched(piece.offset, piece.length);
+    const [before, after] = [sums.get(run), sumsOf(contents)];
+    sums.set(run.start, after);
+    // A piece with a sector that cannot be read is replaced.
+    const present = await contentsOf(image, piece).catch(() => undefined);
+    if (present === undefined) return changes.add(piece.offset, contents);
+    const differing = differingParts(contents, present);
+    for (const { from, to } of differing) {
+      for (let index = from / BLOCK_SIZE_BYTES; index * BLOCK_SIZE_BYTES < to; index++)
+        if (!this.#written.has(run.start + index) && before[index] !== after[index])
+          this.#keepAside(
+            run.start + index,
+            present.subarray(index * BLOCK_SIZE_BYTES).subarray(0, BLOCK_SIZE_BYTES),
+          );
+    }
+    // The page cache may still have the right contents of a block that is damaged on the disk.
+    if (runsIn(this.#damaged, run).length > 0) changes.add(piece.offset, contents);
+    else for (const { from, to } of differing) changes.add(piece.offset + from, contents.subarray(from, to));
+  }
+
+  /** Takes a range in which the VM has zeroes. */
+  async takeZeroes(range: ByteRange): Promise<void> {
+    const { image, sums } = this.#parts;
+    let done = range.offset;
+    for await (const { offset, length } of dataPieces(image, range)) {
+      // The folder's file system may have smaller blocks than ours.
+      const blocks = byteRangeOf(blocksTouched(offset, length), image.sizeBytes);
+      const [from, to] = [Math.max(done, blocks.offset), blocks.offset + blocks.length];
+      for (const piece of piecesOf({ offset: from, length: to - from }))
+        await this.take(piece, Buffer.alloc(piece.length));
+      done = to;
+    }
+    sums.setZero(blocksTouched(range.offset, range.length));
+  }
+
+  /** Makes the blocks that were kept aside durable, and returns their ranges. */
+  async finish(): Promise<ByteRange[]> {
+    await this.#aside?.finish();
+    return this.#rangesOf(this.#conflicts);
+  }
+
+  close(): void {
+    this.#aside?.close();
+  }
+
+  #keepAside(block: number, contents: Uint8Array): void {
+    const { asidePath, take } = this.#parts;
+    // An earlier attempt of this backup may have left the file.
+    if (this.#aside === undefined) rmSync(asidePath, { force: true });
+    this.#aside ??= new ChangesWriter(asidePath, take);
+    this.#aside.add(block * BLOCK_SIZE_BYTES, contents);
+    this.#conflicts.add(block);
+  }
+
+  #copySums(former: SumFile | undefined): void {
+    const { sums, take } = this.#parts;
+    const common = { start: 0, count: Math.min(former?.blockCount ?? Infinity, sums.blockCount) };
+    for (const run of former?.storedIn(common) ?? []) {
+      take(PAGE_BYTES);
+      sums.set(run.start, former!.get(run));
+    }
+    sums.forget(former?.unknown ?? common);
+  }
+
+  #blocksOf(ranges: readonly ByteRange[]): BlockBitmap {
+    const blocks = new BlockBitmap(this.#parts.sums.blockCount);
+    for (const { offset, length } of ranges) {
+      const { start, count } = blocksTouched(offset, length);
+      if (start < blocks.blockCount) blocks.addRange(start, Math.min(count, blocks.blockCount - start));
+    }
+    return blocks;
+  }
+
+  #rangesOf(blocks: BlockBitmap): ByteRange[] {
+    return [...blocks.runs()].map((run) => byteRangeOf(run, this.#parts.sums.sizeBytes));
+  }
+}

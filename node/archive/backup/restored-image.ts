@@ -1,0 +1,64 @@
+/** Reads one disk of a backup folder for a restore. */
+
+import { statSync } from "node:fs";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { type BlockStore, blocksTouched } from "../../../storage/blocks/block-store.ts";
+import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
+import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
+import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { SummedStore } from "../../../storage/sums/summed-store.ts";
+import { ChangedImage, Changes } from "../../data/backup/changes-file.ts";
+import { type FolderFile, openSums } from "../../data/backup/folder-files.ts";
+import { readImage } from "../../data/backup/image-blocks.ts";
+import type { CloseLater } from "../../system/closing.ts";
+
+export class RestoredImage extends ReadOnlyStore {
+  /** True once a read has failed, or has met a block that differs from its checksum. */
+  hasFailed = false;
+  readonly #store: BlockStore;
+  readonly #salvaged: readonly ByteRange[];
+
+  /** `salvaged`: the damage that the user accepts. It reads as it is, or as zeroes if the disk cannot read it. */
+  constructor(file: FolderFile, salvaged: readonly ByteRange[], later: CloseLater) {
+    const { path, changes } = file;
+    super(file.sizeBytes ?? Math.max(file.bytesMin, sizeOfPath(path)));
+    const sums = file.sums && later(openSums(file.sums));
+    // The sums of a qcow2 image reach as far as its file may grow. The user may have enlarged an image.
+    sums?.grow(this.sizeBytes, { isZero: false });
+    for (const { offset, length } of salvaged) sums?.forget(blocksTouched(offset, length));
+    const { sizeBytes } = sums ?? this;
+    // The state that a restore has replaced may include a device that the VM no longer uses.
+    const isDevice = statSync(path).isBlockDevice();
+    const image = later(
+      isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),
+    );
+    const merged = changes
+      ? new ChangedImage(image, later(new Changes(changes.path, { isSalvage: true })))
+      : image;
+    this.#store = sums ? new SummedStore(merged, sums, { what: path }) : merged;
+    this.#salvaged = salvaged;
+  }
+
+  async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
+    try {
+      await this.#store.read(offset, target, purpose);
+    } catch (error) {
+      const end = offset + target.length;
+      if (!this.#salvaged.some((range) => range.offset < end && offset < range.offset + range.length)) {
+        this.hasFailed = true;
+        throw error;
+      }
+      if (target.length <= BLOCK_SIZE_BYTES) return void target.fill(0);
+      for (let at = 0; at < target.length; at += BLOCK_SIZE_BYTES)
+        await this.read(offset + at, target.subarray(at, at + BLOCK_SIZE_BYTES));
+    }
+  }
+
+  extents(offset: number, length: number): ReturnType<BlockStore["extents"]> {
+    return this.#store.extents(offset, length);
+  }
+
+  /** `later` closes the files. */
+  async close(): Promise<void> {}
+}
