@@ -27,13 +27,17 @@ type Deps = AnswersDeps & {
 
 /** How long `follow` waits for the end of a check. */
 const FOLLOW_MS = 500;
+const NO_RECORD = "the VM's host has no record of this copy";
 
 export function checkAnswers(deps: Deps): Answers {
   const { metadata, domains, runs, results, clock, paths } = deps;
   return {
     holders: ({ domain }) => deps.control.holdersOf(domain),
     begin: async ({ domain }) => {
-      if ((await metadata.domains.get(domain)) === undefined) return {};
+      const record = await metadata.domains.get(domain);
+      if (record === undefined) return {};
+      // A copy that a migration writes to is not listed, and must not pass for checked.
+      if (record.owner !== deps.self && domains.jobs.isMoving(domain)) throw new Error("the VM migrates");
       const copies = await deps.copiesOf(domain);
       const present = runs.of(domain);
       const joins = present !== undefined && runs.isFollowed(present) && present.followedUntilMs !== Infinity;
@@ -47,12 +51,17 @@ export function checkAnswers(deps: Deps): Answers {
       await untilAborted(run.ended, AbortSignal.timeout(FOLLOW_MS)).catch(() => undefined);
       return { ...run.progress, ...(run.isOver && { copies: await rowsOf(deps, domain) }) };
     },
-    compare: async (params, host) =>
-      domains.jobs.run(await ownedFor(deps, params.domain, host), "check", async ({ signal }) =>
+    compare: async (params, host) => {
+      const known = await owned(deps, params.domain);
+      if (!(await hasCopy(deps, known, host))) return { reason: NO_RECORD, isPassing: false };
+      return domains.jobs.run(known, "check", async ({ signal }) =>
         compareWithLive(deps, { ...params, host, signal, record: await domains.mine(params.domain) }),
-      ),
+      );
+    },
     resend: async ({ domain, disk, blocks }, host) => {
-      await resend(deps, await ownedFor(deps, domain, host), disk, blocks);
+      const record = await owned(deps, domain);
+      if (!(await hasCopy(deps, record, host))) throw new Error(NO_RECORD);
+      await resend(deps, record, disk, blocks);
       return {};
     },
     blocks: async (params, host) => {
@@ -84,11 +93,9 @@ export function checkAnswers(deps: Deps): Answers {
   };
 }
 
-/** Returns the record of one of this host's VMs, of which `host` has a copy. */
-async function ownedFor(deps: Deps, domain: string, host: string): Promise<DomainRecord> {
+async function owned(deps: Deps, domain: string): Promise<DomainRecord> {
   const record = await deps.metadata.domains.get(domain);
   if (record?.owner !== deps.self) throw new Error("the VM is not on this host");
-  if (!(await hasCopy(deps, record, host))) throw new Error("this host has no record of that copy");
   return record;
 }
 

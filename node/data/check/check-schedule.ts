@@ -37,7 +37,7 @@ export function isDue(
   // A copy of an earlier release has no sums before its first check.
   if (last === undefined) return hasPassed(firstSeenMs, DAY_MS);
   const isOpen = last.problem !== undefined || last.findings.some(({ kind }) => kind === "damaged");
-  return hasPassed(last.atMs, isOpen ? DAY_MS : everyMs);
+  return hasPassed(last.atMs, isOpen ? 7 * DAY_MS : everyMs);
 }
 
 /** Resolves after the signal is aborted. */

@@ -83,7 +83,7 @@ type Plan = {
   bytes: number;
 };
 
-const MANIFEST = "points.json";
+export const MANIFEST = "points.json";
 
 export class SetAsidePoints {
   readonly #deps: SetAsideDeps;

@@ -141,14 +141,14 @@ export async function replacedStates({
   const found: LeftOver[] = [];
   for (const domain of namesIn(topOf(paths))) {
     const record = await metadata.domains.get(domain);
-    for (const path of foldersOf(paths, domain)) {
+    for (const path of replacedFolders(paths, domain)) {
       const list = await readList(path).catch(() => undefined);
       const {
         name = "VM",
         takenAt = "an unknown time",
         generation = 0,
       } = list === "damaged" ? {} : (list ?? {});
-      const bytes = filesOf(path)
+      const bytes = filesOfReplaced(path)
         .filter((file) => !isSharedLayer(file))
         .reduce((sum, file) => sum + occupiedBytes(file), 0);
       const called = record?.name ?? name;
@@ -171,24 +171,24 @@ export async function replacedStates({
 
 /** Deletes the VM's replaced states. The caller holds the VM's lock. */
 export async function removeReplacedStates(paths: HostPaths, domain: string): Promise<void> {
-  for (const folder of foldersOf(paths, domain)) await removeReplaced(folder);
+  for (const folder of replacedFolders(paths, domain)) await removeReplaced(folder);
 }
 
 export async function removeReplaced(folder: string): Promise<void> {
-  for (const file of filesOf(folder)) await rm(file, { force: true });
+  for (const file of filesOfReplaced(folder)) await rm(file, { force: true });
   await rm(folder, { recursive: true, force: true });
   // Ignore the error: the VM has other replaced states.
   await rmdir(dirname(folder)).catch(() => undefined);
 }
 
-function foldersOf(paths: HostPaths, domain: string): string[] {
+export function replacedFolders(paths: HostPaths, domain: string): string[] {
   return namesIn(join(topOf(paths), domain)).map((stamp) => replacedFolder(paths, domain, stamp));
 }
 
 /**
  * Returns the files that belong to the state: those in the folder, and those that its restore has renamed elsewhere.
  */
-function filesOf(folder: string): string[] {
+export function filesOfReplaced(folder: string): string[] {
   const entries = existsSync(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
   return entries.flatMap((entry) => {
     const path = join(folder, entry.name);

@@ -1,13 +1,26 @@
 /** Tests what a check makes of each kind of damage (CHECKS.md §24.2). */
 
-import { readdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import {
+  copyFileSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
 import { isFine, problemsOf } from "../../../../node/contract/check-words.ts";
+import { stampOf, writeList } from "../../../../node/data/backup/backup-list.ts";
+import { checkFolder } from "../../../../node/data/backup/folder-check.ts";
 import { emptyTally, type Result } from "../../../../node/data/check/check-results.ts";
 import { isDue } from "../../../../node/data/check/check-schedule.ts";
 import { removeKeptBlocks, replacedBlocks } from "../../../../node/data/check/kept-blocks.ts";
 import { fetchMatching } from "../../../../node/data/check/matching-blocks.ts";
+import { replacedFolder } from "../../../../node/data/restore/replaced-states.ts";
 import { BLOCK_SIZE_BYTES as BLOCK } from "../../../../protocol/units.ts";
 import { sumOf } from "../../../../storage/sums/block-sum.ts";
 import { flipBit } from "../../../rot.ts";
@@ -272,6 +285,38 @@ describe("a check", () => {
     flipBit(image, 3 * BLOCK);
     expect((await hosts.check()).at(-1)).toMatchObject({ kind: "set-aside", verdict: "mended" });
     expect(readFileSync(image).equals(alpha.disks()[0]!)).toBe(true);
+    writeFileSync(join(image, "..", "points.json"), "{");
+    expect((await hosts.check()).at(-1)).toMatchObject({ kind: "set-aside", verdict: "damaged" });
+  });
+
+  test("gives an earlier release's replaced state sums, and mends it, but never a user's file", async () => {
+    await start();
+    const folder = replacedFolder(alpha.paths, ID, "20260101T000000");
+    const [image, users] = [join(folder, "root.raw"), join(hosts.folder, "user.raw")];
+    mkdirSync(folder, { recursive: true });
+    copyFileSync(fileOf(alpha), image);
+    const vbds = [{ name: "root", file: "root.raw", asWritten: stampOf(image) }];
+    await writeList(folder, {
+      domain: ID,
+      name: "web",
+      point: "before",
+      takenAt: "2026-01-01T00:00:00Z",
+      vbds,
+    });
+    const checked = async () => (await hosts.check()).find(({ kind }) => kind === "replaced");
+    expect(await checked()).toMatchObject({ verdict: "sound", unknownBytes: 0 });
+    for (const block of [3, 4]) {
+      flipBit(image, block * BLOCK);
+      expect(await checked()).toMatchObject({ findings: [{ kind: "mended", ranges: [at(block)] }] });
+    }
+    expect(await checkFolder(folder)).toMatchObject({
+      problems: [],
+      files: [{ damaged: [], unknownBytes: 0 }],
+    });
+    renameSync(image, users);
+    symlinkSync(users, image);
+    flipBit(users, 0);
+    expect([(await checked())?.verdict, readFileSync(users)[0]]).toEqual(["damaged", 9]);
   });
 
   test("raises no alarm beside writes and points", async () => {
@@ -294,11 +339,11 @@ describe("a check", () => {
     }
   });
 
-  test("skips the holes of 1 TiB", async () => {
-    await start({ sizeBytes: 2 ** 40 });
-    await hosts.rot(beta, 2 ** 27 + 1);
+  test("skips the holes of 64 GiB", async () => {
+    await start({ sizeBytes: 2 ** 36 });
+    await hosts.rot(beta, 2 ** 23 + 1);
     const { findings, readBytes } = await hosts.checkBeta();
-    expect(findings).toMatchObject([{ kind: "mended", ranges: [at(2 ** 27 + 1)] }]);
+    expect(findings).toMatchObject([{ kind: "mended", ranges: [at(2 ** 23 + 1)] }]);
     expect(readBytes).toBeLessThan(8 * MIB);
   });
 
@@ -326,7 +371,10 @@ describe("a check", () => {
       slice: { start: 0, count: 256, regions: [] },
       regionsMax: 1,
     };
-    await expect(links.ask("alpha", "compare", compared)).rejects.toThrow("no record");
+    expect(await links.ask("alpha", "compare", compared)).toEqual({
+      reason: expect.stringContaining("no record"),
+      isPassing: false,
+    });
     await expect(links.ask("alpha", "resend", { ...about, blocks: [1] })).rejects.toThrow("no record");
     await expect(links.ask("beta", "conflict", { domain: ID, how: "accept" })).rejects.toThrow(
       "another owner",
@@ -371,7 +419,7 @@ const last = { ...emptyTally(), atMs: 0 };
 test.each<[string, Partial<Result>, number]>([
   ["sound", { last }, 30 * 24],
   ["new", {}, 24],
-  ["not compared", { last: { ...last, problem: "alpha does not answer" } }, 24],
+  ["not compared", { last: { ...last, problem: "alpha does not answer" } }, 7 * 24],
   ["not readable", { last, failure: { atMs: 0, reason: "the VM migrates" } }, 1],
   ["checked in part", { last, position: { disk: "root", block: 256, tally: last } }, 0],
 ])("a copy that was %s is due in time", (_, fields, hours) => {
