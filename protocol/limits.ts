@@ -32,6 +32,9 @@ export const POINTS_PROTOCOL = "/sojourn/points/1.0.0";
 /** The libp2p protocol id on which a VM's host reads a recovery point of another host, to restore the VM. */
 export const RESTORE_PROTOCOL = "/sojourn/restore/1.0.0";
 
+/** The libp2p protocol id on which the source of a migration fetches the checksums of the copy that it keeps. */
+export const SUMS_PROTOCOL = "/sojourn/sums/1.0.0";
+
 /** The libp2p protocol id of the requests that hosts send each other on their control connection. */
 export const HOSTS_PROTOCOL = "/sojourn/hosts/1.0.0";
 

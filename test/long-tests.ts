@@ -58,6 +58,7 @@ export const LONG_TESTS = [
 /** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
 export const LONGEST_TESTS = [
   "test/e2e/check.test.ts",
+  "test/e2e/{sums,damaged-data-folder}.test.ts",
   "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
   "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",

@@ -52,6 +52,7 @@ import { hypervisorsOf } from "./hypervisors.ts";
 import { receiveLayers } from "./layers/incoming-layers.ts";
 import { hostLeases } from "./leases/host-leases.ts";
 import type { Leases } from "./leases/leases.ts";
+import { lendSums } from "./migration/borrowed-sums.ts";
 import { Migrations } from "./migration/migrations.ts";
 import { Freezer } from "./quiesce/freezer.ts";
 import { GuestClocks } from "./quiesce/guest-clocks.ts";
@@ -326,6 +327,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
       await replication.stop();
       await points.stop();
       await migrations.stop();
+      await domains.vbds.sums.endFilling();
       deps.leases.stop();
       await domains.vbds.stopAll();
       await exported.stop();
@@ -344,6 +346,7 @@ async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migra
   await keptMemory.shrink();
   await refuseGuestsLeftBehind(deps);
   await migrations.serve();
+  await lendSums(deps);
   await points.serve(network);
   await deps.checks.serve(network);
   await deps.restores.start();

@@ -19,6 +19,8 @@ export type DiskSnapshot = {
   warning?: string | undefined;
   /** Call this when all is read. Rejects if another program has written to a replica meanwhile. */
   refuseChanged?(): Promise<void>;
+  /** Returns the error of the first read that has met a damaged block, if any has. */
+  damage?(): Error | undefined;
   /** Idempotent. */
   close(): Promise<void>;
 };

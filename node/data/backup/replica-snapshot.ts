@@ -43,6 +43,7 @@ export async function replicaSnapshot(
       vbds,
       warning,
       refuseChanged: () => pinned.refuseChanged(),
+      damage: () => pinned.damage,
       close,
     };
     // A point that was set aside is not connected to the replica's undo logs, so its changes are not known.

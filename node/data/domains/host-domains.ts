@@ -477,6 +477,7 @@ export class HostDomains {
     // The VM's claims may lack layers that its settings name, as after the data folder has been moved.
     await this.layers.claim(record.id, await this.layers.neededBy(record));
     await hypervisor.manager?.forget(record.id, shared && { files: shared });
+    await this.vbds.sums.endFilling([record.id]);
     const left = await removeDomain(this.#deps, record.id, [...spared, ...(shared ?? [])]);
     await this.layers.forget(record.id);
     this.#deps.changed(record.id);

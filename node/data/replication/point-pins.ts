@@ -9,6 +9,7 @@ import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import { PointView } from "../../../storage/logs/point-view.ts";
 import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
@@ -149,7 +150,6 @@ export class Pin implements PinnedPoint {
   }
 
   open(vbd: PinnedVbd): BlockStore {
-    const file = openCopy(withFormats(this.domain, [vbd])[0]!, { readOnly: true });
     const way = { segments: () => vbd.segments(), rollBacks: () => this.rollBacks };
     const errorFor = (block: number): Error => {
       const names = { domain: this.domain.name, host: this.#deps.host, point: this.name, vbd: vbd.name };
@@ -158,6 +158,10 @@ export class Pin implements PinnedPoint {
       this.damage ??= error;
       return error;
     };
+    const copy = withFormats(this.domain, [vbd])[0]!;
+    const foundBytes = copy.isQcow2 ? vbd.sizeBytes : sizeOfPath(vbd.path);
+    if (foundBytes < vbd.sizeBytes) throw errorFor(Math.floor(foundBytes / BLOCK_SIZE_BYTES));
+    const file = openCopy(copy, { readOnly: true });
     // The operator has asked for a state with another program's changes, which no sums describe.
     return new PointView(file, way, this.state.isChanged ? undefined : { sums: vbd.sums, errorFor });
   }

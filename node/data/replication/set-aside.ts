@@ -12,6 +12,7 @@ import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
+import { crc32 } from "node:zlib";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
@@ -36,7 +37,7 @@ import { replaceFile } from "../../system/replace-file.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
 import { type CopyOptions, copyToFile } from "../attachment/copy-file.ts";
-import { SET_ASIDE_PREFIX, setAsideFolders } from "../domains/copies/undo-files.ts";
+import { SET_ASIDE_PREFIX, setAsideFolders, unlessDamaged } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { partsOf } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
@@ -101,7 +102,7 @@ export class SetAsidePoints {
     for (const folder of await setAsideFolders(this.#deps.paths, domain)) {
       // A folder whose list cannot be read is left alone: its disks are plain images.
       const manifest = await readFile(join(folder, MANIFEST), "utf8")
-        .then((text) => Manifest.parse(JSON.parse(text)))
+        .then(manifestOf)
         .catch(() => undefined);
       if (manifest !== undefined) shelves.push({ ...manifest, folder });
     }
@@ -139,7 +140,7 @@ export class SetAsidePoints {
         const seals = await this.#copy(plan, folder, options);
         await replaceFile(
           join(folder, MANIFEST),
-          JSON.stringify({ untilMs, domain: plan.domain, held: plan.held, seals }),
+          textOf({ untilMs, domain: plan.domain, held: plan.held, seals }),
         );
         syncDirectoryOf(folder);
       } catch (error) {
@@ -161,7 +162,8 @@ export class SetAsidePoints {
   }
 
   /**
-   * Keeps a point readable until it is released; undefined if none of that name was set aside. Throws POINT_CHANGED.
+   * Keeps a point readable until it is released; undefined if none of that name was set aside. Throws POINT_CHANGED
+   * and POINT_DAMAGED.
    */
   async pin(domain: string, { point, onEnd }: PinRequest): Promise<PinnedPoint | undefined> {
     const { kept, hostName: host } = this.#deps;
@@ -172,10 +174,18 @@ export class SetAsidePoints {
       const { folder, held, domain: record } = shelf;
       const state = statesOf(held).find(isMeant)!;
       const warning = warningOf(state, undefined, { domain: record.name, host, isNamed: true });
+      const refuseDamaged = (cause: unknown): never => {
+        unlessDamaged(cause);
+        throw new NodeError(
+          "POINT_DAMAGED",
+          { domain: record.name, host, point: nameOfState(state) },
+          { cause },
+        );
+      };
       const paths = { undoLog: (_domain: string, vbd: string, undo: string) => logIn(folder, vbd, undo) };
       for (const { undo, logs } of held.older.slice(0, statesOf(held).indexOf(state)))
         for (const { vbd, blocks } of logs)
-          await kept.logs.with(logIn(folder, vbd, undo), 0, (log) => log.verify(blocks));
+          await kept.logs.with(logIn(folder, vbd, undo), 0, (log) => log.verify(blocks)).catch(refuseDamaged);
       const vbds = withFormats(record, record.vbds).map((vbd) => ({
         ...vbd,
         path: imageIn(folder, vbd),
@@ -348,6 +358,18 @@ export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
   return [newest, ...older];
 }
 
+function textOf(manifest: z.infer<typeof Manifest>): string {
+  return JSON.stringify({ ...manifest, crc32: crc32(JSON.stringify(manifest)) });
+}
+
+/** Throws if the text is damaged. Those of earlier releases have no checksum. */
+function manifestOf(text: string): z.infer<typeof Manifest> {
+  const { crc32: sum, ...manifest } = JSON.parse(text) as { crc32?: number };
+  if (sum !== undefined && sum !== crc32(JSON.stringify(manifest)))
+    throw new Error("it differs from its checksum");
+  return Manifest.parse(manifest);
+}
+
 export function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {
   return join(folder, `${name}.${isQcow2 ? "qcow2" : "raw"}`);
 }
@@ -368,17 +390,13 @@ async function shelveSums({ name, sizeBytes, sums, segments }: PinnedVbd, folder
   }
 }
 
-/** Opens the sums of a disk in the folder for reading. They are unknown if their seal is missing or damaged. */
+/** Opens the sums of a disk in the folder for reading. They are unknown if they have no seal. */
 export function sumsOfShelf(
   { folder, seals }: Shelf,
   { name, sizeBytes }: DomainRecord["vbds"][number],
 ): SumFile {
   const [path, seal] = [sumsIn(folder, name), seals[name]];
-  try {
-    if (seal?.sizeBytes === sizeBytes) return SumFile.open(path, seal, { readOnly: true });
-  } catch {
-    // A bitmap of the seal cannot be decoded.
-  }
+  if (seal?.sizeBytes === sizeBytes) return SumFile.open(path, seal, { readOnly: true });
   return SumFile.create(path, { sizeBytes, readOnly: true });
 }
 

@@ -90,6 +90,7 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
   const removed = present.filter((old) => vbds.every(({ name }) => name !== old.name));
   const formerNames = plan.disks.map((disk) => disk.present?.name);
   const log = { domain: before.id, entries: await rearrangedLog(metadata, { before, after, formerNames }) };
+  const sums = await domains.vbds.sums.carried(before.id, new Map(vbds.map((vbd) => [vbd.name, vbd])));
 
   await note({
     ...pendingOf(plan),
@@ -100,10 +101,12 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
   await hypervisor.manager?.resting.leaves(domains.vbds.spec(before, present));
   await refuseUnlessEnded(deps, before);
   await faults.point("restore-before-commit");
-  await metadata.journal.commit({ domain: after, vbds, vbdsRemoved: removed, log });
+  await metadata.journal.commit({ domain: after, vbds, vbdsRemoved: removed, log, sums });
   await faults.point("restore-committed");
   // Ignore the error: the restore is decided, and a later disk of this name gets a new log.
-  for (const { name } of removed) await rm(paths.dirtyLog(before.id, name)).catch(() => undefined);
+  for (const { name } of removed)
+    for (const file of [paths.dirtyLog(before.id, name), paths.sums(before.id, name)])
+      await rm(file).catch(() => undefined);
   return unkept;
 }
 

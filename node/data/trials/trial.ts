@@ -61,6 +61,7 @@ export class Trial extends Reading<TrialOutcome> {
   readonly #request: TrialRequest;
   readonly #guest = randomUUID();
   #beganMs: number;
+  #snapshot: DiskSnapshot | undefined;
 
   constructor(deps: TrialDeps, request: TrialRequest) {
     super();
@@ -77,6 +78,7 @@ export class Trial extends Reading<TrialOutcome> {
     const onEnd = (reason: string): Promise<void> => this.finish("cut-short", reason);
     const snapshot = await replicaSnapshot(this.#deps, id, { point, onEnd });
     this.defer(() => snapshot.close());
+    this.#snapshot = snapshot;
     const { name, memoryBytes } = snapshot.domain;
     const config = trialSettings(this.#deps, snapshot.domain, bridge);
     const adapter = domains.hypervisorFor({ ...snapshot.domain, config });
@@ -111,7 +113,10 @@ export class Trial extends Reading<TrialOutcome> {
 
   /** Ends the guest and removes all of it. */
   finish(verdict: TrialOutcome["verdict"], reason: string): Promise<void> {
-    return this.end({ verdict, reason, ms: Math.round(this.#deps.clock.nowMs() - this.#beganMs) });
+    const ms = Math.round(this.#deps.clock.nowMs() - this.#beganMs);
+    // A guest may boot although one of its reads has failed.
+    const damage = this.#snapshot?.damage?.();
+    return this.end(damage ? { verdict: "failed", reason: damage.message, ms } : { verdict, reason, ms });
   }
 
   /** A libvirt test boot cannot use the usual adapter, which starts only VMs that are defined in libvirt. */

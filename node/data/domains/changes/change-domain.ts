@@ -280,9 +280,14 @@ async function storeVbds(
     domain: after,
     vbds: [...renamed, ...made],
     vbdsRemoved: [...removed, ...former],
+    sums: await domains.vbds.sums.carried(
+      id,
+      new Map(former.map(({ name }, index) => [name, renamed[index]!])),
+    ),
     log: { domain: id, entries: await rearrangedLog(metadata, { before: record, after, formerNames }) },
   });
-  for (const { name } of [...removed, ...former]) await rm(paths.dirtyLog(id, name), { force: true });
+  for (const { name } of [...removed, ...former])
+    for (const file of [paths.dirtyLog(id, name), paths.sums(id, name)]) await rm(file, { force: true });
   return { after, removed };
 }
 

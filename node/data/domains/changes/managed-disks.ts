@@ -175,7 +175,8 @@ export class ManagedDisks {
     });
     log.info("a VM has other disks now", { domain: id, vbds: record.vbds });
     changed(id);
-    for (const { name } of vbdsRemoved) await rm(paths.dirtyLog(id, name), { force: true });
+    for (const { name } of vbdsRemoved)
+      for (const file of [paths.dirtyLog(id, name), paths.sums(id, name)]) await rm(file, { force: true });
     // Points that were set aside here may still need the former layers.
     const keepsLayers = (await setAsideFolders(paths, id)).length > 0;
     await layers

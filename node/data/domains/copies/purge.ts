@@ -61,12 +61,14 @@ export async function removeDomain(
       await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
     else if (existsSync(path)) left.push(path);
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
-    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
-      await rm(log, { force: true });
+    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
   for (const file of [paths.keptMemory(id), paths.guestFiles(id), paths.acceptedSettings(id)])
     await rm(file, { force: true });
   await removeUndoLogs(paths, id);
+  // Find the sum files by their names, because an earlier release removes a disk without them.
+  for (const name of await readdir(folder).catch(() => []))
+    if (name.endsWith(".sums")) await rm(join(folder, name), { force: true });
   for (const points of await setAsideFolders(paths, id)) await rm(points, { recursive: true, force: true });
   const aside = await readdir(folder).catch(() => []);
   if (aside.length === 0) await rm(folder, { recursive: true, force: true });

@@ -5,17 +5,20 @@
  * A live disk's sums describe the start of its generation. Ignore those of the blocks in its dirty log, and never set them.
  */
 
-import { existsSync, statSync } from "node:fs";
+import { existsSync, linkSync, rmSync, statSync } from "node:fs";
 import { isDeepStrictEqual } from "node:util";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
+import { syncDirectoryOf } from "../../../../storage/files/byte-file.ts";
 import type { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { SealedState, SumsRecord } from "../../../../storage/metadata/sums-record.ts";
 import { SumFile } from "../../../../storage/sums/sum-file.ts";
 import { blocksOfSeal, type SumSeal } from "../../../../storage/sums/sum-seal.ts";
+import { untilAborted } from "../../../../storage/turns.ts";
 import type { DataDeps } from "../../deps.ts";
+import { wait } from "../../transfer/stall-watch.ts";
 import { DiskSums, type OpenSums, restingState } from "./disk-sums.ts";
 import { showsWrite } from "./vbd-identity.ts";
 
@@ -33,12 +36,16 @@ type Deps = DataDeps<"self" | "metadata" | "paths">;
 type Found = { vbd: VbdRecord; state: SealedState | undefined; seal: SumSeal | undefined; undoLog?: string };
 type AllFound = { disks: Found[]; isBorrowed: boolean };
 
+/** How long other users of the sums wait for `fillBehind`. */
+const FILLING_MS_MAX = 2_000;
+
 export class HostSums {
   /** Called when a reader has met a damaged block. */
   onDamage: (domain: string) => void = () => {};
   readonly #deps: Deps;
   readonly #logs: OpenUndoLogs;
   readonly #editors = new Map<string, WeakRef<DiskSums>>();
+  readonly #fillings = new Map<string, { done: Promise<void>; over: AbortController }>();
 
   constructor(deps: Deps, logs: OpenUndoLogs) {
     this.#deps = deps;
@@ -47,6 +54,7 @@ export class HostSums {
 
   /** Returns a disk's sums for reading. They stay right for the blocks that are not written. The caller closes them. */
   async read(domain: string, disk: string): Promise<SumFile> {
+    await this.#patience(domain);
     const found = (await this.#find(domain)).disks.find(({ vbd }) => vbd.name === disk);
     if (found === undefined) throw new Error(`no record of disk ${disk}`);
     return this.#open(found, { readOnly: true });
@@ -108,7 +116,63 @@ export class HostSums {
     }
   }
 
+  /**
+   * Returns the record for live disks that get other names or export tokens. `changed` has their new records, by their
+   * former names. The dirty logs must have all changes of contents. The caller deletes the former sum files afterwards.
+   */
+  async carried(domain: string, changed: ReadonlyMap<string, VbdRecord>): Promise<SumsRecord> {
+    const { paths } = this.#deps;
+    await this.#editors.get(domain)?.deref()?.close();
+    const { disks: found, isBorrowed } = await this.#find(domain);
+    const disks: SumsRecord["disks"] = [];
+    for (const { vbd, state, seal } of found) {
+      if (seal === undefined || state?.kind !== "live") continue;
+      const { name, exportToken } = changed.get(vbd.name) ?? vbd;
+      const [from, to] = [paths.sums(domain, vbd.name), paths.sums(domain, name)];
+      if (from === to || seal.stored === "" || isLinked(from, to))
+        disks.push({ name, exportToken, state, seal });
+    }
+    return { domain, isBorrowed, disks };
+  }
+
+  /** Lets `fill` set sums in the background, and stores them, also those of a `fill` that fails or is ended. */
+  async fillBehind(
+    domain: string,
+    fill: (sums: DiskSums, signal: AbortSignal) => Promise<void>,
+  ): Promise<void> {
+    const over = new AbortController();
+    const filling = this.edit(domain).then(async (sums) => {
+      try {
+        await untilAborted(fill(sums, over.signal), over.signal);
+      } finally {
+        await sums.store().finally(() => sums.close());
+      }
+    });
+    this.#fillings.set(domain, { done: filling.catch(() => undefined), over });
+    await filling.finally(() => {
+      over.abort();
+      if (this.#fillings.get(domain)?.over === over) this.#fillings.delete(domain);
+    });
+  }
+
+  /** Gives `fillBehind` a moment, and then ends it. By default for all VMs. */
+  async endFilling(domains: readonly string[] = [...this.#fillings.keys()]): Promise<void> {
+    const ending = domains.map(async (domain) => {
+      const filling = this.#fillings.get(domain);
+      await this.#patience(domain);
+      filling?.over.abort(new Error("the replica is needed"));
+      await filling?.done;
+    });
+    await Promise.all(ending);
+  }
+
+  async #patience(domain: string): Promise<void> {
+    const filling = this.#fillings.get(domain);
+    if (filling !== undefined) await wait(FILLING_MS_MAX, filling.over.signal);
+  }
+
   async #edit(domain: string, find: () => Promise<AllFound>): Promise<DiskSums> {
+    await this.endFilling([domain]);
     await this.#editors.get(domain)?.deref()?.close();
     const { disks: found, isBorrowed } = await find();
     const disks: OpenSums[] = [];
@@ -181,5 +245,17 @@ export class HostSums {
       if (whole === undefined || !existsSync(undoLog)) return [{ vbd, state: undefined }];
       return [{ vbd, state: { kind: "arriving", state, labelledAt }, undoLog }];
     });
+  }
+}
+
+/** Gives a file a second name, durably. Returns false if that fails. */
+function isLinked(from: string, to: string): boolean {
+  try {
+    rmSync(to, { force: true });
+    linkSync(from, to);
+    syncDirectoryOf(to);
+    return true;
+  } catch {
+    return false;
   }
 }

@@ -25,6 +25,7 @@ import { ForetoldMove } from "../../forecast/foretold-move.ts";
 import type { HookFacts } from "../../hooks/hooks.ts";
 import { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { Limit, wait } from "../../transfer/stall-watch.ts";
+import { borrowSums } from "../borrowed-sums.ts";
 import { PhaseNews } from "../phase-news.ts";
 import { reasonOf } from "../session.ts";
 import { HandoverRecords } from "./handover-records.ts";
@@ -376,6 +377,8 @@ export class OutgoingMigration {
         { domain: id, reason: reasonOf(error) },
       );
     });
+    const { destination } = this.context;
+    void borrowSums(this.#deps, { domain: id, generation, destination, vbds, limiter: this.#limiter });
     for (const { name: vbd, sizeBytes, identity } of vbds) {
       const foundBytes = Number(identity?.sizeBytes ?? sizeBytes);
       if (foundBytes <= sizeBytes) continue;
