@@ -9,6 +9,7 @@ import { runPivots } from "./bench/pivots.ts";
 import { runSilence } from "./bench/silence.ts";
 import { runSteady } from "./bench/steady.ts";
 import { runStream } from "./bench/stream.ts";
+import { runSums } from "./bench/sums.ts";
 import { runThinLine } from "./bench/thin-line.ts";
 import { runTracker } from "./bench/tracker.ts";
 import { runWan } from "./bench/wan.ts";
@@ -24,6 +25,7 @@ const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   silence: runSilence,
   steady: runSteady,
   stream: runStream,
+  sums: runSums,
   "thin-line": runThinLine,
   tracker: runTracker,
   wan: runWan,

@@ -57,7 +57,6 @@ test("a flipped bit, a zeroed sector or a lost end of any file is found, or harm
       const { hash = truth, stderr } = await beta
         .start()
         .then(backUp, (error: Error) => ({ hash: truth, stderr: error.message }));
-      console.log(what, stderr.slice(-330));
       expect(hash, what).toBe(truth);
       expect(stderr, what).not.toMatch(/INTERNAL|\n\s+at /);
       await beta.stop();
@@ -86,7 +85,6 @@ test("a backup, a restore and a test boot name the damage of a replica", async (
     ["try", "web", "--expect", "self-check"],
   ]) {
     const { code, stdout, stderr } = await sojourn(beta, ...args, "--point", point);
-    console.log(stdout, stderr);
     expect([code, stdout + stderr]).toEqual([1, expect.stringMatching(namesDamage)]);
   }
 });

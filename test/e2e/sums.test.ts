@@ -123,7 +123,7 @@ describe.skipIf(whyMissing("b772e3d4"))("with a released program in between", ()
       sha256(join(cluster.folder, name, "root.raw")),
     );
     expect(new Set(hashes).size).toBe(1);
-    await type(beta, "unprotect", "web");
+    await type(beta, "end", "replication", "web");
   });
 
   test("a guest's writes under it, and its migrations, leave no wrong sums", async () => {

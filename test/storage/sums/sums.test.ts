@@ -7,6 +7,7 @@ import {
   rmSync,
   statSync,
   truncateSync,
+  writeFileSync,
   writeSync,
 } from "node:fs";
 import { tmpdir } from "node:os";
@@ -16,12 +17,14 @@ import * as fc from "fast-check";
 import { afterAll, expect, it } from "vitest";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blocksTouched } from "../../../storage/blocks/block-store.ts";
+import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { nativeCrc32, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
 import { scan } from "../../../storage/sums/scan.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { SummedStore } from "../../../storage/sums/summed-store.ts";
-import { blockStoreContract, pattern } from "../../contract/block-store.contract.ts";
+import { blockStoreContract, bytesOf, pattern } from "../../contract/block-store.contract.ts";
 
 const MIB = 1 << 20;
 const folder = mkdtempSync(join(tmpdir(), "sojourn-sums-"));
@@ -152,4 +155,32 @@ it("a sparse disk of 10 TiB costs only as much as its data", async () => {
   const found = await scan(path, SumFile.open(sums.path, seal));
   expect([found.damaged.population, found.unknownBlocks]).toEqual([0, 0]);
   expect(found.readBytes).toBeLessThan(32 * MIB);
+});
+
+it("a qcow2 file's missing end, a device's rest, its growth and its trims are no damage", async () => {
+  const sizeBytes = at(40) + 512;
+  for (const Store of [Qcow2FileStore, DeviceBlockStore]) {
+    const path = join(folder, `disk-${count++}`);
+    writeFileSync(path, many(Store === DeviceBlockStore ? at(60) : at(9) + 100));
+    const sums = SumFile.create(`${path}.sums`, { sizeBytes });
+    const store = new SummedStore(Store.open(path, { sizeBytes }), sums, { what: path, fillsUnknown: true });
+    await bytesOf(store);
+    await store.write(at(20), many(at(2)));
+    await store.trim(at(2), at(3));
+    expect(await scan(path, sums)).toMatchObject({ damaged: { population: 0 }, unknownBlocks: 3 });
+    await store.grow(at(50));
+    expect(await scan(path, sums)).toMatchObject({ damaged: { population: 0 }, unknownBlocks: 13 });
+  }
+});
+
+it("a comparison gives a damaged block no new sum, and drops the old one only if the original has the same bytes", async () => {
+  const { path, store: first, sums } = newDisk(MIB);
+  await first.write(0, many(MIB));
+  for (const block of [1, 2]) overwrite(path, at(block), Buffer.from("rot"));
+  const store = new SummedStore(first.file, sums, { what: path, onDamage: "note", fillsUnknown: true });
+  await bytesOf(store);
+  expect([...(await scan(path, sums)).damaged]).toEqual([1, 2]);
+  await store.write(at(1), many(4096));
+  store.acceptCompared();
+  expect([[...sums.damaged], [...sums.unknown]]).toEqual([[], [2]]);
 });
