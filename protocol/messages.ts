@@ -268,6 +268,8 @@ export type DestinationMessage =
    * message.
    */
   | ({ type: "copy-point" } & Point)
+  /** Asks for blocks that are damaged in the old copy. Sent before `memory-ready`. No state machine gets this message. */
+  | { type: "damaged"; vbd: VbdIndex; runs: readonly BlockRun[] }
   /** The destination refuses and has changed nothing. `code` is one of the CLI's documented refusals. */
   | { type: "refuse"; code: string; reason: string }
   | { type: "hashes"; vbd: VbdIndex; level: HashLevel; start: number; digests: Uint8Array }

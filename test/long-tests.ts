@@ -57,6 +57,7 @@ export const LONG_TESTS = [
 
 /** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
 export const LONGEST_TESTS = [
+  "test/e2e/damaged-copies.test.ts",
   "test/e2e/check.test.ts",
   "test/e2e/{sums,damaged-data-folder}.test.ts",
   "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",

@@ -43,22 +43,27 @@ export function addCheck(program: Command): void {
 }
 
 async function check(client: ControlClient, domain: string, options: Options): Promise<void> {
-  const line = new ProgressLine(`checking ${domain}`);
-  const checking = client.call(
-    "check",
-    { domain },
-    {
-      onEvent: ({ doneBytes, totalBytes }) => {
-        if (!options.json) line.show(() => `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`);
-      },
+  const report = await runCheck(client, { domain }, options);
+  printResult(options, report, formatReport);
+  if (!report.ok) process.exitCode = 1;
+}
+
+/** Shows the progress meanwhile. */
+export function runCheck(
+  client: ControlClient,
+  params: { domain: string; host?: string },
+  options: { json?: boolean },
+): Promise<CheckReport> {
+  const line = new ProgressLine(`checking ${params.domain}`);
+  const checking = client.call("check", params, {
+    onEvent: ({ doneBytes, totalBytes }) => {
+      if (!options.json) line.show(() => `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`);
     },
-  );
-  const report = await tellingWhatGoesOn(
+  });
+  return tellingWhatGoesOn(
     () => "the check goes on within each host's rate limit; `sojourn status` reports any damage",
     () => checking.finally(() => line.end()),
   );
-  printResult(options, report, formatReport);
-  if (!report.ok) process.exitCode = 1;
 }
 
 async function resolve(client: ControlClient, domain: string, options: Options): Promise<void> {
@@ -68,7 +73,7 @@ async function resolve(client: ControlClient, domain: string, options: Options):
   if (result.unheard.length > 0) process.exitCode = 1;
 }
 
-function formatReport({ name, copies }: CheckReport): string {
+export function formatReport({ name, copies }: CheckReport): string {
   if (copies.length > 0) return formatTable(COLUMNS, copies) + textOf(copies.flatMap(detailsOf));
   const protect = toType`sojourn protect ${name} --on HOST`;
   return textOf([`nothing to check: ${name} has no replica yet; ${protect} makes one`]);

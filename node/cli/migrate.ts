@@ -20,6 +20,7 @@ import { type ProgressPrinter, progressPrinter } from "./progress.ts";
 type MigrateCliOptions = ApiOptions &
   BusyCliOptions & {
     to?: string;
+    check?: boolean;
     detach?: boolean;
     first?: boolean;
     iterations?: number;
@@ -43,6 +44,10 @@ export function addMigrate(program: Command): void {
       "--bandwidth <size>",
       "most bytes per second that the migration may send, such as 12MB; 5MiB@8-18,50MiB is 5 MiB from 8 to 18 o'clock, and 50 MiB at other times",
       bandwidth,
+    )
+    .option(
+      "--check",
+      "first check and mend the disks and the destination's copy; do not move if damage stays",
     )
     .option("--detach", "return once the migration has begun or is queued")
     .option(
@@ -101,6 +106,8 @@ The VM may be on any host that lets this one command it (see \`sojourn allow\`).
 type Wish = { domain: string; to: string; options: MigrateCliOptions };
 
 async function migrate(client: ControlClient, { domain, to, options }: Wish): Promise<void> {
+  if (options.check)
+    await (await import("./migrate-check.ts")).checkBeforeMigration(client, { domain, to }, options);
   const printer = printerFor(`${domain} to ${to}`, options);
   const leave = new AbortController();
   let place: number | undefined;

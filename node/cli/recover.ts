@@ -36,7 +36,7 @@ export function addRecover(program: Command): void {
     )
     .option(
       "--although-older",
-      "with --adopt: use this host's replica although another host has a newer one, whose last writes are then lost",
+      "with --adopt: use this host's replica although another host has a newer or sounder one, which is then given up",
     )
     .option(
       "--point <name>",

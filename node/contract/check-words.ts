@@ -44,12 +44,16 @@ export function sentenceOf(copy: CopyCheck, finding: Finding): string {
 /** Returns undefined if the finding needs nothing from the operator. */
 export function remedyOf(
   { name, hostName, kind: copy }: CopyCheck,
-  { kind, point }: Finding,
+  { kind, point, reason }: Finding,
 ): string | undefined {
   if (kind === "mended" || kind === "sums-renewed") return undefined;
   const again = toType`sojourn check ${name}`;
   const accept = `${toType`sojourn check ${name} --accept`} accepts the disk as it is`;
-  if (copy === "live") return `check the guest's files, or restore a backup; on the VM's host, ${accept}`;
+  if (copy === "live" && kind === "damaged")
+    return `bring up a host that has a sound copy and type ${again}, or restore a backup; on the VM's host, ${accept}`;
+  // A live disk's finding without a reason is one whose right bytes were kept aside.
+  if (copy === "live" && reason !== undefined)
+    return `check the guest's files, or restore a backup; on the VM's host, ${accept}`;
   if (kind !== "damaged")
     return `on the VM's host, stop it and type ${toType`sojourn check ${name} --put-back`} to get the blocks that ${hostName} has kept; or ${accept}`;
   if (copy === "layer") return `when that is done, type ${again}`;

@@ -66,6 +66,7 @@ import { MigrationService } from "./services/migration-service.ts";
 import { PlanService } from "./services/plan-service.ts";
 import { ReplicationService } from "./services/replication-service.ts";
 import { StatusService } from "./services/status-service.ts";
+import type { Comparison, ComparisonGuard } from "./transfer/block-reader.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
 
 /**
@@ -245,6 +246,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     ...peers,
     freezer,
     domains,
+    guardComparison: (comparison: Comparison): ComparisonGuard => checks.guardComparison(comparison),
     managedDisks: domains.disks,
     link: config.migration,
   };
@@ -255,6 +257,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
+    checkArrival: (domain) => checks.arrived(domain),
     mayRun: (domain) => control.mayRun(domain),
     restartBusy: (request) => control.restartBusy(request),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),

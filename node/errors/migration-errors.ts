@@ -22,6 +22,12 @@ export const MIGRATION_ERRORS = {
     ({ domain, host }) => `${domain} is on ${host} already`,
     () => "name another host",
   ),
+  MIGRATION_UNCHECKED: entry<{ domain: string; says: string; remedy: string }>(
+    1,
+    "`migrate --check` has found damage, or could not check everything.",
+    ({ domain, says }) => `${domain} was not migrated. ${says}`,
+    ({ remedy }) => remedy,
+  ),
   MIGRATION_CANCELLED: entry<{ domain: string; host: string; reason: string }>(
     1,
     "The migration was cancelled before its handover.",

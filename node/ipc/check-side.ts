@@ -8,8 +8,8 @@ export type Holders = { owner?: string | undefined; hosts: readonly string[] };
 export type CheckSide = {
   /** Lists this host's copies, of one VM or of all, with what their last checks have found. */
   list(domain?: string): Promise<CopyCheck[]>;
-  /** Checks the VM's copies on all hosts. `id` names this call for `progress` and `leave`. */
-  everywhere(id: string, domain: { id: string; name: string }): Promise<CopyCheck[]>;
+  /** Checks the VM's copies on all hosts, or on its own and `only`. `id` is for `progress` and `leave`. */
+  everywhere(id: string, domain: { id: string; name: string }, only?: string): Promise<CopyCheck[]>;
   progress(id: string): Promise<CheckProgress | undefined>;
   /** Stops waiting for the hosts. They go on within their rate limits. */
   leave(id: string): Promise<void>;

@@ -224,6 +224,8 @@ export type AdoptionWord = {
   silentSinceMs?: number;
   /** With `election`: whether the former host was up. */
   wasUp?: boolean;
+  /** Names the hosts whose replicas were damaged. */
+  passedOver?: string;
 };
 
 /**
@@ -357,6 +359,8 @@ export type RecoverySide = {
   /** Finds a VM by id or name. Also finds a VM that has never run here, if a migration has brought some of its data. */
   find(query: string): Promise<{ id: string; name: string; description: DomainDescription } | undefined>;
   testify(id: string): Promise<Testimony>;
+  /** Begins to check this host's replica for a takeover. Resolves when known damage is mended, or stays. */
+  checkReplica(id: string): Promise<void>;
   carryOut(id: string, heard: Heard): Promise<Deed>;
   carryOutAlone(id: string): Promise<Deed>;
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;

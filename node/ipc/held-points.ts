@@ -28,6 +28,8 @@ export const HeldPoints = z.object({
   points: z.array(HeldPoint).max(2 * KEEP_MAX),
   /** The name of the newest point, if the copy is identical to it. */
   exact: z.exactOptional(PointName),
+  /** How much of the newest point is known to be damaged. Hosts without checksums do not say. */
+  damagedBytes: z.exactOptional(z.int().min(0)),
   /**
    * Points that were set aside when the VM came to run on this host. They can be read until `untilMs`, but not adopted.
    */

@@ -78,6 +78,11 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
     write: writePoint,
     read: (from) => ({ type: "copy-point", ...readPoint(from) }),
   },
+  damaged: {
+    number: 0x8113,
+    write: writeWanted,
+    read: (from) => ({ type: "damaged", ...readWanted(from) }),
+  },
   refuse: plainBody("refuse", 0x0102, { code: FIELD.code, reason: FIELD.text }),
   hashes: {
     number: 0x0103,
@@ -147,15 +152,8 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
   },
   pull: {
     number: 0x0109,
-    write({ vbd, runs }, to) {
-      to.integer(vbd);
-      to.runs(runs, PULL_LIMITS);
-      return undefined;
-    },
-    read(from) {
-      const { index: vbd, shape } = from.vbd();
-      return { type: "pull", vbd, runs: from.runs("runs", shape, PULL_LIMITS) };
-    },
+    write: writeWanted,
+    read: (from) => ({ type: "pull", ...readWanted(from) }),
   },
   synchronised: {
     number: 0x010a,
@@ -193,4 +191,16 @@ function readCopy(from: FieldReader): CopyAtDestination {
   if (kind === "replica") return { kind, generation: from.integer("copies.generation", GENERATION) };
   if (kind === "unknown") return { kind, reason: from.text("copies.reason") };
   return { kind };
+}
+
+type Wanted = Omit<Extract<DestinationMessage, { type: "pull" }>, "type">;
+
+function writeWanted({ vbd, runs }: Wanted, to: FieldWriter): undefined {
+  to.integer(vbd);
+  to.runs(runs, PULL_LIMITS);
+}
+
+function readWanted(from: FieldReader): Wanted {
+  const { index: vbd, shape } = from.vbd();
+  return { vbd, runs: from.runs("runs", shape, PULL_LIMITS) };
 }

@@ -36,6 +36,8 @@ export class TrackedBlockStore implements BlockStore {
   #fenced = false;
   /** While `hold` is in force, new writes wait for this promise. */
   #held: PromiseWithResolvers<void> | undefined;
+  /** Like `#held`, during `writeIfUnwritten`. */
+  #mending: Promise<void> | undefined;
   #closing: Promise<void> | undefined;
   /** Number of accepted writes that are still in flight. */
   #inFlight = 0;
@@ -174,6 +176,25 @@ export class TrackedBlockStore implements BlockStore {
     return this.#perform("write", offset, data.length, () => this.#store.write(offset, data));
   }
 
+  /**
+   * Writes to one block, unless the guest has written it. The guest's writes wait meanwhile, so that none comes between
+   * the test and the write.
+   */
+  async writeIfUnwritten(offset: number, data: Uint8Array): Promise<void> {
+    while (this.#mending !== undefined) await this.#mending;
+    const { promise, resolve } = Promise.withResolvers<void>();
+    this.#mending = promise;
+    try {
+      // A write that waits for the log is not in `written` yet.
+      await this.#drain();
+      if (!this.written.has(offset / BLOCK_SIZE_BYTES))
+        await this.#perform("mend", offset, data.length, () => this.#store.write(offset, data));
+    } finally {
+      this.#mending = undefined;
+      resolve();
+    }
+  }
+
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
     return this.#perform("writeZeroes", offset, length, () =>
       this.#store.writeZeroes(offset, length, options),
@@ -235,9 +256,8 @@ export class TrackedBlockStore implements BlockStore {
     // Check the range before calling the log, which treats a wrong range as a bug, not as a client's mistake.
     checkRange(offset, length, this.sizeBytes);
     if (this.#fenced) throw new StorageError({ code: "STORAGE_FENCED", operation });
-    if (this.#held !== undefined) {
-      return this.#held.promise.then(() => this.#perform(operation, offset, length, issue));
-    }
+    const waiting = this.#held?.promise ?? (operation === "mend" ? undefined : this.#mending);
+    if (waiting !== undefined) return waiting.then(() => this.#perform(operation, offset, length, issue));
     const { start, count } = blocksTouched(offset, length);
     const covered = this.#log.cover(start, count);
     if (covered !== undefined) return this.#performLater(covered, start, count, issue);

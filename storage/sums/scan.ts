@@ -13,6 +13,8 @@ export type ScanOptions = {
   run?: BlockRun;
   /** Gives blocks without a sum the one that was read. Nothing may write to the file meanwhile. */
   fillsUnknown?: boolean;
+  /** Once it has fired, no more blocks are marked, so others may write to the file. */
+  signal?: AbortSignal;
   /** Called after each piece. May wait, to limit the rate, or throw, to end the scan. */
   onPiece?(found: FoundSums): void | Promise<void>;
 };
@@ -32,7 +34,7 @@ export async function scan(path: string, sums: SumFile, options: ScanOptions = {
   const reader = new SumReader(path, sums);
   try {
     for await (const found of reader.read(run)) {
-      await markDamaged(reader, sums, found);
+      await markDamaged(reader, sums, found, options.signal);
       for (const { start, count } of runsIn(sums.damaged, found)) result.damaged.addRange(start, count);
       for (const { count } of runsIn(sums.unknown, found)) result.unknownBlocks += count;
       if (fillsUnknown) sums.fillUnknown(found, found.sums);
@@ -45,7 +47,13 @@ export async function scan(path: string, sums: SumFile, options: ScanOptions = {
   }
 }
 
-async function markDamaged(reader: SumReader, sums: SumFile, piece: FoundSums): Promise<void> {
+async function markDamaged(
+  reader: SumReader,
+  sums: SumFile,
+  piece: FoundSums,
+  signal?: AbortSignal,
+): Promise<void> {
+  signal?.throwIfAborted();
   const suspects = new BlockBitmap(sums.blockCount);
   for (const { start, count } of runsIn(sums.damaged, piece)) suspects.addRange(start, count);
   for (const { start, count } of piece.sums === undefined ? sums.storedIn(piece) : [piece])
@@ -57,6 +65,7 @@ async function markDamaged(reader: SumReader, sums: SumFile, piece: FoundSums): 
     if (sums.mismatches(block, Uint32Array.of(sum)).length > 0) sums.damaged.add(block);
     else sums.damaged.delete(block);
     await setImmediate();
+    signal?.throwIfAborted();
   }
   if (!piece.sums?.includes(SUM_UNKNOWN)) return;
   for (const [index, sum] of piece.sums.entries())

@@ -84,6 +84,7 @@ describe("messages of the migration protocol", () => {
       DESTINATION_BODIES["held-up"].number,
       DESTINATION_BODIES.abilities.number,
       DESTINATION_BODIES["copy-point"].number,
+      DESTINATION_BODIES.damaged.number,
     ]);
     expect(numbers).toHaveLength(Object.keys(EXAMPLES).length);
   });

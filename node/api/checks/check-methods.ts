@@ -8,7 +8,7 @@ import { holdersOf } from "../../control/placement/holders.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { endingWith } from "../backups/backup-methods.ts";
 import type { ApiDeps } from "../deps.ts";
-import { domainElsewhere, domainHere } from "../names.ts";
+import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 
 type Named = { id: string; name: string };
 
@@ -17,16 +17,17 @@ const ANSWER_MS = 5_000;
 
 export function checkHandlers(deps: ApiDeps): Pick<ApiHandlers, "check" | "checks" | "resolve-conflicts"> {
   return {
-    check: async ({ domain: query }, { emit, signal }) => {
+    check: async ({ domain: query, host }, { emit, signal }) => {
       const domain = await domainAnywhere(deps, query);
       const { checks } = deps.data();
+      const only = host === undefined ? undefined : hostCalled(deps, host).host;
       const id = randomUUID();
       const timer = setInterval(async () => {
         // Ignore the error: the data process has ended, and `everywhere` fails too.
         const progress = await checks.progress(id).catch(() => undefined);
         if (progress !== undefined) emit(progress);
       }, PROGRESS_EVERY_MS);
-      const checking = checks.everywhere(id, domain).finally(() => clearInterval(timer));
+      const checking = checks.everywhere(id, domain, only).finally(() => clearInterval(timer));
       const copies = await endingWith(signal, { end: () => checks.leave(id), work: () => checking });
       return { domain: domain.id, name: domain.name, ok: copies.every(isFine), copies };
     },

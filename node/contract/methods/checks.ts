@@ -7,7 +7,14 @@ import { CheckProgress, CheckReport, CopyCheck, ResolvedConflicts } from "../sch
 
 export const checkMethods = {
   /** Checks and mends the VM's copies on all hosts. If the caller leaves, the hosts go on within their rate limits. */
-  check: method({ params: domainParams, event: CheckProgress, result: CheckReport, audited: [] }),
+  check: method({
+    params: domainParams.extend({
+      host: reference.describe("check only this host and the VM's own").exactOptional(),
+    }),
+    event: CheckProgress,
+    result: CheckReport,
+    audited: [],
+  }),
   /**
    * Lists what the last checks have found: of one VM's copies on all hosts, or of all copies on this host. Another host
    * always gets only this host's copies.

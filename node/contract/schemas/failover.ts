@@ -67,5 +67,6 @@ export const PastFailover = z.strictObject({
   pointAtMs: Ms.exactOptional(),
   silentSinceMs: Ms.describe("when the former host's next request for a lease was due").exactOptional(),
   wasUp: z.boolean().describe("the former host was up, and had stopped asking for leases").exactOptional(),
+  passedOver: z.string().describe("the hosts whose replicas were damaged").exactOptional(),
 });
 export type PastFailover = z.infer<typeof PastFailover>;

@@ -70,7 +70,12 @@ export class Failover {
 
   constructor(deps: FailoverDeps) {
     const feed = new LeaseFeed({ ...deps, domains: this.#domains });
-    const shared = { ...deps, feed, link: new FailoverLink(deps), restarts: new Restarts({ ...deps, feed }) };
+    const shared = {
+      ...deps,
+      feed,
+      link: new FailoverLink(deps),
+      restarts: new Restarts({ ...deps, feed, passedOver: (id) => this.#deps.copies.passedOver(id) }),
+    };
     const upkeep = new FailoverUpkeep({ ...shared, replace: (domain, wish) => this.begin(domain, wish) });
     this.#deps = { ...shared, upkeep, copies: new OwnCopies(shared) };
   }

@@ -5,7 +5,7 @@ import { type Claim, timesOf } from "../../../protocol/guard/claim.ts";
 import { adoptionOf } from "../../../protocol/recovery.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { type Copy, compareCopies, datedCopy } from "../recovery/copies.ts";
+import { type Copy, compareCopies, datedCopy, isPassedOver } from "../recovery/copies.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverLink, Fitness } from "./failover-link.ts";
 
@@ -37,6 +37,10 @@ export class OwnCopies {
   readonly #looking = new Set<string>();
   /** Since when, and in which term, this host has left each VM to a host with a newer replica. */
   readonly #yielding = new Map<string, { term: number; sinceMs: number; atMs: number }>();
+  /** The comparisons with other replicas that are in progress. */
+  readonly #comparing = new Map<string, Promise<Copy | undefined>>();
+  /** By VM: the hosts that the last comparison has passed over, because their replicas are damaged. */
+  readonly #damaged = new Map<string, string[]>();
 
   constructor(deps: OwnCopiesDeps) {
     this.#deps = deps;
@@ -49,6 +53,8 @@ export class OwnCopies {
     const ageMs = found === undefined ? Infinity : nowMs() - found.atMs;
     if (ageMs >= POLL_EVERY_MS && !this.#looking.has(domain)) {
       this.#looking.add(domain);
+      // Ignore the error: without the data process, `now` finds an obstacle too.
+      this.#check(domain).catch(() => undefined);
       void this.now(domain, claim).finally(() => this.#looking.delete(domain));
     }
     return ageMs < VALID_MS ? found?.copy : undefined;
@@ -59,6 +65,15 @@ export class OwnCopies {
     const copy = await this.#look(domain, claim).catch((error: unknown) => ({ obstacle: messageOf(error) }));
     this.#found.set(domain, { copy, atMs: this.#deps.nowMs() });
     return copy;
+  }
+
+  /** Names the hosts whose damaged replicas a takeover by this host passes over; undefined if there are none. */
+  passedOver(domain: string): string | undefined {
+    return this.#damaged.get(domain)?.map(this.#deps.nameOf).join(", ") || undefined;
+  }
+
+  async #check(domain: string): Promise<void> {
+    await this.#deps.data().recovery.checkReplica(domain);
   }
 
   async fitness(domain: FailoverCandidate): Promise<Fitness> {
@@ -116,31 +131,49 @@ export class OwnCopies {
     // Check the free memory only for a boot: a guest that exists on this host has its memory already.
     const lack = mine.guest === "none" ? lackOfMemory(fitness, found.description) : undefined;
     if (lack !== undefined) return { obstacle: `it ${lack}` };
-    if (adoption.from !== "replica") return { generation };
+    if (adoption.from !== "replica") {
+      this.#damaged.delete(domain);
+      return { generation };
+    }
     const own = await datedCopy(this.#deps, domain, { host: mine.host, generation });
     if (own === undefined) return { obstacle: "another program has changed its replica" };
-    const better = await this.#betterHost(domain, claim, own);
+    // Hosts of earlier versions ignore damage, so a question may come back in a circle. It must not begin another.
+    if (!this.#comparing.has(domain))
+      this.#comparing.set(
+        domain,
+        this.#betterCopy(domain, claim, own).finally(() => this.#comparing.delete(domain)),
+      );
+    const better = await this.#comparing.get(domain);
     if (better === undefined) return { generation };
-    return { obstacle: `${nameOf(better)} has a newer recovery point`, yieldsTo: better };
+    const obstacle = isPassedOver(own, better)
+      ? `its replica is damaged, and ${nameOf(better.host)} has a sound one`
+      : `${nameOf(better.host)} has a newer recovery point`;
+    return { obstacle, yieldsTo: better.host };
   }
 
   /**
-   * Returns a host that would take over from a much newer recovery point than `own`. This host yields to such a host
-   * for twice as long as a voter's promise lasts. If no election has taken place by then, that host cannot win one.
+   * Returns the replica of a host that would take over, if it is much newer than `own`, or sound while `own` is damaged.
+   * This host yields to such a host for twice as long as a voter's promise lasts. If no election has taken place by then,
+   * that host cannot win one.
    */
-  async #betterHost(domain: string, claim: Claim, own: Copy): Promise<string | undefined> {
+  async #betterCopy(domain: string, claim: Claim, own: Copy): Promise<Copy | undefined> {
     const { link, living, nowMs, replicaOn } = this.#deps;
-    const isBetter = async (host: string): Promise<boolean> => {
+    const damaged: string[] = [];
+    const ifBetter = async (host: string): Promise<Copy | undefined> => {
       const signal = AbortSignal.timeout(OTHER_WITHIN_MS);
       const generation = await replicaOn(host, domain, signal).catch(() => undefined);
       const copy =
         generation === undefined ? undefined : await datedCopy(this.#deps, domain, { host, generation });
-      if (copy === undefined || !isMuchNewer(copy, own)) return false;
-      // That host makes the same check, but never asks back: a host only asks those with a newer replica.
-      return (await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined))?.mayTakeOver === true;
+      if (copy === undefined) return undefined;
+      if (isPassedOver(copy, own)) return void damaged.push(host);
+      if (!isPassedOver(own, copy) && !isMuchNewer(copy, own)) return undefined;
+      // That host makes the same check, but never asks back: a host only asks those with a better replica.
+      const outlook = await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined);
+      return outlook?.mayTakeOver ? copy : undefined;
     };
     const others = claim.copies.filter((host) => host !== own.host && living().includes(host));
-    const better = others[(await Promise.all(others.map(isBetter))).indexOf(true)];
+    const better = (await Promise.all(others.map(ifBetter))).find((copy) => copy !== undefined);
+    this.#damaged.set(domain, damaged);
     if (better === undefined) return undefined;
     const before = this.#yielding.get(domain);
     const isSameLoss = before?.term === claim.term && nowMs() - before.atMs < VALID_MS;

@@ -30,13 +30,15 @@ type Attempts = {
   problem: string | undefined;
 };
 
+type RestartsDeps = FailoverDeps & { feed: LeaseFeed; passedOver(domain: string): string | undefined };
+
 export class Restarts {
-  readonly #deps: FailoverDeps & { feed: LeaseFeed };
+  readonly #deps: RestartsDeps;
   /** Guests start one by one, so that each start sees how much memory the previous guest has taken. */
   readonly #turns = new Turns();
   readonly #attempts = new Map<string, Attempts>();
 
-  constructor(deps: FailoverDeps & { feed: LeaseFeed }) {
+  constructor(deps: RestartsDeps) {
     this.#deps = deps;
   }
 
@@ -118,12 +120,14 @@ export class Restarts {
     const voters = election.votes.map(({ host }) => nameOf(host)).join(", ");
     const reason = `the lease of ${nameOf(election.from)} had expired; ${voters} voted`;
     attempts.isOwed = true;
+    const passedOver = this.#deps.passedOver(id);
     const word = {
       reason,
       user: "the voters",
       heard: election.generation - 1,
       rival: undefined,
       election,
+      ...(passedOver !== undefined && { passedOver }),
       wasUp: living().includes(election.from),
       ...(silentSinceMs !== undefined && { silentSinceMs }),
     };

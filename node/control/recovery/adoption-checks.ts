@@ -8,12 +8,14 @@ import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
+import { formatSize } from "../../system/sizes.ts";
 import {
   type CopiesDeps,
   type Copy,
   compareCopies,
   datedCopy,
   describeCopy,
+  isPassedOver,
   surveyCopies,
 } from "./copies.ts";
 
@@ -60,9 +62,15 @@ export async function refuseOlder(
   { mine, althoughOlder, point }: { mine: Testimony; althoughOlder: boolean; point: string | undefined },
 ): Promise<string[]> {
   const goesBack = point !== undefined && (await isEarlierPoint(deps, id, { host: mine.host, point }));
-  const { newer, own, silent } = await compareWithOthers(deps, id, mine);
+  const { newer, own, silent, others = [] } = await compareWithOthers(deps, id, mine);
+  if (own !== undefined && point === undefined && !althoughOlder) refuseDamaged(deps, own, others);
   const notes =
     silent.length === 0 ? [] : [unheardText(silent.map(deps.nameOf), althoughOlder || point !== undefined)];
+  for (const other of others)
+    if (own !== undefined && isPassedOver(other, own) && compareCopies(other, own) > 0)
+      notes.push(
+        `${deps.nameOf(other.host)} has a newer replica, ${describeCopy(other)}, which is damaged and passed over`,
+      );
   if (newer === undefined) return notes;
   const host = deps.nameOf(newer.host);
   const isGivenUp = althoughOlder || (goesBack && newer.generation === own?.generation);
@@ -70,6 +78,15 @@ export async function refuseOlder(
     return [`${host} has a newer replica, ${describeCopy(newer)}, whose newer writes are given up`, ...notes];
   const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
   const reason = `${host} has a replica ${describeCopy(newer)}, and ${here}: adopt the VM on ${host}. To use this host's replica anyway, add --although-older`;
+  throw new NodeError("USAGE", { reason });
+}
+
+/** Refuses a damaged replica if another host has a sound one. `others`: the newest first. */
+function refuseDamaged({ nameOf }: AdoptionDeps, own: Copy, others: readonly Copy[]): void {
+  const sound = others.find((other) => isPassedOver(own, other));
+  if (sound === undefined) return;
+  const host = nameOf(sound.host);
+  const reason = `${formatSize(own.damagedBytes!)} of the replica here is damaged, and cannot be mended. ${host} has a sound replica ${describeCopy(sound)}: adopt the VM on ${host}. To use this host's replica anyway, add --although-older`;
   throw new NodeError("USAGE", { reason });
 }
 
@@ -116,7 +133,7 @@ export async function newerCopy(
  * `newer`: the newest copy elsewhere, if it is newer than `own`. `silent`: the hosts whose copies could not be
  * compared.
  */
-type Comparison = { newer: Copy | undefined; own: Copy | undefined; silent: string[] };
+type Comparison = { newer: Copy | undefined; own: Copy | undefined; silent: string[]; others?: Copy[] };
 
 async function compareWithOthers(deps: CopiesDeps, domain: string, mine: Testimony): Promise<Comparison> {
   const { host, claim, outgoing, incoming, replica } = mine;
@@ -134,6 +151,8 @@ async function compareWithOthers(deps: CopiesDeps, domain: string, mine: Testimo
   }
   const own =
     replica === undefined ? undefined : await datedCopy(deps, domain, { host, generation: replica });
-  const isNewer = newest !== undefined && (own === undefined || compareCopies(newest, own) > 0);
-  return { newer: isNewer ? newest : undefined, own, silent };
+  const newer = survey.copies.find(
+    (other) => own === undefined || (compareCopies(other, own) > 0 && !isPassedOver(other, own)),
+  );
+  return { newer, own, silent, others: survey.copies };
 }

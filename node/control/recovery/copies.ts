@@ -15,6 +15,8 @@ export type Copy = {
   generation: number;
   /** The copy's newest recovery point. `end`: a migration left the copy behind. Absent if the host does not say. */
   point?: { name: string; atMs: number } | "end";
+  /** What is known to be damaged, and is not mended. Absent if the host does not say. */
+  damagedBytes?: number;
 };
 
 export type PointsDeps = {
@@ -80,8 +82,9 @@ export async function datedCopy(deps: PointsDeps, domain: string, copy: Copy): P
   if (held === undefined) return copy;
   const [newest] = held.points;
   if (newest?.isChanged) return undefined;
-  if (newest === undefined || newest.name.endsWith(".end")) return { ...copy, point: "end" };
-  return { ...copy, point: { name: newest.name, atMs: newest.atMs } };
+  const told = { ...copy, ...(held.damagedBytes !== undefined && { damagedBytes: held.damagedBytes }) };
+  if (newest === undefined || newest.name.endsWith(".end")) return { ...told, point: "end" };
+  return { ...told, point: { name: newest.name, atMs: newest.atMs } };
 }
 
 /**
@@ -93,6 +96,14 @@ export function compareCopies(a: Copy, b: Copy): number {
   if (a.point === undefined || b.point === undefined) return 0;
   if (a.point === "end" || b.point === "end") return Number(a.point === "end") - Number(b.point === "end");
   return a.point.atMs - b.point.atMs;
+}
+
+/**
+ * Whether `copy` is damaged, and `other` is taken instead. That must be sound, and not from an earlier generation: a copy
+ * that a migration has left behind may be months old.
+ */
+export function isPassedOver(copy: Copy, other: Copy): boolean {
+  return (copy.damagedBytes ?? 0) > 0 && other.damagedBytes === 0 && other.generation >= copy.generation;
 }
 
 /** Says how new a copy is: "of generation 7", or "of generation 7, at point 7.412 of 2026-03-01 03:12:05 UTC". */

@@ -470,6 +470,7 @@ export class Recovery {
       throw new NodeError("USAGE", { reason });
     }
     if (!isNeeded) return undefined;
+    await this.#deps.data().recovery.checkReplica(id);
     if (rival === undefined && peer !== undefined && althoughAlive !== true)
       await refuseAlive(this.#deps, peer);
     const found = await refuseOlder(this.#deps, id, { mine, althoughOlder, point: word.point });

@@ -31,6 +31,8 @@ export type PointAccess = {
   uncollected(): readonly BlockBitmap[] | undefined;
   /** Counts these blocks as written, durably. Call `begin` first. */
   addWritten(blocks: readonly BlockBitmap[]): Promise<void>;
+  /** See `TrackedBlockStore.writeIfUnwritten`. Call `begin` first. */
+  writeIfUnwritten(vbd: VbdIndex, offset: number, data: Uint8Array): Promise<void>;
   /**
    * Waits until no write is in flight, holds new writes back, and takes the snapshot. `blocks` is called at that
    * moment, and returns the blocks that will be read, per disk. Calls must not overlap, but their snapshots may.
@@ -81,6 +83,7 @@ export function pointsInWindow({
     end,
     writtenSince: () => window().points.writtenSince(),
     addWritten: (blocks) => window().points.addWritten(blocks),
+    writeIfUnwritten: (...write) => window().points.writeIfUnwritten(...write),
     uncollected: () => since?.untaken,
     cut: async (...taken) => {
       const cut = await window().points.cut(...taken);

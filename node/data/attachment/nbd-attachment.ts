@@ -213,6 +213,7 @@ export class NbdAttachment implements Attachment {
       end: async () => undefined,
       writtenSince: () => this.#since?.take(this.#stacks.map(({ log }) => log.blockCount)),
       addWritten: (blocks) => this.addWritten(blocks),
+      writeIfUnwritten: (vbd, offset, data) => this.#stacks[vbd]!.tracked.writeIfUnwritten(offset, data),
       uncollected: () => this.#since?.untaken,
       cut: (blocks, asideOf) => this.#cut(blocks, asideOf),
     };

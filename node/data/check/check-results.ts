@@ -34,6 +34,10 @@ const Result = z.object({
   /** The last attempt, if it did not come to its end. */
   failure: z.object({ atMs: z.number(), reason: z.string() }).optional(),
   position: Position.optional(),
+  /** Set until the live disks of a VM that has arrived are checked. `hasRun`: its guest may have read them here. */
+  arrival: z.object({ generation: z.int(), hasRun: z.boolean() }).optional(),
+  /** The damage that a guest may have read. No later check shows it, so it stays until the operator accepts it. */
+  exposed: z.array(Finding).optional(),
 });
 export type Result = z.infer<typeof Result>;
 export type CopyName = Pick<Result, "domain" | "kind" | "label" | "path">;

@@ -31,8 +31,11 @@ export async function rowsOf(deps: Deps, domain: string): Promise<CopyCheck[]> {
   if (record === undefined) return [];
   const others = deps.results
     .all()
-    .filter((each) => each.domain === domain && each.kind !== "replica" && !isGone(each));
+    .filter(
+      (each) => each.domain === domain && each.kind !== "replica" && each.kind !== "live" && !isGone(each),
+    );
   return [
+    ...(await liveRows(deps, record)),
     ...(await replicaRows(deps, record)),
     ...others.map((result) =>
       rowOf(deps, record, result, { kind: result.kind, findings: findingsOf(result) }),
@@ -44,13 +47,30 @@ function isGone({ path }: Result): boolean {
   return path !== undefined && !existsSync(path);
 }
 
+/** A host that the VM has left still reports the damage that its guest may have read here. */
+async function liveRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[]> {
+  const result = deps.results.of({ domain: record.id, kind: "live" });
+  const isHere = record.owner === deps.self;
+  const findings = isHere
+    ? [...(await conflictsOf(deps.paths, record.id)), ...(result?.exposed ?? []), ...findingsOf(result)]
+    : exposureOf(result);
+  return findings.length > 0 || (isHere && result)
+    ? [rowOf(deps, record, result, { kind: "live", findings })]
+    : [];
+}
+
+/** Returns the damage of live disks that a guest may have read. */
+export function exposureOf(result: Result | undefined): Finding[] {
+  return [...(result?.exposed ?? []), ...findingsOf(result).filter(({ kind }) => kind === "damaged")];
+}
+
 async function replicaRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[]> {
   const { metadata, domains, paths, results } = deps;
   const { id: domain } = record;
   const [held, conflicts] = await Promise.all([heldStates(deps, domain), conflictsOf(paths, domain)]);
-  // A conflict outlasts its copy, for example if the VM has moved here.
+  // A conflict outlasts its copy, for example if that was purged.
   if (held === undefined)
-    return conflicts.length === 0
+    return conflicts.length === 0 || record.owner === deps.self
       ? []
       : [rowOf(deps, record, undefined, { kind: "old-copy", findings: conflicts })];
   const result = results.of({ domain, kind: "replica" });

@@ -118,9 +118,9 @@ export class CheckRuns {
           const waiting = this.isFollowed(run) ? undefined : this.#limiter.take(bytes);
           await untilAborted(Promise.resolve(waiting), reach.signal);
         },
-        reached: async (place) => {
+        reached: async (place, options) => {
           position = { ...place, tally };
-          if (clock.nowMs() - storedAtMs < STORE_POSITION_MS) return;
+          if (!options?.isUrgent && clock.nowMs() - storedAtMs < STORE_POSITION_MS) return;
           storedAtMs = clock.nowMs();
           await results.update(copy, { position, failure: undefined });
         },

@@ -1,23 +1,27 @@
 /** Checks and mends stored copies (CHECKS.md). Each host checks its own; any host can ask all of them to do so. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { BlockIndex } from "../../../protocol/units.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
 import type { CheckProgress, CopyCheck, ResolvedConflicts } from "../../contract/schemas/checks.ts";
 import type { CheckSide, Holders } from "../../ipc/check-side.ts";
 import type { Network } from "../../network/network.ts";
 import type { DataDeps } from "../deps.ts";
+import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
 import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
-import { CheckResults, emptyTally, isSameCopy, type Tally } from "./check-results.ts";
-import { allRows, rowsOf } from "./check-rows.ts";
+import { CheckResults, isSameCopy } from "./check-results.ts";
+import { allRows, exposureOf, rowsOf } from "./check-rows.ts";
 import { CheckRuns, type Reach } from "./check-runs.ts";
 import { checkOnSchedule } from "./check-schedule.ts";
+import { SoundBlocksGuard } from "./comparison-guard.ts";
 import { resolveConflicts } from "./conflicts.ts";
-import { copiesOnHost, replicaOf } from "./host-copies.ts";
+import { copiesOnHost, liveDisksOf } from "./host-copies.ts";
+import { acceptDamaged } from "./live-check.ts";
 import { fetchMatching } from "./matching-blocks.ts";
 import type { Answers } from "./requests.ts";
-import type { StoredCopy, WantedBlocks } from "./stored-copy.ts";
+import type { StoredCopy } from "./stored-copy.ts";
+import { TakeoverChecks } from "./takeover-checks.ts";
 
 export type ChecksDeps = AnswersDeps & LinksDeps & DataDeps<"log"> & { settings: CheckSettings };
 
@@ -33,6 +37,7 @@ export class Checks implements CheckSide {
   readonly #answers: Answers;
   readonly #calls = new Map<string, Call>();
   readonly #stopping = new AbortController();
+  readonly #takeovers: TakeoverChecks;
   #scheduling: Promise<void> | undefined;
 
   constructor(deps: ChecksDeps) {
@@ -40,6 +45,9 @@ export class Checks implements CheckSide {
     const runs = new CheckRuns({ ...deps, results, reach: (domain, signal) => this.#reach(domain, signal) });
     this.#deps = { ...deps, results, runs, copiesOf: (domain) => this.#copiesOf(domain) };
     this.#answers = checkAnswers(this.#deps);
+    const reach = (domain: string, signal: AbortSignal): Reach =>
+      this.#reach(domain, signal, { asksOwner: false });
+    this.#takeovers = new TakeoverChecks({ ...deps, reach }, this.#stopping.signal);
   }
 
   /** Call this before the network starts. */
@@ -54,12 +62,13 @@ export class Checks implements CheckSide {
       void this.#checkSoon(domain).catch((error: unknown) =>
         log.warn("a check could not begin", { domain, error }),
       );
+    for (const { domain, arrival } of this.#deps.results.all()) if (arrival) void this.#checkLive(domain);
     this.#scheduling = checkOnSchedule(this.#deps, this.#stopping.signal);
   }
 
   async stop(): Promise<void> {
     this.#stopping.abort(new Error("the daemon was stopped"));
-    await Promise.all([this.#deps.runs.stop(), this.#scheduling]);
+    await Promise.all([this.#deps.runs.stop(), this.#takeovers.idle(), this.#scheduling]);
   }
 
   /** Call this when a VM's record has changed. Forgets the results of copies that are gone. Never rejects. */
@@ -73,7 +82,11 @@ export class Checks implements CheckSide {
     return domain === undefined ? allRows(this.#deps) : rowsOf(this.#deps, domain);
   }
 
-  async everywhere(id: string, { id: domain, name }: { id: string; name: string }): Promise<CopyCheck[]> {
+  async everywhere(
+    id: string,
+    { id: domain, name }: { id: string; name: string },
+    only?: string,
+  ): Promise<CopyCheck[]> {
     const { self, hostName, nameOf } = this.#deps;
     const call: Call = { left: new AbortController(), progress: new Map() };
     this.#calls.set(id, call);
@@ -100,7 +113,8 @@ export class Checks implements CheckSide {
         owner === undefined
           ? undefined
           : await links.ask(owner, "holders", { domain }).catch(() => undefined);
-      const copies = await Promise.all([...new Set([self, ...hosts, ...(told?.hosts ?? [])])].map(checkOn));
+      const asked = only === undefined ? [self, ...hosts, ...(told?.hosts ?? [])] : [owner ?? self, only];
+      const copies = await Promise.all([...new Set(asked)].map(checkOn));
       return copies.flat().sort((a, b) => a.hostName.localeCompare(b.hostName));
     } finally {
       this.#calls.delete(id);
@@ -122,36 +136,52 @@ export class Checks implements CheckSide {
     const record = await this.#deps.domains.mine(domain);
     const { links, holders } = this.#reach(domain, this.#stopping.signal);
     const { hosts } = await holders();
-    return resolveConflicts(this.#deps, record, { how, hosts, links }).finally(() => links.close());
+    const acceptedBytes = how === "accept" ? await acceptDamaged(this.#deps, record) : 0;
+    const resolved = await resolveConflicts(this.#deps, record, { how, hosts, links }).finally(() =>
+      links.close(),
+    );
+    return { ...resolved, resolvedBytes: resolved.resolvedBytes + acceptedBytes };
   }
 
-  /** Returns the blocks that any host has with the wanted sums. */
-  fetch(domain: string, blocks: WantedBlocks, signal: AbortSignal): Promise<Map<BlockIndex, Uint8Array>> {
-    const { links, fetch } = this.#reach(domain, signal);
-    return fetch(blocks).finally(() => links.close());
+  /** Begins the check of a VM that has come to this host with blocks that were not read on the way. Never rejects. */
+  arrived(domain: string): Promise<void> {
+    const { domains, results, runs } = this.#deps;
+    return this.#checkLive(domain, async (live) => {
+      await runs.end(domain, "the VM has moved to this host");
+      const { generation, state } = await domains.mine(domain);
+      const anew = {
+        last: undefined,
+        failure: undefined,
+        position: undefined,
+        exposed: exposureOf(results.of(live)),
+      };
+      await results.update(live, { ...anew, arrival: { generation, hasRun: !isOffState(state) } });
+    });
   }
 
-  /** Stores the result of a check of the live disks. It stays until the next one, or until the operator accepts it. */
-  note(domain: string, { kind, ...tally }: Partial<Tally> & { kind: "live" }): Promise<void> {
-    const { results, clock } = this.#deps;
-    return results.update({ domain, kind }, { last: { ...emptyTally(), ...tally, atMs: clock.wallMs() } });
+  /** See `TakeoverChecks.begin`. */
+  beforeTakeover(domain: string): Promise<void> {
+    return this.#takeovers.begin(domain);
   }
 
-  /**
-   * Reads this host's replica at full speed, and mends it from the other copies. Does not ask the VM's host, which may be
-   * dead. Returns undefined if there is no replica.
-   */
-  async checkReplica(domain: string, { signal }: { signal: AbortSignal }): Promise<CopyCheck | undefined> {
-    const { metadata, runs } = this.#deps;
-    const record = await metadata.domains.get(domain);
-    const replica = record && (await replicaOf(this.#deps, record, { compares: false }));
-    if (replica === undefined) return undefined;
-    const { links, fetch } = this.#reach(domain, signal, { asksOwner: false });
-    const check: StoredCopy["check"] = (pass) =>
-      replica.check({ ...pass, fetch, signal: AbortSignal.any([signal, pass.signal]) });
-    await runs.begin(domain, [{ ...replica, check }], Infinity).ended;
-    await links.close();
-    return (await this.list(domain))[0];
+  guardComparison(comparison: Comparison): ComparisonGuard {
+    return new SoundBlocksGuard(
+      this.#deps,
+      comparison,
+      this.#reach(comparison.domain.id, this.#stopping.signal).links,
+    );
+  }
+
+  async #checkLive(domain: string, before?: (live: StoredCopy) => Promise<void>): Promise<void> {
+    const { runs, log } = this.#deps;
+    try {
+      const live = await liveDisksOf(this.#deps, domain);
+      if (live === undefined) return;
+      await before?.(live);
+      if (runs.of(domain)?.isOver !== false) runs.begin(domain, [live]);
+    } catch (error) {
+      log.warn("a check could not begin", { domain, error });
+    }
   }
 
   async #checkSoon(domain: string): Promise<void> {
@@ -162,16 +192,20 @@ export class Checks implements CheckSide {
 
   /** Also forgets the results of the VM's copies that are gone. */
   async #copiesOf(domain: string): Promise<StoredCopy[]> {
-    const { results, metadata, self } = this.#deps;
+    const { results, metadata } = this.#deps;
     const copies = await copiesOnHost(this.#deps, domain);
+    const live = await liveDisksOf(this.#deps, domain);
     const record = await metadata.domains.get(domain);
+    const arrival = live && results.of(live)?.arrival;
+    if (live && record && arrival?.hasRun === false && !isOffState(record.state))
+      await results.update(live, { arrival: { ...arrival, hasRun: true } });
     await results.drop((result) => {
       if (result.domain !== domain) return false;
       if (result.kind !== "live") return !copies.some((copy) => isSameCopy(copy, result));
       // Damage of the live disks moves with the VM.
-      return record === undefined || (record.owner !== self && result.last?.findings.length === 0);
+      return record === undefined || (live === undefined && exposureOf(result).length === 0);
     });
-    return copies;
+    return live === undefined ? copies : [live, ...copies];
   }
 
   #reach(domain: string, signal: AbortSignal, { asksOwner = true } = {}): Reach {

@@ -45,15 +45,23 @@ export function resolveConflicts(
   record: DomainRecord,
   decision: Decision,
 ): Promise<ResolvedConflicts> {
-  const { domains } = deps;
   if (decision.how === "accept") return resolveEach(deps, record, decision);
+  return withClosedDisks(deps, record, (present) => resolveEach(deps, present, decision));
+}
+
+/** Lets `write` change the files of a VM that is off. Throws DOMAIN_STATE, VBD_BUSY. */
+export function withClosedDisks<T>(
+  { domains }: LiveDeps,
+  record: DomainRecord,
+  write: (present: DomainRecord) => Promise<T>,
+): Promise<T> {
   const refuseRunning = (): Promise<void> => refuseUnlessOff(domains.hypervisor(record.hypervisor), record);
-  const work = async (): Promise<ResolvedConflicts> => {
+  const work = async (): Promise<T> => {
     await refuseRunning();
     await domains.closeLeft(record);
     const present = await domains.mine(record.id);
     for (const { path } of await domains.vbds.vbdsOf(present)) await refuseOpenElsewhere(path);
-    return resolveEach(deps, present, decision);
+    return write(present);
   };
   // Refuse before the job ends a running VM's backups.
   return refuseRunning().then(() => domains.jobs.run(record, "change", work));
@@ -100,8 +108,8 @@ async function resolveEach(
 }
 
 /** Writes the blocks that the live disk still has as the check found them. Returns numbers of blocks. */
-async function putBack(
-  deps: Deps,
+export async function putBack(
+  deps: LiveDeps & KeepingDeps,
   record: DomainRecord,
   disk: string,
   blocks: readonly KeptBlock[],

@@ -1,4 +1,4 @@
-/** Lists all that this host stores of a VM beside its live disks, each with its way of being checked. */
+/** Lists all that this host stores of a VM, each with its way of being checked. */
 
 import { layersOf } from "../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -8,6 +8,7 @@ import type { FetchingDeps } from "../layers/layer-fetch.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { asideCopies, bytesIn } from "./aside-copies.ts";
 import { findingOf } from "./findings.ts";
+import { LiveCheck, type LiveCheckDeps } from "./live-check.ts";
 import { ReplicaCheck, type ReplicaCheckDeps } from "./replica-check.ts";
 import type { Pass, StoredCopy } from "./stored-copy.ts";
 
@@ -20,7 +21,7 @@ const staleLayers = new WeakMap<Attachment, string[]>();
 export async function copiesOnHost(deps: HostCopiesDeps, domain: string): Promise<StoredCopy[]> {
   const record = await deps.metadata.domains.get(domain);
   if (record === undefined) return [];
-  const replica = await replicaOf(deps, record, { compares: true });
+  const replica = await replicaOf(deps, record);
   const hasLayers = (replica !== undefined || record.owner === deps.self) && layersOf(record).length > 0;
   return [
     ...(replica === undefined ? [] : [replica]),
@@ -30,11 +31,7 @@ export async function copiesOnHost(deps: HostCopiesDeps, domain: string): Promis
 }
 
 /** Returns this host's replica or old copy; undefined if it has no complete one. */
-export async function replicaOf(
-  deps: HostCopiesDeps,
-  record: DomainRecord,
-  options: { compares: boolean },
-): Promise<StoredCopy | undefined> {
+async function replicaOf(deps: HostCopiesDeps, record: DomainRecord): Promise<StoredCopy | undefined> {
   const points = await deps.points.list(record.id);
   if (points.length === 0) return undefined;
   const files = await deps.metadata.vbds.list(record.id);
@@ -42,8 +39,18 @@ export async function replicaOf(
     domain: record.id,
     kind: "replica",
     dataBytes: points.reduce((sum, { bytes }) => sum + bytes, bytesIn(files)),
-    check: (pass) => new ReplicaCheck(deps, record, pass, options).run(),
+    check: (pass) => new ReplicaCheck(deps, record, pass, { compares: true }).run(),
   };
+}
+
+/** Returns the disks of a VM of this host; undefined if they have no sums, as on the host that has created it. */
+export async function liveDisksOf(deps: LiveCheckDeps, domain: string): Promise<StoredCopy | undefined> {
+  const record = await deps.metadata.domains.get(domain);
+  if (record?.owner !== deps.self) return undefined;
+  const sums = await deps.domains.vbds.sums.summary(domain);
+  if (sums.every(({ blocks, unknownBlocks }) => unknownBlocks === blocks)) return undefined;
+  const dataBytes = bytesIn(await deps.metadata.vbds.list(domain));
+  return { domain, kind: "live", dataBytes, check: (pass) => new LiveCheck(deps, record, pass).run() };
 }
 
 function layersCopy(deps: HostCopiesDeps, record: DomainRecord): StoredCopy {

@@ -21,7 +21,7 @@ import { addNote } from "./check-results.ts";
 import { findingOf } from "./findings.ts";
 import type { KeepingDeps } from "./kept-blocks.ts";
 import { ReplicaEdits } from "./replica-edits.ts";
-import { SLICE_BLOCKS_MAX } from "./slice.ts";
+import { REGION_BLOCKS, SLICE_BLOCKS_MAX } from "./slice.ts";
 import { type CheckedDisk, SliceCheck, type SliceOutcome } from "./slice-check.ts";
 import type { Pass } from "./stored-copy.ts";
 import { checkUndoLog } from "./undo-check.ts";
@@ -68,6 +68,24 @@ export class ReplicaCheck {
         edits.editSums((sums) => Object.assign(sums, { isBorrowed: false })),
       );
     await this.#checkLogs();
+  }
+
+  /** Checks only the regions with blocks that are marked as damaged. */
+  async mendMarked(): Promise<void> {
+    for (const { name, damagedBlocks, blocks } of await this.#deps.domains.vbds.sums.summary(
+      this.#record.id,
+    )) {
+      if (damagedBlocks === 0) continue;
+      const marked = await this.#pinning(name, async ({ point, index }) =>
+        point.vbds[index]!.sums.damaged.clone(),
+      );
+      for (let block = marked.next(0); block !== undefined; block = marked.next(block)) {
+        const start = block - (block % REGION_BLOCKS);
+        const count = Math.min(REGION_BLOCKS, blocks - start);
+        await this.#checkSlice(name, { start, count });
+        marked.deleteRange(start, count);
+      }
+    }
   }
 
   async #checkDisk(disk: string, run: BlockRun): Promise<void> {

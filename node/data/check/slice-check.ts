@@ -102,23 +102,13 @@ export class SliceCheck {
     return { count: found.count, readBytes: Math.max(found.dataBytes, compared?.readBytes ?? 0), isCutShort };
   }
 
-  /** `suspects`: the blocks that differ from their sums, cannot be read, or have no sum and are marked as damaged. */
   async #read(run: BlockRun): Promise<{ found: Slice; suspects: Set<BlockIndex> }> {
     const { path, sums } = this.#disk;
     const limits = { regionsMax: this.#pass.regionsMax(), signal: this.#pass.signal };
-    const stored = new Slice(run);
-    for (const part of sums.storedIn(run))
-      if (!stored.add(part.start, sums.get(part), limits.regionsMax)) break;
-    const reader = new SumReader(path, sums);
-    const found = await Slice.read(reader, stored, limits).finally(() => reader.close());
-    const suspects = [
-      ...found.differing(stored).filter((block) => !sums.unknown.has(block)),
-      ...found.unreadable(),
-      ...blocksOf(sums.damaged, found).filter((block) => sums.unknown.has(block)),
-    ];
+    const { found, suspects } = await readAgainstSums(path, sums, run, limits);
     return {
       found,
-      suspects: new Set(suspects.filter((block) => !this.#isOverwritten(block)).sort((a, b) => a - b)),
+      suspects: new Set(suspects.filter((block) => !this.#isOverwritten(block))),
     };
   }
 
@@ -233,10 +223,34 @@ export class SliceCheck {
   }
 }
 
+/** `suspects`: the blocks that differ from their sums, cannot be read, or have no sum and are marked as damaged. */
+export async function readAgainstSums(
+  path: string,
+  sums: SumFile,
+  run: BlockRun,
+  limits: { regionsMax: number; signal: AbortSignal },
+): Promise<{ found: Slice; suspects: BlockIndex[] }> {
+  const stored = new Slice(run);
+  for (const part of sums.storedIn(run))
+    if (!stored.add(part.start, sums.get(part), limits.regionsMax)) break;
+  const reader = new SumReader(path, sums);
+  const found = await Slice.read(reader, stored, limits).finally(() => reader.close());
+  const suspects = [
+    ...found.differing(stored).filter((block) => !sums.unknown.has(block)),
+    ...found.unreadable(),
+    ...blocksOf(sums.damaged, found).filter((block) => sums.unknown.has(block)),
+  ];
+  return { found, suspects: [...new Set(suspects)].sort((a, b) => a - b) };
+}
+
 /** Keeps the present bytes of the blocks aside, unless they are zero, and then writes the new ones. Does not flush. */
 export async function replaceBlocks(
   deps: KeepingDeps,
-  { path, file, ...names }: { domain: string; disk: string; path: string; file: BlockStore },
+  {
+    path,
+    file,
+    ...names
+  }: { domain: string; disk: string; path: string; file: Pick<BlockStore, "sizeBytes" | "write"> },
   blocks: ReadonlyMap<BlockIndex, Uint8Array>,
 ): Promise<void> {
   const present = [...(await readBlocks(path, blocks.keys()))].map(([block, contents]) => ({
@@ -262,12 +276,12 @@ function comparedBytesOf(slice: Slice, written: BlockBitmap): number {
   return slice.dataBytes - skipped.reduce((sum, { count }) => sum + count, 0) * BLOCK_SIZE_BYTES;
 }
 
-function blocksOf(set: BlockBitmap, run: BlockRun): BlockIndex[] {
+export function blocksOf(set: BlockBitmap, run: BlockRun): BlockIndex[] {
   return [...runsIn(set, run)].flatMap(({ start, count }) =>
     Array.from({ length: count }, (_, at) => start + at),
   );
 }
 
-function* batchesOf(blocks: readonly BlockIndex[]): Generator<BlockIndex[]> {
+export function* batchesOf<T>(blocks: readonly T[]): Generator<T[]> {
   for (let at = 0; at < blocks.length; at += NAMED_BLOCKS_MAX) yield blocks.slice(at, at + NAMED_BLOCKS_MAX);
 }

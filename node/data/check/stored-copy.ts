@@ -31,6 +31,6 @@ export type Pass = {
   regionsMax(): number;
   /** Counts progress, and waits as the rate limit demands. */
   onRead(bytes: number): Promise<void>;
-  /** Notes that all before this block is checked. */
-  reached(position: Omit<Position, "tally">): Promise<void>;
+  /** Notes that all before this block is checked. `isUrgent`: the findings are stored at once. */
+  reached(position: Omit<Position, "tally">, options?: { isUrgent: boolean }): Promise<void>;
 };

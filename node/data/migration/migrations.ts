@@ -41,6 +41,7 @@ export type MigrationsDeps = CopiesDeps &
     network: Network;
     limits: { atOnceMax: number };
     points: IncomingDeps["points"];
+    checkArrival: IncomingDeps["checkArrival"];
     freezer: Pick<Freezer, "isThawedSoon">;
   };
 

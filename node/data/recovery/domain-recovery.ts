@@ -4,6 +4,7 @@
  * stopped, because both hosts' earlier reports may be outdated.
  */
 
+import { toType } from "../../../protocol/command-text.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { adoptionOf, type Decision, decide, isAbout, type Testimony } from "../../../protocol/recovery.ts";
@@ -13,6 +14,7 @@ import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/reco
 import { NodeError } from "../../errors/errors.ts";
 import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
+import { formatSize } from "../../system/sizes.ts";
 import type { DataDeps } from "../deps.ts";
 import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
@@ -30,6 +32,7 @@ export type DomainRecoveryDeps = TestimonyDeps &
     points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
     replication: Pick<Replication, "ownEnd">;
     sign: HostSigner;
+    checks?: { arrived(domain: string): Promise<void>; beforeTakeover(domain: string): Promise<void> };
   };
 
 type Part<Kind extends Decision["do"]> = Extract<Decision, { do: Kind }>;
@@ -57,6 +60,10 @@ export class DomainRecovery {
       if (id === query || name === query) return { id, name, description: unpacked(entry.domain).domain };
     }
     return undefined;
+  }
+
+  async checkReplica(id: string): Promise<void> {
+    await this.#deps.checks?.beforeTakeover(id);
   }
 
   testify(id: string): Promise<Testimony> {
@@ -202,6 +209,8 @@ export class DomainRecovery {
       ...(point && { pointAtMs: point.atMs }),
     };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
+    const damagedBytes = await domains.vbds.sums.damagedBytes(id);
+    if (damagedBytes > 0) notes.push(damageNote(found.name, damagedBytes));
     await own(this.#deps, record, {
       mine,
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the VM under the same
@@ -215,6 +224,9 @@ export class DomainRecovery {
         figures: facts,
         migration: entry?.migration,
       }),
+    }).finally(() => {
+      // Also after a failed boot, which damage may have caused. A guest that was here already has not arrived.
+      if (!isClaimed) void this.#deps.checks?.arrived(id);
     });
     this.#deps.changed(id);
     log.warn("a VM was adopted", { domain: id, generation, ...facts });
@@ -483,4 +495,8 @@ export class DomainRecovery {
       figures: JSON.stringify(figures),
     };
   }
+}
+
+function damageNote(name: string, bytes: number): string {
+  return `${formatSize(bytes)} of its disks is damaged, so the guest may read wrong data: see ${toType`sojourn check ${name}`}`;
 }

@@ -27,7 +27,7 @@ import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { copySnapshot, type SnapshotDeps } from "../snapshot/take.ts";
-import { differingDigests } from "../transfer/block-reader.ts";
+import { type ComparisonGuard, differingDigests, type GuardDeps } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
 import { BulkConnection, type BulkDeps } from "../transfer/connection.ts";
@@ -39,6 +39,7 @@ import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { PointTalk } from "./point-talk.ts";
 
 export type OutgoingPointDeps = SnapshotDeps &
+  GuardDeps &
   BulkDeps & {
     domains: Pick<HostDomains, "describe" | "vbds">;
     metadata: Metadata;
@@ -81,6 +82,7 @@ export class OutgoingPoint {
   readonly #ended = new AbortController();
   #lacking: LackingCopy | undefined;
   #talk: PointTalk | undefined;
+  #guard: ComparisonGuard | undefined;
   #ticket = 0;
   #sent: { bytes: number; fromMs: number; untilMs: number } | undefined;
 
@@ -192,6 +194,9 @@ export class OutgoingPoint {
 
   /** Finds out what the replica lacks, if that is not known from the last point. */
   async #findLacking(talk: PointTalk, copies: LackingCopies, accepted: Accepted): Promise<LackingCopy> {
+    const { domain, protection } = this.#request;
+    const written = () => copies.generation.written();
+    this.#guard = this.#deps.guardComparison?.({ domain, host: protection.host, written });
     const writes = copies.disks.writes.track();
     try {
       const lacking = {
@@ -199,11 +204,13 @@ export class OutgoingPoint {
         writes,
         blocks: await this.#differences(talk, copies, accepted),
       };
-      copies.note(this.#request.protection.host, lacking);
+      copies.note(protection.host, lacking);
       return lacking;
     } catch (error) {
       writes.stop();
       throw error;
+    } finally {
+      await this.#guard?.close();
     }
   }
 
@@ -293,7 +300,9 @@ export class OutgoingPoint {
       talk.hashes({ type: "ask-hashes", vbd, ...question }),
       digestsOf(store, question),
     ]);
-    return differingDigests(ours, theirs, question.start);
+    const differing = differingDigests(ours, theirs, question.start);
+    const guarded = this.#guard?.toSend(store, { ...question, vbd, digests: theirs, differing });
+    return guarded === undefined ? differing : untilAborted(guarded, this.#ended.signal);
   }
 
   /** Returns the other host as the target of a copy. */

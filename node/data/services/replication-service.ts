@@ -32,7 +32,8 @@ export class ReplicationService implements ReplicationSide {
     return this.#deps.replication.unprotect(query, host);
   }
 
-  heldPoints(id: string): Promise<HeldPoints> {
-    return this.#deps.points.held(id);
+  async heldPoints(id: string): Promise<HeldPoints> {
+    const { points, domains } = this.#deps;
+    return { ...(await points.held(id)), damagedBytes: await domains.vbds.sums.damagedBytes(id) };
   }
 }

@@ -1,11 +1,13 @@
 /** Reads the source's disks: blocks to send, and digests to compare with those of the destination. */
 
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";
 import type { BlocksPurpose, SourceMessage, VbdIndex } from "../../../protocol/messages.ts";
 import type { SourceEffect, SourceEvent } from "../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { digestsOf } from "../../../storage/blocks/digests.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
 
@@ -102,9 +104,10 @@ function append(runs: BlockRun[], run: BlockRun): void {
 export async function compareDigests(
   store: BlockStore,
   { attempt, vbd, level, start, count, digests }: Extract<SourceEffect, { type: "compare-digests" }>,
+  guard?: ComparisonGuard,
 ): Promise<SourceEvent> {
-  const ours = await digestsOf(store, { level, start, count });
-  const differing = differingDigests(ours, digests, start);
+  const all = differingDigests(await digestsOf(store, { level, start, count }), digests, start);
+  const differing = (await guard?.toSend(store, { vbd, level, start, digests, differing: all })) ?? all;
   return { type: "compared", attempt, vbd, level, start, count, differing };
 }
 
@@ -122,3 +125,20 @@ export function differingDigests(ours: Uint8Array, peers: Uint8Array, start: num
   }
   return differing;
 }
+
+/** A comparison of a VM's disks with the copy on `host`. `written` returns the writes of the present generation. */
+export type Comparison = { domain: DomainRecord; host: string; written(): readonly BlockBitmap[] };
+
+/** `digests` are those of the other host. */
+export type ComparedDigests = Pick<
+  Extract<SourceEffect, { type: "compare-digests" }>,
+  "vbd" | "level" | "start" | "digests"
+> & { differing: number[] };
+
+export type ComparisonGuard = {
+  /** Returns `differing`, without the blocks that are damaged here and sound on the other host. */
+  toSend(store: BlockStore, compared: ComparedDigests): Promise<number[]>;
+  close(): Promise<void>;
+};
+
+export type GuardDeps = { guardComparison?(comparison: Comparison): ComparisonGuard };

@@ -102,6 +102,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   MIGRATION_UNKNOWN: { migration: "m-77" },
   MIGRATION_BUSY: { domain: "web", migration: "m-77" },
   MIGRATION_TO_SELF: { domain: "web", host: "alpha" },
+  MIGRATION_UNCHECKED: { domain: "web", says: "Its live disk is damaged", remedy: "restore a backup" },
   MIGRATION_CANCELLED: { domain: "web", host: "alpha", reason: "the operator" },
   MIGRATION_TOO_LATE: { domain: "web", host: "bravo" },
   MIGRATION_FAILED: { domain: "web", host: "alpha", reason: "a read error" },

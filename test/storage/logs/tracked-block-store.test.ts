@@ -41,6 +41,22 @@ describe("when a guest writes to a tracked vbd", () => {
   const opened: TrackedBlockStore[] = [];
   afterEach(() => Promise.all(opened.splice(0).map((store) => store.close())));
 
+  it.each(["before", "after"])("a write that begins just %s a mend of its block stays", async (when) => {
+    const { store, file } = await tracked(new MemoryBlockStore({ sizeBytes: 4 * BLOCK_SIZE_BYTES }));
+    opened.push(store);
+    file.syncsAtOnce = false;
+    const write = () => store.write(0, Buffer.alloc(512, 1));
+    const mend = () => store.writeIfUnwritten(0, Buffer.alloc(BLOCK_SIZE_BYTES, 2));
+    const both = Promise.all(when === "before" ? [write(), mend()] : [mend(), write()]);
+    await settle();
+    file.syncsAtOnce = true;
+    file.completeSync();
+    await both;
+    const bytes = Buffer.alloc(2);
+    await store.read(511, bytes);
+    expect([...bytes]).toEqual([1, when === "before" ? 0 : 2]);
+  });
+
   it("a write reaches the disk only after its block is durably in the dirty log", async () => {
     const inner = manual();
     const { store, file } = await tracked(inner);

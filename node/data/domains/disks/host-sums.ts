@@ -8,7 +8,7 @@
 import { existsSync, linkSync, rmSync, statSync } from "node:fs";
 import { isDeepStrictEqual } from "node:util";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import { blockCountOf } from "../../../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { syncDirectoryOf } from "../../../../storage/files/byte-file.ts";
 import type { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
@@ -76,6 +76,10 @@ export class HostSums {
         isBorrowed,
       };
     });
+  }
+
+  async damagedBytes(domain: string): Promise<number> {
+    return (await this.summary(domain)).reduce((sum, disk) => sum + disk.damagedBlocks * BLOCK_SIZE_BYTES, 0);
   }
 
   /** Opens the sums for writing. A VM has one editor: this closes the former one. */

@@ -25,6 +25,7 @@ import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Log } from "../../../system/log.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import type { MachineDriver } from "../machine-driver.ts";
+import type { TrustedCopy } from "./copy-scan.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
 /** The part of the source's `prepare` message that this host must store, such as the VM's generation log. */
@@ -49,6 +50,10 @@ export type DestinationDeps = {
   keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
   /** Opens this host's copies of the disks for the arriving blocks. No VM uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly SyncChoice[]): Promise<Copies>;
+  /** Call this after `openCopies`. */
+  trustedCopies?(): readonly TrustedCopy[];
+  /** Called when the VM has all its blocks, if some of them are unchecked or damaged. Never rejects. */
+  checkLater?(): Promise<void>;
   closeCopies(copies: Copies | undefined): Promise<void>;
   /** This host's other disks. The source sends hashes first, and blocks that are found here need not be sent. */
   knownDisks(): Promise<KnownDisks>;

@@ -25,6 +25,7 @@ import { banksFor } from "../page-cache.ts";
 import { RecordRefused } from "../records.ts";
 import { reasonOf, type Session } from "../session.ts";
 import { BlockReception, pullsOf } from "./block-reception.ts";
+import { CopyScan } from "./copy-scan.ts";
 import type { DestinationDeps, DestinationRun, PreparedState, ResumeHooks } from "./destination-deps.ts";
 import { MEMORY_LOST } from "./incoming-stream.ts";
 import { KeptPages } from "./kept-pages.ts";
@@ -58,6 +59,7 @@ export class DestinationDriver {
   readonly #memory: MemoryReception;
   readonly #offers: OfferReception;
   readonly #keptPages: KeptPages;
+  readonly #scan: CopyScan;
   readonly #staging: Staging;
   #session: Session<SourceMessage> | undefined;
   #prepared: PreparedState | undefined;
@@ -79,6 +81,7 @@ export class DestinationDriver {
     this.context = context;
     this.domain = domain;
     this.#deps = deps;
+    this.#scan = new CopyScan(deps.log, (message) => this.#session?.send(message));
     this.#staging = new Staging({
       stage: (loaded) => deps.stage(loaded, this.#resumeHooks()),
       unstage: () => deps.unstage(),
@@ -190,6 +193,7 @@ export class DestinationDriver {
 
   async stop(): Promise<void> {
     this.#stopped = true;
+    this.#scan.stop();
     clearTimeout(this.#retry);
     this.#session?.end(new Error("the daemon is stopping"));
     await this.#machine.stop();
@@ -226,8 +230,9 @@ export class DestinationDriver {
         });
       case "open-copies":
         blocks.copies = await deps.openCopies(this.domain, effect.choices);
-        return;
+        return this.#scan.begin(deps.trustedCopies?.() ?? []);
       case "close-copies": {
+        this.#scan.stop();
         const { copies } = blocks;
         blocks.copies = undefined;
         return deps.closeCopies(copies);
@@ -237,6 +242,7 @@ export class DestinationDriver {
       case "store-blocks":
         return blocks.store(effect, { isLast: memory.isBegun });
       case "begin-memory":
+        this.#scan.stop();
         return memory.begin(effect.attempt, async () => blocks.copies?.flush());
       case "discard-memory":
         return memory.discard();
@@ -274,6 +280,7 @@ export class DestinationDriver {
     // The loaded memory is lost, but the source still has it: do not tell the source that we are prepared.
     if (message.type === "prepared" && this.#memory.isLost) throw new Error(MEMORY_LOST);
     if (message.type === "accept" && this.#point) this.#session?.send({ type: "copy-point", ...this.#point });
+    if (message.type === "memory-ready") this.#scan.repeat();
     this.#session?.send(message);
     // The next effect drops the link, so give the source time to read this message.
     if (message.type === "held-up") await this.#session?.part(LAST_WORD_MS);
@@ -302,6 +309,7 @@ export class DestinationDriver {
     if (record.phase === "owner") await faults.point("destination-handover-received");
     if (record.phase === "synchronised") await faults.point("destination-before-synchronised-persist");
     await this.#deps.persist(record, this.#prepared);
+    if (record.phase === "synchronised" && !this.#scan.isSound) void this.#deps.checkLater?.();
     if (record.phase === "prepared") await faults.point("destination-after-prepared-persist");
     if (record.phase === "owner") await faults.point("destination-owner-persisted");
   }

@@ -35,6 +35,7 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
+import type { TrustedCopy } from "./copy-scan.ts";
 import type { DestinationDeps, ResumeHooks } from "./destination-deps.ts";
 import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";
 import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
@@ -69,6 +70,7 @@ export class DomainReception {
   doubt: string | undefined;
   /** The sums of the arriving disks. A restart of the daemon loses them. */
   sums: DiskSums | undefined;
+  trusted: readonly TrustedCopy[] = [];
   readonly keptMemory: DestinationDeps["keptMemory"];
   readonly #deps: IncomingDomainDeps;
   readonly #incoming: IncomingDomain;
@@ -149,6 +151,9 @@ export class DomainReception {
     const created = vbds.filter(({ path }) => !existsSync(path));
     for (const vbd of created) await createCopy(hypervisor, vbd);
     this.#sumFiles = vbds.map((vbd) => sums.of(vbd, { isNew: created.includes(vbd) }));
+    this.trusted = vbds
+      .map(({ path }, vbd) => ({ vbd, path, sums: this.#sumFiles[vbd]! }))
+      .filter(({ vbd }) => choices[vbd]?.rung === "bitmaps");
     const { room } = this.#deps;
     const { migration } = this.#incoming;
     room.begin(

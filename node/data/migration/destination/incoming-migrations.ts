@@ -43,6 +43,7 @@ export type IncomingDeps = CopiesDeps &
      */
     thawed(domain: string): Promise<void> | undefined;
     points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside">;
+    checkArrival(domain: string): Promise<void>;
   };
 
 /** At most this many sessions may be open without having sent their first message. */
@@ -311,6 +312,8 @@ export class IncomingMigrations {
         faults: deps.faults,
         examine: () => this.#examineFor(reception, incoming, over.signal),
         ...resourcesOf(reception),
+        trustedCopies: () => reception.trusted,
+        checkLater: () => deps.checkArrival(domain.id),
         persist: async (record, state) => {
           prepared = state;
           await records.persist(record);

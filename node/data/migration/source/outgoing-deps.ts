@@ -16,6 +16,7 @@ import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { Replication } from "../../replication/replication.ts";
+import type { GuardDeps } from "../../transfer/block-reader.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-deps.ts";
 
@@ -39,6 +40,7 @@ export type OutgoingDeps = DataDeps<
   >;
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
+  guardComparison: NonNullable<GuardDeps["guardComparison"]>;
   replication: Pick<Replication, "schedules" | "since">;
   keptMemory: KeptMemory;
   forecasts: Forecasts;

@@ -180,6 +180,11 @@ export class OutgoingMigration {
         toName: this.#to,
         isPaused: this.#domain.state === "suspended",
         isOff: this.isOff,
+        guard: this.#deps.guardComparison({
+          domain: this.#domain,
+          host: context.destination,
+          written: () => attachment.written(),
+        }),
         openingBlocks: hasQcow2 ? () => openingBlocks(files, { isExact: true }) : undefined,
         resting: this.isOff ? await this.#restingDomain() : undefined,
         persist: (record) => this.#records.persist(record),

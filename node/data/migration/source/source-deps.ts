@@ -18,6 +18,7 @@ import type { SpareCores } from "../../../system/spare-cores.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
+import type { ComparisonGuard } from "../../transfer/block-reader.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { MachineDriver } from "../machine-driver.ts";
@@ -42,6 +43,7 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   isPaused: boolean;
   /** The VM is off: it has no memory to copy, and no guest waits for the handover. */
   isOff: boolean;
+  guard?: ComparisonGuard | undefined;
   /**
    * For a VM with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after
    * `Attachment.fence`.

@@ -27,6 +27,7 @@ import { MachineDriver } from "../machine-driver.ts";
 import { isHandoverRefused } from "../records.ts";
 import { reasonOf, type Session } from "../session.ts";
 import { CarriedBlocks } from "./carried-blocks.ts";
+import { DamagedBlocks } from "./damaged-blocks.ts";
 import { DestinationLink } from "./destination-link.ts";
 import { LastWrites } from "./last-writes.ts";
 import { MemoryCopy } from "./memory-copy.ts";
@@ -54,6 +55,7 @@ export class SourceDriver {
   readonly #pushes: PushWindow;
   readonly #carried = new CarriedBlocks();
   readonly #lastWrites = new LastWrites();
+  readonly #damaged: DamagedBlocks;
   readonly #stopping = new AbortController();
   #planAgainAtMs = 0;
   /** How much of its write rate the guest may lose because of the deadline. */
@@ -63,6 +65,7 @@ export class SourceDriver {
   constructor(initial: SourceState, context: SourceContext, deps: SourceDeps, options: SourceOptions) {
     this.context = context;
     this.#deps = deps;
+    this.#damaged = new DamagedBlocks(context.domain.vbds);
     this.protection = new TravellingReplication(context, deps.protection);
     this.meter = new SourceMeter(
       deps.clock,
@@ -166,6 +169,7 @@ export class SourceDriver {
   /** Stops this driver, but does not end the migration: a later process continues it from the journal. */
   async stop(): Promise<void> {
     this.#stopping.abort();
+    await this.#deps.guard?.close();
     await this.#link.stop();
     await this.#machine.stop();
     await this.#memory.stop();
@@ -173,6 +177,7 @@ export class SourceDriver {
 
   async #received(session: Session<DestinationMessage>, message: DestinationMessage): Promise<void> {
     if (message.type === "lacking") return this.#sendLacking(session, message);
+    if (message.type === "damaged") return this.#damaged.reported(message);
     if (message.type === "copy-point") return this.protection.named(message);
     if (message.type === "accept") {
       this.protection.accepted();
@@ -271,6 +276,7 @@ export class SourceDriver {
 
   #collectDirty(attempt: number): void {
     const blocks = this.#deps.attachment.takeRound();
+    this.#damaged.addTo(blocks);
     this.meter.dirtied(blocks);
     const { count: carriedBlocks } = this.#carried;
     this.#machine.post({ type: "dirty", attempt, atMs: this.#deps.clock.nowMs(), carriedBlocks, blocks });
@@ -380,14 +386,16 @@ export class SourceDriver {
 
   async #compare(effect: Extract<SourceEffect, { type: "compare-digests" }>): Promise<SourceEvent> {
     await this.#deps.faults.point("source-reconciling");
-    return compareDigests(this.#deps.attachment.store(effect.vbd), effect);
+    return compareDigests(this.#deps.attachment.store(effect.vbd), effect, this.#deps.guard);
   }
 
   async #fence(attempt: number): Promise<void> {
     await this.#deps.faults.point("source-freezing");
     const { dirty, written, durable } = await this.#deps.attachment.fence();
-    const needed = this.#deps.openingBlocks?.();
-    if (needed === undefined) this.#memory.end(attempt);
+    const opening = this.#deps.openingBlocks?.();
+    // A VM that is off has no post-copy, so it needs the damaged blocks before the handover.
+    const needed = (this.#deps.isOff && this.#damaged.all) || opening;
+    if (opening === undefined) this.#memory.end(attempt);
     this.#lastWrites.fenced(durable);
     this.#machine.later(() => durable.then(() => undefined));
     this.meter.dirtied(dirty);
@@ -408,6 +416,7 @@ export class SourceDriver {
     const { session } = this.#link;
     await session?.finish();
     session?.end(new Error("the migration has ended"));
+    await this.#deps.guard?.close();
   }
 
   #workFailed(error: unknown): SourceEvent | undefined {

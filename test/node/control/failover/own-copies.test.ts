@@ -140,3 +140,27 @@ test("a host takes over after 50 s if the one with the newer point is not electe
   for (; clock.nowMs < 350_000; clock.nowMs += 2_000) expect(await look()).toHaveProperty("yieldsTo");
   expect(await look()).toEqual({ generation: 3 });
 });
+
+test.each([
+  ["is damaged, and an older one is sound", 4096, { atMs: 1, damagedBytes: 0 }, "gamma", undefined],
+  ["is sound, and a newer one is damaged", 0, { atMs: 900_000, damagedBytes: 4096 }, undefined, "gamma"],
+  ["is damaged, and so is a newer one", 4096, { atMs: 900_000, damagedBytes: 4096 }, "gamma", undefined],
+  ["is damaged, and an older one has no checksums", 4096, { atMs: 1 }, undefined, undefined],
+])("a host's replica %s", async (_, damagedBytes, { atMs, ...gamma }, yieldsTo, passedOver) => {
+  const held = {
+    beta: { points: [{ name: "3.4", atMs: 100_000 }], damagedBytes },
+    gamma: { points: [{ name: "3.9", atMs }], ...gamma },
+  };
+  const copies = copiesWith(
+    {},
+    {
+      living: () => ["gamma"],
+      replicaOn: async () => 3,
+      link: { outlook: async () => ({ mayTakeOver: true }) },
+      pointsOf: async (host: "beta" | "gamma") => held[host],
+    },
+  );
+  const found = await copies.now("web", { ...CLAIM, copies: ["beta", "gamma"] });
+  expect(found).toMatchObject(yieldsTo ? { yieldsTo } : { generation: 3 });
+  expect(copies.passedOver("web")).toBe(passedOver);
+});

@@ -39,6 +39,8 @@ export class CheckedHosts extends TwoHosts {
       ...this.alpha.parts,
       clock: { ...systemClock, nowMs: () => systemClock.nowMs() + this.#aheadMs },
       changed: () => {},
+      guardComparison: (comparison) =>
+        (this.checks.get(this.alpha) ?? this.newChecks(this.alpha)).guardComparison(comparison),
       pointsOf: (host) => (host === "beta" ? this.points : points).held(ID),
     });
     for (const host of this.#points.keys())

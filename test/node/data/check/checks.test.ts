@@ -112,7 +112,7 @@ describe("a check", () => {
     await hosts.point();
     await hosts.rot(beta, 3, 4);
     await alpha.network.stop();
-    expect(await hosts.checks.get(beta)!.checkReplica(ID, { signal })).toMatchObject({ verdict: "mended" });
+    expect((await hosts.check(beta))[1]).toMatchObject({ verdict: "mended" });
     expect([byteOf(beta, 3), byteOf(beta, 4)]).toEqual([8, 8]);
     const rows = await hosts.check(gamma);
     expect(rows[1]).toMatchObject({

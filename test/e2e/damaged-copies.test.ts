@@ -1,0 +1,204 @@
+/** Moves, adopts and fails over VMs onto copies that have gone bad, with real daemons. */
+
+import { randomBytes } from "node:crypto";
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
+import { hostPaths } from "../../node/config/host-paths.ts";
+import type { CopyCheck } from "../../node/contract/api.ts";
+import { renewedIdentity } from "../../node/data/check/own-writes.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
+import { LevelMetadata } from "../../storage/metadata/metadata.ts";
+import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { until } from "../../testnet/waiting.ts";
+import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
+import { flipBit } from "../rot.ts";
+import { refusal, sojourn, sojournJson } from "./hosts.ts";
+import { CAN_RUN_QEMU } from "./sector-stage.ts";
+
+const domain = "vm";
+const PATIENCE_MS = 400_000;
+const MIB = 2 ** 20;
+
+/** A VM on alpha, whose guest leaves its disk of random bytes alone. */
+class Stage {
+  readonly contents = randomBytes(16 * MIB).fill(0, 0, 512);
+  cluster!: Cluster;
+  #id = "";
+
+  async start(names: string[], hypervisor = "wasm"): Promise<[ClusterHost, ClusterHost, ClusterHost]> {
+    this.cluster = await Cluster.start({
+      names,
+      config: { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" }, restart: { afterBootMs: 0 } },
+    });
+    onTestFinished(() => this.cluster.stop());
+    const alpha = this.cluster.host("alpha");
+    writeFileSync(this.diskOn(alpha), this.contents);
+    await sojournJson(
+      alpha,
+      "create",
+      domain,
+      "--hypervisor",
+      hypervisor,
+      "--memory",
+      "32MiB",
+      "--disk",
+      `root=${this.diskOn(alpha)}`,
+    );
+    this.#id = (await alpha.call("show", { domain })).id;
+    return this.cluster.hosts as [ClusterHost, ClusterHost, ClusterHost];
+  }
+
+  diskOn({ name, dataDir }: ClusterHost): string {
+    return name === "alpha" ? join(dataDir, "..", "disk.raw") : hostPaths(dataDir).vbdFile(this.#id, "root");
+  }
+
+  isSound(host: ClusterHost): boolean {
+    return readFileSync(this.diskOn(host)).equals(this.contents);
+  }
+
+  /** Flips a bit as below the file system: the host's record of the file's times still fits. */
+  async rot(host: ClusterHost, offset: number): Promise<void> {
+    await host.stop();
+    flipBit(this.diskOn(host), offset);
+    const metadata = await LevelMetadata.open({ folder: hostPaths(host.dataDir).metadata });
+    const vbd = (await metadata.vbds.get(this.#id, "root"))!;
+    const identity = await renewedIdentity(vbd.path, vbd.identity!, { isCertain: true });
+    await metadata.journal.commit({ vbds: [{ ...vbd, identity }] });
+    await metadata.close();
+    await host.start();
+    await this.cluster.formed();
+  }
+}
+
+async function protect(owner: ClusterHost, { name }: ClusterHost): Promise<void> {
+  await owner.call("protect", { domain, host: name, everyMs: 3_600_000 });
+  await until(
+    "a point",
+    async () => (await owner.call("points", { domain })).find(({ hostName }) => hostName === name)?.point,
+  );
+}
+
+function liveFinding(host: ClusterHost): Promise<CopyCheck> {
+  return until("the check after the arrival", async () =>
+    (await host.call("checks", {})).find(
+      ({ kind, checkedAt, findings }) => kind === "live" && checkedAt && findings.length > 0,
+    ),
+  );
+}
+
+async function lose(host: ClusterHost): Promise<void> {
+  await host.kill9();
+  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
+  await removeFuse(fencingFolder(host.dataDir));
+}
+
+test(
+  "a move onto a damaged copy: mended after it, before it, during it, and spared by hashes",
+  async () => {
+    const stage = new Stage();
+    const [alpha, beta] = await stage.start(["alpha", "beta"], CAN_RUN_QEMU ? "qemu" : "wasm");
+    const goBack = () => beta.call("migrate", { domain, to: "alpha" });
+    await alpha.call("migrate", { domain, to: "beta" });
+    await beta.call("check", { domain });
+    await goBack();
+
+    await stage.rot(beta, 15 * MIB);
+    await alpha.call("migrate", { domain, to: "beta" });
+    await until("the mend", async () => stage.isSound(beta) || undefined);
+    await sojournJson(beta, "check", domain, "--accept");
+    await goBack();
+
+    await stage.rot(beta, 14 * MIB);
+    expect(await sojourn(alpha, "migrate", domain, "beta", "--check")).toMatchObject({
+      code: 0,
+      stderr: expect.stringContaining("is mended"),
+    });
+    expect(stage.isSound(beta)).toBe(true);
+    await goBack();
+
+    // Without alpha, beta can only mark the block. A VM that is off needs it before the handover.
+    await alpha.call("destroy", { domain });
+    await stage.rot(beta, 4096);
+    await alpha.stop();
+    expect((await beta.call("check", { domain })).copies).toContainEqual(
+      expect.objectContaining({ verdict: "damaged" }),
+    );
+    await alpha.start();
+    await stage.cluster.formed();
+    await alpha.call("migrate", { domain, to: "beta" });
+    expect(stage.isSound(beta)).toBe(true);
+    expect((await beta.call("check", { domain })).copies.filter(({ kind }) => kind === "live")).toMatchObject(
+      [{ findings: [] }],
+    );
+
+    await beta.call("start", { domain });
+    flipBit(stage.diskOn(beta), 13 * MIB);
+    await refusal(beta, ["migrate", domain, "alpha", "--check"], "MIGRATION_UNCHECKED");
+    // This changes a time of alpha's copy, so it is compared by hashes.
+    flipBit(stage.diskOn(alpha), 12 * MIB);
+    await goBack();
+    expect(stage.isSound(alpha)).toBe(true);
+  },
+  PATIENCE_MS,
+);
+
+test(
+  "after the adoption of a damaged replica, the former host keeps its sound block, which is put back",
+  async () => {
+    const stage = new Stage();
+    const [alpha, beta] = await stage.start(["alpha", "beta"]);
+    await protect(alpha, beta);
+    await stage.rot(beta, 5 * MIB);
+    await lose(alpha);
+    expect(await sojourn(beta, "recover", domain, "--adopt", "--reason", "lost")).toMatchObject({ code: 0 });
+    expect(await liveFinding(beta)).toMatchObject({
+      verdict: "damaged",
+      findings: [{ ranges: [{ offset: 5 * MIB }] }],
+    });
+    await alpha.start();
+    await until("a point on alpha", async () =>
+      (await beta.call("points", { domain })).find(
+        ({ point }) => point && Number.parseInt(point.name, 10) > 1,
+      ),
+    );
+    expect(stage.isSound(alpha)).toBe(true);
+    expect(await sojourn(beta, "check", domain)).toMatchObject({
+      code: 1,
+      stdout: expect.stringContaining("--put-back"),
+    });
+    await beta.call("stop", { domain });
+    await sojournJson(beta, "check", domain, "--put-back");
+    expect(stage.isSound(beta)).toBe(true);
+    expect((await beta.call("check", { domain })).copies.flatMap(({ findings }) => findings)).toEqual([]);
+  },
+  PATIENCE_MS,
+);
+
+test(
+  "a failover passes over a replica that cannot be mended, and mends the one that it takes",
+  async () => {
+    const stage = new Stage();
+    const [alpha, beta, gamma] = await stage.start(["alpha", "beta", "gamma"]);
+    await protect(alpha, gamma);
+    // Only beta's point has this block, so gamma cannot mend it.
+    flipBit(stage.diskOn(alpha), 5 * MIB);
+    await protect(alpha, beta);
+    await stage.rot(beta, 5 * MIB + 1);
+    await stage.rot(gamma, 6 * MIB);
+    await alpha.call("guard", { domain });
+    await until("failover is ready", async () => {
+      const { restart } = await alpha.call("show", { domain });
+      return (restart?.state === "ready" && restart.voters.every(({ answers }) => answers)) || undefined;
+    });
+    await lose(alpha);
+    const notice = async () =>
+      (await gamma.call("status", {})).wants.find(({ code }) => code === "DOMAIN_RESTARTED");
+    const { says } = await until("the failover", notice, { timeoutMs: 120_000 });
+    expect(says).toMatch(/restarted on gamma.*the replica on beta was damaged, and passed over/);
+    expect(stage.isSound(gamma)).toBe(true);
+  },
+  PATIENCE_MS,
+);
