@@ -24,7 +24,7 @@ export const MIGRATION_ERRORS = {
   ),
   MIGRATION_UNCHECKED: entry<{ domain: string; says: string; remedy: string }>(
     1,
-    "`migrate --check` has found damage, or could not check everything.",
+    "The check before a migration has found damage, or is incomplete.",
     ({ domain, says }) => `${domain} was not migrated. ${says}`,
     ({ remedy }) => remedy,
   ),

@@ -7,12 +7,9 @@ import { setTimeout as pause } from "node:timers/promises";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { DestinationMessage, VbdIndex } from "../../../../protocol/messages.ts";
 import { scan } from "../../../../storage/sums/scan.ts";
-import type { SumFile } from "../../../../storage/sums/sum-file.ts";
 import type { Log } from "../../../system/log.ts";
 import { pullsOf } from "./block-reception.ts";
-
-/** A disk whose unchanged blocks the source does not send, and does not compare. */
-export type TrustedCopy = { vbd: VbdIndex; path: string; sums: SumFile };
+import type { TrustedCopy } from "./destination-deps.ts";
 
 /** The scan rests this many times as long as it has worked, which leaves the drive to the arriving blocks. */
 const REST_FACTOR = 3;

@@ -18,14 +18,15 @@ import type {
   ReplicaNote,
   Schedule,
   SyncChoice,
+  VbdIndex,
 } from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
+import type { SumFile } from "../../../../storage/sums/sum-file.ts";
 import type { FaultPoints } from "../../../errors/fault-points.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Log } from "../../../system/log.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import type { MachineDriver } from "../machine-driver.ts";
-import type { TrustedCopy } from "./copy-scan.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
 /** The part of the source's `prepare` message that this host must store, such as the VM's generation log. */
@@ -39,6 +40,9 @@ export type PreparedState = {
 /** The result of examining this host's copies. `point` is set if they equal that recovery point exactly. */
 export type Examination =
   { copies: readonly CopyAtDestination[]; point?: Point } | { refused: { code: string; reason: string } };
+
+/** A disk whose unchanged blocks the source does not send, and does not compare. */
+export type TrustedCopy = { vbd: VbdIndex; path: string; sums: SumFile };
 
 export type DestinationDeps = {
   log: Log;

@@ -35,8 +35,7 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
-import type { TrustedCopy } from "./copy-scan.ts";
-import type { DestinationDeps, ResumeHooks } from "./destination-deps.ts";
+import type { DestinationDeps, ResumeHooks, TrustedCopy } from "./destination-deps.ts";
 import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";
 import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
 import type { KnownDisks } from "./offer-reception.ts";
