@@ -57,7 +57,7 @@ async function moveBesideChecks(from: ClusterHost, to: ClusterHost): Promise<voi
 test.skipIf(whyMissing("b772e3d4") !== undefined)(
   "a released host's replica gets sums after its update; damage is mended, and a conflict is put back",
   async () => {
-    const cluster = await start({ names: ["alpha", "beta", "gamma"] });
+    const cluster = await start({ names: ["alpha", "beta", "gamma"], http: "127.0.0.1:0" });
     const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
     beta.install(await releasedProgram("b772e3d4"));
     await beta.restart();
@@ -72,6 +72,21 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
     await beta.restart();
     await cluster.formed();
     await expectSound(gamma);
+    const { url } = await sojournJson<{ url: string }>(gamma, "ui");
+    const { token } = await sojournJson<{ token: string }>(
+      gamma,
+      "token",
+      "create",
+      "ops",
+      "--role",
+      "operate",
+    );
+    const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
+    const route = new URL(`/api/v1/domains/${domain}/checks`, url);
+    expect(await (await fetch(route, { method: "POST", headers, body: "{}" })).json()).toMatchObject({
+      ok: true,
+    });
+    expect(await (await fetch(route, { headers })).text()).toContain('"verdict":"sound"');
 
     flipBit(join(beta.dataDir, "vbds", id, "root.raw"), 5 << 20);
     expect(await sojourn(gamma, "check", domain)).toMatchObject({
@@ -94,6 +109,8 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
     expect(await sojournJson(alpha, "check", domain, "--put-back")).toMatchObject({ resolvedBytes: 4096 });
     await expectSound(alpha);
     await sojournJson(alpha, "start", domain);
+    // The next owner may not know a point that ends during the migration. It compares the one after.
+    await protect(alpha, beta, 10_000);
     await moveBesideChecks(alpha, gamma);
     await expectUnharmed(gamma, domain);
 

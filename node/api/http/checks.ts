@@ -1,8 +1,7 @@
-/** The routes that check a VM's copies, and end its conflicts. */
+/** The route that checks a VM's copies. Conflicts have none: like a restore, the decision can change the VM's disks. */
 
 import { z } from "zod";
-import { METHODS } from "../../contract/methods.ts";
-import { CheckReport, ResolvedConflicts } from "../../contract/schemas/checks.ts";
+import { CheckReport } from "../../contract/schemas/checks.ts";
 import { type Route, route } from "./route.ts";
 
 export function checkRoutes(): Route[] {
@@ -17,18 +16,6 @@ export function checkRoutes(): Route[] {
       run: async ({ path: { domain = "" }, call }) => ({
         status: 200,
         body: await call("check", { domain }),
-      }),
-    }),
-    route({
-      verb: "post",
-      path: "/domains/{domain}/resolve-conflicts",
-      role: "operate",
-      summary: "End the conflicts that checks have found; only on the VM's host",
-      body: METHODS["resolve-conflicts"].params.omit({ domain: true }),
-      answers: { 200: ResolvedConflicts },
-      run: async ({ path: { domain = "" }, body, call }) => ({
-        status: 200,
-        body: await call("resolve-conflicts", { domain, ...body }, { isDetached: true }),
       }),
     }),
   ];

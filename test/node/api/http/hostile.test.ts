@@ -41,6 +41,7 @@ const CHANGES = [
   "guard",
   "unguard",
   "acknowledge",
+  "check",
   "create-network",
   "attach-network",
   "detach-network",
@@ -75,6 +76,7 @@ function handlers(changes: ApiMethod[]): Partial<ApiHandlers> {
       ageSeconds: 0,
     }),
     history: () => historyRows,
+    checks: () => [],
     points: () => [],
     networks: () => [],
     tried: () => [],
@@ -163,7 +165,7 @@ test("a wrong HTTP request never makes the server fail, reveals no path or key, 
   await fc.assert(
     fc.asyncProperty(asked, async ({ operation, ...how }) => {
       // The routes that end something, or need no field, take any name. Such a request is not wrong.
-      const needsNoField = /\/(replication|failover|acknowledge|networks\/)/.test(operation.path);
+      const needsNoField = /\/(replication|failover|acknowledge|checks|networks\/)/.test(operation.path);
       fc.pre(!needsNoField || (how.method !== "DELETE" && how.wrongBody !== "{}"));
       const path = operation.path.replaceAll(/\{\w+\}/g, () => encodeSome(how.part));
       const query = operation.parameters.filter((each) => each.in === "query");
@@ -215,6 +217,7 @@ test("the HTTP interface has no route for commands that belong to the control so
     "delete /networks/{network}/attachment",
     "delete /sessions/current",
     "post /domains/{domain}/acknowledge",
+    "post /domains/{domain}/checks",
     "post /drains",
     "post /drains/{drain}/cancel",
     "post /migrations",
