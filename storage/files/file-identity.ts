@@ -14,6 +14,7 @@ import { type FileHandle, open, readdir, readFile, stat } from "node:fs/promises
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { errnoOf, StorageError, storageErrorOf } from "../errors.ts";
+import { allDone } from "../turns.ts";
 import { currentBootId } from "./boot-id.ts";
 import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
 import { diskIdOf } from "./disk-id.ts";
@@ -72,20 +73,7 @@ export async function fingerprint(
     const info = await file.stat({ bigint: true });
     const isDevice = info.isBlockDevice();
     const sizeBytes = options.sizeBytes ?? (isDevice ? deviceSizeOf(file.fd) : Number(info.size));
-    const spotHashes: string[] = [];
-    const spots = spotsOf(sizeBytes, options.seed);
-    for (const [index, block] of spots.entries()) {
-      const first = spots.indexOf(block);
-      if (first < index) {
-        spotHashes.push(spotHashes[first]!);
-        continue;
-      }
-      const position = block * BLOCK_SIZE_BYTES;
-      const length = Math.min(BLOCK_SIZE_BYTES, sizeBytes - position);
-      const { buffer, bytesRead } = await file.read({ buffer: new Uint8Array(length), position });
-      const hash = createHash("sha256").update(buffer.subarray(0, bytesRead));
-      spotHashes.push(hash.digest("hex").slice(0, 32));
-    }
+    const spotHashes = await hashSpots(file, sizeBytes, options.seed);
     return {
       seed: options.seed,
       sizeBytes,
@@ -207,6 +195,24 @@ function deviceSizeOf(fd: number): number {
     operation: "fingerprint",
     reason: "a device's size is unknown",
   });
+}
+
+async function hashSpots(file: FileHandle, sizeBytes: number, seed: string): Promise<string[]> {
+  const spots = spotsOf(sizeBytes, seed);
+  const unread = new Set(spots).values();
+  const hashes = new Map<number, string>();
+  const read = async (): Promise<void> => {
+    for (const block of unread) {
+      const position = block * BLOCK_SIZE_BYTES;
+      const length = Math.min(BLOCK_SIZE_BYTES, sizeBytes - position);
+      const { buffer, bytesRead } = await file.read({ buffer: new Uint8Array(length), position });
+      const hash = createHash("sha256").update(buffer.subarray(0, bytesRead));
+      hashes.set(block, hash.digest("hex").slice(0, 32));
+    }
+  };
+  // Two readers share the blocks. More would take the threads that serve the guests.
+  await allDone([read(), read()]);
+  return spots.map((block) => hashes.get(block)!);
 }
 
 /**

@@ -15,6 +15,7 @@ import type { Generation } from "../../../../protocol/units.ts";
 import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import { allDone } from "../../../../storage/turns.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
@@ -38,6 +39,18 @@ export type CopiesDeps = ArrivingNetworksDeps & {
  */
 export type ExaminedCopies = { copies: CopyAtDestination[]; need: Need; doubt?: string };
 
+type Arrival = {
+  domain: DomainDescription;
+  generation: Generation;
+  source: string;
+  bytesNeeded: number;
+  /** The VM is off and stays off, so it needs no memory here. */
+  isOff: boolean;
+  /** The caller enlarges a file of the replica that has lost its end. */
+  repairsEnds?: boolean;
+  hypervisor: Hypervisor;
+};
+
 /** A disk of the arriving VM. `path`: where this host has its copy, if there is one, or would create it. */
 type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string };
 
@@ -47,29 +60,9 @@ type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string 
  * DESTINATION_MEMORY. `bytesNeeded`: the space that the disks take at the source, from which the space of copies that
  * are here already is subtracted.
  */
-export async function examineCopies(
-  deps: CopiesDeps,
-  {
-    domain,
-    generation,
-    source,
-    bytesNeeded,
-    isOff,
-    repairsEnds = false,
-    hypervisor,
-  }: {
-    domain: DomainDescription;
-    generation: Generation;
-    source: string;
-    bytesNeeded: number;
-    /** The VM is off and stays off, so it needs no memory here. */
-    isOff: boolean;
-    /** The caller enlarges a file of the replica that has lost its end. */
-    repairsEnds?: boolean;
-    hypervisor: Hypervisor;
-  },
-): Promise<ExaminedCopies> {
-  const { metadata, paths, self, hostName, control, room } = deps;
+export async function examineCopies(deps: CopiesDeps, arrival: Arrival): Promise<ExaminedCopies> {
+  const { domain, generation, source, isOff, hypervisor } = arrival;
+  const { metadata, self, hostName, room } = deps;
   const hugePageBytes = hypervisor.manager?.hugePageBytesOf(domain.config) ?? 0;
   const memoryBytes = isOff ? 0 : Math.max(0, domain.memoryBytes - hugePageBytes);
   refuseUnsafeNames(domain);
@@ -88,7 +81,21 @@ export async function examineCopies(
     });
   }
   await refuseNamesake(deps, domain, { isNew: known === undefined });
-  await hypervisor.compatibility?.tryOut(domain);
+  // Examine the files during the hypervisor's dry run. If both fail, report the hypervisor's error.
+  const dryRun = hypervisor.compatibility?.tryOut(domain) ?? Promise.resolve();
+  const examining = examineFiles(deps, arrival, { known, memoryBytes });
+  await allDone([dryRun, examining]);
+  const examined = await examining;
+  await room.refuse(examined.need, hypervisor);
+  return examined;
+}
+
+/** Changes nothing. `known`: this host's record of the VM. */
+async function examineFiles(
+  { metadata, paths, self, hostName, control }: CopiesDeps,
+  { domain, generation, source, bytesNeeded, repairsEnds = false, hypervisor }: Arrival,
+  { known, memoryBytes }: { known: DomainRecord | undefined; memoryBytes: number },
+): Promise<ExaminedCopies> {
   const replica = await metadata.replicas.get(domain.id, self);
   const places: Place[] = [];
   for (const vbd of domain.vbds) {
@@ -113,7 +120,6 @@ export async function examineCopies(
   if (doubt !== undefined) {
     refuseFixedPlaces(present, { domain, host: hostName, doubt });
     const need = { diskBytes: Math.min(bytesNeeded, fileBytesMax), memoryBytes, folder };
-    await room.refuse(need, hypervisor);
     return { copies: places.map(() => ({ kind: "none" })), need, doubt };
   }
   const copies: CopyAtDestination[] = [];
@@ -128,7 +134,6 @@ export async function examineCopies(
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
   const need = { diskBytes: Math.min(bytesNeeded - presentBytes, fileBytesMax), memoryBytes, folder };
-  await room.refuse(need, hypervisor);
   return { copies, need };
 }
 
