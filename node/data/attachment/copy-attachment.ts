@@ -21,8 +21,8 @@ import type { ArrivalCounts, ArrivedBlocks, Copies } from "./attachment.ts";
 import { BulkData } from "./bulk-data.ts";
 
 /**
- * `isQcow2`: the file is a qcow2 image, and may be shorter than `sizeBytes`. `layer`: the name of its backing file.
- * `withFormats` sets both.
+ * The file or device of a disk's copy. `isQcow2`: the file is a qcow2 image, and may be shorter than `sizeBytes`.
+ * `layer`: the name of its backing file. `withFormats` sets both.
  */
 export type CopyFile = NamedFile & { sizeBytes: number; isQcow2?: true; layer?: string };
 /**
@@ -36,7 +36,7 @@ type CopyOptions = { arriving?: Arriving; sums?: readonly SumFile[] };
 export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStore {
   const store = openAt(usedPath(file), file, readOnly);
   if (file.held === undefined || store.isAt(file.held.link)) return store;
-  // The file was replaced just now.
+  // Another file has just taken this path. Open the held file through its descriptor instead.
   void store.close();
   return openAt(file.held.link, file, readOnly);
 }

@@ -10,7 +10,7 @@ import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
 export type ReplicaSnapshotDeps = { points: Pick<IncomingPoints, "list" | "pin" | "pinSetAside"> };
 
-/** `sinceAtMs`: when the point `since` was taken. */
+/** A request for a snapshot of a replica. `sinceAtMs`: when the point `since` was taken. */
 type CopyRequest = SnapshotRequest & {
   point?: string | undefined;
   sinceAtMs?: number | undefined;

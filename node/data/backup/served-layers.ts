@@ -18,7 +18,7 @@ import type { Reading } from "./reading.ts";
 
 type Served = NonNullable<ServedPoint["layers"]>[number];
 
-/** `config`: the VM's settings without CDs and kernels that this host has no layers of, because it has its own. */
+/** The layers that a backup serves. `config`: the VM's settings, without the CDs and kernels that are not among them. */
 type OpenLayers = {
   config: string;
   layers: Served[];

@@ -114,7 +114,7 @@ export class ExportRun {
     return lacking;
   }
 
-  /** `diskBytes`: how much of the disks is left to write afterwards. */
+  /** Writes the VM's layers to the file. `diskBytes`: how much of the disks is left to write afterwards. */
   async #writeLayers(diskBytes: number): Promise<void> {
     if (layersInFile(this.#domain).length === 0) return;
     const pieces = layerPieces(this.#deps.domains.layers, this.#domain, this.#keptOfLayer);

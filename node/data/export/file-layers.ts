@@ -129,7 +129,7 @@ export async function importLayers(
   return isWhole;
 }
 
-/** What was written before this piece stays, and the rest of the layer can come over the network. */
+/** A piece of a layer is damaged in the file. The pieces before it are kept, and the rest can come over the network. */
 class DamagedPiece extends Error {}
 
 async function pieceOf(cursor: PieceCursor, vbd: number): Promise<PieceHead | undefined> {

@@ -145,7 +145,7 @@ class LayerReception {
       const domain = { ...offer.domain, config: Buffer.from(await this.#next()).toString() };
       refuseUnsafeNames(domain);
       this.#deps.domains.hypervisorFor(domain);
-      // A disk's name decides where its layers are put.
+      // Refuse a layer that names no qcow2 disk of the VM, because the disk's name decides where the layer is stored.
       const images = domain.vbds.map(({ name }) => name).filter((name) => qcow2Names(domain).includes(name));
       if (diskLayersOf(domain).some(({ disk }) => !images.includes(disk)))
         throw new NodeError("PEER_MISBEHAVED", {

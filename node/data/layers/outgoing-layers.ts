@@ -80,7 +80,9 @@ export async function sendLayers(deps: OutgoingLayersDeps, request: LayerRequest
   return outcome;
 }
 
-/** `path`: undefined if this host lacks the layer. `missing` is thrown if the other host lacks it, too. */
+/**
+ * A layer to send. `path`: undefined if this host lacks the layer. `missing` is thrown if the other host lacks it, too.
+ */
 type Source = { path: string | undefined; sizeBytes: number; missing: Error };
 
 class LayerSending {

@@ -62,9 +62,9 @@ export async function own(
   const config = log === "unknown" && !isFrozen ? await withNewGenerationId(deps, record) : record.config;
   const next: DomainRecord = isFrozen ? { ...rest, guestGeneration: known ?? names } : { ...rest, config };
   const files = await domains.vbds.vbdsOf(next);
-  // Points come from another host, and QEMU would open any file that their images name.
+  // Refuse an image that names an unexpected file: it came from another host, and QEMU would open that file.
   for (const { path, isQcow2, layer } of withFormats(next, files)) if (isQcow2) refuseOtherFile(path, layer);
-  // A guest that boots on a changed base image would damage its disk.
+  // Check the base images first: a guest that boots on a changed one would damage its disk.
   if (!isFrozen && diskLayersOf(next).length > 0) await domains.layers.place(withoutFileLayers(next), files);
   await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(deps, next);

@@ -195,7 +195,7 @@ export class IncomingPoints {
     const { isGivenUp, whole, cutShort } = await unwantedOf(this.#deps, domain);
     if (whole !== undefined) {
       const left = await this.#jobs.run({ id: domain }, "rollback", async () => {
-        // A point may have become complete meanwhile.
+        // Check again: a recovery point may have become complete meanwhile.
         const isStill = (await unwantedOf(this.#deps, domain)).whole !== undefined;
         return isStill ? discardReplica(this.#deps, domain) : undefined;
       });

@@ -384,7 +384,7 @@ export class KeptPoints {
     await this.#locked(domain, async () => {
       const changes = await changesOf();
       if (changes === undefined) return;
-      // Each change is one synced batch. That of `advance` makes a recovery point durable.
+      // Commit each change as one synced batch. The commit from `advance` is what makes a recovery point durable.
       await metadata.journal.commit(changes);
       const held = await heldStates(this.#deps, domain);
       const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;

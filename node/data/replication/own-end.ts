@@ -35,7 +35,7 @@ export async function ownEndOf(
   const replications = await metadata.replications.list(id);
   if (known.owner !== self || replications.every(({ everyMs }) => everyMs === undefined)) return undefined;
   const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
-  // Until a migration to this host is over, blocks may be missing.
+  // Keep nothing if a migration to this host is unfinished: blocks may be missing.
   if (entries.some(({ role, record }) => role === "destination" && record.phase === "owner"))
     return undefined;
 

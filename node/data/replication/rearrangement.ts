@@ -60,7 +60,7 @@ export class Rearrangement {
     this.#host = host;
     this.#domain = domain;
     this.#replaced = replaced;
-    // A disk that stays may have grown.
+    // Use the new description of each disk that stays, because it may have grown.
     const staying = domain.vbds.filter(({ name }) => !replaced.includes(name));
     this.former = {
       ...known,
@@ -113,12 +113,13 @@ export class Rearrangement {
       );
   }
 
-  /** No undo log leads back from the new disks to the older points. Throws PEER_REFUSED. */
+  /** Sets the older points aside, because no undo log leads from the new disks back to them. Throws PEER_REFUSED. */
   async #setOlderPointsAside(): Promise<void> {
     const { aside, hostName: host } = this.#host;
     const { id, name } = this.#domain;
     try {
-      // A snapshot and its commit are two changes, and the points from before both are the valuable ones.
+      // Keep the points that were set aside last, too. A libvirt snapshot and its commit each change the disks, and the
+      // user needs the points from before both.
       await aside.add(id, { sparesNewest: true });
     } catch (error) {
       if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;

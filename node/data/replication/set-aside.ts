@@ -148,8 +148,8 @@ export class SetAsidePoints {
         throw this.#refusal(plan, messageOf(error));
       }
       log.info("recovery points were set aside", { domain, folder, points: states.map(nameOfState) });
-      // A VM that moves back and forth must not fill the file system. Only states that exist nowhere else outlast a
-      // newer folder.
+      // Delete earlier folders, or a VM that moves back and forth would fill the file system. Keep those with a state
+      // that exists nowhere else.
       const isReplaced = (state: HeldState): boolean =>
         state.ownEndUntilMs === undefined
           ? options.only === undefined

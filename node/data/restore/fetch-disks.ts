@@ -55,7 +55,7 @@ export async function fetchLayers(
         yield await source.readLayer!(name, offset);
       }
     }
-    // The plan has named a CD or a kernel that is nowhere.
+    // Skip a CD or a kernel that neither the source nor this host has. The plan has warned of it.
     const isLost = "file" in layer && !offered.includes(name) && !(await layers.store.find(layer));
     if (isLost) continue;
     await storeLayer(deps, placed, read).catch((error: unknown) => {

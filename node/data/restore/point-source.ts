@@ -133,7 +133,8 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         source = await openPoint(deps, request, later);
         compresses = request.compress === true;
         const state = await source.describe();
-        // The VM's host keeps its own settings, and they may be too long for a frame. It only compares backing files.
+        // Send only the backing files of the settings. The VM's host needs no more, and all settings may not fit into a
+        // frame.
         const layers = state.vbds.flatMap(({ name }) => diskLayersOf(state.settings, name).slice(0, 1));
         const config = JSON.stringify({ layers });
         return jsonOf({ ...state, settings: { ...state.settings, config }, compresses });

@@ -107,7 +107,7 @@ export class HostVbds {
     this.#attachments.set(record.id, attachment);
     this.#abandoned.delete(record.id);
     this.#logExported(record);
-    // The attachment was to learn from the guest's QEMU which writes it has missed. That may have ended too early.
+    // The attachment relies on QEMU for the writes that it has missed. So check that QEMU has not ended meanwhile.
     const isLeftToGuest = hypervisor.manager !== undefined && doubts?.length === 0 && record.vbds.length > 0;
     if (!isLeftToGuest || !hasEnded(await hypervisor.status(record.id))) return attachment;
     await this.abandon(record, "its guest ended before its writes were tracked");

@@ -42,7 +42,7 @@ import { unnamedAmong } from "./unused-layers.ts";
 export type HostLayersDeps = DataDeps<"self" | "paths" | "log"> & {
   metadata: Pick<Metadata, "domains" | "vbds">;
   hypervisors: ReadonlyMap<string, Hypervisor>;
-  /** Without it, a local copy of a layer may use all free space. */
+  /** Checks the free space before a layer is copied. If absent, the copy may use all of it. */
   room?: Pick<ReceptionRoom, "demand">;
 };
 
@@ -481,7 +481,7 @@ export class HostLayers {
       disk.name,
     );
     const files = guest?.listed.files ?? [];
-    // A running guest goes on reading a file that has been replaced.
+    // Skip the check if a file was replaced since the guest opened it: the guest still reads the old one.
     if (files.length === 0 || files.some(({ path }) => guest?.hasOpen?.(path) === false)) return;
     const [top] = await this.#overlays.layersFor(disk.name, readChain(disk.path, guest!.listed));
     if (top?.layer.sha256 === layers[0]!.sha256) return;

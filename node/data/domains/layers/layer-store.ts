@@ -66,7 +66,7 @@ export class LayerStore {
     return this.#hashing.run(path, async () => {
       const identity = identityOf(path);
       const { hashes } = this.#notes.now;
-      // Another name of the same file will do.
+      // Also accept a hash that was noted under another path of the same file.
       const knownPath = [path, ...Object.keys(hashes)].find((other) => {
         const note = hashes[other];
         return note?.identity === identity && note?.over === over && isSameFile(other, path);
@@ -186,7 +186,7 @@ export class LayerStore {
     if (source?.head === undefined) refuseOtherFiles({ ...placed, path: from.path });
     await this.#makeFolder(dirname(path));
     await this.#refuseDisk(path);
-    // A file with this name and other contents was written to. Its other name, if it has one, stays.
+    // Remove any file at this path: its contents have changed. Other hard links to it stay.
     await rm(path, { force: true });
     if (source?.head === undefined && (await isLinked(from.path, path))) return this.has(placed);
     await this.#deps.room?.demand(occupiedBytes(from.path), { folder: dirname(path) });
@@ -272,7 +272,7 @@ function isSameFile(one: string, other: string): boolean {
  * symbolic link: a layer in another folder may be deleted with its VMs. Returns false if the file has to be copied.
  */
 async function isLinked(from: string, to: string): Promise<boolean> {
-  // A deleted file that a guest still has open.
+  // A deleted file cannot be linked, even if a guest still has it open.
   if (statSync(from).nlink === 0) return false;
   const real = realpathSync(from);
   try {

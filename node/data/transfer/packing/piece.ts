@@ -18,7 +18,7 @@ export async function encodePiece(bytes: Buffer, level: number): Promise<Uint8Ar
   return [header.fill(packed === undefined ? KIND.plain : KIND.zstd, 0, 1), packed ?? bytes];
 }
 
-/** `isHole`: the bytes are zeroes, and take no space. Throws a ProtocolError. */
+/** Decodes a frame of `encodePiece`. `isHole`: the bytes are zeroes, and take no space. Throws a ProtocolError. */
 export async function decodePiece(frame: Uint8Array): Promise<{ bytes: Uint8Array; isHole: boolean }> {
   const whole = Buffer.from(frame.buffer, frame.byteOffset, frame.length);
   const sizeBytes = whole.length < PIECE_HEADER_BYTES ? 0 : whole.readUInt32BE(1);
