@@ -298,7 +298,7 @@ export interface Manager {
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
    */
   arrivingFile(domain: string, vbd: string): string;
-  /** Where arriving raw disks get block devices in place of such files; undefined if the host's settings name none. */
+  /** Creates block devices for arriving raw disks. Undefined if none is configured: the disks then become files. */
   readonly volumes: VolumeStore | undefined;
   /** Called when the last block of a VM that has arrived is on disk. Until then, the manager must not start it. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;

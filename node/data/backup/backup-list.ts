@@ -132,7 +132,7 @@ async function examineFile(path: string): Promise<ExaminedList | "foreign"> {
   let bytes: Uint8Array;
   try {
     const found = await stat(path);
-    // Reading a pipe would wait for ever.
+    // Read only a regular file: reading a pipe would wait for ever.
     if (!found.isFile() || found.size > LIST_BYTES_MAX) return "foreign";
     bytes = readSmallFile(path, LIST_BYTES_MAX);
   } catch (error) {

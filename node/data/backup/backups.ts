@@ -139,7 +139,7 @@ export class Backups implements BackupSide {
     const refuse = (reason: string, remedy: string): never => {
       throw new NodeError("BACKUP_REFUSED", { domain: domain.name, host, reason, remedy });
     };
-    // After a handover, the files lack blocks until the migration is over.
+    // Refuse a VM that has just arrived, too: its files lack blocks until the migration is over.
     const entries = await metadata.journal.list();
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
     if (domains.jobs.isMoving(id) || isArriving)

@@ -170,7 +170,7 @@ export class HostDomains {
         domain: record.id,
         reason,
       });
-      // The VM may have got other disks before the error.
+      // Read the record again: the VM's disks may have changed before the error.
       return (await this.#deps.metadata.domains.get(record.id)) ?? record;
     });
   }
@@ -280,11 +280,11 @@ export class HostDomains {
     } catch (obstacle) {
       const hypervisor = this.hypervisor(record.hypervisor);
       const { manager } = hypervisor;
-      // Only the manager reaches the guest, which may write to its files meanwhile.
+      // Refuse if libvirt does not answer: the guest may be writing, and only libvirt can reach it for a snapshot.
       if (manager !== undefined && (await hypervisor.status(record.id)).isSilent) throw obstacle;
       const spec = this.vbds.spec(record, await this.vbds.vbdsOf(record));
       const config = await manager?.machines.settingsToSave(spec).catch((error: unknown) => {
-        // The survey has better words for a manager that does not answer.
+        // If libvirt does not answer, throw the earlier error, which explains that better.
         throw error instanceof HypervisorError ? error : obstacle;
       });
       const saved = await this.#withLayers(record, config ?? record.config, { isToSave: true });
@@ -359,7 +359,7 @@ export class HostDomains {
     this.refuseHalfRestored(known);
     const fitting = await this.fit(known);
     const record = await this.#withSettings(fitting, await this.layers.checked(fitting));
-    // Disks that a guest has left open would still name a layer that they no longer have.
+    // If the layers have changed, close the disks that the last guest left open: they still name the former layers.
     if (record !== fitting) await this.closeLeft(record);
     const hypervisor = this.hypervisor(record.hypervisor);
     const vbds = await this.vbds.vbdsOf(record);
@@ -407,7 +407,7 @@ export class HostDomains {
     const hypervisor = this.hypervisor(record.hypervisor);
     const disks = { domains: this, status: () => hypervisor.status(id) };
     await refuseFullDisks(record, disks);
-    // The operator who drains a host may not know that this guest has the only copy of a disk.
+    // Refuse to drain a guest whose disk file was deleted: its shutdown would lose the only copy.
     const files = this.vbds.guestFiles(id);
     if (shutdown.isDrain && files?.hasDeleted) files.refuseDisplaced();
     const isKnown = await this.#beginLastWindow(id);
@@ -474,7 +474,7 @@ export class HostDomains {
     await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
     if (shared === undefined) await this.layers.giveBack(record, await metadata.vbds.list(record.id));
-    // The VM's claims may lack layers that its settings name, as after the data folder has been moved.
+    // Claim all layers that the VM's settings name. Some claims may be missing, as after a move of the data folder.
     await this.layers.claim(record.id, await this.layers.neededBy(record));
     await hypervisor.manager?.forget(record.id, shared && { files: shared });
     await this.vbds.sums.endFilling([record.id]);
@@ -571,7 +571,8 @@ export class HostDomains {
   async #closeEnded(record: DomainRecord, { isKnown }: { isKnown: boolean }): Promise<void> {
     const attachment = this.vbds.attachment(record.id);
     if (attachment === undefined) return;
-    // Otherwise a loss of power could change the files later, and that would look like another program's writes.
+    // Flush first. Otherwise a loss of power could change the files later, which would look like another program's
+    // writes.
     if (isKnown) await attachment.flush().catch(() => undefined);
     if (isKnown) await this.#deps.metadata.journal.commit({ vbds: await this.vbds.identify(record) });
     else await this.vbds.close(record.id);

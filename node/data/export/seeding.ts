@@ -209,7 +209,7 @@ export class Seeding implements SeedingSide {
         `it is outdated: it has generation ${generation} of the VM, and ${hostName} already knows generation ${known.generation}`,
         needless,
       );
-    // Raw disks never shrink. The size of a qcow2 file says nothing about its age.
+    // Raw disks never shrink, so a smaller one shows that the export is outdated. Skip qcow2 files, which can shrink.
     const grown = known?.vbds.find(
       ({ name, sizeBytes }) =>
         !qcow2Names(domain).includes(name) &&

@@ -131,7 +131,7 @@ export class PointReception {
     const rearrangement = isExpected ? undefined : await Rearrangement.of(this.#deps, known, domain);
     this.#rearrangement = rearrangement;
     let end = isReplica ? wholeOf(copies) : undefined;
-    // `copies` says nothing about the former disks.
+    // If the VM's disks have changed, check the former ones here: `copies` describes only the new ones.
     if (isReplica && rearrangement !== undefined)
       end = (await isUntouched(metadata, known!)) ? { generation: label.generation } : undefined;
     let whole = record === undefined ? end : record.whole;

@@ -89,7 +89,7 @@ async function blockJobs(qmp: QmpClient): Promise<JobInfo[]> {
   return (await qmp.execute("query-jobs")).filter(({ type }) => type in COMMANDS);
 }
 
-/** libvirt has jobs named `create-…` too. Ours are known by their error. */
+/** Whether we made this job to reserve its name. libvirt uses the names `create-…` too, so check the error of those. */
 function isReservation({ id, type, error = "" }: JobInfo): boolean {
   return type === "create" && (/^(backup|pull)-/.test(id) || error.includes(NO_NODE));
 }

@@ -42,7 +42,7 @@ const CORES_FREE = 0.2;
  */
 const SLOWNESS_MAX = 8;
 
-/** If a smaller share of the frames could be compressed, none is: it would save too little time. */
+/** Compress only if the spare cores suffice for this share of the frames. Fewer would save too little time. */
 const FRAMES_SHARE_MIN = 0.3;
 
 export type Circumstances = {
