@@ -24,6 +24,7 @@ export const LONG_TESTS = [
   "test/node/control/cluster/cluster.test.ts",
   "test/storage/metadata/level-store.test.ts",
   "test/storage/metadata/metadata-crash.test.ts",
+  "test/page/checks.test.ts",
   "test/page/cluster.test.ts",
   "test/page/failover.test.ts",
   "test/page/large.test.ts",
@@ -66,5 +67,5 @@ export const LONGEST_TESTS = [
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
   "test/e2e/damaged-backups.test.ts",
   "test/interop/systemd.test.ts",
-  "test/page/{cluster,failover}.test.ts",
+  "test/page/{checks,cluster,failover}.test.ts",
 ];

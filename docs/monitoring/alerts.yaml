@@ -119,6 +119,32 @@ groups:
         annotations:
           summary: The last backup of {{ $labels.domain }} failed
           remedy: "`sojourn show NAME` says why"
+      - alert: DiskDiffers
+        expr: sojourn_check_conflict == 1
+        labels: { severity: page, code: DISK_DIFFERS }
+        annotations:
+          summary: The live disk of {{ $labels.domain }} is damaged, or has a write that was not tracked
+          remedy: "`sojourn status` names the blocks, and says how to put them back"
+      - alert: CopyDamaged
+        expr: sojourn_check_damaged == 1
+        labels: { severity: page, code: COPY_DAMAGED }
+        annotations:
+          summary: A stored copy of {{ $labels.domain }} on {{ $labels.instance }} is damaged, and could not be mended
+          remedy: "`sojourn status` says how to replace it"
+      - alert: CopyMended
+        expr: sojourn_check_mended == 1
+        labels: { severity: ticket, code: COPY_MENDED }
+        annotations:
+          summary: A stored copy of {{ $labels.domain }} was damaged and is mended; the storage of {{ $labels.instance }} may be failing
+          remedy: "Read that host's kernel log; `sojourn check NAME` ends this if it finds nothing new"
+      - alert: CopyNotChecked
+        # 35 days: raise this if `check.everyMs` is above its default of 30 days.
+        expr: time() - sojourn_check_time_seconds{kind!="live"} > 35 * 86400 or sojourn_check_incomplete == 1
+        for: 3d
+        labels: { severity: ticket, code: COPY_NOT_CHECKED }
+        annotations:
+          summary: The check of a stored copy of {{ $labels.domain }} on {{ $labels.instance }} is overdue or incomplete
+          remedy: "`sojourn check NAME` checks it now, or says why it cannot"
       - alert: CopyMissing
         expr: sojourn_domain_copies == 0
         for: 1d

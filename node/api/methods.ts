@@ -22,6 +22,7 @@ import { travellingHandlers } from "./domains/travelling-methods.ts";
 import { exportHandlers } from "./export/export-methods.ts";
 import { failoverHandlers } from "./failover/failover-methods.ts";
 import { ClusterHealth } from "./health/cluster-health.ts";
+import { knownCheckHandlers, OwnChecks } from "./health/known-checks.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
@@ -36,8 +37,10 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const travelling = travellingHandlers(deps, own);
   const health = new ClusterHealth(deps);
   const tried = new TriedCopies(deps, () => health.refresh());
-  const status = statusHandlers(deps, { tried, health });
+  const checks = new OwnChecks(deps);
+  const status = statusHandlers(deps, { tried, health, checks });
   const withReplicas = toldReplicaHandlers(deps, health, { ...own, ...replicationHandlers(deps) });
+  const withBackups = lastBackupHandlers(deps, { ...own, ...travelling, ...withReplicas, ...status });
   return withTypedNames(deps, {
     ...hostHandlers(deps),
     ...memberHandlers(deps),
@@ -57,7 +60,8 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...trialHandlers(deps, tried),
     ...status,
     ...withReplicas,
-    ...lastBackupHandlers(deps, { ...own, ...travelling, ...withReplicas, ...status }),
+    ...withBackups,
+    ...knownCheckHandlers({ checks, health }, { ...own, ...withBackups, ...checkHandlers(deps) }),
     ...accessHandlers(deps),
   });
 }

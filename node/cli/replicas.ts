@@ -6,6 +6,7 @@ import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatSeen } from "./format.ts";
+import { CHECK_COLUMNS } from "./last-checks.ts";
 import type { Column } from "./output.ts";
 import { formatLeftOvers } from "./purge.ts";
 
@@ -24,11 +25,12 @@ const COLUMNS: readonly Column<ReplicaRow>[] = [
     cell: ({ dirtyBytes }) => (dirtyBytes === undefined ? "-" : formatSize(dirtyBytes)),
   },
   { title: "SEEN BY", rank: 2, cell: formatSeen },
+  ...CHECK_COLUMNS,
 ];
 
 export function addReplicas(program: Command): void {
   addApiCommand(program, "replicas", {
-    summary: "list the replicas of one VM or of all, and how far each is behind",
+    summary: "list the replicas of one VM or of all, how far each is behind, and its last check",
     example: "sojourn replicas web",
   })
     .argument("[vm]", "name or id")

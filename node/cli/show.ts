@@ -8,6 +8,7 @@ import { type ApiOptions, addApiCommand, printResult, withClient } from "./comma
 import { restartFields } from "./failover.ts";
 import { formatDuration, formatSeen } from "./format.ts";
 import { formatLastBackup } from "./last-backup.ts";
+import { checkFields } from "./last-checks.ts";
 import { formatReplicas } from "./list.ts";
 import { formatFields, printable } from "./output.ts";
 import { formatProtection } from "./points.ts";
@@ -50,6 +51,7 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
     ["migration", migration && `${migration.fromName} to ${migration.toName}: ${formatProgress(migration)}`],
     ["last migration", lastHopOf(detail, last)],
     ["last backup", detail.backup && formatLastBackup(detail.backup)],
+    ...checkFields(detail),
     ["created", detail.createdAt],
     ...Object.entries(guest ?? {}).map(([name, value]): [string, string] => [
       `guest ${name}`,

@@ -5,6 +5,7 @@
 
 import { useState } from "preact/hooks";
 import type { DomainDetail, HistoryRow, Status } from "../contract/api.ts";
+import { Checks } from "./checks.tsx";
 import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";
@@ -80,6 +81,7 @@ export function Domain({ name }: { name: string }) {
         <FarMoves domain={domain} />
       )}
       <Replication domain={domain} isHere={isHere} />
+      <Checks domain={domain} />
       <div class="columns">
         <Stays rows={stays} />
         <Facts domain={domain} />

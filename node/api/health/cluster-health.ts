@@ -5,6 +5,7 @@
 
 import type { Placement } from "../../../protocol/placement.ts";
 import { untilAborted } from "../../../storage/turns.ts";
+import type { CopyCheck } from "../../contract/schemas/checks.ts";
 import { type Health, type Want, WantCode } from "../../contract/schemas/status.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
@@ -15,6 +16,8 @@ export type ToldHealth = {
   wants: readonly Want[];
   /** The replication state of each VM, by VM id. */
   replicated: ReadonlyMap<string, Health["replicated"][number]>;
+  /** The last check of each copy that these hosts store. */
+  checks: readonly CopyCheck[];
   /** The names of the live hosts with replicated VMs that have not answered. */
   unheard: readonly string[];
 };
@@ -72,6 +75,13 @@ export class ClusterHealth {
     return (await this.#told(owners, WAIT_MS.rows)).replicated;
   }
 
+  /** Returns the last checks of the copies on other hosts, of one VM or of all. */
+  async checks(domain?: string): Promise<CopyCheck[]> {
+    const isAsked = (each: { domain: string }): boolean => each.domain === (domain ?? each.domain);
+    const holders = this.#witnesses().filter(({ claims }) => claims.some(isAsked));
+    return (await this.#told(holders, WAIT_MS.rows)).checks.filter(isAsked);
+  }
+
   /** Returns the live hosts that have a VM or a replica, and forgets the answers of all others. */
   #witnesses(): Witness[] {
     const { self, placements, membership } = this.#deps;
@@ -97,6 +107,7 @@ export class ClusterHealth {
     await Promise.all(witnesses.map(({ host }) => this.#answered(host, waitMs)));
     const wants: Want[] = [];
     const replicated = new Map<string, Health["replicated"][number]>();
+    const checks: CopyCheck[] = [];
     const unheard: string[] = [];
     for (const { host, claims } of witnesses) {
       const hostName = hostNameOf(this.#deps, host);
@@ -107,10 +118,11 @@ export class ClusterHealth {
         continue;
       }
       wants.push(...credibleWants(answer.health, claims).map((want) => asSeenHere(want, hostName)));
+      checks.push(...credibleChecks(answer.health, claims, hostName));
       const ids = new Set(own.map(({ domain }) => domain));
       for (const row of answer.health.replicated) if (ids.has(row.domain)) replicated.set(row.domain, row);
     }
-    return { wants, replicated, unheard };
+    return { wants, replicated, checks, unheard };
   }
 
   /** Returns the hosts to ask now. Those that were asked longest ago come first. */
@@ -132,8 +144,12 @@ export class ClusterHealth {
     this.#questions.set(host, question);
     question.open = this.#deps.reader
       .read(host, { method: "health", params: {} }, ANSWER_MS)
-      .then(({ wants, replicated }) => {
-        const health = { wants: wants.filter(isShort), replicated: replicated.filter(isShort) };
+      .then(({ wants, replicated, checks = [] }) => {
+        const health = {
+          wants: wants.filter(isShort),
+          replicated: replicated.filter(isShort),
+          checks: checks.filter(isShort),
+        };
         question.answer = { health, atMs: this.#now() };
       })
       // Ignore the error: the host runs an earlier version or is silent, and `unheard` names it.
@@ -159,6 +175,19 @@ function hasReplica({ replicas, generation }: Placement): boolean {
 function credibleWants({ wants }: Health, claims: readonly Placement[]): Health["wants"] {
   const names = new Set(claims.map(({ name }) => name));
   return wants.filter(({ domain, domains }) => names.has(domain ?? domains?.[0] ?? ""));
+}
+
+/** A host speaks only for its own copies. It may know a VM by an earlier name. */
+function credibleChecks(
+  { checks = [] }: Health,
+  claims: readonly Placement[],
+  hostName: string,
+): CopyCheck[] {
+  const names = new Map(claims.map(({ domain, name }) => [domain, name]));
+  return checks.flatMap((copy) => {
+    const name = names.get(copy.domain);
+    return name === undefined ? [] : [{ ...copy, name, hostName }];
+  });
 }
 
 /** Rewords a problem that `hostName` has written for its own users. */

@@ -15,7 +15,9 @@ import { domainRow, domainRows } from "../domains/domain-rows.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
+import { brief, worstFirst } from "../health/check-problems.ts";
 import type { ClusterHealth } from "../health/cluster-health.ts";
+import type { OwnChecks } from "../health/known-checks.ts";
 import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
@@ -39,7 +41,7 @@ const UNTOLD: ReadonlySet<WantCode> = new Set([
 ]);
 
 /** The most bytes of each list, so that the answer fits into one message. */
-const LIST_BYTES_MAX = 400 << 10;
+const LIST_BYTES_MAX = 300 << 10;
 /** A longer text is cut, because the other host would drop its whole row. */
 const TEXT_LENGTH_MAX = 1500;
 
@@ -51,23 +53,27 @@ type Sources = {
   since: StateClock;
   tried: TriedCopies;
   health: ClusterHealth;
+  checks: OwnChecks;
   notices: Notices;
   weakWays(): Promise<WeakWaysOfHost[]>;
 };
 
 export function statusHandlers(
   deps: ApiDeps,
-  { tried, health }: Pick<Sources, "tried" | "health">,
+  { tried, health, checks }: Pick<Sources, "tried" | "health" | "checks">,
 ): Pick<ApiHandlers, Methods> {
   const since = new StateClock(deps);
   const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
   const notices: Notices = { acknowledgements, failovers: new FailoverNotices(deps, acknowledgements) };
   const metrics = new Metrics(deps, { tried, health, failovers: notices.failovers });
   const asked = new AskedMigrations(deps);
-  const sources: Sources = { since, tried, health, notices, weakWays: clusterWeakWays(deps) };
+  const sources: Sources = { since, tried, health, checks, notices, weakWays: clusterWeakWays(deps) };
   return {
     status: () => status(deps, sources),
-    health: () => healthHere(deps, notices),
+    health: async () => {
+      const [here, copies] = await Promise.all([healthHere(deps, notices), checks.list()]);
+      return { ...here, checks: fitting(worstFirst(copies).map(brief)) };
+    },
     "weak-ways": () => ownWeakWays(deps),
     "put-away": (params) => setSingleCopy(deps, params),
     acknowledge: ({ domain }) => acknowledge(deps, sources, domain),
@@ -90,8 +96,11 @@ export function statusHandlers(
   };
 }
 
-async function status(deps: ApiDeps, { since, tried, health, notices, weakWays }: Sources): Promise<Status> {
-  const told = await health.forStatus();
+async function status(
+  deps: ApiDeps,
+  { since, tried, health, checks, notices, weakWays }: Sources,
+): Promise<Status> {
+  const [told, ownChecks] = await Promise.all([health.forStatus(), checks.list()]);
   const domains = await withToldRestarts(deps, await domainRows(deps));
   return statusOf({
     ...(await localFacts(deps, notices, domains)),
@@ -101,6 +110,7 @@ async function status(deps: ApiDeps, { since, tried, health, notices, weakWays }
     tried: await tried.all(),
     networks: networkRows(deps),
     weakWays: await weakWays(),
+    checks: [...ownChecks, ...told.checks],
     told,
   });
 }

@@ -4,6 +4,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { DOMAINS_PER_HOST_MAX } from "../../../protocol/placement-table.ts";
 import type { Doubt } from "../../config/config-doubts.ts";
 import type {
+  CopyCheck,
   DomainRow,
   MemberRow,
   Migration,
@@ -18,6 +19,7 @@ import { failoverWants } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
 import type { Failover } from "../failover/failovers.ts";
 import { lostAmong, lostHosts, NAMED_MAX } from "../failover/lost-hosts.ts";
+import { checkProblems } from "../health/check-problems.ts";
 import type { ToldHealth } from "../health/cluster-health.ts";
 import { lateCopies } from "../health/late-replicas.ts";
 import { toldProblems } from "../health/told-problems.ts";
@@ -61,6 +63,8 @@ export type StatusFacts = {
   later?: readonly LaterState[];
   /** The replicas' test boots: schedules and last results. */
   tried?: readonly TriedCopy[];
+  /** The last check of each stored copy, on all hosts. */
+  checks?: readonly CopyCheck[];
   networks?: readonly NetworkRow[];
   /** This host's id. */
   self?: string;
@@ -246,6 +250,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     }),
   unreadyRestarts,
   singleRelayRisks,
+  checkProblems,
   lateCopies,
   missingReplicas,
 ];

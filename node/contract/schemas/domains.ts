@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { LastBackup } from "./backups.ts";
+import { CopyCheck } from "./checks.ts";
 import { Restart } from "./failover.ts";
 import { Revocation } from "./hosts.ts";
 import { HopReport, MigrationSummary } from "./migrations.ts";
@@ -181,6 +182,11 @@ export const DomainDetail = z.strictObject({
     .exactOptional()
     .describe("how the VM came here, if it is here; the host that it left knows what that cost"),
   backup: LastBackup.describe("absent if no backup of it is known").exactOptional(),
+  checks: z
+    .array(CopyCheck)
+    .readonly()
+    .describe("the last check of each stored copy on the hosts that answer")
+    .exactOptional(),
   isCopyPutAway: z
     .literal(true)
     .describe("the VM needs no replica: `status` does not remind of it")
@@ -212,6 +218,7 @@ export const ReplicaRow = z.strictObject({
   ),
   dirtyBlocks: Count.exactOptional(),
   dirtyBytes: Bytes.exactOptional(),
+  check: CopyCheck.describe("absent if the replica's host does not say").exactOptional(),
   ...Seen,
 });
 export type ReplicaRow = z.infer<typeof ReplicaRow>;

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { LastBackup } from "./backups.ts";
+import { CopyCheck } from "./checks.ts";
 import { Protection } from "./replication.ts";
 import { Count, GenerationNumber, Time } from "./values.ts";
 
@@ -32,6 +33,10 @@ export const WantCode = z.enum([
   "COPY_NEWER",
   "COPY_LATE",
   "COPY_MISSING",
+  "COPY_DAMAGED",
+  "COPY_MENDED",
+  "COPY_NOT_CHECKED",
+  "DISK_DIFFERS",
   "BACKUP_FAILED",
   "BACKUP_OLD",
   "RESTART_STUCK",
@@ -80,6 +85,11 @@ export const Health = z.strictObject({
     )
     .readonly()
     .describe("the host's VMs with replication; those with a late replica first"),
+  checks: z
+    .array(CopyCheck)
+    .readonly()
+    .describe("the host's stored copies; the damaged ones first")
+    .exactOptional(),
 });
 export type Health = z.infer<typeof Health>;
 

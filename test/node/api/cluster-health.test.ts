@@ -40,6 +40,22 @@ test("a host is believed only about its own VMs, and not at all when it is dead"
   expect(await health.forStatus()).toMatchObject({ wants: [], unheard: [] });
 });
 
+test("a host is believed only about the checks of its own copies", async () => {
+  const copy = {
+    domain: "vm-0",
+    name: "old",
+    hostName: "other",
+    kind: "live",
+    verdict: "sound",
+    findings: [],
+  } as const;
+  const { health, state } = clusterOf(2, () => ({ checks: [copy] }));
+  const believed = [{ ...copy, name: "vm-0", hostName: "host-0" }];
+  expect(await health.checks("vm-0")).toEqual(believed);
+  expect(state.asked).toEqual(["host-0"]);
+  expect((await health.forStatus()).checks).toEqual(believed);
+});
+
 test("a problem that only a later version knows keeps its text and its urgency", async () => {
   const { health } = clusterOf(1, () => ({ wants: [{ ...LATE, code: "NEW", says: "this host burns" }] }));
   expect((await health.forStatus()).wants).toMatchObject([{ isUrgent: true, says: "host-0 burns" }]);

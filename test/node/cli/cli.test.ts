@@ -106,8 +106,8 @@ describe("in the tables for people", () => {
   test("`replicas` shows what each copy of a domain lacks", async () => {
     const { stdout } = await runSojourn(["replicas", "web"], looking);
     expect(stdout).toMatchInlineSnapshot(`
-      "VM   HOST  GENERATION  BEHIND  SEEN BY
-      web  beta      2 of 3    1MiB  alpha, now
+      "VM   HOST  GENERATION  BEHIND  SEEN BY     LAST CHECK  WITHOUT CHECKSUMS
+      web  beta      2 of 3    1MiB  alpha, now  -                           -
       "
     `);
   });
