@@ -44,15 +44,17 @@ export async function checkFolder(options: FolderOptions): Promise<void> {
 }
 
 function linesOf(
-  { folder, name, point, takenAt, files, damage, isComplete }: FolderReport,
+  { folder, name, point, takenAt, files, damage, isComplete, takesBackups }: FolderReport,
   sample: number,
 ): string[] {
   const backUp = toType`sojourn backup ${name ?? "VM"} --to ${folder} --check`;
   if (damage.length > 0) {
-    const remedy =
+    const mend = takesBackups ? `${backUp} mends it with a new backup` : "back the VM up to another folder";
+    const salvage =
       name === undefined
-        ? "back the VM up to another folder; `sojourn create` can still make a VM of the images"
-        : `${backUp} mends it with a new backup; if the VM is lost, ${toType`sojourn restore ${name} --from ${folder} --salvage`} takes the rest`;
+        ? "`sojourn create` makes a new one of the images"
+        : `${toType`sojourn restore ${name} --from ${folder} --salvage`} takes the rest`;
+    const remedy = `${mend}; if the VM is lost, ${salvage}`;
     return [`${folder} is damaged:`, ...damage.map((text) => `  - ${text}`), remedy];
   }
   const backup = `point ${point} of ${name} (${takenAt?.slice(0, 19).replace("T", " ")} UTC)`;

@@ -132,7 +132,8 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
     const next = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(next.since).toBe(first.backup.point);
     // The image gets its checksums once, by a comparison that finds no untracked write.
-    expect(next).toHaveProperty("notes", [expect.stringContaining("had no checksums yet")]);
+    expect(JSON.stringify(next)).toContain("had no checksums yet");
+    expect(JSON.stringify(next)).not.toContain("differed from the VM");
     const later = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(later.readBytes).toBeLessThan(first.backup.readBytes / 2);
     expect(sha256(inFolder("backup", "root.raw"))).toBe(hash);

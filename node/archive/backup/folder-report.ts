@@ -18,6 +18,8 @@ export type FolderReport = {
   takenAt: string | undefined;
   ok: boolean;
   isComplete: boolean;
+  /** False without a sound list: a backup then refuses the folder. */
+  takesBackups: boolean;
   files: FileCheck[];
   damage: string[];
 };
@@ -32,7 +34,8 @@ export async function reportOn(
   };
   try {
     const isFolder = statSync(folder, { throwIfNoEntry: false })?.isDirectory();
-    if (!isFolder || (await examineList(folder)).state === "missing")
+    const state = isFolder ? (await examineList(folder)).state : "missing";
+    if (state === "missing")
       refuse(
         isFolder ? `it has no ${LIST}` : "there is no such folder",
         "name a folder that `sojourn backup --to` wrote, and check that its disk is mounted",
@@ -52,7 +55,18 @@ export async function reportOn(
     const isComplete =
       share === 1 && list !== undefined && files.every(({ unknownBytes }) => unknownBytes === 0);
     const ok = damage.length === 0;
-    return { folder, domain: list?.domain, name: list?.name, point, takenAt, ok, isComplete, files, damage };
+    return {
+      folder,
+      domain: list?.domain,
+      name: list?.name,
+      point,
+      takenAt,
+      ok,
+      isComplete,
+      takesBackups: state !== "damaged",
+      files,
+      damage,
+    };
   } catch (error) {
     if (error instanceof NodeError) throw error;
     return refuse(messageOf(error), "check the folder's disk and permissions");

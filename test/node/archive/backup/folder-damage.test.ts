@@ -160,6 +160,7 @@ test("a damaged backup.json is not believed if it has no spare copy", async () =
     flipBit(pathOf("backup.json"), text.indexOf(word));
     await expect(restored()).rejects.toThrow("backup.json is damaged");
     await expect(vm.backUp(folder)).rejects.toThrow("is damaged");
+    expect(await reportOn(folder)).toMatchObject({ ok: false, takesBackups: false });
   }
   expect((await restored({ isSalvage: true })).hashes).toEqual(hashesOfVm());
 });
