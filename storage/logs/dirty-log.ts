@@ -377,6 +377,7 @@ export class DirtyLog {
       // If the log had to give up the map, the header must say so before the list of active regions is cleared.
       if (this.#map.isGivenUp) this.#storeHeader("open");
     }
+    if (written.population < (header.markedBlocks ?? 0)) return "its bitmap is damaged";
     this.#written = written;
     // The old last block may have been short, and is longer now: count it as written.
     if (added > 0 && blockCount > 0 && !written.has(blockCount - 1))
@@ -515,6 +516,7 @@ export class DirtyLog {
   #header(state: LogHeader["state"]): LogHeader {
     const [generation, scale] = [this.#generation, this.#regionBlocks];
     const [bootId, owner] = [this.#bootId, this.#owner];
-    return { magic: MAGIC, ...this.#map.facts, generation, state, scale, bootId, owner };
+    const markedBlocks = this.#written.population;
+    return { magic: MAGIC, ...this.#map.facts, generation, state, scale, bootId, owner, markedBlocks };
   }
 }

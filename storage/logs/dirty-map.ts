@@ -40,7 +40,9 @@ export function clearingOf(
   // Use the index only if no power was lost since it was written. Otherwise it may lack parts that the map still has.
   if (isIndexed && (header.state === "clean" || (header.state === "open" && header.bootId === bootId))) {
     const blockCount = header.blockCount - (header.tailBlocks ?? 0);
-    return () => new DirtyMap(file, { ...place, blockCount }).clear();
+    const map = new DirtyMap(file, { ...place, blockCount });
+    // The file may have lost its end.
+    if (sizeBytes >= mapOffset + map.sizeBytes) return () => map.clear();
   }
   const blockCount = Math.min(BLOCK_COUNT_MAX, (sizeBytes - mapOffset) * 8);
   return () => new BitArea(file, { offset: mapOffset, blockCount }).storeAll(new BlockBitmap(blockCount));

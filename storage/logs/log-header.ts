@@ -5,7 +5,8 @@
  *    +----------+---------+---------+------------+------------+-------+-------+
  *    | magic    | version | crc32   | blockCount | generation | state | scale |
  *    +----------+---------+---------+------------+------------+-------+-------+
- *    | 1 + 63 bytes boot id | 1 + 127 bytes owner | 4 annexBytes | 4 annexCrc32 | 8 tailBlocks | 4 hasIndex | zeroes
+ *    | 1 + 63 bytes boot id | 1 + 127 bytes owner | 4 annexBytes | 4 annexCrc32 | 8 tailBlocks | 4 hasIndex |
+ *    | 8 markedBlocks | zeroes
  *
  * The checksum covers the whole sector, with the checksum itself as zero. A disk writes a sector wholly or not at
  * all, so a header that does not match is foreign or damaged.
@@ -50,6 +51,11 @@ export type LogHeader = {
    * They clear this field whenever they write to the log.
    */
   hasIndex?: boolean;
+  /**
+   * How many blocks a dirty log had when this header was written. Marks are only added, so a log with fewer is damaged.
+   * Older releases write 0.
+   */
+  markedBlocks?: number;
 };
 
 const BOOT_ID_AT = 40;
@@ -57,6 +63,7 @@ const OWNER_AT = BOOT_ID_AT + 64;
 const ANNEX_AT = OWNER_AT + 128;
 const TAIL_AT = ANNEX_AT + 8;
 const INDEX_AT = TAIL_AT + 8;
+const MARKED_AT = INDEX_AT + 4;
 
 export function encodeLogHeader(header: LogHeader): Uint8Array {
   const bytes = Buffer.alloc(LOG_HEADER_BYTES);
@@ -74,6 +81,7 @@ export function encodeLogHeader(header: LogHeader): Uint8Array {
   bytes.writeUInt32LE(header.annex?.crc32 ?? 0, ANNEX_AT + 4);
   bytes.writeBigUInt64LE(BigInt(tailBlocks), TAIL_AT);
   bytes.writeUInt32LE(header.hasIndex ? 1 : 0, INDEX_AT);
+  bytes.writeBigUInt64LE(BigInt(header.markedBlocks ?? 0), MARKED_AT);
   bytes.writeUInt32LE(crc32(bytes), 12);
   return bytes;
 }
@@ -101,6 +109,7 @@ export function decodeLogHeader(sector: Uint8Array, magic: string): LogHeader | 
     annex: { sizeBytes: bytes.readUInt32LE(ANNEX_AT), crc32: bytes.readUInt32LE(ANNEX_AT + 4) },
     tailBlocks: Number(bytes.readBigUInt64LE(TAIL_AT)),
     hasIndex: bytes.readUInt32LE(INDEX_AT) === 1,
+    markedBlocks: Number(bytes.readBigUInt64LE(MARKED_AT)),
   };
 }
 

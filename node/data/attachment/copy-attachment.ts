@@ -32,7 +32,7 @@ export type CopyFile = NamedFile & { sizeBytes: number; isQcow2?: true; layer?: 
 type Arriving = (bytes: number) => Promise<void>;
 type CopyOptions = { arriving?: Arriving; sums?: readonly SumFile[] };
 
-/** Opens the held file or device, or else the one at `path`. Fails if its size differs from `sizeBytes`. */
+/** Opens the held file or device, or else the one at `path`, without sums. Fails if its size differs from `sizeBytes`. */
 export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStore {
   const store = openAt(usedPath(file), file, readOnly);
   if (file.held === undefined || store.isAt(file.held.link)) return store;

@@ -16,6 +16,7 @@ import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { unionOf } from "../../../storage/logs/point-view.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
+import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { DataDeps } from "../deps.ts";
 import type { WholeState } from "../replication/copy-state.ts";
@@ -156,10 +157,10 @@ export class BackupMarks {
     });
   }
 
-  /** A file that cannot be read counts as none. */
+  /** A file that cannot be read, or is damaged, counts as none. */
   async #read(domain: string): Promise<MarksFile | undefined> {
     try {
-      return MarksFile.parse(JSON.parse(await readFile(join(this.#folder, domain), "utf8")));
+      return MarksFile.parse(parseCheckedJson(await readFile(join(this.#folder, domain), "utf8")));
     } catch {
       return undefined;
     }
@@ -167,7 +168,7 @@ export class BackupMarks {
 
   async #write(domain: string, file: MarksFile): Promise<void> {
     await mkdir(this.#folder, { recursive: true, mode: 0o700 });
-    await replaceFile(join(this.#folder, domain), JSON.stringify(file));
+    await replaceFile(join(this.#folder, domain), checkedJson(file));
   }
 }
 

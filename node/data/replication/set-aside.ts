@@ -12,7 +12,6 @@ import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { crc32 } from "node:zlib";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
@@ -33,6 +32,7 @@ import { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { KeyedLock } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
+import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
@@ -102,7 +102,7 @@ export class SetAsidePoints {
     for (const folder of await setAsideFolders(this.#deps.paths, domain)) {
       // A folder whose list cannot be read is left alone: its disks are plain images.
       const manifest = await readFile(join(folder, MANIFEST), "utf8")
-        .then(manifestOf)
+        .then((text) => Manifest.parse(parseCheckedJson(text)))
         .catch(() => undefined);
       if (manifest !== undefined) shelves.push({ ...manifest, folder });
     }
@@ -140,7 +140,7 @@ export class SetAsidePoints {
         const seals = await this.#copy(plan, folder, options);
         await replaceFile(
           join(folder, MANIFEST),
-          textOf({ untilMs, domain: plan.domain, held: plan.held, seals }),
+          checkedJson({ untilMs, domain: plan.domain, held: plan.held, seals }),
         );
         syncDirectoryOf(folder);
       } catch (error) {
@@ -356,18 +356,6 @@ export class SetAsidePoints {
 /** Returns the states, the newest first. */
 export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
   return [newest, ...older];
-}
-
-function textOf(manifest: z.infer<typeof Manifest>): string {
-  return JSON.stringify({ ...manifest, crc32: crc32(JSON.stringify(manifest)) });
-}
-
-/** Throws if the text is damaged. Those of earlier releases have no checksum. */
-function manifestOf(text: string): z.infer<typeof Manifest> {
-  const { crc32: sum, ...manifest } = JSON.parse(text) as { crc32?: number };
-  if (sum !== undefined && sum !== crc32(JSON.stringify(manifest)))
-    throw new Error("it differs from its checksum");
-  return Manifest.parse(manifest);
 }
 
 export function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {

@@ -176,6 +176,8 @@ export class Trial extends Reading<TrialOutcome> {
       // Ask for the state first, so that an ended guest's last output is in the log when it is read.
       const { state, detail, isSilent } = await hypervisor.status(this.#guest);
       await this.console.read(consoleLogPath);
+      const damage = this.#snapshot?.damage?.();
+      if (damage !== undefined) return this.finish("failed", damage.message);
       if (this.console.isFound) return this.finish("booted", `its console showed "${expect}"`);
       if (state === "crashed" && !isSilent)
         return this.#fail(`the guest crashed${detail ? `: ${detail}` : ""}`);

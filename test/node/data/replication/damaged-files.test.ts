@@ -1,11 +1,15 @@
 /** Damages each file that two hosts keep of a VM, in turn. A reader must fail, or get the right data. */
 
 import { hash } from "node:crypto";
-import { readFileSync } from "node:fs";
+import { readFileSync, truncateSync } from "node:fs";
+import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { BackupMarks } from "../../../../node/data/backup/backup-marks.ts";
 import { replicaSnapshot } from "../../../../node/data/backup/replica-snapshot.ts";
+import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { bytesOf } from "../../../contract/block-store.contract.ts";
 import { filesBelow, HARMS, harm, putBack } from "../../../harms.ts";
+import { flipBit } from "../../../rot.ts";
 import { forSeeds } from "../../../storage/random.ts";
 import { silently } from "./silent-damage.ts";
 import { ID, TwoHosts } from "./two-hosts.ts";
@@ -62,17 +66,33 @@ test("the files of a replica, of its older points, and of points that were set a
   for (const [point, digest] of truth) expect(await read(point)).toBe(digest);
 });
 
-test("the owner's log of written blocks", async () => {
+test.each([
+  ["header", (path: string) => flipBit(path, 30)],
+  ["index", (path: string) => flipBit(path, 512)],
+  ["map", (path: string) => flipBit(path, 8192, 5)],
+  ["end", (path: string) => truncateSync(path, 8193)],
+])("no write is missed after damage to the %s of the owner's dirty log", async (_part, damage) => {
   const { domains, metadata, paths } = hosts.alpha;
-  await hosts.send();
-  await forSeeds(2, async (random) => {
-    for (const kind of HARMS) {
-      await hosts.write(0, random.below(64), random.below(256));
-      await metadata.journal.commit({ vbds: await domains.vbds.identify((await metadata.domains.get(ID))!) });
-      harm(paths.dirtyLog(ID, "root"), kind, random);
-      await hosts.openDisks();
-      await hosts.send();
-      expect(digestOf(hosts.beta.disks()), kind).toBe(digestOf(hosts.alpha.disks()));
-    }
-  });
+  await hosts.write(0, 5, 1);
+  await metadata.journal.commit({ vbds: await domains.vbds.identify((await metadata.domains.get(ID))!) });
+  damage(paths.dirtyLog(ID, "root"));
+  await hosts.openDisks();
+  expect(domains.vbds.attachment(ID)!.written()[0]!.has(5)).toBe(true);
+});
+
+test("no flipped bit in the marks of backups hides a changed block", async () => {
+  const marks = new BackupMarks(hosts.beta.parts);
+  const base = { name: "3.1", atMs: 1 };
+  const point = { ...base, vbds: [{ name: "root", sizeBytes: 64 * 4096 }], newest: async () => base };
+  const mark = (blocks: number[]) =>
+    marks.mark(ID, { ...point, overwritten: () => [BlockBitmap.of(64, blocks)] }, base);
+  await mark([5]);
+  const [path] = filesBelow(join(hosts.beta.paths.dataDir, "backup-marks")) as [string];
+  const sound = readFileSync(path);
+  expect([...(await mark([]))![0]!]).toEqual([5]);
+  for (let at = 0; at < 6; at++) {
+    putBack(path, sound);
+    flipBit(path, sound.indexOf('"encoded":"') + 11 + at, 1);
+    expect(await mark([])).toBeUndefined();
+  }
 });
