@@ -72,7 +72,7 @@ export class AssertionFailure extends Error {
 }
 
 export function assert(condition: boolean, message = "invariant broken"): asserts condition {
-  if (!condition) throw new AssertionFailure(message);
+  if (!condition) throw new AssertionFailure(`a bug in Sojourn, please report it (failed check: ${message})`);
 }
 
 export function unreachable(value: never): never {

@@ -60,7 +60,7 @@ export const BLOCKS_PER_MESSAGE_MAX = 256;
 /** One `memory` message has at most this many bytes of the hypervisor's memory stream. */
 export const MEMORY_CHUNK_SIZE_MAX = 256 << 10;
 
-/** The same limit for a destination with the ability `long-chunks`. It holds only for `memory`, not for shortened forms. */
+/** The most bytes in a `memory` message to a destination with the ability `long-chunks`. Not for its shortened forms. */
 export const LONG_CHUNK_SIZE_MAX = 1 << 20;
 
 /** For the ability `page-changes`, each host can cache this many pages of a migrating VM's memory: one bank of 256 MiB. */

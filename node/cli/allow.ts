@@ -39,7 +39,8 @@ function commands(text: string): HostCommand[] {
 async function allow(host: string | undefined, { only, withdraw, ...options }: AllowOptions): Promise<void> {
   if (withdraw && only !== undefined)
     throw new UsageError("--withdraw removes all permissions, and cannot be combined with --only");
-  if (host === undefined && (withdraw || only !== undefined)) throw new UsageError("which host?");
+  if (host === undefined && (withdraw || only !== undefined))
+    throw new UsageError("--withdraw and --only need the name of a host");
   await withClient(options, async (client) => {
     if (host === undefined) printResult(options, await client.call("allowed", {}), formatAllowed);
     else if (withdraw) {

@@ -15,7 +15,7 @@ export const LAYER_ERRORS = {
   LAYER_DAMAGED: entry<{ domain: string; path: string; use: string }>(
     1,
     "A base image, CD or kernel is damaged, although nothing has written to it.",
-    ({ domain, path, use }) => `${path}, ${use} of ${domain}, is damaged: it no longer has its SHA-256`,
+    ({ domain, path, use }) => `${path}, ${use} of ${domain}, is damaged: its SHA-256 no longer matches`,
     ({ domain }) =>
       `${toType`sojourn check ${domain}`} mends it from another host; if the error stays, replace this file by a sound copy, as from a backup`,
   ),

@@ -104,7 +104,7 @@ export function Dialog() {
 function obstacle(): string | undefined {
   if (contact.value.lostSinceMs !== undefined) return "The host does not answer.";
   if (session.value?.role !== "operate")
-    return "You may look, and change nothing. On this host, `sojourn ui` gives a link that may.";
+    return "This session is read-only. On this host, `sojourn ui` gives a link that allows changes.";
   return undefined;
 }
 

@@ -128,7 +128,7 @@ export class Rpc {
 
   #lose(): void {
     this.#closed = true;
-    for (const { reject } of this.#open.values()) reject(gone("RPC_LOST", "call open"));
+    for (const { reject } of this.#open.values()) reject(gone("RPC_LOST", "during a call"));
     this.#open.clear();
   }
 }

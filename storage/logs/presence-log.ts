@@ -300,5 +300,5 @@ function readHeader(file: ByteFile, expected: LogHeader): LogHeader {
 }
 
 function corrupt(reason: string): StorageError {
-  return new StorageError({ code: "STORAGE_CORRUPT", what: "presence log", reason });
+  return new StorageError({ code: "STORAGE_CORRUPT", what: "the log of missing blocks", reason });
 }

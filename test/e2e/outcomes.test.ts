@@ -53,7 +53,7 @@ test("migrate exits with 4 if the destination dies before it confirms the handov
   await killBetaAt("destination-handover-received");
   const { exitCode, error } = await failure();
   expect({ exitCode, code: error.code }, error.message).toEqual({ exitCode: 4, code: "MIGRATION_UNDECIDED" });
-  expect(error.message).toContain("beta has said nothing for 2 s");
+  expect(error.message).toContain("beta has not answered for 2 s");
   expect((await alpha.call("show", { domain: "web" })).state).toBe("undecided");
   // After a restart, alpha's daemon knows beta only by its id, and must look up the name for its reports.
   await alpha.restart();
@@ -79,7 +79,7 @@ test("migrate exits with 4 if the destination restarts and has lost the guest's 
   await beta.start();
   const { exitCode, error } = await answer;
   expect({ exitCode, code: error.code }, error.message).toEqual({ exitCode: 4, code: "MIGRATION_UNDECIDED" });
-  expect(error.message).toContain("beta knows nothing of it any more");
+  expect(error.message).toContain("beta has no record of the migration any more");
   expect(error.remedy).toContain("sojourn recover web");
   expect((await sojourn(alpha, "recover", "web")).code).toBe(0);
   await until("web runs on alpha", async () => {

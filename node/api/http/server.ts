@@ -198,7 +198,8 @@ export class HttpServer {
   /** Listens on the port. Returns false if another program has it. Throws LISTEN_FAILED. */
   async #listen(port: number): Promise<boolean> {
     const { host } = this.#options;
-    const onError = ({ message }: Error): void => this.#log.warn("HTTP connection", { reason: message });
+    const onError = ({ message }: Error): void =>
+      this.#log.warn("an HTTP connection failed", { reason: message });
     this.#server.removeAllListeners("error");
     try {
       await listening(this.#server, { host, port }, onError);

@@ -277,7 +277,9 @@ export class BackupFolder {
     const found = [...this.#scrubbed.values()].flatMap((check) => {
       const texts = damageTexts({ files: [check], problems: check.problems });
       return texts.map(
-        check.file in this.#sums ? mended : (text) => `not mended, as the VM has it no more: ${text}`,
+        check.file in this.#sums
+          ? mended
+          : (text) => `not mended, because the VM no longer has this file: ${text}`,
       );
     });
     const notes = [...this.#mended.map(mended), ...found];

@@ -49,7 +49,7 @@ export async function keepLayer(
   const readBytes = await copyLayer(path, layer, source);
   const seal = await sumLayer(path, layer);
   if (seal === undefined)
-    throw Object.assign(new Error(`${path} does not keep what was written`), { code: "EIO" });
+    throw Object.assign(new Error(`${path} reads back other data than was written to it`), { code: "EIO" });
   return { readBytes, seal, isReplaced: found !== undefined };
 }
 

@@ -60,7 +60,7 @@ const vbd = z
   )
   .refine(
     (value) => value.path === undefined || (value.sizeBytes === undefined && value.image === undefined),
-    "a path is taken as it is: neither sizeBytes nor image may stand beside it",
+    "path cannot be combined with sizeBytes or image",
   );
 
 const config = z

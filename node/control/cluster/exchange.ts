@@ -100,7 +100,7 @@ export class Exchange {
   async #answer(channel: Channel): Promise<void> {
     const set = this.#topic.set();
     const signal = AbortSignal.timeout(EXCHANGE_TIMEOUT_MS);
-    if (set === undefined) throw new Error("no cluster");
+    if (set === undefined) throw new Error("this host belongs to no cluster");
     let refused = 0;
     for await (const bytes of channel.frames(signal)) {
       const frame = decodeExchange(bytes);
@@ -121,7 +121,7 @@ export class Exchange {
           await send(channel, { type: "end" }, signal);
           break;
         default:
-          throw new Error(`unexpected ${frame.type}`);
+          throw new Error(`the other host sent an unexpected message: ${frame.type}`);
       }
     }
     await channel.close(signal);
@@ -132,7 +132,7 @@ export class Exchange {
     for (;;) {
       const frame = await next(frames);
       if (frame.type === "end") return;
-      if (frame.type !== "items") throw new Error(`unexpected ${frame.type}`);
+      if (frame.type !== "items") throw new Error(`the other host sent an unexpected message: ${frame.type}`);
       refused += (await this.#topic.learn(frame.items, from)).refused.length;
       if (refused > REFUSED_MAX) throw new Error(`${refused} of the other host's records were refused`);
     }

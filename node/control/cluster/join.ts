@@ -63,7 +63,7 @@ export async function serveJoins(
     const request = await firstFrame(channel, signal);
     try {
       if (keyId === undefined)
-        throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason: "no invitation" });
+        throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason: "it has no such invitation" });
       const described = readRequest(request);
       // A member may join again, for example after it lost its file. But refuse a cloned machine with a member's key.
       if (cluster.list()?.members().has(channel.peer) && (await isElsewhere(channel.peer, described))) {

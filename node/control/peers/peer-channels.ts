@@ -90,7 +90,7 @@ export class PeerChannels {
     const peer = this.#peers.get(host);
     if (peer === undefined) return;
     clear(peer);
-    peer.channel?.abort(new Error("given up"));
+    peer.channel?.abort(new Error("this host closed the channel"));
     peer.channel = undefined;
   }
 

@@ -143,7 +143,7 @@ export class Backups implements BackupSide {
     const entries = await metadata.journal.list();
     const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
     if (domains.jobs.isMoving(id) || isArriving)
-      refuse("the VM migrates", "try again when the migration is over");
+      refuse("the VM is being migrated", "try again when the migration is over");
     const { setAside = [] } = point === undefined ? {} : await this.#deps.points.held(id);
     if (domain.owner !== self || setAside.some(({ name }) => name === point))
       return {
@@ -152,7 +152,9 @@ export class Backups implements BackupSide {
       };
     if (point !== undefined)
       refuse(
-        setAside.length === 0 ? "the VM's own host keeps no earlier points" : `it has no point ${point}`,
+        setAside.length === 0
+          ? "only hosts with a replica keep earlier recovery points, not the VM's own host"
+          : `it has no point ${point}`,
         "leave out --point, or type this on the host with the replica",
       );
     const present = await this.#present(domain).catch((error: unknown) => {

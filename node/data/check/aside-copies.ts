@@ -152,9 +152,9 @@ async function checkImage(deps: AsideDeps, pass: Pass, image: Image): Promise<vo
   if (!existsSync(path)) return found(pass, "damaged", `${path} is missing`);
   if (hasLostEnd(image)) {
     // Without sums, zeroes would take the place of the lost blocks unnoticed.
-    if (sums.unknown.population > 0) return found(pass, "damaged", `${path} has lost its end`);
+    if (sums.unknown.population > 0) return found(pass, "damaged", `${path} is truncated`);
     await writeTo(image, async () => undefined);
-    found(pass, "mended", `${path} had lost its end`);
+    found(pass, "mended", `${path} was truncated`);
   }
   const slices = new SliceCheck(deps, pass, {
     ...image,

@@ -37,7 +37,8 @@ export function checkAnswers(deps: Deps): Answers {
       const record = await metadata.domains.get(domain);
       if (record === undefined) return {};
       // A copy that a migration writes to is not listed, and must not pass for checked.
-      if (record.owner !== deps.self && domains.jobs.isMoving(domain)) throw new Error("the VM migrates");
+      if (record.owner !== deps.self && domains.jobs.isMoving(domain))
+        throw new Error("the VM is being migrated");
       const copies = await deps.copiesOf(domain);
       const present = runs.of(domain);
       const joins = present !== undefined && runs.isFollowed(present) && present.followedUntilMs !== Infinity;

@@ -89,7 +89,9 @@ async function resolveEach(
       if (answer?.next === undefined) break;
       const file = keptFileOf(answer.next.name);
       if (file === undefined || file.name <= (resolved ?? ""))
-        throw new NodeError("PEER_MISBEHAVED", { reason: "it names kept blocks wrongly" });
+        throw new NodeError("PEER_MISBEHAVED", {
+          reason: "its list of the blocks that it kept aside is invalid",
+        });
       if (how === "accept") {
         await resend(deps, record, file.disk, file.blocks);
         result.resolvedBytes += file.blocks.length * BLOCK_SIZE_BYTES;

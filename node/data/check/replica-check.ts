@@ -134,7 +134,7 @@ export class ReplicaCheck {
       );
     if (edits.hasLostEnd()) {
       await edits.mend(async () => undefined);
-      tally.findings.push(findingOf({ kind: "mended", disk, reason: "it had lost its end" }));
+      tally.findings.push(findingOf({ kind: "mended", disk, reason: "it was truncated" }));
     }
     if (isForeign) this.#foreign.set(disk, await lastChangeOf(path));
     return true;
@@ -214,7 +214,7 @@ export class ReplicaCheck {
     try {
       const { sizeBytes } = this.#record.vbds.find(({ name }) => name === disk)!;
       const index = point.vbds.findIndex((vbd) => vbd.name === disk && vbd.sizeBytes >= sizeBytes);
-      if (index < 0) throw new Error("the VM has got other disks meanwhile");
+      if (index < 0) throw new Error("the VM's disks have changed meanwhile");
       return await work({ point, index, edits: new ReplicaEdits(this.#deps, point, { index, signal }) });
     } catch (error) {
       signal.throwIfAborted();

@@ -120,7 +120,7 @@ export class ReplicaEdits {
         begun.resolve();
         const records = await this.#records();
         if (records.vbd.path !== this.#pinned.vbds[this.#index]!.path)
-          throw new Error("the replica has got other files");
+          throw new Error("the replica's files were replaced meanwhile");
         return work(records);
       }),
     );

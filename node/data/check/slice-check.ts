@@ -49,7 +49,7 @@ export type CheckedDisk = {
 /** `count`: how many blocks from the run's start are checked. `readBytes`: the most that either host has read. */
 export type SliceOutcome = { count: number; readBytes: number; isCutShort: boolean };
 
-const LOST = "the live disk lacks the right bytes too, so check the guest's files";
+const LOST = "the live disk is damaged there too, so check the guest's files";
 
 export class SliceCheck {
   readonly #deps: KeepingDeps;

@@ -526,7 +526,7 @@ export class HostDomains {
       await this.vbds.attachment(domain)?.endWindow();
     } catch (error) {
       const reason = messageOf(error);
-      this.#deps.log.warn("the VM's disks stay on our exports", { domain, reason });
+      this.#deps.log.warn("the VM's disk I/O keeps going through the daemon", { domain, reason });
     }
   }
 

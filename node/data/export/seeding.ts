@@ -200,7 +200,7 @@ export class Seeding implements SeedingSide {
   ): Promise<boolean> {
     const { metadata, self, hostName } = this.#deps;
     const known = await metadata.domains.get(domain.id);
-    const elsewhere = "import it on the host that shall get the replica";
+    const elsewhere = "import it on the host that should get the replica";
     if (known?.owner === self && known.state !== "gone") refuse(`the VM itself is on ${hostName}`, elsewhere);
     if (source === self) refuse(`${hostName} is the host that exported it`, elsewhere);
     const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that replica lacks`;
@@ -217,7 +217,7 @@ export class Seeding implements SeedingSide {
     );
     if (grown !== undefined)
       refuse(
-        `it is from before the disk ${grown.name} was enlarged, and the replica on ${hostName} is not`,
+        `it was exported before the disk ${grown.name} was enlarged, and the replica on ${hostName} already has the new size`,
         needless,
       );
     const record = await presentPoint(metadata, { domain: domain.id, self });

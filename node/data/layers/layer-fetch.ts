@@ -67,7 +67,7 @@ export async function fetchLayer(
 export function serveLayers(network: Pick<Network, "handle">, deps: ServingDeps): Promise<void> {
   let sessions = 0;
   return network.handle(LAYER_FETCH_PROTOCOL, async (channel, connection) => {
-    if (sessions >= SESSIONS_MAX) throw new Error("too many hosts fetch layers");
+    if (sessions >= SESSIONS_MAX) throw new Error("too many hosts are fetching base images or CDs at once");
     sessions += 1;
     const bulk = new BulkConnection(connection, deps.link);
     bulk.onStall = (error) => channel.abort(error);

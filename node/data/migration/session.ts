@@ -40,7 +40,7 @@ export async function decode<M extends Message>(
     await (message.type === "packed" ? unpack(message) : stream.unpack(message)),
   );
   if (unpacked === undefined || !isPacked(unpacked)) return unpacked;
-  throw new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "packed.data", reason: "packed twice" });
+  throw new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "packed.data", reason: "compressed twice" });
 }
 
 type PackedMessage = Extract<Message, { type: "packed" | "packed-next" }>;

@@ -186,7 +186,7 @@ export class Pin implements PinnedPoint {
   }
 
   #segments(vbd: number): readonly UndoSegment[] {
-    if (this.isReleased) throw new Error(`point ${this.name} is not kept for this reader any more`);
+    if (this.isReleased) throw new Error(`recovery point ${this.name} is no longer available for reading`);
     return this.#logs[vbd]!.map(({ log }) => log);
   }
 }

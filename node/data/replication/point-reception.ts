@@ -245,7 +245,7 @@ export class PointReception {
     const { metadata, hostName: host } = this.#deps;
     const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
     if (entries.every(({ record: { phase } }) => SETTLED.has(phase))) return;
-    throw new NodeError("PEER_REFUSED", { host, reason: "a migration of the VM is not over there" });
+    throw new NodeError("PEER_REFUSED", { host, reason: "a migration of the VM is still in progress there" });
   }
 
   /**
@@ -313,7 +313,7 @@ export class PointReception {
     });
     if (doubt !== undefined) {
       const purge = toType`sojourn destroy ${domain.id} --purge`;
-      const reason = `this host has an older replica, and no proof of where the VM went since (${doubt}); if nobody needs that replica, ${purge} there deletes it`;
+      const reason = `this host has an older replica, and no proof of where the VM has moved since (${doubt}); if nobody needs that replica, ${purge} there deletes it`;
       throw new NodeError("PEER_REFUSED", { host: hostName, reason });
     }
     room.promise(migration, need);

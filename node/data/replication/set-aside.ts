@@ -129,7 +129,7 @@ export class SetAsidePoints {
       const plan = await this.#plan(domain, options);
       if (plan === undefined) return [];
       if ((await presentPoint(metadata, { domain, self }))?.arriving !== undefined)
-        throw this.#refusal(plan, "its replica could not go back to its last complete point");
+        throw this.#refusal(plan, "its replica could not be rolled back to its last complete recovery point");
       await this.#refuseWithoutRoom(plan);
       const folder = join(paths.domainFolder(domain), `${SET_ASIDE_PREFIX}${randomUUID()}`);
       const states = statesOf(plan.held);
@@ -284,7 +284,7 @@ export class SetAsidePoints {
     if (plan.bytes <= spareBytes) return;
     throw this.#refusal(
       plan,
-      `that takes ${formatSize(plan.bytes)}, and it can spare ${formatSize(spareBytes)}`,
+      `that needs ${formatSize(plan.bytes)}, and only ${formatSize(spareBytes)} are available`,
     );
   }
 

@@ -185,7 +185,7 @@ export class Trial extends Reading<TrialOutcome> {
       const isOver = isOff(state) && !isSilent;
       if (isOver || clock.nowMs() - this.#beganMs >= forMs) {
         if (expect === undefined)
-          return this.finish("ended", isOver ? "the guest powered off" : "its time was over");
+          return this.finish("ended", isOver ? "the guest powered off" : "its time limit was reached");
         return this.#fail(
           `its console did not show "${expect}" ${isOver ? "before it powered off" : `within ${forMs / 1000} s`}`,
         );
@@ -233,7 +233,7 @@ export async function diskSizesOf(
       domain: domain.name,
       host,
       reason,
-      remedy: "make it one file on the VM's host",
+      remedy: "on the VM's host, merge the image and that file into one",
     });
   });
   return Promise.all(sizes);

@@ -31,7 +31,7 @@ test("`sojourn allow` gives a host the right to commands, lists that right, and 
 
 test.each([
   [["beta", "--only", "purge"], "use start, stop, migrate, cancel"],
-  [["--withdraw"], "which host?"],
+  [["--withdraw"], "--withdraw and --only need the name of a host"],
   [["beta", "--withdraw", "--only", "start"], "--withdraw removes all permissions"],
 ])("`sojourn allow` refuses the arguments %j, and says why", async (args, why) => {
   await using daemon = await startTestDaemon({});

@@ -262,7 +262,7 @@ function refuseOtherSize(
   const mend =
     knownBytes === undefined
       ? undefined
-      : `${toType`sojourn check ${domain.name}`} gives the file its end back`;
+      : `${toType`sojourn check ${domain.name}`} repairs the truncated file`;
   const isSmaller = foundBytes < sizeBytes;
   const remedy = isSmaller ? (isDevice ? enlarge : mend) : resize;
   throw new NodeError("VBD_SIZE_MISMATCH", { vbd, sizeBytes, foundBytes, ...(remedy && { remedy }) });

@@ -112,7 +112,7 @@ export class OutgoingMigration {
       zeroesSent: () => this.#driver?.meter.zeroBytes ?? 0,
     });
     this.#patience = new Limit(stallTimeoutMs, () =>
-      this.#leaveOpen(this.problem ?? `${to} has said nothing for ${stallTimeoutMs / 1000} s`),
+      this.#leaveOpen(this.problem ?? `${to} has not answered for ${stallTimeoutMs / 1000} s`),
     );
   }
 
@@ -378,7 +378,7 @@ export class OutgoingMigration {
     // error.
     await metadata.journal.commit({ vbds, sums, replicas: [replica] }).catch((error: unknown) => {
       this.#deps.log.warn(
-        "the identity of the replica that stays was not stored: the way back compares hashes",
+        "the fingerprint of the replica left here could not be saved: a migration back will compare the whole disks",
         { domain: id, reason: reasonOf(error) },
       );
     });
@@ -389,7 +389,8 @@ export class OutgoingMigration {
       if (foundBytes <= sizeBytes) continue;
       // The disk was enlarged on this host while the VM migrated. The VM does not see the new size at the destination,
       // so tell the operator what to do.
-      const what = "a disk was enlarged while its VM left: `sojourn resize` there gives it that size";
+      const what =
+        "a disk was enlarged while its VM migrated away: run `sojourn resize` on the new host to get that size";
       this.#deps.log.warn(what, { domain: id, vbd, to: this.#to, sizeBytes, foundBytes });
     }
   }
@@ -428,7 +429,7 @@ export class OutgoingMigration {
       this.#arrive.resolve({ kind: "unfinished", reason: "blocks are still on their way" });
     }
     if (state.phase === "handing-over" && state.isDenied) {
-      this.#leaveOpen(`${this.#to} knows nothing of it any more, as after a loss of power`);
+      this.#leaveOpen(`${this.#to} has no record of the migration any more, perhaps after a power cut`);
     }
     if (state.phase === "finishing" || state.phase === "completed") void this.#completed();
     if (isNewPhase && (state.phase === "aborting" || state.phase === "aborted")) {

@@ -119,7 +119,7 @@ test("a point that is being read stays, with one log for all dropped points, unt
   hosts.beta.limits.freeBytesMin = 1;
   await hosts.points.settle(ID);
   expect(ends).toHaveLength(1);
-  expect(() => contentsOf(pin)).toThrow("not kept for this reader");
+  expect(() => contentsOf(pin)).toThrow("no longer available for reading");
   await send(1, 1);
   expect(await names()).toEqual(["3.6"]);
 });

@@ -252,7 +252,7 @@ it("a frame that was compressed twice is refused", async () => {
   const inner = Buffer.concat(codec.encode({ type: "packed", sizeBytes: 1000, data: Buffer.alloc(900) })[0]!);
   const data = zstdCompressSync(inner);
   const twice = codec.encode({ type: "packed", sizeBytes: inner.length, data })[0]!;
-  await expect(received(twice)).rejects.toThrow("packed twice");
+  await expect(received(twice)).rejects.toThrow("compressed twice");
 });
 
 it("a connection's own measurement of the link counts more than that of another one", () => {
