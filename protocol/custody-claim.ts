@@ -49,7 +49,7 @@ export function doubtOf(
   if (problem !== undefined) return problem;
   const chain = shown.map(({ certificate }) => certificate);
   const last = chain.at(-1);
-  if (last === undefined) return "it shows no certificate of ownership";
+  if (last === undefined) return "it shows no certificate";
   if (last.domain !== domain) return "its certificates are about another VM";
   if (last.generation !== claim.generation || last.to !== claim.owner) {
     return `its certificates end with generation ${last.generation} of ${last.to}`;

@@ -111,7 +111,7 @@ function prospectsOf(domains: readonly DomainRow[], condition: string): string[]
   for (const [host, rows] of Map.groupBy(domains, ({ restart }) => restart?.takesOver)) {
     const names = named(rows.map(({ name }) => name));
     if (host === undefined) sentences.push(`${condition}${whatIsLeft(rows)}`);
-    else sentences.unshift(`${names} ${rows.length === 1 ? "fails over" : "fail over"} on ${host}`);
+    else sentences.unshift(`${names} ${rows.length === 1 ? "fails over" : "fail over"} to ${host}`);
   }
   return sentences;
 }

@@ -223,7 +223,7 @@ describe("when a user asks for the status", () => {
       "DOMAINS_UNLISTED",
       false,
       { domains: Array.from({ length: 4097 }, () => ({ ...domainRow, hostName: "alpha" })) },
-      "Other hosts list 4096 of the 4097 VMs of alpha",
+      "Other hosts list only 4096 of the 4097 VMs of alpha",
     ],
     [
       "PATH_NARROW",
@@ -362,12 +362,12 @@ describe("when a user asks for the status", () => {
   test("the status says how to mend domains that end at their guests' next reboot", () => {
     const domains = [domainRow, shutoff].map((row): DomainRow => ({ ...row, endsAtReboot: true }));
     expect(statusOf({ ...fine, domains: [domains[0]!] }).wants).toMatchObject([
-      { domain: "web", remedy: "`sojourn migrate web beta` mends that" },
+      { domain: "web", remedy: "`sojourn migrate web beta` fixes that" },
     ]);
     expect(statusOf({ ...fine, domains, members: [alpha] }).wants).toMatchObject([
       {
         says: expect.stringContaining("moved web and db here"),
-        remedy: "`sojourn stop web` and `sojourn start web` mend it for web; do the same for the others",
+        remedy: "`sojourn stop web` and `sojourn start web` fix it for web; do the same for the others",
         domains: ["web", "db"],
       },
     ]);

@@ -34,7 +34,7 @@ test.each([
 test.each([
   ["", "it is empty"],
   ['{\n "a": “b” }', "line 2: found “ where JSON needs a straight double quote"],
-  ["{ 'a': 1 }", "line 1: ' stands"],
+  ["{ 'a': 1 }", "line 1: found ' where"],
   ['{ "a": 1\n\n"b": 2 }', 'line 1: a comma is missing before "b"'],
   ['{ "a": 1,5 }', "0.5 and not 0,5"],
   ['{ "a" = 1 }', 'a colon is missing after "a"'],

@@ -62,7 +62,7 @@ describe("if a data folder's path is too long for the sockets of a domain", () =
     expect(() => domainIn(folderOf(51))).not.toThrow();
     const told = tooLongForDomains(folderOf(52));
     expect(told?.found).toContain("52 bytes");
-    expect(told?.costs).toContain("may have 51");
+    expect(told?.costs).toContain("may have at most 51");
     expect(() => domainIn(folderOf(52))).toThrow("too long");
   });
 });

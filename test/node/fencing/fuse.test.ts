@@ -200,8 +200,8 @@ describe.skipIf(!mayMount())("with a file for a watchdog device", () => {
   );
 
   it.each([
-    ["waits for 60 s", CLASS, { nowayout: 0, timeout: 60 }],
-    ["waits for 10 s", IPMI, { nowayout: "N", timeout: 10, action: "reset" }],
+    ["has a timeout of 60 s", CLASS, { nowayout: 0, timeout: 60 }],
+    ["has a timeout of 10 s", IPMI, { nowayout: "N", timeout: 10, action: "reset" }],
     ["does not report its timeout", CLASS, { nowayout: 0 }],
   ])("names a watchdog that %s, and still feeds it", async (problem, place, settings) => {
     const device = await startWith(place, settings);

@@ -38,7 +38,7 @@ test("settings that a change does not name stay, null removes one, and an unchan
 
 test("a change that no host could start is refused", () => {
   expect(() => changedQemuSettings(domain({}, ["root"], 5 * MIB), change())).toThrow(
-    /whole MiB, 16 at least/,
+    /whole number of MiB, at least 16/,
   );
   expect(() => changedQemuSettings(domain({}), change({ settings: '{"cpu": 2}' }))).toThrow(/cpu/);
   expect(() => changedQemuSettings(domain({}), change({ settings: "[]" }))).toThrow(/must be an object/);
@@ -69,7 +69,7 @@ test("cards of QEMU's and Xen's domains are added, moved to another bridge, and 
   const none = changedXenSettings(domain({ vifs }), change({ removedNics: [MAC.toUpperCase()] }));
   expect(JSON.parse(none.config).vifs).toEqual([]);
   expect(() => changedXenSettings(domain({ vifs }), change({ removedNics: ["00:16:3e:00:00:01"] }))).toThrow(
-    `the VM has no network card 00:16:3e:00:00:01, but ${MAC}`,
+    `the VM has no network card 00:16:3e:00:00:01; it has ${MAC}`,
   );
 });
 

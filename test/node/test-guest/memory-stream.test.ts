@@ -145,15 +145,18 @@ describe("when the test guest's memory is sent", () => {
   });
 
   it.each([
-    ["a page outside of memory", { type: RECORD_TYPE.zero, count: 2, page: PAGES - 1, length: 0 }],
     [
-      "a page of the dirty log",
+      "a received page lies outside the guest's memory",
+      { type: RECORD_TYPE.zero, count: 2, page: PAGES - 1, length: 0 },
+    ],
+    [
+      "a received page lies in the guest's dirty log",
       { type: RECORD_TYPE.zero, count: 1, page: DIRTY_LOG / PAGE_BYTES, length: 0 },
     ],
-    ["a run of too many pages", { type: RECORD_TYPE.data, count: 17, page: 0, length: 17 * PAGE_BYTES }],
-    ["a record of a wrong length", { type: RECORD_TYPE.data, count: 1, page: 0, length: 2 ** 31 }],
-    ["an unknown record", { type: 9, count: 1, page: 0, length: 0 }],
-  ])("a memory stream with %s is refused", (reason, { type, count, page, length }) => {
+    ["has too many pages", { type: RECORD_TYPE.data, count: 17, page: 0, length: 17 * PAGE_BYTES }],
+    ["has a wrong length", { type: RECORD_TYPE.data, count: 1, page: 0, length: 2 ** 31 }],
+    ["a record of an unknown type", { type: 9, count: 1, page: 0, length: 0 }],
+  ])("a memory stream is refused with the reason: %s", (reason, { type, count, page, length }) => {
     const memory = filled();
     const start = passOf(memory, new MemoryEncoder(memory, { chunkBytes: CHUNK_BYTES }));
     const record = Buffer.alloc(12);

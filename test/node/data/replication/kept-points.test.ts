@@ -495,7 +495,7 @@ test("newer points that are set aside replace older ones, and without room the V
   expect((await hosts.points.leftOver())[0]?.reason).toMatch(/ or until newer points are set aside here$/);
   await send(2, 2);
   hosts.beta.limits.freeBytesMin = FULL;
-  await expect(moveToBeta()).rejects.toThrow(/beta keeps an older point of web.*it can spare 0/);
+  await expect(moveToBeta()).rejects.toThrow(/beta keeps an older point of web.*and only 0/);
   hosts.beta.limits.freeBytesMin = 1;
   await moveToBeta();
   await expectSetAside(["3.4", "3.3"]);

@@ -187,7 +187,7 @@ test.each(["--off", "a release"])(
     else await hosts.alpha.domains.jobs.run({ id: ID }, "change", () => replication.removing(ID, remove));
     // A point that was being sent at that moment is offered, too.
     const older = async () =>
-      (await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("cut short"));
+      (await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("incomplete"));
     await expect.poll(older).toHaveLength(2);
     await hosts.points.stop();
     await hosts.points.removeLeftOver(ID);

@@ -69,7 +69,11 @@ describe("the XML of a libvirt domain", () => {
       XML.replace("device='disk'", "device='lun'"),
       "commands directly to a device",
     ],
-    ["a disk that is being copied", XML.replace("<backingStore/>", "<mirror type='file'/>"), '"mirror"'],
+    [
+      "a disk that is being copied",
+      XML.replace("<backingStore/>", "<mirror type='file'/>"),
+      "a disk with <mirror>",
+    ],
     ["a passed-through device", withDevice("<hostdev mode='subsystem' type='pci'/>"), "virsh detach-device"],
     ["a shared folder", withDevice("<filesystem type='mount'/>"), "a folder of this host"],
     ["the host's TPM", withDevice("<tpm><backend type='passthrough'/></tpm>"), "TPM or its state"],

@@ -216,7 +216,7 @@ describe("when an xl configuration is imported", () => {
     ["vif = [ 'bridge=br0,script=vif-route' ]", "12: the network script vif-route"],
     ["vif = [ 'backend=net' ]", "12: the network driver domain net"],
     ["vif = [ 'mac=00:16:3e' ]", '12: the address "00:16:3e" of a network interface'],
-    ["disk += [ '/dev/x,raw,xvda1,rw' ]", "12: two disks xvda1"],
+    ["disk += [ '/dev/x,raw,xvda1,rw' ]", "12: two disks are called xvda1"],
     ["memory = 'much'", '12: "much" is not a number'],
     ["memory = '1GiB'", '12: "1GiB" is not a number of MiB'],
     ["memory = 1073741824", "12: 1073741824 MiB are more than any host has"],

@@ -86,7 +86,7 @@ describe("when a stream of `xl migrate` is read", () => {
     const bytes = Buffer.from(STREAM);
     const at = bytes.indexOf("LibxlFmt") + 16;
     bytes.writeUInt32LE(0x7fffffff, at + 4);
-    expect(() => new XlStreamReader().push(bytes)).toThrow(/a record of/);
+    expect(() => new XlStreamReader().push(bytes)).toThrow(/a record has an invalid length/);
   });
 });
 

@@ -54,7 +54,7 @@ test("what would lose data, or give two disks one name or one file, is refused w
   const sizeBytes = 2 * MIB;
   expect(() => changes({ vbds: [{ name: "root", sizeBytes: 4096 }] })).toThrow(/cannot be shrunk/);
   expect(() => changes({ vbds: [{ name: "root", path: "/srv/a" }] })).toThrow(/has a disk root already/);
-  expect(() => changes({ removedVbds: ["rot"] })).toThrow("web has no disk rot, but root, data");
+  expect(() => changes({ removedVbds: ["rot"] })).toThrow("web has no disk rot; its disks are: root, data");
   expect(() => changes({ renamedVbds: [{ from: "data", to: "root" }] })).toThrow(/web has a disk root now/);
   // The name is free only afterwards: the old file is still there.
   expect(() => changes({ removedVbds: ["data"], vbds: [{ name: "data", sizeBytes }] })).toThrow(
