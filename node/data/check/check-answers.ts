@@ -41,7 +41,7 @@ export function checkAnswers(deps: Deps): Answers {
         throw new Error("the VM is being migrated");
       const copies = await deps.copiesOf(domain);
       const present = runs.of(domain);
-      const joins = present !== undefined && runs.isFollowed(present) && present.followedUntilMs !== Infinity;
+      const joins = present !== undefined && runs.isFollowed(present);
       return { run: (joins ? present : runs.begin(domain, copies, clock.nowMs() + FOLLOWED_MS)).id };
     },
     follow: async ({ domain, run: id }) => {
