@@ -72,7 +72,7 @@ test("`status` advises `recover` only for the VMs of a silent host that do not r
   const remedyFor = (...others: (typeof domainRow)[]): string | undefined =>
     lostHosts({ members, domains: [web, ...others], isSingleCopy: () => false })[0]?.remedy;
   expect(remedyFor()).toMatch(/which hosts cannot reach it\. web fails over to beta$/);
-  expect(remedyFor({ ...domainRow, name: "db" })).toMatch(/on beta\. If alpha is lost, `sojourn recover db`/);
+  expect(remedyFor({ ...domainRow, name: "db" })).toMatch(/to beta\. If alpha is lost, `sojourn recover db`/);
 });
 
 test("acknowledgements outlast the daemon, and a damaged file only brings the notices back", async () => {
