@@ -18,6 +18,7 @@ import { setAsideFolders } from "../../../../node/data/domains/copies/undo-files
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
 import { tellSchedules } from "../../../../node/data/replication/keeper-requests.ts";
 import type { PinnedPoint } from "../../../../node/data/replication/point-pins.ts";
+import { checkedJson, parseCheckedJson } from "../../../../node/system/checked-json.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
@@ -512,7 +513,7 @@ test("a starting daemon deletes points whose time is over, and what a crash has 
   const manifest = join(folder!, "points.json");
   writeFileSync(
     manifest,
-    JSON.stringify({ ...JSON.parse(readFileSync(manifest, "utf8")), untilMs: Date.now() }),
+    checkedJson({ ...(parseCheckedJson(readFileSync(manifest, "utf8")) as object), untilMs: Date.now() }),
   );
   await hosts.startBeta();
   expect(await setAsideFolders(paths, ID)).toEqual([]);
