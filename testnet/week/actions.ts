@@ -2,6 +2,8 @@
 
 import type { Action } from "./action.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
+import { CHECK_ACTIONS } from "./actions/checks.ts";
+import { DAMAGE_ACTIONS } from "./actions/damage.ts";
 import { FAILOVER_ACTIONS } from "./actions/failover.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
 import { LOSS_ACTIONS } from "./actions/losses.ts";
@@ -19,4 +21,6 @@ export const ACTIONS: readonly Action[] = [
   ...HOST_ACTIONS,
   ...RELEASE_ACTIONS,
   ...LOSS_ACTIONS,
+  ...CHECK_ACTIONS,
+  ...DAMAGE_ACTIONS,
 ];

@@ -1,6 +1,8 @@
 /** Draws the steps of a week: ordinary days, a bad day, the way out of it, and a few more days. */
 
 import type { Action } from "./action.ts";
+import { CHECK_ACTIONS } from "./actions/checks.ts";
+import { DAMAGE_ACTIONS } from "./actions/damage.ts";
 import { ACTIONS } from "./actions.ts";
 import { Dice } from "./dice.ts";
 import { HOSTS, type Model } from "./model.ts";
@@ -25,6 +27,11 @@ const DRAWS_MAX = 50;
 const BEFORE_SHARE = 0.75;
 /** The seeds take turns, so that a few of them cover most kinds. */
 const BAD_DAYS = ["none", "owner lost", "two down", "all lost", "one lost", "two lost"] as const;
+/**
+ * Stored files are damaged if the seed divided by 5 has one of these remainders. The other weeks check only at their end,
+ * so that no earlier check has renewed a wrong checksum.
+ */
+const DAMAGED_WEEKS = [0, 4];
 
 /** Draws each step when the last one is done. */
 export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
@@ -43,6 +50,10 @@ export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
   yield* ordinaryDays(drawing, present, [before, length]);
   yield* repairs(model);
   yield follow(model, dice);
+  if (!drawing.without.includes("check")) {
+    yield command(dice.pick(model.up), `check ${model.vm.name}`);
+    for (const folder of model.backups.keys()) yield command(OWNER, `check --from ${folder}`);
+  }
   if (model.bases === undefined) return;
   if (model.isRunning) yield command(OWNER, `stop ${model.vm.name}`);
   yield command(OWNER, `release ${model.vm.name}`);
@@ -56,6 +67,8 @@ function* ordinaryDays(
   const dice = new Dice(String(seed));
   // Each seed has its own favourites, so that some weeks repeat a few actions often.
   const tastes = new Map(ACTIONS.map((action) => [action, dice.pick([0.2, 1, 1, 3])]));
+  const hasDamage = DAMAGED_WEEKS.includes(seed % 5) && !without.includes("check");
+  if (!hasDamage) for (const action of [...CHECK_ACTIONS, ...DAMAGE_ACTIONS]) tastes.set(action, 0);
   const weightOf = (action: Action): number =>
     without.some((name) => action.verb === `sojourn ${name}`)
       ? 0

@@ -9,6 +9,7 @@ export const FAULT_KINDS = [
   "not-done",
   "no-point",
   "runs-twice",
+  "damage-missed",
   // Data is lost.
   "backup-damaged",
   "newer-destroyed",
@@ -22,6 +23,7 @@ export const FAULT_KINDS = [
   "false-age",
   "false-advice",
   "false-status",
+  "false-alarm",
   "failover-advice",
   "failover-untold",
   "backup-untold",

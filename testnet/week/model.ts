@@ -79,6 +79,10 @@ export class Model {
   wasFolderRestored = false;
   /** Some schedule has had a bandwidth limit. `show` does not say which one has it after an adoption. */
   wasThrottled = false;
+  /** The present command may read a damaged file, and refuse for that reason. */
+  mayMeetDamage = false;
+  /** The hosts whose replica was ever in `tampered`. Their last check may still say so. */
+  readonly onceTampered: Set<string> = new Set();
   rescued: Rescued[] = [];
 
   constructor(vm: Vm, chain?: Chain) {

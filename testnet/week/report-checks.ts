@@ -1,12 +1,14 @@
 /** The checks of every step that look at reports: `list`, `show`, `points`, `status` and the page are true on every host. */
 
-import type { DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
+import type { CopyCheck, DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
 import { eventually, Fault } from "./fault.ts";
 import { HOSTS, ROOT_DISK } from "./model.ts";
 import type { Operator } from "./operator.ts";
 
 /** An age is computed a moment before this process looks at its own clock. */
 const AGE_SLACK_SECONDS = 3;
+
+export const DAMAGE_CODES: readonly string[] = ["COPY_DAMAGED", "COPY_MENDED", "DISK_DIFFERS"];
 
 /** What each host that is up has said. */
 export type Reports = ReadonlyMap<string, { detail: DomainDetail; points: readonly Protection[] }>;
@@ -56,9 +58,18 @@ async function checkDetail(
   const [detail, points] = await Promise.all([operator.show(host), operator.points(host)]);
   checkList(operator, `show on ${host}`, [detail]);
   checkAdvice(operator, host, detail);
+  checkNoAlarm(operator, `show on ${host}`, detail.checks ?? []);
   if (operator.model.hasOwner && host === operator.model.vm.owner) checkSchedules(operator, detail);
   checkAges(operator, { host, detail, points, askedAtMs });
   return { detail, points };
+}
+
+/** The step `rot` mends all that it damages. So between steps, only a replica that was tampered with has findings. */
+export function checkNoAlarm(operator: Operator, where: string, copies: readonly CopyCheck[]): void {
+  for (const copy of copies) {
+    const isRight = copy.findings.length === 0 || operator.model.onceTampered.has(copy.hostName);
+    operator.expect(isRight, "false-alarm", `nothing is damaged, and ${where} says ${JSON.stringify(copy)}`);
+  }
 }
 
 /** Checks what the page's overview is drawn from. */

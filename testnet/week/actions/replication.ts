@@ -126,6 +126,7 @@ const tamper: Action = {
     );
     closeSync(file);
     operator.model.tampered.add(host);
+    operator.model.onceTampered.add(host);
   },
 };
 

@@ -110,7 +110,9 @@ export async function restoreLost(operator: Operator, step: Step, typing: Typing
 function statesInFolder({ site, model }: Operator, step: Step): State[] {
   const name = optionOf(step, "--from")!;
   const folder = resolve(site.folder, name);
-  const isBackup = model.backups.has(name) || ("source" in step && existsSync(folder));
+  const saved = model.backups.get(name);
+  if (saved !== undefined) return [model.history.find(saved.state.contents)!];
+  const isBackup = "source" in step && existsSync(folder);
   const state = isBackup ? model.history.find(readBackup(folder).contents) : undefined;
   return state === undefined ? [] : [state];
 }
