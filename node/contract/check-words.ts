@@ -59,7 +59,8 @@ export function remedyOf(
   if (copy === "layer") return `when that is done, type ${again}`;
   if (copy === "set-aside" || copy === "replaced")
     return `${toType`sojourn purge ${name}`} on ${hostName} deletes it, with the VM's other left-over files`;
-  if (point !== undefined) return `use a newer point; ${toType`sojourn points ${name}`} lists them`;
+  if (point !== undefined)
+    return `this ends when newer points have replaced it; until then use another one, which ${toType`sojourn points ${name}`} lists`;
   if (copy === "replica") return `the next recovery point replaces these blocks; then type ${again}`;
   return `a migration to ${hostName} replaces these blocks, and so does ${toType`sojourn protect ${name} --on ${hostName}`}`;
 }
