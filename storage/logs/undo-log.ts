@@ -16,7 +16,6 @@
 
 import { randomBytes } from "node:crypto";
 import { setImmediate } from "node:timers/promises";
-import { crc32 } from "node:zlib";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { assert } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf, byteRangeOf } from "../../protocol/units.ts";
@@ -25,7 +24,7 @@ import { runsIn } from "../blocks/replaced-blocks.ts";
 import { type KnownRun, knownZeroes, zeroParts } from "../blocks/zero-parts.ts";
 import { StorageError } from "../errors.ts";
 import { type ByteFile, FdByteFile, syncDirectoryOf } from "../files/byte-file.ts";
-import { SUM_UNKNOWN } from "../sums/block-sum.ts";
+import { crc32, SUM_UNKNOWN } from "../sums/block-sum.ts";
 import type { SumFile } from "../sums/sum-file.ts";
 import { SummedStore } from "../sums/summed-store.ts";
 import { Turns } from "../turns.ts";

@@ -80,7 +80,9 @@ test("a flipped bit, a zeroed sector or a lost end of any file is found, or harm
 }, 600_000);
 
 test("a backup, a restore and a test boot name the damage of a replica", async () => {
-  const path = (await beta.call("show", { domain: "web" })).vbdFiles![1]!.path;
+  const path = (await beta.call("show", { domain: "web" })).vbdFiles!.find(
+    ({ name }) => name === "image",
+  )!.path;
   const namesDamage = /point 1\.\d+ of web is damaged on beta: disk image differs from its checksum/;
   for (let block = 1000; ; block++) {
     flipBit(path, block * 4096);

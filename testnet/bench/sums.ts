@@ -77,7 +77,7 @@ async function withDaemons(build: Build, fillBytes: number): Promise<Figures> {
       name: "web",
       hypervisor: "wasm",
       memoryBytes: 64 * MIB,
-      vbds: [{ name: "root", sizeBytes: 2 * fillBytes }],
+      vbds: [{ name: "root", sizeBytes: fillBytes }],
       config: JSON.stringify({ workload: "web", fillBytes, touchedMemoryBytes: MIB }),
     });
     await guestIsFilled(alpha, { domain: "web", onFigures: () => undefined });

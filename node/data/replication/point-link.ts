@@ -3,14 +3,14 @@
  * own.
  */
 
-import { crc32 } from "node:zlib";
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { createPointCodec } from "../../../protocol/points/wire.ts";
 import type { Decoder, Frame } from "../../../protocol/wire.ts";
+import { crc32 } from "../../../storage/sums/block-sum.ts";
 import type { Channel } from "../../network/network.ts";
 import { unpack } from "../transfer/packing/zstd.ts";
 
-export const pointCodec = createPointCodec({ crc32: (bytes, seed) => crc32(bytes, seed) });
+export const pointCodec = createPointCodec({ crc32 });
 
 /** Sends a message. `pack` returns what to send instead of a frame, such as a compressed one. */
 export async function say(
