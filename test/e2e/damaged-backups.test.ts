@@ -33,8 +33,13 @@ beforeAll(async () => {
 afterAll(() => cluster?.stop());
 
 const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
-const backUp = (folder: string, ...flags: string[]) =>
-  sojournJson<{ notes?: string[] }>(alpha, "backup", "web", "--to", folder, ...flags);
+
+async function backUp(folder: string, ...flags: string[]): Promise<{ notes?: string[] }> {
+  const { code, stdout, stderr } = await sojourn(alpha, "backup", "web", "--to", folder, ...flags, "--json");
+  // The VM is off, so its host does not know what has changed.
+  expect({ code, stderr }).toEqual({ code: 0, stderr: expect.stringMatching(/^(.*counts as changed\n)?$/) });
+  return JSON.parse(stdout) as { notes?: string[] };
+}
 
 /** The address is that of no daemon. */
 async function check(folder: string, ...flags: string[]): Promise<FolderReport & { code: unknown }> {
