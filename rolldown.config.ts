@@ -22,6 +22,7 @@ export const program = defineConfig({
     // They lie beside one another, and find each other by these names.
     bin: "node/bin.ts",
     main: "node/data/main.ts",
+    "lane-thread": "node/data/transfer/lanes/lane-thread.ts",
     fuse: "node/fencing/fuse.ts",
     switch: "node/switch/switch.ts",
     "guest-process": "node/test-guest/guest-process.ts",

@@ -45,7 +45,9 @@ export async function sojournJson(
  */
 export function environmentOf(build: Build = "sources"): Record<string, string> {
   const cache = build === "sources" ? { NODE_COMPILE_CACHE: join(ROOT, ".cache", "compiled") } : {};
-  return { PATH: process.env.PATH ?? "", ...cache };
+  // Any test or run can force lanes on, also for small disks.
+  const { SOJOURN_LANES } = process.env;
+  return { PATH: process.env.PATH ?? "", ...cache, ...(SOJOURN_LANES && { SOJOURN_LANES }) };
 }
 
 export function executableOf(build: Build): string {

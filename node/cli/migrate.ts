@@ -228,9 +228,26 @@ export function formatReport(report: HopReport): string {
     ],
     ["writes", report.writeShare < 1 ? `slowed to ${Math.round(report.writeShare * 100)} %` : undefined],
     ...(report.wasOff === true ? OFF_FIELDS : guestFields()),
+    ["transfer", transferOf(report)],
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],
     ["replication", report.protectionLost === true ? `ended: ${lostProtection(report.to)}` : undefined],
   ])}`;
+}
+
+const LIMITS: Record<NonNullable<HopReport["limitedBy"]>, (report: HopReport) => string> = {
+  limit: () => "the bandwidth limit or the deadline",
+  link: () => "the link",
+  processor: ({ from }) => `the processor of ${from}`,
+  disk: ({ from }) => `the disk of ${from}`,
+  destination: ({ to }) => `the disk or processor of ${to}`,
+};
+
+function transferOf(report: HopReport): string | undefined {
+  const { connections, limitedBy, wasOff } = report;
+  if (connections === undefined) return undefined;
+  const memory = wasOff ? "" : `, ${connections.memory} for the memory`;
+  const limit = limitedBy === undefined ? "" : `; limited by ${LIMITS[limitedBy](report)}`;
+  return `${formatCount(connections.disk, "connection")} for the disks${memory}${limit}`;
 }
 
 function guestOf({ slowed, wasRestarted, bootNotes = [] }: HopReport): string | undefined {

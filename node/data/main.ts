@@ -5,6 +5,7 @@
  */
 
 import { mkdirSync } from "node:fs";
+import { availableParallelism } from "node:os";
 import { dirname } from "node:path";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
@@ -67,6 +68,8 @@ import { PlanService } from "./services/plan-service.ts";
 import { ReplicationService } from "./services/replication-service.ts";
 import { StatusService } from "./services/status-service.ts";
 import type { Comparison, ComparisonGuard } from "./transfer/block-reader.ts";
+import { HostLanes } from "./transfer/lanes/host-lanes.ts";
+import { lanePolicy } from "./transfer/lanes/policy.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
 
 /**
@@ -91,6 +94,7 @@ type HostDeps = DataDeps & {
   control: ControlSide;
   cores: SpareCores;
   network: DialBackNetwork;
+  lanes: HostLanes;
   meetings: MeetingPoint;
   sign: ReturnType<typeof hostSigner>;
   hooks: Hooks;
@@ -162,6 +166,14 @@ async function openHost(config: NodeConfig): Promise<HostDeps> {
     spareBytes: () => room.spareBytes(),
     isRemoved: async (domain) => (await control.metadata.domains.get(domain))?.state === "gone",
   });
+  const cores = new SpareCores(systemClock);
+  const faults = FaultPoints.fromEnvironment(process.env, {
+    enabled: config.faults,
+    pidsToKill: () => [process.ppid],
+    onFault: (fault) => log.warn("fault point fires", { point: fault.point, action: fault.action.type }),
+  });
+  const policy = lanePolicy(availableParallelism(), process.env.SOJOURN_LANES);
+  const { stallTimeoutMs } = config.migration;
   return {
     self: hostId,
     hostName: config.name,
@@ -171,13 +183,10 @@ async function openHost(config: NodeConfig): Promise<HostDeps> {
     control,
     metadata: control.metadata,
     clock: systemClock,
-    cores: new SpareCores(systemClock),
+    cores,
     log,
-    faults: FaultPoints.fromEnvironment(process.env, {
-      enabled: config.faults,
-      pidsToKill: () => [process.ppid],
-      onFault: (fault) => log.warn("fault point fires", { point: fault.point, action: fault.action.type }),
-    }),
+    faults,
+    lanes: new HostLanes({ policy, stallTimeoutMs, cores, faults, clock: systemClock, log }),
     changed: (domain: string): void => {
       rpc.notify("changed", domain);
       for (const watcher of watchers) watcher(domain);
@@ -348,6 +357,7 @@ async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migra
   const { network, domains, migrations, replication, points, keptMemory } = deps;
   await keptMemory.shrink();
   await refuseGuestsLeftBehind(deps);
+  await deps.lanes.serve(network);
   await migrations.serve();
   await lendSums(deps);
   await points.serve(network);

@@ -159,7 +159,7 @@ export interface OutgoingMemory {
 export interface IncomingMemory {
   /**
    * Gives bytes to the hypervisor. Resolves when the hypervisor has taken them, so that a slow hypervisor slows down
-   * the sender.
+   * the sender. The caller may then reuse `data`.
    */
   write(data: Uint8Array): Promise<void>;
   /**

@@ -8,7 +8,8 @@ import { StreamChannel, type StreamChannelOptions } from "./channel.ts";
 import { socketOf } from "./counted-tcp.ts";
 import type { EarlyOptions } from "./early-streams.ts";
 import { NetworkError } from "./errors.ts";
-import type { Channel, Connection, HostId, Pace, Way } from "./network.ts";
+import type { Seat } from "./meeting/attend.ts";
+import type { Channel, Connection, HostId, Pace, SocketsBeside, Way } from "./network.ts";
 import { PaceMeter } from "./pace.ts";
 import { watchQueue } from "./queue-watch.ts";
 import { roundTrip } from "./round-trip.ts";
@@ -34,6 +35,10 @@ export type Libp2pConnectionOptions = {
   closeTimeoutMs: number;
   /** Called when the connection is closed while the peer acknowledges nothing. */
   onStalled?(): void;
+  meetings: {
+    expect(peer: HostId): ReturnType<SocketsBeside["expect"]>;
+    knock(seat: Seat, signal: AbortSignal): Promise<Socket>;
+  };
 };
 
 const ENDED: readonly string[] = ["closed", "aborted", "reset"] satisfies Libp2pStreams["status"][];
@@ -85,6 +90,16 @@ export class Libp2pConnection implements Connection {
 
   get way(): Way {
     return wayOf(this.#socket).way;
+  }
+
+  get beside(): SocketsBeside | undefined {
+    const { meetings } = this.#options;
+    const [host, port] = [this.remoteIp, this.#socket.remotePort];
+    if (this.way.kind !== "direct" || host === undefined || port === undefined) return undefined;
+    return {
+      expect: () => meetings.expect(this.peer),
+      dial: (ticket, signal) => meetings.knock({ endpoints: [{ host, port }], ticket }, signal),
+    };
   }
 
   async open(protocol: string, signal?: AbortSignal): Promise<Channel> {

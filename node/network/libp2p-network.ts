@@ -368,7 +368,12 @@ export class Libp2pNetwork implements KeyedNetwork {
     if (connection === undefined) {
       const { channel = {}, closeTimeoutMs = 10_000 } = this.#options;
       const onStalled = (): void => this.#paths.stalled(connection?.remoteIp);
-      connection = new Libp2pConnection(streams, { channel, closeTimeoutMs, onStalled });
+      connection = new Libp2pConnection(streams, {
+        channel,
+        closeTimeoutMs,
+        onStalled,
+        meetings: this.meetings,
+      });
       if (streams.status === "open") {
         this.#connections.set(streams, connection);
         streams.addEventListener("close", () => this.#connections.delete(streams), { once: true });

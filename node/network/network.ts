@@ -6,6 +6,8 @@
  * wait rejects with its signal's reason.
  */
 
+import type { Socket } from "node:net";
+
 export type HostId = string;
 
 export interface Channel {
@@ -58,6 +60,14 @@ export type Pace = {
  */
 export type Way = { kind: "direct" } | { kind: "punched" } | { kind: "relayed"; relay: HostId };
 
+/** Makes plain TCP sockets on the path of a connection. They are unencrypted, and prove nothing about their peer. */
+export type SocketsBeside = {
+  /** For the host that has accepted the connection. The ticket admits one socket, for a few seconds. */
+  expect(): { ticket: string; socket: Promise<Socket> };
+  /** For the host that has dialled the connection: dials the same address again. */
+  dial(ticket: string, signal: AbortSignal): Promise<Socket>;
+};
+
 /** A connection with one other host, which carries any number of channels. */
 export interface Connection {
   readonly peer: HostId;
@@ -66,6 +76,8 @@ export interface Connection {
   readonly remoteIp?: string | undefined;
   /** If this is absent, the connection is direct. If it is relayed, `remoteIp` is the relay's. */
   readonly way?: Way;
+  /** Only a direct TCP connection has this. */
+  readonly beside?: SocketsBeside | undefined;
   open(protocol: string, signal?: AbortSignal): Promise<Channel>;
   /**
    * Like `open`, but does not wait for the peer, which saves a round trip. If the peer does not speak the protocol, the

@@ -20,6 +20,28 @@ const BULK_RECORDS = 16;
 
 type Inside = Record<symbol, unknown> & { _handle?: { useUserBuffer?(buffer: Uint8Array): void } | null };
 
+/**
+ * Has the socket decrypt into the buffers that `room` returns, which is called again after each `received`. Returns
+ * false if this version of Node does not allow it.
+ */
+export function readInto(
+  tls: TLSSocket,
+  { room, received }: { room(): Uint8Array; received(length: number): void },
+): boolean {
+  const inside = tls as unknown as Inside;
+  const [buffer, callback, next] = ["kBuffer", "kBufferCb", "kBufferGen"].map((name) =>
+    Object.getOwnPropertySymbols(tls).find(({ description }) => description === name),
+  );
+  const handle = inside._handle;
+  if (!buffer || !callback || !next || handle?.useUserBuffer === undefined) return false;
+  const first = room();
+  inside[buffer] = first;
+  inside[callback] = received;
+  inside[next] = room;
+  handle.useUserBuffer(first);
+  return true;
+}
+
 export class TlsReading {
   readonly #tls: TLSSocket;
   readonly #onData: (bytes: Uint8Array) => void;
@@ -62,17 +84,7 @@ export class TlsReading {
       this.#fullRecords = 0;
       return;
     }
-    const inside = tls as unknown as Inside;
-    const [buffer, callback, next] = ["kBuffer", "kBufferCb", "kBufferGen"].map((name) =>
-      Object.getOwnPropertySymbols(tls).find(({ description }) => description === name),
-    );
-    const handle = inside._handle;
-    if (!buffer || !callback || !next || handle?.useUserBuffer === undefined) return;
-    const room = this.#room();
-    inside[buffer] = room;
-    inside[callback] = (length: number): void => this.#received(length);
-    inside[next] = (): Buffer => this.#room();
-    handle.useUserBuffer(room);
+    readInto(tls, { room: () => this.#room(), received: (length) => this.#received(length) });
   }
 
   #received(length: number): void {

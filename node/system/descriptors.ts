@@ -20,6 +20,7 @@ const MSG_CMSG_CLOEXEC = 0x40000000;
 const CONTROL_HEAD_BYTES = 16;
 /** Size of a control message with one descriptor: the head and the descriptor, rounded up to whole words. */
 const CONTROL_BYTES = 24;
+const F_DUPFD_CLOEXEC = 1030;
 const BACKLOG = 8;
 
 export interface DescriptorCalls {
@@ -29,6 +30,8 @@ export interface DescriptorCalls {
   connectTo(path: string): number | undefined;
   /** Returns both ends of a stream. Child processes do not inherit them. */
   pair(): [number, number];
+  /** Returns a second descriptor of the same file or socket. Child processes do not inherit it. */
+  duplicate(fd: number): number;
   /**
    * Sends `data` with a copy of the descriptor `passed`. Returns false if the socket has no room now; nothing was sent
    * then.
@@ -50,6 +53,7 @@ export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((l
   const connect = libc.func("int connect(int fd, const void *address, uint32_t length)");
   const listen = libc.func("int listen(int fd, int backlog)");
   const close = libc.func("int close(int fd)");
+  const fcntl = libc.func("int fcntl(int fd, int command, int value)");
   const socketpair = libc.func("int socketpair(int domain, int type, int protocol, _Out_ int *fds)");
   const ioctl = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
   const ioctlWithNumber = libc.func("int ioctl(int fd, unsigned long request, unsigned long argument)");
@@ -112,6 +116,11 @@ export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((l
       const fds: [number, number] = [-1, -1];
       if (socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, fds) !== 0) throw failed("socketpair");
       return fds;
+    },
+    duplicate(fd) {
+      const copy = Number(fcntl(fd, F_DUPFD_CLOEXEC, 0));
+      if (copy < 0) throw failed("fcntl");
+      return copy;
     },
     send(fd, data, passed) {
       const control = Buffer.alloc(CONTROL_BYTES);

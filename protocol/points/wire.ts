@@ -62,7 +62,8 @@ const KEEPER_BODIES: MessageBodies<PointKeeperMessage> = {
 };
 
 export type PointCodec = {
-  encode(message: PointSenderMessage | PointKeeperMessage): readonly Frame[];
+  /** `isSparse`: see `Codec.encode`. */
+  encode(message: PointSenderMessage | PointKeeperMessage, isSparse?: boolean): readonly Frame[];
   /** Returns a decoder for a channel on which the VM's host sends. */
   decodeSender(): Decoder<PointSenderMessage>;
   /** Returns a decoder for a channel on which the replica's host sends. */
@@ -72,8 +73,8 @@ export type PointCodec = {
 export function createPointCodec({ crc32 }: { crc32: Crc32 }): PointCodec {
   const table = { ...SENDER_BODIES, ...KEEPER_BODIES };
   return {
-    encode: (message) =>
-      encodeMessage<PointSenderMessage | PointKeeperMessage>(message, { table, isSparse: false, crc32 }),
+    encode: (message, isSparse = false) =>
+      encodeMessage<PointSenderMessage | PointKeeperMessage>(message, { table, isSparse, crc32 }),
     decodeSender: () => new Decoder<PointSenderMessage>(SENDER_BODIES, crc32),
     decodeKeeper: () => new Decoder<PointKeeperMessage>(KEEPER_BODIES, crc32),
   };

@@ -17,6 +17,7 @@ import { StorageError, storageErrorOf } from "../errors.ts";
 import { type LinuxCalls, linuxCalls } from "../files/linux.ts";
 import { Lanes } from "../turns.ts";
 import type { Completion } from "./block-store.ts";
+import { isForThread } from "./lane-buffers.ts";
 
 /**
  * After a read of at least this length, the pages that it loaded are removed from the page cache. Pages of shorter
@@ -90,7 +91,7 @@ export class BulkReader {
 
   read(offset: number, target: Uint8Array): Completion {
     const windows = target.length >= LONG_BYTES ? this.#lookAround(offset, target.length) : [];
-    const count = this.#calls.readCached(this.#fd, offset, target) ?? 0;
+    const count = isForThread(target) ? 0 : (this.#calls.readCached(this.#fd, offset, target) ?? 0);
     if (count < target.length) return this.#readLater(offset + count, target.subarray(count), windows);
     if (windows.length > 0) this.#leaveOld();
   }
@@ -105,13 +106,7 @@ export class BulkReader {
   async #readLater(offset: number, target: Uint8Array, windows: readonly Window[]): Promise<void> {
     for (const window of windows) window.reads++;
     try {
-      for (let done = 0; done < target.length; ) {
-        const rest = target.subarray(done);
-        const count = await onBulkThread(() => readOnThread(this.#fd, offset + done, rest));
-        if (count === 0)
-          throw new StorageError({ code: "STORAGE_IO", operation: "read", reason: "the file was truncated" });
-        done += count;
-      }
+      await readFullyLater(this.#fd, offset, target);
     } finally {
       for (const window of windows) window.reads--;
       if (windows.length > 0) this.#leaveOld();
@@ -175,6 +170,17 @@ export class BulkReader {
       from = pages.indexOf(BROUGHT, to);
     }
     return rows;
+  }
+}
+
+/** Fills `target` on a thread. */
+export async function readFullyLater(fd: number, offset: number, target: Uint8Array): Promise<void> {
+  for (let done = 0; done < target.length; ) {
+    const rest = target.subarray(done);
+    const count = await onBulkThread(() => readOnThread(fd, offset + done, rest));
+    if (count === 0)
+      throw new StorageError({ code: "STORAGE_IO", operation: "read", reason: "the file was truncated" });
+    done += count;
   }
 }
 

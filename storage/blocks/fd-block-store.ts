@@ -5,19 +5,22 @@
  * two thread migrations, which take ten times as long and cost most of the throughput. A guest's read that misses the
  * cache blocks the event loop for one disk access, which is why bulk work has its own process. A migration's reads wait
  * for the disk on a thread instead, where the system allows it (bulk-reader.ts). `fdatasync` takes milliseconds and is
- * asynchronous.
+ * asynchronous. So are long reads and writes of a lane's buffer (lane-buffers.ts).
  */
 
-import { closeSync } from "node:fs";
+import { closeSync, write } from "node:fs";
 import { setImmediate } from "node:timers/promises";
+import { promisify } from "node:util";
 import { isDiskFull, StorageError, storageErrorOf } from "../errors.ts";
 import { fdatasyncLater, readFully, writeFully } from "../files/byte-file.ts";
 import { fileIdOf } from "../files/held-file.ts";
 import { FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, linuxCalls, SystemCallError } from "../files/linux.ts";
 import { sizeOfDescriptor } from "../files/path-size.ts";
 import { SharedSync } from "../files/shared-sync.ts";
+import { Turns } from "../turns.ts";
 import { type BlockStore, type Completion, checkRange } from "./block-store.ts";
-import { BulkReader, onBulkThread } from "./bulk-reader.ts";
+import { BulkReader, LONG_BYTES, onBulkThread, readFullyLater } from "./bulk-reader.ts";
+import { isForThread } from "./lane-buffers.ts";
 
 /**
  * Longest range that is filled with zeroes in one go. This takes about 0.1 ms, in which the event loop does nothing
@@ -25,6 +28,7 @@ import { BulkReader, onBulkThread } from "./bulk-reader.ts";
  */
 const ZEROES_AT_ONCE_BYTES = 1 << 20;
 const ZEROES = new Uint8Array(ZEROES_AT_ONCE_BYTES);
+const writeOnThread = promisify(write);
 
 export type FdBlockStoreOptions = {
   fd: number;
@@ -48,8 +52,11 @@ export abstract class FdBlockStore implements BlockStore {
   /** `fallocate` modes that this file system or device refused. */
   readonly #unsupported = new Set<number>();
   #keepsSpace = false;
+  #triesUncached = true;
   #syncFailure: StorageError | undefined;
   readonly #sync = new SharedSync(() => this.#fdatasync());
+  /** One at a time: file systems lock the file for a cached write, and other threads would spin meanwhile. */
+  readonly #threadWrites = new Turns();
   #dropped: Promise<void> = Promise.resolve();
   /** Set at the first bulk read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
   #bulk: { reader: BulkReader | undefined } | undefined;
@@ -103,6 +110,7 @@ export abstract class FdBlockStore implements BlockStore {
   read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
     checkRange(offset, target.length, this.sizeBytes);
     const fd = this.openFd("read");
+    if (isForThread(target)) return this.track(this.#readLater(fd, offset, target));
     const bulk = purpose === "bulk" ? this.#bulkReader(fd) : undefined;
     if (bulk !== undefined) {
       const done = bulk.read(offset, target);
@@ -120,7 +128,10 @@ export abstract class FdBlockStore implements BlockStore {
 
   write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
-    writeFully(this.#writableFd("write"), offset, data);
+    const fd = this.#writableFd("write");
+    if (isForThread(data))
+      return this.track(this.#threadWrites.run(() => this.#writeLater(fd, offset, data)));
+    writeFully(fd, offset, data);
   }
 
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
@@ -183,6 +194,33 @@ export abstract class FdBlockStore implements BlockStore {
     const fd = this.openFd(operation);
     if (this.#readOnly) throw new StorageError({ code: "STORAGE_READ_ONLY", operation });
     return fd;
+  }
+
+  /** Returns false unless all bytes were moved. The caller then makes the usual call, which reports a real error. */
+  async #movedUncached(operation: "read" | "write", offset: number, bytes: Uint8Array): Promise<boolean> {
+    const calls = this.#triesUncached ? linuxCalls() : undefined;
+    const count =
+      calls && (await onBulkThread(() => calls.uncachedLater(operation, this.#fd, offset, bytes)));
+    if (count === -1) this.#triesUncached = false;
+    return count === bytes.length;
+  }
+
+  async #readLater(fd: number, offset: number, target: Uint8Array): Promise<void> {
+    if (await this.#movedUncached("read", offset, target)) return;
+    const bulk = this.#bulkReader(fd);
+    await (bulk === undefined ? readFullyLater(fd, offset, target) : bulk.read(offset, target));
+  }
+
+  async #writeLater(fd: number, offset: number, data: Uint8Array): Promise<void> {
+    // Short ranges stay in the cache: the guest has probably just written them, and will use them again.
+    if (data.length >= LONG_BYTES && (await this.#movedUncached("write", offset, data))) return;
+    try {
+      for (let done = 0; done < data.length; )
+        done += (await onBulkThread(() => writeOnThread(fd, data, done, data.length - done, offset + done)))
+          .bytesWritten;
+    } catch (error) {
+      throw storageErrorOf(error, "write");
+    }
   }
 
   async #close(): Promise<void> {

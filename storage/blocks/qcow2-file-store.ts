@@ -12,6 +12,7 @@ import { StorageError } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
 import { type Completion, checkRange } from "./block-store.ts";
 import { FileBlockStore } from "./file-block-store.ts";
+import { disown } from "./lane-buffers.ts";
 import { layerIn } from "./qcow2-backing.ts";
 import { HEAD_BYTES, headOf, otherFileIn } from "./qcow2-layout.ts";
 
@@ -46,6 +47,8 @@ export class Qcow2FileStore extends FileBlockStore {
   override write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
     if (offset < HEAD_BYTES) {
+      // The check and the write must be one step, so no thread may write the header.
+      disown(data);
       const head = headOf(this.openFd("write"));
       // An old copy may name an earlier layer until its first block is replaced.
       const earlier = layerIn(head);

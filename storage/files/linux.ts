@@ -25,6 +25,7 @@ export const FALLOC_TAKE = 0x01;
 export const FALLOC_UNSHARE = 0x40 | 0x01;
 
 const RWF_NOWAIT = 8;
+const RWF_DONTCACHE = 0x80;
 /** The number of a system call for which the C library has no function yet. Linux has it since 6.5. */
 const CACHESTAT = 451;
 const PROT_READ = 1;
@@ -70,6 +71,11 @@ export interface LinuxCalls {
    * but the kernel may begin to load the rest of the range. Undefined if the file system has no such call.
    */
   readCached(fd: number, offset: number, target: Uint8Array): number | undefined;
+  /**
+   * Reads or writes on a thread, through the page cache, but leaves no new pages in it. Returns the number of bytes, or
+   * -1 for any error. Needs Linux 6.14, and not every file system can do it.
+   */
+  uncachedLater(operation: "read" | "write", fd: number, offset: number, bytes: Uint8Array): Promise<number>;
   /**
    * Returns a byte for each page of the range: 1 if the page is in the page cache, else 0. `offset` must be
    * page-aligned. Undefined if the kernel refuses the query. For a file that this process may not write to, the kernel
@@ -161,8 +167,9 @@ function load(): LinuxCalls | undefined {
 function cacheCalls(
   koffi: Koffi,
   libc: Library,
-): Pick<LinuxCalls, "pageBytes" | "readCached" | "cachedPages"> {
+): Pick<LinuxCalls, "pageBytes" | "readCached" | "uncachedLater" | "cachedPages"> {
   const preadv2 = libc.func("int64_t preadv2(int fd, void *vector, int count, int64_t offset, int flags)");
+  const pwritev2 = libc.func("int64_t pwritev2(int fd, void *vector, int count, int64_t offset, int flags)");
   const mmap = libc.func(
     "intptr_t mmap(void *address, size_t length, int protection, int flags, int fd, int64_t offset)",
   );
@@ -172,6 +179,8 @@ function cacheCalls(
   const pageBytes = Number(libc.func("int getpagesize()")());
   /** An `iovec`: an address and a length. */
   const vector = new BigUint64Array(2);
+  /** Keeps the memory that threads are using from the garbage collector. */
+  const inCalls = new Set<object>();
   return {
     pageBytes,
     readCached: (fd, offset, target) => {
@@ -182,6 +191,17 @@ function cacheCalls(
       const { EOPNOTSUPP, EINVAL, ENOSYS } = constants.errno;
       return [EOPNOTSUPP, EINVAL, ENOSYS].includes(koffi.errno()) ? undefined : 0;
     },
+    uncachedLater: (operation, fd, offset, bytes) =>
+      new Promise((resolve) => {
+        const memory = { bytes, vector: new BigUint64Array(new ArrayBuffer(16)) };
+        memory.vector.set([koffi.address(bytes), BigInt(bytes.length)]);
+        inCalls.add(memory);
+        const call = operation === "read" ? preadv2 : pwritev2;
+        call.async(fd, memory.vector, 1, offset, RWF_DONTCACHE, (error: unknown, count: number | bigint) => {
+          inCalls.delete(memory);
+          resolve(error ? -1 : Number(count));
+        });
+      }),
     cachedPages: (fd, { offset, length }) => {
       const pages = new Uint8Array(Math.ceil(length / pageBytes));
       // Fast path: if all pages are cached, `cachestat` says so in a twentieth of the time. A lower count is not

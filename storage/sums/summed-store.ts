@@ -14,6 +14,7 @@ import {
   checkRange,
   type Extent,
 } from "../blocks/block-store.ts";
+import { laneSumsOf } from "../blocks/lane-buffers.ts";
 import { runsIn, withData } from "../blocks/replaced-blocks.ts";
 import { StorageError } from "../errors.ts";
 import { SUM_ZERO, sumsOf } from "./block-sum.ts";
@@ -77,7 +78,8 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     const issue = (): Completion => this.file.write(offset, data);
     return this.#change(offset, data.length, issue, ({ start, count }) => {
       const at = start * BLOCK_SIZE_BYTES - offset;
-      this.sums.set(start, sumsOf(data.subarray(at, at + count * BLOCK_SIZE_BYTES)));
+      const blocks = data.subarray(at, at + count * BLOCK_SIZE_BYTES);
+      this.sums.set(start, laneSumsOf(blocks) ?? sumsOf(blocks));
     });
   }
 

@@ -5,7 +5,7 @@
  */
 import { describe, expect, it } from "vitest";
 import { Verdict } from "../simulation/verdict.ts";
-import { World } from "../simulation/world.ts";
+import { World, type WorldOptions } from "../simulation/world.ts";
 
 const FRESH_SEEDS = 300;
 
@@ -23,9 +23,9 @@ const FOUND: readonly { seed: number; what: string }[] = [
   { seed: 750827629, what: "the simulated hypervisor took memory for a guest that had ended" },
 ];
 
-async function verdictOn(seed: number): Promise<string | undefined> {
+async function verdictOn(seed: number, how?: WorldOptions): Promise<string | undefined> {
   try {
-    await new World(seed).run();
+    await new World(seed, how).run();
     return undefined;
   } catch (error) {
     const { kind, message } = error as Verdict;
@@ -36,7 +36,7 @@ async function verdictOn(seed: number): Promise<string | undefined> {
 describe("simulated migrations with seeds that once found a bug", () => {
   for (const { seed, what } of FOUND) {
     it(`seed ${seed} passes; it once found this: ${what}`, async () =>
-      expect(await verdictOn(seed)).toBeUndefined());
+      expect(await verdictOn(seed, { options: { lanes: 0 } })).toBeUndefined());
   }
 });
 

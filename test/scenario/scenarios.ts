@@ -47,6 +47,7 @@ const CALM: Partial<Options> = {
   journalFailingPercent: 0,
   flushFailingPercent: 0,
   memoryDelayMsMax: 0,
+  lanes: 0,
   pushDelayMsMax: 0,
   offPercent: 0,
   calmAtMs: 1000,

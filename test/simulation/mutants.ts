@@ -10,6 +10,14 @@ export type Mutant = { name: string; file: string; find: string; replace: string
 
 const source: readonly Mutant[] = [
   {
+    name: "frames of lanes are passed on as they arrive",
+    file: "protocol/lane-order.ts",
+    find: `    const frame = this.#early.get(this.#next);
+    if (frame !== undefined) this.#early.delete(this.#next++);`,
+    replace: `    const [position = 0, frame] = [...this.#early][0] ?? [];
+    this.#early.delete(position);`,
+  },
+  {
     name: "the handover is sent before it is durable",
     file: "protocol/source-handover.ts",
     find: `    { type: "persist", record: { phase: "handed-over", migration, destination, generation } },

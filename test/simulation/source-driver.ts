@@ -234,7 +234,7 @@ export class SourceDriver {
       const blocks = await readBlocks(this.#store(vbd), { ticket, purpose, vbd, runs: due });
       if (!this.daemon.process.alive) return undefined;
       this.daemon.around.log(this.#name, () => `▶ ${describe(blocks)}`);
-      session?.send(this.#carried.sending(blocks));
+      session?.send(this.#carried.sending(blocks), "main", { isBulk: blocks.purpose === "precopy" });
       return undefined;
     });
   }
@@ -342,7 +342,9 @@ export class SourceDriver {
     for (; link.sentTo < memory.outgoing.length; link.sentTo++) {
       const records = [memory.outgoing.record(link.sentTo)!];
       const { attempt } = memory;
-      link.session.send({ type: "records", attempt, offset: link.sentTo, records }, "memory");
+      link.session.send({ type: "records", attempt, offset: link.sentTo, records }, "memory", {
+        isBulk: true,
+      });
     }
   }
 

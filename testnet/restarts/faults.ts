@@ -23,7 +23,9 @@ const PAUSED: readonly (readonly Part[])[] = [
   ] as const),
 ];
 /** Leaves out the points that are only reached with a guest agent, or by a restore. */
-const POINTS = Object.keys(FAULT_POINTS).filter((point) => !/^(?:source-point-frozen$|restore-)/.test(point));
+const POINTS = Object.keys(FAULT_POINTS).filter(
+  (point) => !/^(?:source-point-frozen$|restore-|lane-)/.test(point),
+);
 const POINT_WITHIN_MS = 25_000;
 
 export function picker(seed: number): Pick {

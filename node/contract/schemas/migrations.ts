@@ -141,6 +141,17 @@ export const HopReport = z.strictObject({
   pagesFound: Count.describe(
     "pages of memory that were not sent, because the destination had kept them since the VM's last stay there",
   ).exactOptional(),
+  connections: z
+    .strictObject({ disk: Count, memory: Count })
+    .describe("the most TCP connections that the disks, and the memory, used at a time")
+    .exactOptional(),
+  limitedBy: z
+    .enum(["limit", "link", "processor", "disk", "destination"])
+    .describe(
+      "what the copy waited for most: the bandwidth limit or deadline, the link, the source's processor or disk, or " +
+        "the destination's; absent if the copy was too short to tell",
+    )
+    .exactOptional(),
   downtimeMs: Milliseconds,
   disruptionMs: Milliseconds,
   totalMs: Milliseconds,

@@ -13,13 +13,13 @@ import { type LayerWriter, partOf, WrongLayer } from "../../../storage/blocks/la
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
-import type { Channel, Connection, Network } from "../../network/network.ts";
+import type { Channel, Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import { type CopiesDeps, examineCopies, refuseUnsafeNames } from "../domains/copies/copies.ts";
 import { fileAtDepth } from "../domains/copies/other-forms.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Placed } from "../domains/layers/layer-store.ts";
-import { BulkConnection } from "../transfer/connection.ts";
+import { BulkConnection, type WithLanes } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ServingDeps, serveLayers } from "./layer-fetch.ts";
@@ -27,6 +27,7 @@ import { type Answer, decodeJson, encodeJson, Offer } from "./layer-wire.ts";
 import { chunkDigests, chunksFrom, readChunk } from "./similar-file.ts";
 
 export type IncomingLayersDeps = Omit<CopiesDeps, "room"> &
+  WithLanes &
   ServingDeps & {
     domains: Pick<HostDomains, "layers" | "hypervisorFor">;
     room: ReceptionRoom;
@@ -51,7 +52,8 @@ export async function receiveLayers(
     if (sessions >= SESSIONS_MAX) throw new Error("too many hosts are sending base images or CDs at once");
     sessions += 1;
     try {
-      await new LayerReception(deps, channel).run(connection);
+      const bulk = new BulkConnection(connection, deps);
+      await new LayerReception(deps, bulk.receiving(channel)).run(bulk);
     } finally {
       sessions -= 1;
     }
@@ -69,9 +71,8 @@ class LayerReception {
     this.#frames = channel.frames();
   }
 
-  async run(connection: Connection): Promise<void> {
+  async run(bulk: BulkConnection): Promise<void> {
     const channel = this.#channel;
-    const bulk = new BulkConnection(connection, this.#deps.link);
     // A session whose link is cut must end, because the next one waits for its layer.
     bulk.onStall = (error) => channel.abort(error);
     try {

@@ -69,7 +69,7 @@ export function serveLayers(network: Pick<Network, "handle">, deps: ServingDeps)
   return network.handle(LAYER_FETCH_PROTOCOL, async (channel, connection) => {
     if (sessions >= SESSIONS_MAX) throw new Error("too many hosts are fetching base images or CDs at once");
     sessions += 1;
-    const bulk = new BulkConnection(connection, deps.link);
+    const bulk = new BulkConnection(connection, deps);
     bulk.onStall = (error) => channel.abort(error);
     try {
       await answer(deps, channel, bulk);

@@ -120,7 +120,10 @@ class LayerSending {
     const bulk = await BulkConnection.dial(this.#deps, address, this.#request.signal);
     const signal = AbortSignal.any([this.#request.signal, bulk.signal]);
     try {
-      const channel = await bulk.open(LAYERS_PROTOCOL, signal);
+      const channel = bulk.sending(await bulk.open(LAYERS_PROTOCOL, signal), {
+        limiter: this.#request.limiter,
+        leftBytes: () => this.#progress.totalBytes - this.#progress.doneBytes,
+      });
       this.#hasConnected = true;
       return await untilAborted(this.#talk(channel, bulk, signal), signal);
     } catch (error) {

@@ -18,6 +18,7 @@ import type { Network } from "../../network/network.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
+import { BulkConnection } from "../transfer/connection.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
 import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
@@ -97,15 +98,16 @@ export class Migrations {
    * version.
    */
   async serve(): Promise<void> {
-    const { network } = this.#deps;
+    const { network, lanes } = this.#deps;
     const { promise } = this.#restored;
     await network.handle(MIGRATION_PROTOCOL, (channel, connection) => {
-      connection.sendSteadily();
-      return promise.then(() => this.#incoming.accept(channel));
+      const laned = new BulkConnection(connection, { lanes }).receiving(channel);
+      return promise.then(() => this.#incoming.accept(laned));
     });
-    await network.handle(MEMORY_PROTOCOL, (channel) =>
-      promise.then(() => this.#incoming.acceptMemory(channel)),
-    );
+    await network.handle(MEMORY_PROTOCOL, (channel, connection) => {
+      const laned = new BulkConnection(connection, { lanes }).receiving(channel);
+      return promise.then(() => this.#incoming.acceptMemory(laned));
+    });
   }
 
   /** Continues the migrations in the journal. Peers that connected earlier are answered after that. */

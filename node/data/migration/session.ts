@@ -8,6 +8,7 @@ import { setTimeout as wait } from "node:timers/promises";
 import { messageOf, ProtocolError, toError } from "../../../protocol/errors.ts";
 import type { Message } from "../../../protocol/messages.ts";
 import type { Decoder, Frame } from "../../../protocol/wire.ts";
+import { Turns } from "../../../storage/turns.ts";
 import type { Channel } from "../../network/network.ts";
 import { codec } from "../transfer/codec.ts";
 import { Outbox, type Precedence } from "../transfer/outbox.ts";
@@ -62,6 +63,8 @@ export class Session<M extends Message> {
   readonly #hasSparseSums: () => boolean;
   readonly #packing = new PackingStream();
   readonly #unpacking = new UnpackingStream();
+  /** Messages may be built at the same time, but are packed in the order in which they are sent. */
+  readonly #packs = new Turns();
   #ended = false;
   readonly #over = Promise.withResolvers<void>();
 
@@ -72,12 +75,15 @@ export class Session<M extends Message> {
       decoder,
       vbdSizesBytes,
       limiter,
+      aheadMax,
       pack,
       hasSparseSums = () => false,
     }: {
       decoder: Decoder<M>;
       vbdSizesBytes?: readonly number[];
       limiter?: RateLimiter;
+      /** How many messages may be built ahead of their turn. */
+      aheadMax?: () => number;
       /** Transforms each frame that `sendLater` sends, for example by compressing it. */
       pack?: PackFrame;
       /** Whether the peer has the ability `sparse-sums`. */
@@ -92,6 +98,7 @@ export class Session<M extends Message> {
     if (vbdSizesBytes !== undefined) this.#decoder.setVbds(vbdSizesBytes);
     this.#outbox = new Outbox(channel, {
       limiter,
+      aheadMax,
       onError: (error) => {
         crashIfOurs(error);
         this.end(toError(error));
@@ -146,9 +153,11 @@ export class Session<M extends Message> {
 
   /** Queues a message that `make` builds only when its turn comes. If `make` returns undefined, nothing is sent. */
   sendLater(make: () => Promise<Message | undefined>, precedence: Precedence): void {
-    this.#outbox.push(async () => {
-      const begunAtMs = performance.now();
-      const message = await make();
+    const framesOf = async (
+      making: ReturnType<typeof make>,
+      begunAtMs: number,
+    ): Promise<readonly Frame[]> => {
+      const message = await making;
       const readMs = performance.now() - begunAtMs;
       const isSparse = this.#hasSparseSums();
       const frames = message === undefined ? [] : codec.encode(message, { isSparse });
@@ -158,6 +167,14 @@ export class Session<M extends Message> {
       return pack === undefined
         ? frames
         : Promise.all(frames.map((frame) => pack(frame, { stream, readMs })));
+    };
+    this.#outbox.push(() => {
+      const begunAtMs = performance.now();
+      const making = make();
+      if (precedence === "urgent") return framesOf(making, begunAtMs);
+      // `framesOf` meets the error when its turn comes.
+      making.catch(() => undefined);
+      return this.#packs.run(() => framesOf(making, begunAtMs));
     }, precedence);
   }
 

@@ -16,6 +16,7 @@ import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Job, Jobs } from "../domains/jobs.ts";
+import type { WithLanes } from "../transfer/connection.ts";
 import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
@@ -27,10 +28,11 @@ import { PointReception, type ReceptionDeps, takeSchedules } from "./point-recep
 import { SetAsidePoints, type Shelf } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
-export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> & {
-  domains: Pick<HostDomains, "hypervisor" | "jobs">;
-  control: Pick<ControlSide, "isPointLost">;
-};
+export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
+  WithLanes & {
+    domains: Pick<HostDomains, "hypervisor" | "jobs">;
+    control: Pick<ControlSide, "isPointLost">;
+  };
 
 /** A session that has not sent its first message after this time is ended. */
 const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
@@ -61,7 +63,9 @@ export class IncomingPoints {
 
   /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
-    await network.handle(POINTS_PROTOCOL, (channel) => this.#accept(channel));
+    await network.handle(POINTS_PROTOCOL, (channel, connection) =>
+      this.#accept(this.#deps.lanes?.receiving(channel, connection) ?? channel),
+    );
     const sweep = (): Promise<void> =>
       this.#aside
         .sweep()

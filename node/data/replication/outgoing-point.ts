@@ -128,7 +128,7 @@ export class OutgoingPoint {
     const { domain, protection, schedules, quiesce } = this.#request;
     const { host } = protection;
     const { generation } = domain;
-    return this.#connected(async (talk, accepted) => {
+    return this.#connected(async (talk, accepted, { allocate }) => {
       if (schedules) await talk.tell({ type: "schedules", domain: domain.id, generation, schedules });
       return copies.disks.hold(async () => {
         this.#ended.signal.throwIfAborted();
@@ -140,7 +140,7 @@ export class OutgoingPoint {
           domain,
           quiesce,
           lacking,
-          target: this.#targetOf(talk),
+          target: { ...this.#targetOf(talk), allocate },
           snapshotBytesMax: SNAPSHOT_BYTES_MAX,
           before: async () => {
             point.number = await nextNumber();
@@ -162,17 +162,21 @@ export class OutgoingPoint {
     });
   }
 
-  async #connected<T>(work: (talk: PointTalk, accepted: Accepted) => Promise<T>): Promise<T> {
+  async #connected<T>(
+    work: (talk: PointTalk, accepted: Accepted, bulk: BulkConnection) => Promise<T>,
+  ): Promise<T> {
     const { domains, addressOf, clock, cores } = this.#deps;
     const { domain, protection, limiter } = this.#request;
     const { signal } = this.#ended;
     const bulk = await BulkConnection.dial(this.#deps, await addressOf(protection.host), signal);
     try {
-      const channel = await bulk.open(POINTS_PROTOCOL, signal);
+      const transfer = { limiter, leftBytes: () => this.leftBytes ?? 0 };
+      const channel = bulk.sending(await bulk.open(POINTS_PROTOCOL, signal), transfer);
       const packer = new Packer({ clock, cores, limiter, codec });
       const talk = new PointTalk(channel, {
         vbdSizesBytes: domain.vbds.map(({ sizeBytes }) => sizeBytes),
-        pack: (frame) => packer.pack(frame, bulk.connection),
+        pack: (frame) => packer.pack(frame, bulk),
+        hasLanes: () => bulk.lanes.hasLanes,
         peerHas: (abilities) => packer.peerHas(abilities),
       });
       this.#talk = talk;
@@ -186,7 +190,7 @@ export class OutgoingPoint {
         domain: domains.describe(domain),
         dataBytes: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
       });
-      return await work(talk, accepted);
+      return await work(talk, accepted, bulk);
     } finally {
       await bulk.close();
     }
@@ -326,8 +330,9 @@ export class OutgoingPoint {
         const [run] = piece.zeroes;
         if (run !== undefined && run.count > BLOCKS_PER_MESSAGE_MAX)
           return talk.blocks({ type: "hole", ticket, vbd, run });
+        const { length } = piece.data;
         await talk.blocks({ type: "blocks", ticket, purpose: "precopy", vbd, ...piece });
-        meter.bytes += piece.data.length;
+        meter.bytes += length;
         meter.untilMs = clock.nowMs();
       },
     };

@@ -5,20 +5,16 @@
 
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { createPointCodec } from "../../../protocol/points/wire.ts";
-import type { Decoder, Frame } from "../../../protocol/wire.ts";
+import type { Decoder } from "../../../protocol/wire.ts";
 import { crc32 } from "../../../storage/sums/block-sum.ts";
 import type { Channel } from "../../network/network.ts";
 import { unpack } from "../transfer/packing/zstd.ts";
 
 export const pointCodec = createPointCodec({ crc32 });
 
-/** Sends a message. `pack` returns what to send instead of a frame, such as a compressed one. */
-export async function say(
-  channel: Channel,
-  message: PointSenderMessage | PointKeeperMessage,
-  pack: (frame: Frame) => Frame | Promise<Frame> = (frame) => frame,
-): Promise<void> {
-  for (const frame of pointCodec.encode(message)) await channel.send(await pack(frame));
+/** Sends a message. */
+export async function say(channel: Channel, message: PointSenderMessage | PointKeeperMessage): Promise<void> {
+  for (const frame of pointCodec.encode(message)) await channel.send(frame);
 }
 
 /** Returns the messages that the VM's host sends, unpacked. */

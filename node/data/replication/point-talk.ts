@@ -23,6 +23,8 @@ export type TalkOptions = {
   vbdSizesBytes: readonly number[];
   /** Returns what to send instead of a frame with blocks. */
   pack(frame: Frame): Promise<Frame>;
+  /** Lanes sum each block, so the frame needs only a sparse checksum. */
+  hasLanes?(): boolean;
   /** Called with the optional features that the other host has. */
   peerHas(abilities: readonly string[]): void;
 };
@@ -82,8 +84,9 @@ export class PointTalk {
     answer.promise.catch(() => undefined);
     this.#waiting.set(key, answer);
     try {
-      const isBulk = message.type === "blocks";
-      await say(this.#channel, message, isBulk ? (frame) => this.#options.pack(frame) : undefined);
+      const { pack, hasLanes } = this.#options;
+      for (const frame of pointCodec.encode(message, hasLanes?.()))
+        await this.#channel.send(await (message.type === "blocks" ? pack(frame) : frame));
     } catch (error) {
       // Prefer the reason that the other host gave to the error of the lost connection.
       throw this.#failure ?? error;

@@ -11,6 +11,7 @@ import { BLOCKS_PER_MESSAGE_MAX } from "../../../protocol/limits.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { recycle } from "../../../storage/blocks/lane-buffers.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
@@ -181,6 +182,7 @@ export class ReplicaWriter {
       if (hasData) bulk.add(byteRangeOf(run, file.sizeBytes));
     });
     this.#behind.arrived(blocks.data.length, { isLast: false });
+    recycle(blocks.data);
   }
 
   /** Throws DESTINATION_FULL unless `bytes` fit into the spare space. */

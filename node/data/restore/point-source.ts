@@ -19,7 +19,7 @@ import type { Clock } from "../../system/clock.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
-import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
+import { BulkConnection, type BulkDeps, LinkLost, type WithLanes } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import {
@@ -93,12 +93,13 @@ export async function openPoint(
   return sourceOf(state, { stores: snapshot.vbds.map(({ store }) => store), confirm });
 }
 
-export type ServingDeps = ReplicaSnapshotDeps & {
-  metadata: Pick<Metadata, "domains">;
-  network: Pick<Network, "handle">;
-  control: Pick<ControlSide, "doubtOfArrival">;
-  clock: Clock;
-};
+export type ServingDeps = ReplicaSnapshotDeps &
+  WithLanes & {
+    metadata: Pick<Metadata, "domains">;
+    network: Pick<Network, "handle">;
+    control: Pick<ControlSide, "doubtOfArrival">;
+    clock: Clock;
+  };
 
 /** Whether `peer` owns the VM. It has to prove that if it has sent no point since it got the VM. */
 async function isOwner(
@@ -115,13 +116,16 @@ async function isOwner(
 
 /** Answers the hosts that restore their VMs from this host's points. Call this before the network starts. */
 export function servePoints(deps: ServingDeps): Promise<void> {
-  return deps.network.handle(RESTORE_PROTOCOL, (channel, connection) =>
+  return deps.network.handle(RESTORE_PROTOCOL, (stream, connection) =>
     closing(async (later) => {
       connection.outlastSilence?.();
       // Only the reader watches for a stall. This host keeps the point pinned while the link is down.
-      const bulk = new BulkConnection(connection);
+      const bulk = new BulkConnection(connection, { lanes: deps.lanes });
       connection.onClose(() => void bulk.release());
       const limiter = new RateLimiter(deps.clock, []);
+      // Only the reader knows how much of the disks it needs.
+      let disksBytes = 0;
+      const channel = bulk.sending(stream, { limiter, leftBytes: () => disksBytes });
       let compresses = false;
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
@@ -133,6 +137,7 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         source = await openPoint(deps, request, later);
         compresses = request.compress === true;
         const state = await source.describe();
+        disksBytes = state.vbds.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
         // Send only the backing files of the settings. The VM's host needs no more, and all settings may not fit into a
         // frame.
         const layers = state.vbds.flatMap(({ name }) => diskLayersOf(state.settings, name).slice(0, 1));
@@ -195,7 +200,7 @@ export async function openRemotePoint(
   const signal = AbortSignal.timeout(DIAL_MS);
   const bulk = later(await BulkConnection.dial(deps, address, signal));
   bulk.connection.outlastSilence?.();
-  const channel = await bulk.open(RESTORE_PROTOCOL, signal);
+  const channel = bulk.receiving(await bulk.open(RESTORE_PROTOCOL, signal));
   const answers = framesOf(channel);
   const reading = new Turns();
   const ask = async (request: Request): Promise<Uint8Array> => {

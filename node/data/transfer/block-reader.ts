@@ -23,10 +23,12 @@ type Readable = Pick<BlockStore, "sizeBytes" | "read">;
 export async function readBlocks(
   store: Readable,
   request: { ticket: number; purpose: BlocksPurpose; vbd: VbdIndex; runs: readonly BlockRun[] },
+  allocate: (bytes: number) => Buffer = Buffer.allocUnsafeSlow,
 ): Promise<BlocksMessage> {
   const ranges = request.runs.map((run) => byteRangeOf(run, store.sizeBytes));
+  const data = allocate(ranges.reduce((sum, { length }) => sum + length, 0));
   // A guest waits for pulled blocks, so read them before bulk data, like the blocks of a guest on this host.
-  const data = await readRanges(store, ranges, request.purpose === "pull" ? undefined : "bulk");
+  await readRanges(store, ranges, data, request.purpose === "pull" ? undefined : "bulk");
   const runs: BlockRun[] = [];
   const zeroes: BlockRun[] = [];
   let from = 0;
@@ -41,13 +43,13 @@ export async function readBlocks(
   return { type: "blocks", ...request, runs, zeroes, data: data.subarray(0, filled) };
 }
 
-/** Returns the contents of the ranges, back to back. */
+/** Fills `data` with the contents of the ranges, back to back. */
 async function readRanges(
   store: Readable,
   ranges: readonly { offset: number; length: number }[],
+  data: Buffer,
   purpose: "bulk" | undefined,
-): Promise<Buffer> {
-  const data = Buffer.allocUnsafeSlow(ranges.reduce((sum, { length }) => sum + length, 0));
+): Promise<void> {
   const next = ranges.values();
   let begun = 0;
   const read = async (): Promise<void> => {
@@ -60,7 +62,6 @@ async function readRanges(
   };
   // The first reader copies cached ranges without waiting. The others take over while it waits for the disk.
   await Promise.all(Array.from({ length: READS_AT_ONCE }, read));
-  return data;
 }
 
 /** Moves the run's non-zero blocks to the front of `target` and returns their length in bytes. */

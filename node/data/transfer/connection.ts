@@ -1,21 +1,27 @@
 /**
  * The connection for bulk data, which migrations, recovery points, layers and restores use. It tunes TCP, keeps the
- * link's queue short, notices a peer that hangs, and sends data compressed and within a rate limit.
+ * link's queue short, notices a peer that hangs, and sends data compressed and within a rate limit. On a fast
+ * link, it spreads the long frames of one channel over lanes (`lanes/`).
  *
  * A new sender uses `send`. The frames of migrations and recovery points have their own format, which `Packer`
  * compresses.
  */
 
 import { backOffMs } from "../../../protocol/back-off.ts";
+import { takeBuffer } from "../../../storage/blocks/lane-buffers.ts";
 import { untilAborted } from "../../../storage/turns.ts";
-import type { Channel, Connection, Network } from "../../network/network.ts";
+import type { Channel, Connection, Network, Pace } from "../../network/network.ts";
+import type { HostLanes } from "./lanes/host-lanes.ts";
+import type { SendingChannel, Transfer } from "./lanes/sending-channel.ts";
 import { lengthOf } from "./outbox.ts";
 import { compressionFor } from "./packing/level.ts";
 import { encodePiece, PIECE_BYTES_MAX } from "./packing/piece.ts";
 import type { RateLimiter } from "./rate-limiter.ts";
 import { wait, watchForStall } from "./stall-watch.ts";
 
-export type BulkDeps = { network: Pick<Network, "dial">; link: { stallTimeoutMs: number } };
+/** Without `lanes`, all data stays on the one connection. */
+export type WithLanes = { lanes?: HostLanes | undefined };
+export type BulkDeps = WithLanes & { network: Pick<Network, "dial">; link: { stallTimeoutMs: number } };
 
 const FASTEST_LEVEL = 1;
 const RECONNECT_DELAY = { firstMs: 200, maxMs: 5_000 };
@@ -27,6 +33,8 @@ export class LinkLost extends Error {
 
 export class BulkConnection {
   readonly connection: Connection;
+  readonly #lanes: HostLanes | undefined;
+  #sending: SendingChannel | undefined;
   readonly #ended = new AbortController();
   readonly #watch: { stop(): Promise<void> } | undefined;
   /** Aborted with `LinkLost` when the peer hangs, and by `release` and `close`. */
@@ -35,16 +43,13 @@ export class BulkConnection {
   onStall: ((error: LinkLost) => void) | undefined;
 
   /** `signal` ends only the dial. */
-  static async dial(
-    { network, link }: BulkDeps,
-    address: string,
-    signal: AbortSignal,
-  ): Promise<BulkConnection> {
-    return new BulkConnection(await network.dial(address, signal), link);
+  static async dial(deps: BulkDeps, address: string, signal: AbortSignal): Promise<BulkConnection> {
+    return new BulkConnection(await deps.network.dial(address, signal), deps);
   }
 
   /** Without `link`, only the peer watches for a stall. */
-  constructor(connection: Connection, link?: BulkDeps["link"]) {
+  constructor(connection: Connection, { link, lanes }: WithLanes & { link?: BulkDeps["link"] } = {}) {
+    this.#lanes = lanes;
     this.connection = connection;
     connection.sendSteadily();
     const onStall = ({ message }: Error): void => {
@@ -52,11 +57,44 @@ export class BulkConnection {
       this.#ended.abort(error);
       this.onStall?.(error);
     };
-    this.#watch = link && watchForStall(connection, { ...link, onStall });
+    const watched = {
+      ping: (signal?: AbortSignal) => connection.ping(signal),
+      bytesReceived: () => connection.bytesReceived(),
+      bytesArrived: () => connection.bytesArrived() + (this.#sending?.bytesSent ?? 0),
+    };
+    this.#watch = link && watchForStall(watched, { ...link, onStall });
   }
 
   open(protocol: string, signal: AbortSignal): Promise<Channel> {
     return this.connection.open(protocol, AbortSignal.any([signal, this.signal]));
+  }
+
+  /** Returns the channel to send bulk data on, in place of a new `channel`. The peer calls `receiving`. */
+  sending(channel: Channel, transfer: Transfer): Channel {
+    this.#sending = this.#lanes?.sending(channel, this.connection, transfer);
+    return this.#sending ?? channel;
+  }
+
+  receiving(channel: Channel): Channel {
+    return this.#lanes?.receiving(channel, this.connection) ?? channel;
+  }
+
+  get lanes(): Readonly<Pick<SendingChannel, "hasLanes" | "lanesMax" | "load">> {
+    return this.#sending ?? { hasLanes: false, lanesMax: 0, load: 0 };
+  }
+
+  /** Returns room for the data of a frame. A lane sends it without a copy, and it is empty afterwards. */
+  readonly allocate = (bytes: number): Buffer =>
+    this.lanes.hasLanes ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes);
+
+  /** Like `Connection.pace`, with the lanes. */
+  pace(): Pace | undefined {
+    return this.#sending?.pace() ?? this.connection.pace();
+  }
+
+  /** Like `Connection.bytesSent`, with the lanes. */
+  bytesSent(): number {
+    return this.connection.bytesSent() + (this.#sending?.bytesSent ?? 0);
   }
 
   /** Sends the bytes as frames that `decodePiece` reads. Returns how many bytes these frames had. */
@@ -77,6 +115,7 @@ export class BulkConnection {
   /** Stops using the connection, and leaves it to the peer to close it. */
   async release(): Promise<void> {
     this.#ended.abort(new LinkLost("the connection was closed"));
+    this.#sending?.dismissLanes();
     await this.#watch?.stop();
   }
 
@@ -86,9 +125,12 @@ export class BulkConnection {
     await this.connection.close().catch(() => undefined);
   }
 
-  #levelFor({ bytesPerSecond }: RateLimiter): number {
-    const linkBytesPerSecond = Math.min(this.connection.pace()?.bytesPerSecond ?? Infinity, bytesPerSecond);
-    return compressionFor({ linkBytesPerSecond, spareCores: 1, slowness: 1 })?.level ?? FASTEST_LEVEL;
+  #levelFor({ bytesPerSecond }: RateLimiter): number | undefined {
+    const linkBytesPerSecond = Math.min(this.pace()?.bytesPerSecond ?? Infinity, bytesPerSecond);
+    return (
+      compressionFor({ linkBytesPerSecond, spareCores: 1, slowness: 1 })?.level ??
+      (this.lanes.hasLanes ? undefined : FASTEST_LEVEL)
+    );
   }
 }
 

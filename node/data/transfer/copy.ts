@@ -22,6 +22,8 @@ export type CopyTarget = {
   blocksMax?(): number;
   /** The maximum length of a piece that is a single hole, if that is more than a message's blocks. */
   holeBlocksMax?: number;
+  /** Returns the memory into which a piece is read, if the target has its own. */
+  allocate?(bytes: number): Buffer;
   /** Awaited before each piece is read. May throw to end the copy. */
   beforeRead?(): Promise<void> | void;
   /** Awaited before each piece is written, for a rate limit. */
@@ -51,7 +53,7 @@ export async function copyBlocks(
       await target.beforeRead?.();
       const read = isHole
         ? { runs: [], zeroes: runs, data: NO_DATA }
-        : await readBlocks(source, { ticket: 0, purpose: "precopy", vbd, runs });
+        : await readBlocks(source, { ticket: 0, purpose: "precopy", vbd, runs }, target.allocate);
       await target.beforeWrite?.(read.data.length);
       for (const { count } of runs) leftBytes -= count * BLOCK_SIZE_BYTES;
       const written = target.write(vbd, { runs: read.runs, zeroes: read.zeroes, data: read.data }, leftBytes);

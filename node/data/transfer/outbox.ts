@@ -2,6 +2,7 @@
  * The queue of messages that a session sends on its main channel, one at a time. They keep their order, except that
  * some overtake others: see `Precedence`. Each message is built while the one before it is sent. So blocks are read
  * late, the link does not wait for their compression, and only two messages are in memory.
+ * Lanes take messages faster than one thread reads them, so `aheadMax` may allow more.
  */
 
 import type { Channel } from "../../network/network.ts";
@@ -17,27 +18,32 @@ export type OutboxItem = () => Frames | Promise<Frames>;
  */
 export type Precedence = "urgent" | "question" | "bulk" | "ordered";
 
+type OutboxOptions = {
+  onError: (error: unknown) => void;
+  limiter?: RateLimiter | undefined;
+  aheadMax?: (() => number) | undefined;
+};
+
 export class Outbox {
   readonly #channel: Channel;
   readonly #urgent: OutboxItem[] = [];
   readonly #others: { item: OutboxItem; isBulk: boolean }[] = [];
   readonly #onError: (error: unknown) => void;
   readonly #limiter: RateLimiter | undefined;
-  /** The next message that is not urgent, built ahead of its turn. */
-  #ahead: Promise<Frames> | undefined;
+  readonly #aheadMax: () => number;
+  /** The next messages that are not urgent, built ahead of their turn. */
+  readonly #ahead: Promise<Frames>[] = [];
   #pumping = false;
   #closed = false;
   #idle: (() => void)[] = [];
   /** Wakes the sender. Called when an urgent message has come, or when the outbox is closed. */
   #wake: (() => void) | undefined;
 
-  constructor(
-    channel: Channel,
-    { onError, limiter }: { onError: (error: unknown) => void; limiter?: RateLimiter | undefined },
-  ) {
+  constructor(channel: Channel, { onError, limiter, aheadMax = () => 1 }: OutboxOptions) {
     this.#channel = channel;
     this.#onError = onError;
     this.#limiter = limiter;
+    this.#aheadMax = aheadMax;
   }
 
   push(item: OutboxItem, precedence: Precedence = "ordered"): void {
@@ -64,7 +70,7 @@ export class Outbox {
     this.#closed = true;
     this.#urgent.length = 0;
     this.#others.length = 0;
-    this.#ahead = undefined;
+    this.#ahead.length = 0;
     this.#wake?.();
   }
 
@@ -91,13 +97,11 @@ export class Outbox {
   }
 
   #hasNext(): boolean {
-    return this.#urgent.length > 0 || this.#ahead !== undefined || this.#others.length > 0;
+    return this.#urgent.length > 0 || this.#ahead.length > 0 || this.#others.length > 0;
   }
 
   #next(): Frames | Promise<Frames> | undefined {
-    const ahead = this.#ahead;
-    this.#ahead = undefined;
-    return ahead ?? this.#others.shift()?.item();
+    return this.#ahead.shift() ?? this.#others.shift()?.item();
   }
 
   /**
@@ -130,13 +134,15 @@ export class Outbox {
   }
 
   #buildAhead(): void {
-    if (this.#ahead !== undefined) return;
-    const item = this.#others.shift()?.item;
-    if (item === undefined) return;
-    this.#ahead = (async () => item())();
-    // This line only avoids an unhandled rejection. `#pump` handles the error when the message's turn comes, unless
-    // the outbox is closed by then.
-    this.#ahead.catch(() => undefined);
+    while (this.#ahead.length < this.#aheadMax()) {
+      const item = this.#others.shift()?.item;
+      if (item === undefined) return;
+      const built = (async () => item())();
+      // This line only avoids an unhandled rejection. `#pump` handles the error when the message's turn comes, unless
+      // the outbox is closed by then.
+      built.catch(() => undefined);
+      this.#ahead.push(built);
+    }
   }
 }
 

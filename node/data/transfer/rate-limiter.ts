@@ -57,6 +57,11 @@ export class RateLimiter {
     return Math.max(PIECE_BYTES_MIN, Math.floor((this.bytesPerSecond * BURST_MS) / 1000));
   }
 
+  /** Whether a caller of `take` waits now. */
+  get isHolding(): boolean {
+    return this.#waiting.size > 0;
+  }
+
   /** Replaces the rules, also for callers that are already waiting. */
   change(rules: readonly BandwidthRule[]): void {
     this.#settle();

@@ -147,7 +147,9 @@ test.each([
 
 test("every fault point has a name of the right form and a description", () => {
   for (const [name, meaning] of Object.entries(FAULT_POINTS)) {
-    expect(name).toMatch(/^(source(-[a-z]+)+|destination(-[a-z]+)+|restore(-[a-z]+)+|restoring)$/);
+    expect(name).toMatch(
+      /^(source(-[a-z]+)+|destination(-[a-z]+)+|restore(-[a-z]+)+|lane-sending|restoring)$/,
+    );
     expect(meaning.length).toBeGreaterThan(20);
   }
 });

@@ -10,6 +10,7 @@ import { VBDS_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import { digestsOf } from "../../../../storage/blocks/digests.ts";
+import { disown, recycle } from "../../../../storage/blocks/lane-buffers.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import { FlushBehind } from "../../transfer/flush-behind.ts";
 import type { DestinationRun } from "./destination-deps.ts";
@@ -30,6 +31,8 @@ export class BlockReception {
   copies: Copies | undefined;
   readonly #run: DestinationRun;
   readonly #storing = new Set<Promise<unknown>>();
+  /** The part of `#storing` that has reached the copies. */
+  readonly #writing = new Set<Promise<void>>();
   #unstoredBytes = 0;
   #digestsOpen = 0;
   readonly #flushBehind: FlushBehind;
@@ -89,16 +92,22 @@ export class BlockReception {
     { isLast }: { isLast: boolean },
   ): void {
     const { ticket, vbd, runs, zeroes, data, purpose } = message;
+    const cost = costOf(message);
     const work = async (): Promise<DestinationEvent> => {
       const { faults } = this.#run.deps;
       await faults.point(purpose === "precopy" ? "destination-receiving" : "destination-postcopy");
-      await this.open().arrive(vbd, { runs, zeroes, data });
+      // In post-copy, the check that a block is missing and its write are one step (architecture.md rule 3).
+      if (purpose !== "precopy") disown(data);
+      const writing = this.open().arrive(vbd, { runs, zeroes, data });
+      this.#writing.add(writing);
+      await writing.finally(() => this.#writing.delete(writing));
+      recycle(data);
       return { type: "blocks-stored", ticket };
     };
     this.#flushBehind.arrived(data.length, { isLast });
     const storing = work().finally(() => {
       this.#storing.delete(storing);
-      this.#unstoredBytes -= costOf(message);
+      this.#unstoredBytes -= cost;
       this.#roomMade?.();
     });
     this.#storing.add(storing);
@@ -113,6 +122,14 @@ export class BlockReception {
   /** Resolves when the flush that is in progress has ended, if there is one. */
   get flushed(): Promise<void> {
     return this.#flushBehind.underWay;
+  }
+
+  /** Gives up the copies when no thread writes to them any more. Blocks that come later fail. */
+  async takeCopies(): Promise<Copies | undefined> {
+    const { copies } = this;
+    this.copies = undefined;
+    await Promise.allSettled(this.#writing);
+    return copies;
   }
 
   /** Closes the copies once all blocks that have arrived are on disk. */

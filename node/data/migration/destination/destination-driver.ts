@@ -231,12 +231,9 @@ export class DestinationDriver {
       case "open-copies":
         blocks.copies = await deps.openCopies(this.domain, effect.choices);
         return this.#scan.begin(deps.trustedCopies?.() ?? []);
-      case "close-copies": {
+      case "close-copies":
         this.#scan.stop();
-        const { copies } = blocks;
-        blocks.copies = undefined;
-        return deps.closeCopies(copies);
-      }
+        return deps.closeCopies(await blocks.takeCopies());
       case "digest":
         return blocks.digest(effect);
       case "store-blocks":

@@ -6,6 +6,7 @@
 import { ProtocolError, toError } from "../../../../protocol/errors.ts";
 import { BANK_PAGES } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
+import { recycle } from "../../../../storage/blocks/lane-buffers.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
@@ -111,6 +112,7 @@ export class IncomingStream {
       });
       this.#turn = turn.catch(() => undefined);
       await turn;
+      if (message.type === "memory") recycle(frame);
     }
   }
 

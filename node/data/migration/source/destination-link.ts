@@ -17,14 +17,18 @@ import {
   TAKES_NO_QCOW2,
   wordsOf,
 } from "../../../errors/peer-words.ts";
-import type { Connection, Pace } from "../../../network/network.ts";
+import type { Pace } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
+import type { Transfer } from "../../transfer/lanes/sending-channel.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
 import type { SourceRun } from "./source-deps.ts";
+
+/** As many as the thread pool gives to bulk work. */
+const READS_FOR_LANES = 3;
 
 export type LinkHooks = {
   /** Awaited before the session's next message is read. */
@@ -40,7 +44,7 @@ export class DestinationLink {
   readonly #renewal: ConnectionRenewal;
   readonly #hasLayers: boolean;
   #session: Session<DestinationMessage> | undefined;
-  #connection: Connection | undefined;
+  #connection: BulkConnection | undefined;
   #abilities: readonly string[] = [];
   #keeping: Promise<void> = Promise.resolve();
 
@@ -64,6 +68,11 @@ export class DestinationLink {
     return this.#connection?.pace();
   }
 
+  /** The connection of the present session. */
+  get connection(): BulkConnection | undefined {
+    return this.#connection;
+  }
+
   get refusal(): Refusal | undefined {
     return this.#firstContact.refusal;
   }
@@ -85,9 +94,9 @@ export class DestinationLink {
   }
 
   /** Call this with each connection to the destination, so that its bytes are counted. */
-  opened(kind: "disk" | "memory", connection: Connection): void {
-    this.#run.meter.connected(kind, connection);
-    this.#renewal.opened(connection);
+  opened(kind: "disk" | "memory", bulk: BulkConnection): void {
+    this.#run.meter.connected(kind, bulk);
+    this.#renewal.opened(bulk.connection);
   }
 
   /** Call this after each step of the migration's state machine. */
@@ -134,13 +143,16 @@ export class DestinationLink {
    */
   async #oneSession(): Promise<boolean> {
     const { context, machine, options, packer, deps, stopping } = this.#run;
-    const { log, network } = deps;
+    const { log, network, lanes } = deps;
     let bulk: BulkConnection | undefined;
     let hasAnswered = false;
     try {
-      bulk = await BulkConnection.dial({ network, link: options }, await options.address(), stopping);
-      const { connection } = bulk;
-      const channel = await connection.openEarly(MIGRATION_PROTOCOL, stopping);
+      bulk = await BulkConnection.dial({ network, lanes, link: options }, await options.address(), stopping);
+      const connection = bulk;
+      const channel = bulk.sending(
+        await bulk.connection.openEarly(MIGRATION_PROTOCOL, stopping),
+        this.#transfer(),
+      );
       this.opened("disk", connection);
       const lost = Promise.withResolvers<void>();
       const session: Session<DestinationMessage> = new Session(
@@ -165,6 +177,7 @@ export class DestinationLink {
           decoder: codec.decodeDestination(),
           vbdSizesBytes: context.domain.vbds.map(({ sizeBytes }) => sizeBytes),
           limiter: this.#run.limiter,
+          aheadMax: () => (connection.lanes.hasLanes ? READS_FOR_LANES : 1),
           pack: (frame, options) => packer.pack(frame, connection, options),
           hasSparseSums: () => this.has("sparse-sums"),
         },
@@ -191,6 +204,16 @@ export class DestinationLink {
       await this.#hooks.lost();
       await bulk?.close();
     }
+  }
+
+  /** Blocks take lanes only while the guest runs here, so that a pull never waits for one. */
+  #transfer(): Transfer {
+    const { machine, meter, limiter } = this.#run;
+    return {
+      limiter,
+      leftBytes: () => (machine.state.phase === "pre-copy" ? meter.remainingBytes(machine.state) : 0),
+      isUrgent: () => machine.state.phase !== "pre-copy" && machine.state.phase !== "memory-copy",
+    };
   }
 
   /** Ends the migration if reconnecting cannot help. After the handover nothing may end it. */

@@ -4,6 +4,8 @@ import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import type { Channel, Connection, Pace } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
+import type { BulkConnection } from "../../transfer/connection.ts";
+import type { Transfer } from "../../transfer/lanes/sending-channel.ts";
 
 /** Connects to the destination before the connection is needed. */
 export class MemoryDial {
@@ -56,26 +58,43 @@ const CLOSE_TIMEOUT_MS = 1_000;
 
 /** The separate connection that carries the memory. It ends with the session. */
 export class MemoryConnection {
-  readonly #connection: Connection;
+  readonly bulk: BulkConnection;
   #channel: Channel | undefined;
   #closing: Promise<void> | undefined;
 
-  constructor(connection: Connection) {
-    this.#connection = connection;
+  constructor(bulk: BulkConnection) {
+    this.bulk = bulk;
   }
 
   pace(): Pace | undefined {
-    return this.#connection.pace();
+    return this.bulk.pace();
   }
 
   /** Opens the channel for the memory. `opening` names the memory stream and the offset at which it continues. */
   async open(
     opening: Extract<SourceMessage, { type: "memory-open" }>,
+    transfer: Transfer,
     signal: AbortSignal,
   ): Promise<Channel> {
-    this.#channel = await this.#connection.openEarly(MEMORY_PROTOCOL, signal);
+    this.#channel = this.bulk.sending(
+      await this.bulk.connection.openEarly(MEMORY_PROTOCOL, signal),
+      transfer,
+    );
     for (const frame of codec.encode(opening)) await this.#channel.send(frame);
     return this.#channel;
+  }
+
+  /**
+   * Calls `listener` if the channel fails after it has used lanes. One lane can be lost while the session lives, and a
+   * sender that waits for `memory-taken` would never notice.
+   */
+  onLaneLoss(listener: (error: unknown) => void): void {
+    this.#channel
+      ?.frames()
+      .next()
+      .catch((error: unknown) => {
+        if (this.#closing === undefined && this.bulk.lanes.lanesMax > 0) listener(error);
+      });
   }
 
   /**
@@ -89,6 +108,6 @@ export class MemoryConnection {
 
   async #close(): Promise<void> {
     await this.#channel?.close(AbortSignal.timeout(CLOSE_TIMEOUT_MS)).catch(() => undefined);
-    await this.#connection.close().catch(() => undefined);
+    await this.bulk.close();
   }
 }

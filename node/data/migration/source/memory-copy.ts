@@ -4,14 +4,16 @@
  */
 
 import { messageOf, toError } from "../../../../protocol/errors.ts";
+import { MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import { type PauseRules, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
-import type { SourceState } from "../../../../protocol/source.ts";
+import { isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
 import { unpacked } from "../../../../protocol/travelling-state.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
+import { BulkConnection } from "../../transfer/connection.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
 import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
@@ -251,6 +253,14 @@ export class MemoryCopy {
     return memoryPass === undefined ? {} : { memoryPass };
   }
 
+  /** The memory's connection while it has more than one chunk to carry, and the guest runs. */
+  get busyConnection(): BulkConnection | undefined {
+    const isCopying = this.#lastPhase === "memory-copy" && this.#link.session !== undefined;
+    return isCopying && (this.#stream?.relay.leftBytes ?? 0) > MEMORY_CHUNK_SIZE_MAX
+      ? this.#connection?.bulk
+      : undefined;
+  }
+
   report(): Pick<HopReport, "slowed" | "downtimeMaxMs"> {
     const cpuShare = this.#slowdowns.findLast(({ share }) => share !== undefined)?.share;
     const durationMs = this.#slowdowns.reduce((ms, { cappedMs }) => ms + cappedMs, 0);
@@ -280,23 +290,29 @@ export class MemoryCopy {
     const { session } = this.#link;
     const stream = this.#stream;
     if (session === undefined || stream === undefined) return undefined;
-    const { context, packer, stopping } = this.#run;
+    const { context, deps, limiter, machine, packer, stopping } = this.#run;
     const { migration } = context;
     try {
       const dialled = await this.#dial.take();
       if (dialled === undefined) return undefined;
-      dialled.sendSteadily();
+      const bulk = new BulkConnection(dialled, { lanes: deps.lanes });
       // Ignore the error: the connection's loss is noticed by those who send on it.
       dialled.ping(stopping).then(
         (ms) => stream.gauge.answered(ms),
         () => undefined,
       );
-      const connection = new MemoryConnection(dialled);
+      const connection = new MemoryConnection(bulk);
       this.#connection = connection;
-      this.#link.opened("memory", dialled);
-      const channel = await connection.open({ type: "memory-open", migration, attempt, offset }, stopping);
+      this.#link.opened("memory", bulk);
+      // A lane's start would take CPU time from the freeze.
+      const leftBytes = (): number => (this.#lastPhase === "memory-copy" ? context.domain.memoryBytes : 0);
+      const opening = { type: "memory-open", migration, attempt, offset } as const;
+      const channel = await connection.open(opening, { limiter, leftBytes }, stopping);
+      connection.onLaneLoss((error) => {
+        if (isBeforeHandover(machine.state)) session.end(toError(error));
+      });
       // Also use the speed of the disk's connection: it takes the same route, and has been measured for longer.
-      const way = { pace: () => paceFrom(dialled.pace(), this.#link.pace) };
+      const way = { pace: () => paceFrom(bulk.pace(), this.#link.pace) };
       stream.gauge.interrupted();
       stream.judge.goOn();
       void stream.relay.sendOn(channel, offset, async (frame, options) => {

@@ -17,6 +17,7 @@ import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { GuardDeps } from "../../transfer/block-reader.ts";
+import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-deps.ts";
 
@@ -24,6 +25,7 @@ export type OutgoingDeps = DataDeps<
   "self" | "hostName" | "metadata" | "clock" | "log" | "faults" | "changed"
 > & {
   network: Network;
+  lanes: HostLanes;
   domains: HostDomains;
   cores: SpareCores;
   limits: Pick<

@@ -169,6 +169,7 @@ export class OutgoingMigration {
       hasQcow2 ? { ...context, firstBlocks: openingBlocks(files, { isExact: false }) } : context,
       {
         network,
+        lanes: this.#deps.lanes,
         hypervisor: domains.hypervisor(context.domain.hypervisor),
         attachment,
         clock,

@@ -19,6 +19,7 @@ import type { Attachment } from "../../attachment/attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { ComparisonGuard } from "../../transfer/block-reader.ts";
+import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { MachineDriver } from "../machine-driver.ts";
@@ -31,6 +32,7 @@ export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
 
 export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   network: Network;
+  lanes?: HostLanes;
   hypervisor: Hypervisor;
   attachment: Attachment;
   cores: SpareCores;

@@ -26,6 +26,7 @@ import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { MachineDriver } from "../machine-driver.ts";
 import { isHandoverRefused } from "../records.ts";
 import { reasonOf, type Session } from "../session.ts";
+import type { Copying } from "./bottleneck.ts";
 import { CarriedBlocks } from "./carried-blocks.ts";
 import { DamagedBlocks } from "./damaged-blocks.ts";
 import { DestinationLink } from "./destination-link.ts";
@@ -57,6 +58,7 @@ export class SourceDriver {
   readonly #lastWrites = new LastWrites();
   readonly #damaged: DamagedBlocks;
   readonly #stopping = new AbortController();
+  #readsOpen = 0;
   #planAgainAtMs = 0;
   /** How much of its write rate the guest may lose because of the deadline. */
   #writeSlowdown = 0;
@@ -160,6 +162,20 @@ export class SourceDriver {
     await this.#machine.begin(effects);
     this.#deps.changed(this.state);
     this.#link.keep();
+    if (!hasEnded(this.state)) this.meter.bottleneck.watch(() => this.#copying());
+  }
+
+  /** Describes the copy of the disks or the memory; undefined while neither has much to send. */
+  #copying(): Copying | undefined {
+    const connection = this.state.phase === "pre-copy" ? this.#link.connection : this.#memory.busyConnection;
+    return (
+      connection && {
+        connection,
+        isHeld: this.#limiter.isHolding,
+        isReading: this.#readsOpen > 0,
+        spareCores: this.#deps.cores.count,
+      }
+    );
   }
 
   cancel(reason: string): void {
@@ -169,6 +185,7 @@ export class SourceDriver {
   /** Stops this driver, but does not end the migration: a later process continues it from the journal. */
   async stop(): Promise<void> {
     this.#stopping.abort();
+    this.meter.bottleneck.stop();
     await this.#deps.guard?.close();
     await this.#link.stop();
     await this.#machine.stop();
@@ -355,14 +372,17 @@ export class SourceDriver {
 
   /** Reads blocks to be sent. If this host's disk fails, ends the migration and returns undefined. */
   async #read(
-    ...request: Parameters<typeof readBlocks>
+    ...[store, request]: Parameters<typeof readBlocks>
   ): Promise<Awaited<ReturnType<typeof readBlocks>> | undefined> {
+    this.#readsOpen += 1;
     try {
-      return await readBlocks(...request);
+      return await readBlocks(store, request, this.#link.connection?.allocate);
     } catch (error) {
       // The disk has failed, and not the link, so a new connection would not help. Let the migration fail.
       this.#machine.post({ type: "failed", reason: messageOf(error) });
       return undefined;
+    } finally {
+      this.#readsOpen -= 1;
     }
   }
 
@@ -413,6 +433,7 @@ export class SourceDriver {
 
   /** The migration has ended: sends the queued messages, then ends the session. */
   async #leave(): Promise<void> {
+    this.meter.bottleneck.stop();
     const { session } = this.#link;
     await session?.finish();
     session?.end(new Error("the migration has ended"));

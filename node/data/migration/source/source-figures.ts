@@ -5,8 +5,9 @@ import type { PostCopyCounts, SyncChoice, VbdIndex } from "../../../../protocol/
 import type { SourceEvent, SourceState } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
-import type { Connection } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
+import type { BulkConnection } from "../../transfer/connection.ts";
+import { Bottleneck } from "./bottleneck.ts";
 import { DiskPasses } from "./disk-passes.ts";
 import { RepeatedBlocks } from "./repeated-blocks.ts";
 
@@ -23,6 +24,7 @@ const RATE_WINDOW_MS = 1000;
 const SHARE_KNOWN_BYTES = { link: 4 << 20, blocks: 128 << 20 };
 
 export class SourceMeter {
+  readonly bottleneck = new Bottleneck();
   readonly #clock: Clock;
   readonly #startedAtMs: number;
   readonly #repeated: RepeatedBlocks;
@@ -34,7 +36,7 @@ export class SourceMeter {
   #frozenAtMs: number | undefined;
   #resumedAtMs: number | undefined;
   #endedAtMs: number | undefined;
-  readonly #connections = { disk: [] as Connection[], memory: [] as Connection[] };
+  readonly #connections = { disk: [] as BulkConnection[], memory: [] as BulkConnection[] };
   readonly #passes = new DiskPasses();
   /** How many bytes of disk and memory were sent, as counted before they were compressed. */
   readonly #contentBytes = { disk: 0, memory: 0 };
@@ -64,7 +66,7 @@ export class SourceMeter {
     return this.#counts;
   }
 
-  connected(kind: "disk" | "memory", connection: Connection): void {
+  connected(kind: "disk" | "memory", connection: BulkConnection): void {
     this.#connections[kind].push(connection);
   }
 
@@ -179,6 +181,8 @@ export class SourceMeter {
       iterations: this.#iterations,
       writeShare: this.#writeShare,
       blocksLeft: this.#blocksLeft,
+      connections: { disk: this.#connectionsMax("disk"), memory: this.#connectionsMax("memory") },
+      ...this.bottleneck.report(),
       passes: this.#passes.ended(),
     };
   }
@@ -244,6 +248,10 @@ export class SourceMeter {
     // At first most blocks still wait in the connection's buffer, so that they seem to take nothing of the link.
     if (disk < SHARE_KNOWN_BYTES.link && this.#blockBytes < SHARE_KNOWN_BYTES.blocks) return 1;
     return Math.min(1, disk / Math.max(1, this.#blockBytes));
+  }
+
+  #connectionsMax(kind: "disk" | "memory"): number {
+    return this.#connections[kind].reduce((most, { lanes }) => Math.max(most, 1 + lanes.lanesMax), 0);
   }
 
   #bytes(kind: "disk" | "memory"): number {

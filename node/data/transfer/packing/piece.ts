@@ -9,12 +9,12 @@ export const PIECE_BYTES_MAX = 1 << 20;
 const KIND = { plain: 0, zstd: 1, zeroes: 2 } as const;
 const PIECE_HEADER_BYTES = 5;
 
-/** Returns the frame for these bytes. `level` is zstd's. */
-export async function encodePiece(bytes: Buffer, level: number): Promise<Uint8Array[]> {
+/** Returns the frame for these bytes. `level` is zstd's; without one, nothing is compressed. */
+export async function encodePiece(bytes: Buffer, level: number | undefined): Promise<Uint8Array[]> {
   const header = Buffer.alloc(PIECE_HEADER_BYTES);
   header.writeUInt32BE(bytes.length, 1);
   if (isZero(bytes)) return [header.fill(KIND.zeroes, 0, 1)];
-  const packed = isCompressible(bytes) ? (await pack(bytes, level)).data : undefined;
+  const packed = level !== undefined && isCompressible(bytes) ? (await pack(bytes, level)).data : undefined;
   return [header.fill(packed === undefined ? KIND.plain : KIND.zstd, 0, 1), packed ?? bytes];
 }
 

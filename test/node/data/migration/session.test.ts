@@ -117,3 +117,30 @@ it("who compresses a frame learns how long it took to read", async () => {
   expect(await readMs.promise).toBeGreaterThanOrEqual(3);
   source.end(new Error("done"));
 });
+
+it("messages that are read at the same time are packed in their order", async () => {
+  const [here] = await channels();
+  const packed: number[] = [];
+  const source = new Session(
+    here,
+    { received: () => undefined, lost: () => undefined },
+    {
+      decoder: codec.decodeDestination(),
+      aheadMax: () => 3,
+      pack: async (frame) => {
+        packed.push(frame.at(-1)!.length);
+        return frame;
+      },
+    },
+  );
+  const lastIsRead = Promise.withResolvers<void>();
+  for (const length of [1, 2, 3, 4]) {
+    source.sendLater(async () => {
+      if (length === 2) await lastIsRead.promise;
+      if (length === 4) setImmediate(lastIsRead.resolve);
+      return { type: "memory", offset: 0, data: new Uint8Array(length) };
+    }, "bulk");
+  }
+  await source.drained();
+  expect(packed).toEqual([1, 2, 3, 4]);
+});

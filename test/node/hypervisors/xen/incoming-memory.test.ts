@@ -65,7 +65,12 @@ describe("when the memory of a Xen domain arrives", () => {
 
   it("an arriving Xen domain is complete when xl says so, and xl is ended before it does more", async () => {
     const bytes = framed(STREAM.subarray(0, 1000), STREAM.subarray(1000), "whole");
-    for (let at = 0; at < bytes.length; at += 700) await incoming.write(bytes.subarray(at, at + 700));
+    for (let at = 0; at < bytes.length; at += 700) {
+      const piece = Buffer.from(bytes.subarray(at, at + 700));
+      await incoming.write(piece);
+      // A lane uses its buffer again.
+      piece.fill(0xff);
+    }
     await incoming.loaded(bytes.length);
     expect(xl.running()).toEqual([]);
     expect(xl.noted("taken").equals(TAKEN)).toBe(true);

@@ -1,0 +1,80 @@
+/**
+ * The buffers in which bulk data goes to and from lanes (`node/data/transfer/lanes/`). The event loop should not touch
+ * their bytes: files are read into them and written from them on a thread, and they bring the sums of their blocks.
+ *
+ * A buffer has one owner at a time. When it moves on, all older views of it become empty, so they never show other data.
+ */
+
+import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
+
+/** The data begins here. Headers are put just before it. */
+export const DATA_AT = 8 << 10;
+export const DATA_BYTES_MAX = FRAME_BODY_SIZE_MAX;
+export const BUFFER_BYTES = DATA_AT + DATA_BYTES_MAX;
+
+const SPARES_MAX = 24;
+/** A shorter read or write takes less time than passing it to a thread. */
+const THREAD_BYTES_MIN = 64 << 10;
+
+/** `sums`: one for each block of the data, if it was received. */
+type Contents = { dataBytes: number; sums?: Uint32Array };
+
+const inUse = new WeakMap<ArrayBufferLike, Contents>();
+const spares: ArrayBuffer[] = [];
+
+/** Returns room for data that a lane will send. */
+export function takeBuffer(dataBytes: number): Buffer<ArrayBuffer> {
+  const buffer = spares.pop() ?? new ArrayBuffer(BUFFER_BYTES);
+  inUse.set(buffer, { dataBytes });
+  return Buffer.from(buffer, DATA_AT, dataBytes);
+}
+
+/** Whether `data` begins where a result of `takeBuffer` does. */
+export function isTaken(data: Uint8Array): data is Uint8Array<ArrayBuffer> {
+  const contents = inUse.get(data.buffer);
+  return contents !== undefined && contents.sums === undefined && data.byteOffset === DATA_AT;
+}
+
+export function noteReceived(buffer: ArrayBuffer, contents: Required<Contents>): void {
+  inUse.set(buffer, contents);
+}
+
+export function isForThread(bytes: Uint8Array): boolean {
+  return bytes.length >= THREAD_BYTES_MIN && inUse.has(bytes.buffer);
+}
+
+/** Returns the sums that a lane has computed of exactly these blocks; undefined if there are none. */
+export function laneSumsOf({ buffer, byteOffset, length }: Uint8Array): Uint32Array | undefined {
+  const contents = inUse.get(buffer);
+  const first = (byteOffset - DATA_AT) / BLOCK_SIZE_BYTES;
+  if (contents === undefined || first < 0 || !Number.isInteger(first)) return undefined;
+  const endsWithBlock =
+    length % BLOCK_SIZE_BYTES === 0 || byteOffset + length === DATA_AT + contents.dataBytes;
+  return endsWithBlock ? contents.sums?.subarray(first, first + blockCountOf(length)) : undefined;
+}
+
+/** Makes the buffer of `bytes` an ordinary one, which is written on the event loop and never recycled. */
+export function disown(bytes: Uint8Array): void {
+  inUse.delete(bytes.buffer);
+}
+
+/**
+ * Frees the buffer of `bytes` for the next frame, if it is a lane's. No read or write of it may be in progress. Without
+ * this call, the garbage collector frees it.
+ */
+export function recycle({ buffer }: Uint8Array): void {
+  if (inUse.delete(buffer) && buffer instanceof ArrayBuffer) addSpare(buffer.transferToFixedLength());
+}
+
+export function addSpare(buffer: ArrayBuffer): void {
+  if (buffer.byteLength === BUFFER_BYTES && spares.length < SPARES_MAX) spares.push(buffer);
+}
+
+export function takeSpare(): ArrayBuffer | undefined {
+  return spares.pop();
+}
+
+export function dropSpares(): void {
+  spares.length = 0;
+}

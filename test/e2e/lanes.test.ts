@@ -1,0 +1,83 @@
+/** Tests migrations, recovery points and restores between daemons that use lanes even for small disks. */
+
+import { randomBytes } from "node:crypto";
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { expect, test } from "vitest";
+import { formatReport } from "../../node/cli/migrate.ts";
+import { POINTS_PROTOCOL, RESTORE_PROTOCOL } from "../../protocol/limits.ts";
+import type { ClusterHost } from "../../testnet/cluster.ts";
+import { FaultLog } from "../../testnet/faults/stage.ts";
+import { until } from "../../testnet/waiting.ts";
+import { createDomain, expectUnharmed, FILL_BYTES, sha256, sojournJson, vbdPath } from "./hosts.ts";
+import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
+
+const MIB = 1 << 20;
+
+startTwoHosts({
+  env: { SOJOURN_LANES: "2" },
+  config: { migration: { reconnectDelayMs: { min: 10, max: 1000 } } },
+});
+
+function hasReceivedOnLanes({ logPath }: ClusterHost, protocol: string): boolean {
+  const lines = readFileSync(logPath, "utf8").split("\n");
+  return lines.some((line) => line.includes("a further connection is open") && line.includes(protocol));
+}
+
+test("a migration goes on after a cut lane, keeps its limit, and reports its connections", async () => {
+  await createDomain(alpha, "web", { workload: "idle" });
+  const log = new FaultLog(alpha);
+  await alpha.call("arm-fault", { point: "lane-sending", action: "throw:3" });
+  const options = { bandwidthMaxBytesPerSecond: 3 * MIB };
+  const report = await alpha.call("migrate", { domain: "web", to: "beta", options });
+  await log.laneLost();
+  await expectUnharmed(beta, "web");
+  expect(report.diskBytesSent).toBeGreaterThan(FILL_BYTES);
+  expect(report.totalMs).toBeGreaterThan((FILL_BYTES / options.bandwidthMaxBytesPerSecond) * 900);
+  expect(formatReport(report)).toContain("3 connections for the disks, 3 for the memory; limited by the");
+  await beta.call("destroy", { domain: "web" });
+});
+
+test("a stalled lane holds up neither a cancel nor the daemon's exit", async () => {
+  await createDomain(alpha, "db", { workload: "idle" });
+  const log = new FaultLog(alpha);
+  await alpha.call("arm-fault", { point: "lane-sending", action: "stall:600000:2" });
+  const moving = alpha.call("migrate", { domain: "db", to: "beta" }).catch((error: unknown) => error);
+  await log.fired("lane-sending");
+  await alpha.call("cancel", { domain: "db" });
+  expect(await moving).toBeInstanceOf(Error);
+  await beta.restart();
+  await expectUnharmed(alpha, "db");
+  await alpha.call("destroy", { domain: "db" });
+});
+
+test("recovery points keep their undo logs, and a restore brings the older point back", async () => {
+  const [domain, path] = ["files", join(cluster.folder, "files.img")];
+  writeFileSync(path, Buffer.alloc(6 * MIB));
+  await alpha.call("create", {
+    name: domain,
+    hypervisor: "wasm",
+    memoryBytes: 4 * MIB,
+    vbds: [{ name: "root", path }],
+    config: "{}",
+  });
+  await alpha.call("destroy", { domain });
+  const sendPoint = async (): Promise<{ name: string; digest: string }> => {
+    writeFileSync(path, randomBytes(6 * MIB).fill(0, MIB, MIB + 20_000), { flag: "r+" });
+    const after = Date.now();
+    await alpha.call("protect", { domain, host: "beta", everyMs: 3_600_000, keep: 2 });
+    const { name } = await until("the point", async () => {
+      const point = (await alpha.call("points", { domain }))[0]?.point;
+      return point !== undefined && Date.parse(point.at) >= after ? point : undefined;
+    });
+    return { name, digest: sha256(path) };
+  };
+  const older = await sendPoint();
+  await sendPoint();
+  await sojournJson(alpha, "restore", domain, "--point", older.name, "--yes");
+  expect(sha256(await vbdPath(alpha, domain))).toBe(older.digest);
+  expect([hasReceivedOnLanes(beta, POINTS_PROTOCOL), hasReceivedOnLanes(alpha, RESTORE_PROTOCOL)]).toEqual([
+    true,
+    true,
+  ]);
+});
