@@ -45,17 +45,14 @@ export function addMigrate(program: Command): void {
       "most bytes per second that the migration may send, such as 12MB; 5MiB@8-18,50MiB is 5 MiB from 8 to 18 o'clock, and 50 MiB at other times",
       bandwidth,
     )
-    .option(
-      "--check",
-      "first check and mend the disks and the destination's copy; do not move if damage stays",
-    )
+    .option("--check", "check and mend both sides first; stay if damaged")
     .option("--detach", "return once the migration has begun or is queued")
     .option(
       "--within <duration>",
       "finish within this time, such as 2h; sends the disk no faster, and slows the VM's writes if it is late",
       duration,
     )
-    .option("--first", "start it before all waiting migrations, even if this one waits already")
+    .option("--first", "put it at the head of the queue, also if it waits")
     .option(
       "--drop-points",
       "give up the destination's older recovery points instead of setting them aside (see `protect --keep`)",
@@ -72,11 +69,11 @@ export function addMigrate(program: Command): void {
     )
     .option(
       "--hot-sends <n>",
-      "a block that was sent this many times and is dirty again waits for post-copy",
+      "most sends of a block before it waits for post-copy",
       integer({ min: 1, max: 1000 }),
     )
     .option("--to <host>", "the same as the second argument")
-    .option("--force-cpu", "Xen: move it even to a processor that lacks features; the guest may crash there")
+    .option("--force-cpu", "Xen: ignore missing CPU features; the guest may crash")
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
       "after",

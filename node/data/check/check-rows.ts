@@ -102,9 +102,14 @@ async function replicaRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[
   ];
 }
 
-/** A check that has not ended adds to the findings of the one before. */
-function findingsOf({ last, position }: Partial<Result> = {}): Finding[] {
-  const all = [...(last?.findings ?? []), ...(position?.tally.findings ?? [])];
+/** A check that has not ended adds to the findings of the one before. A failed one must not seem to have mended. */
+function findingsOf({ last, position, failure }: Partial<Result> = {}): Finding[] {
+  const isOver = ({ kind }: Finding): boolean =>
+    failure !== undefined && (kind === "mended" || kind === "sums-renewed");
+  const all = [
+    ...(last?.findings ?? []).filter((finding) => !isOver(finding)),
+    ...(position?.tally.findings ?? []),
+  ];
   return [
     ...new Map(all.map((each) => [`${each.kind} ${each.disk} ${each.point} ${each.reason}`, each])).values(),
   ];

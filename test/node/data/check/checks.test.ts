@@ -233,6 +233,14 @@ describe("a check", () => {
     expect(await beta.metadata.sums.get(ID)).toMatchObject({ isBorrowed: false });
   });
 
+  test("that is refused does not report the mends of the one before", async () => {
+    await start();
+    await hosts.rot(beta, 3);
+    await hosts.check();
+    const row = await beta.domains.jobs.run({ id: ID }, "rollback", () => hosts.checkBeta());
+    expect(row).toMatchObject({ verdict: "not-checked", findings: [] });
+  });
+
   test("renews damaged sums", async () => {
     await start();
     flipBit(beta.paths.sums(ID, "root"), 5);
