@@ -62,7 +62,7 @@ test("only the last owner is told of this host's copy, not a source that cannot 
   const host = await hostWith(path);
   expect(await examineCopies(host, arrivalFrom("M"))).toMatchObject({
     copies: [{ kind: "none" }],
-    doubt: "it shows no certificate of ownership",
+    doubt: "it shows no certificate",
   });
   expect((await examineCopies(host, arrivalFrom("B"))).copies).toMatchObject([{ kind: "unknown" }]);
 });
