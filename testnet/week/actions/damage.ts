@@ -126,6 +126,10 @@ async function use(operator: Operator, typed: Step): Promise<void> {
   operator.model.mayMeetDamage = true;
   await act(operator, typed);
   operator.model.mayMeetDamage = false;
+  // A first backup that was refused leaves an incomplete folder.
+  const folder = optionOf(typed, "--to");
+  if (folder !== undefined && !operator.model.backups.has(folder))
+    rmSync(operator.site.path(folder), { recursive: true, force: true });
 }
 
 function expectFound(operator: Operator, harm: Damage, isFound: boolean): void {
