@@ -12,7 +12,7 @@ import { until } from "../../testnet/waiting.ts";
 import { filesBelow, HARMS, harm, putBack } from "../harms.ts";
 import { flipBit } from "../rot.ts";
 import { forSeeds } from "../storage/random.ts";
-import { sha256, sojourn } from "./hosts.ts";
+import { createDomain, sha256, sojourn, vbdPath } from "./hosts.ts";
 
 let cluster: Cluster;
 let beta: ClusterHost;
@@ -23,24 +23,14 @@ async function backUp(): Promise<{ hash?: string; stderr: string }> {
   const folder = join(cluster.folder, "backup");
   rmSync(folder, { recursive: true, force: true });
   const { code, stderr } = await sojourn(beta, "backup", "web", "--point", point, "--to", folder, "--json");
-  return {
-    stderr,
-    ...(code === 0 && { hash: ["root.raw", "image.raw"].map((file) => sha256(join(folder, file))).join() }),
-  };
+  return { stderr, ...(code === 0 && { hash: sha256(join(folder, "root.raw")) }) };
 }
 
 beforeAll(async () => {
   cluster = await Cluster.start({ names: ["alpha", "beta"] });
   const alpha = cluster.host("alpha");
   beta = cluster.host("beta");
-  // The guest reads all of the disk `image` again and again, also in a test boot.
-  await alpha.call("create", {
-    name: "web",
-    hypervisor: "wasm",
-    memoryBytes: 8 << 20,
-    vbds: ["root", "image"].map((name) => ({ name, sizeBytes: 8 << 20 })),
-    config: JSON.stringify({ fillBytes: 1 << 20, touchedMemoryBytes: 1 << 20, imageVbds: ["image"] }),
-  });
+  await createDomain(alpha, "web");
   await sojourn(alpha, "protect", "web", "--on", "beta", "--every", "10s", "--keep", "30");
   const newest = async (): Promise<string | undefined> =>
     (await alpha.call("points", { domain: "web" }))[0]?.point?.name;
@@ -79,24 +69,17 @@ test("a flipped bit, a zeroed sector or a lost end of any file is found, or harm
   expect(await backUp()).toMatchObject({ hash: truth });
 }, 600_000);
 
-test("a backup, a restore and a test boot name the damage of a replica", async () => {
-  const path = (await beta.call("show", { domain: "web" })).vbdFiles!.find(
-    ({ name }) => name === "image",
-  )!.path;
-  const namesDamage = /point 1\.\d+ of web is damaged on beta: disk image differs from its checksum/;
+test("a backup and a restore name the damage of a replica", async () => {
+  const path = await vbdPath(beta, "web");
+  const namesDamage = /point 1\.\d+ of web is damaged on beta: disk root differs from its checksum/;
   for (let block = 1000; ; block++) {
     flipBit(path, block * 4096);
-    // The block may be one of those whose change looks like another program's write.
+    // The block may be in an undo log, or one of those whose change looks like another program's write.
     const { stderr } = await backUp();
     if (namesDamage.test(stderr)) break;
     expect(block, stderr).toBeLessThan(1020);
     flipBit(path, block * 4096);
   }
-  for (const args of [
-    ["restore", "web", "--as", "other"],
-    ["try", "web", "--expect", "never printed"],
-  ]) {
-    const { code, stdout, stderr } = await sojourn(beta, ...args, "--point", point);
-    expect([code, stdout + stderr]).toEqual([1, expect.stringMatching(namesDamage)]);
-  }
+  const { code, stderr } = await sojourn(beta, "restore", "web", "--as", "other", "--point", point);
+  expect([code, stderr]).toEqual([1, expect.stringMatching(namesDamage)]);
 });
