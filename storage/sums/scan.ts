@@ -8,6 +8,8 @@ import { SUM_UNKNOWN, SUM_ZERO } from "./block-sum.ts";
 import type { SumFile } from "./sum-file.ts";
 import { type FoundSums, SumReader } from "./sum-reader.ts";
 
+const FILLING_MS_MAX = 5_000;
+
 export type ScanOptions = {
   /** By default the whole disk. */
   run?: BlockRun;
@@ -42,6 +44,25 @@ export async function scan(path: string, sums: SumFile, options: ScanOptions = {
       await onPiece?.(found);
     }
     return result;
+  } finally {
+    reader.close();
+  }
+}
+
+/**
+ * Gives the blocks without a sum the one that is read now, for contents that no other host has sums of. Stops after
+ * `limitMs`, because a takeover or a migration waits for it. Nothing may write to the file meanwhile.
+ */
+export async function fillUnknownSums(path: string, sums: SumFile, limitMs = FILLING_MS_MAX): Promise<void> {
+  const untilMs = performance.now() + limitMs;
+  const reader = new SumReader(path, sums);
+  try {
+    for (const run of sums.unknown.clone().runs()) {
+      for await (const found of reader.read(run)) {
+        if (performance.now() >= untilMs) return;
+        sums.fillUnknown(found, found.sums);
+      }
+    }
   } finally {
     reader.close();
   }

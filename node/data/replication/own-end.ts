@@ -53,7 +53,7 @@ export async function ownEndOf(
   const closed = await wholeCommit(deps, known, { source: self, state: randomUUID(), whole });
   const changes = {
     ...closed,
-    sums: await deps.domains.vbds.sums.left(known, { vbds: closed.vbds, written }),
+    sums: await deps.domains.vbds.sums.left(known, { vbds: closed.vbds, written, isOnlyCopy: true }),
     keptPoints: { domain: id, keep: 1, newest, older: [], ...(ownBlocks && { ownBlocks }) },
   };
   return { changes, point };

@@ -26,6 +26,7 @@ import {
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { DomainRecord, type VbdRecord } from "../../../storage/metadata/records.ts";
 import { copySums } from "../../../storage/sums/copy-sums.ts";
+import { fillUnknownSums } from "../../../storage/sums/scan.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { PAGE_SUMS } from "../../../storage/sums/sum-page.ts";
 import { SumSeal } from "../../../storage/sums/sum-seal.ts";
@@ -367,11 +368,13 @@ function sumsIn(folder: string, vbd: string): string {
 }
 
 /** Copies the sums that the disk had at the pinned point into the folder. */
-async function shelveSums({ name, sizeBytes, sums, segments }: PinnedVbd, folder: string): Promise<SumSeal> {
+async function shelveSums(vbd: PinnedVbd, folder: string): Promise<SumSeal> {
+  const { name, sizeBytes, sums, segments } = vbd;
   const copy = await copySums(sums, sumsIn(folder, name));
   try {
     for (const run of changedBlocks(segments(), sizeBytes).runs())
       for (const part of partsOf(run, PAGE_SUMS)) copy.set(part.start, sumsAtPoint(sums, segments(), part));
+    await fillUnknownSums(imageIn(folder, vbd), copy);
     return await copy.seal();
   } finally {
     await copy.close();

@@ -14,6 +14,7 @@ import type { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { SealedState, SumsRecord } from "../../../../storage/metadata/sums-record.ts";
+import { fillUnknownSums } from "../../../../storage/sums/scan.ts";
 import { SumFile } from "../../../../storage/sums/sum-file.ts";
 import { blocksOfSeal, type SumSeal } from "../../../../storage/sums/sum-seal.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
@@ -28,6 +29,12 @@ export type SumsSummary = {
   unknownBlocks: number;
   damagedBlocks: number;
   isBorrowed: boolean;
+};
+
+type LeftDisks = {
+  vbds: readonly VbdRecord[];
+  written: readonly BlockBitmap[] | undefined;
+  isOnlyCopy?: boolean;
 };
 
 type Deps = DataDeps<"self" | "metadata" | "paths">;
@@ -104,16 +111,21 @@ export class HostSums {
 
   /**
    * Returns the record for live disks that have become a copy. `written`: per disk, the blocks that `generation` wrote;
-   * undefined if they are not known. `vbds` have their new identities.
+   * undefined if they are not known. `vbds` have their new identities. `isOnlyCopy`: no other host has these blocks, so
+   * their sums are read here.
    */
   async left(
     { id, generation }: Pick<DomainRecord, "id" | "generation">,
-    { vbds, written }: { vbds: readonly VbdRecord[]; written: readonly BlockBitmap[] | undefined },
+    { vbds, written, isOnlyCopy = false }: LeftDisks,
   ): Promise<SumsRecord | undefined> {
-    if (written === undefined) return undefined;
+    if (written === undefined && !isOnlyCopy) return undefined;
     const sums = await this.#edit(id, () => this.#find(id, { kind: "live", generation }));
     try {
-      for (const [index, vbd] of vbds.entries()) sums.of(vbd).forget(written[index]!);
+      for (const [index, vbd] of vbds.entries()) {
+        const file = sums.of(vbd);
+        file.forget(written?.[index] ?? { start: 0, count: file.blockCount });
+        if (isOnlyCopy) await fillUnknownSums(vbd.path, file);
+      }
       return await sums.atRest(vbds);
     } finally {
       await sums.close();
