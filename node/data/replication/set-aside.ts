@@ -11,7 +11,7 @@
 import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile, rm } from "node:fs/promises";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
@@ -330,7 +330,8 @@ export class SetAsidePoints {
       for (const [vbd, file] of files.entries())
         await copyToFile(file, imageIn(folder, file), { ...copying, segments: base.vbds[vbd]!.segments });
       if (!held.newest.isChanged)
-        for (const vbd of base.vbds) seals[vbd.name] = await shelveSums(vbd, folder);
+        for (const [vbd, file] of files.entries())
+          seals[file.name] = await shelveSums(base.vbds[vbd]!, imageIn(folder, file));
     } finally {
       await base.release();
     }
@@ -367,14 +368,13 @@ function sumsIn(folder: string, vbd: string): string {
   return join(folder, `${vbd}.sums`);
 }
 
-/** Copies the sums that the disk had at the pinned point into the folder. */
-async function shelveSums(vbd: PinnedVbd, folder: string): Promise<SumSeal> {
-  const { name, sizeBytes, sums, segments } = vbd;
-  const copy = await copySums(sums, sumsIn(folder, name));
+/** Copies the sums that the disk had at the pinned point beside `image`, its copy in the folder. */
+async function shelveSums({ name, sizeBytes, sums, segments }: PinnedVbd, image: string): Promise<SumSeal> {
+  const copy = await copySums(sums, sumsIn(dirname(image), name));
   try {
     for (const run of changedBlocks(segments(), sizeBytes).runs())
       for (const part of partsOf(run, PAGE_SUMS)) copy.set(part.start, sumsAtPoint(sums, segments(), part));
-    await fillUnknownSums(imageIn(folder, vbd), copy);
+    await fillUnknownSums(image, copy);
     return await copy.seal();
   } finally {
     await copy.close();
