@@ -5,7 +5,7 @@ import { nameOfState } from "../../../protocol/points/kept.ts";
 import type { HeldState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { seemsUnchanged, wasWritten } from "../domains/disks/vbd-identity.ts";
+import { isUntouched, seemsUnchanged, wasWritten } from "../domains/disks/vbd-identity.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 
 /**
@@ -46,6 +46,9 @@ async function changedFile(
     if (!existsSync(path)) return { path, isWritten: true };
     const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
     if (identity === undefined || (await seemsUnchanged({ ...vbd, identity }))) continue;
+    // Leave damage to the sums, which name its blocks. A changed state would lose its sums, and be read unchecked.
+    const sums = (await domains.vbds.sums.summary(domain)).find(({ name }) => name === vbd.name);
+    if (sums?.unknownBlocks === 0 && (await isUntouched({ ...vbd, identity }))) continue;
     if (await wasWritten({ ...vbd, identity })) return { path, isWritten: true };
     found ??= { path, isWritten: false };
   }

@@ -81,6 +81,16 @@ export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
 }
 
+/** True for a file whose inode shows no change at all. If its sampled blocks differ, they are damaged. */
+export async function isUntouched({ path, identity }: VbdRecord): Promise<boolean> {
+  const stats = await stat(path, { bigint: true });
+  return (
+    stats.isFile() &&
+    String(stats.ctimeNs) === identity?.ctimeNs &&
+    String(stats.size) === String(identity.sizeBytes)
+  );
+}
+
 /** Like `wasWritten`, but ignores the sampled blocks, which damage changes too. Reads nothing of a file. */
 export async function showsWrite({ path, identity }: VbdRecord): Promise<boolean> {
   const before = identity as unknown as FileIdentity | undefined;
