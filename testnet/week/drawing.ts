@@ -67,7 +67,8 @@ function* ordinaryDays(
   const dice = new Dice(String(seed));
   // Each seed has its own favourites, so that some weeks repeat a few actions often.
   const tastes = new Map(ACTIONS.map((action) => [action, dice.pick([0.2, 1, 1, 3])]));
-  const hasDamage = DAMAGED_WEEKS.includes(seed % 5) && !without.includes("check");
+  const hasDamage =
+    DAMAGED_WEEKS.includes(seed % 5) && !without.includes("check") && !without.includes("rot");
   if (!hasDamage) for (const action of [...CHECK_ACTIONS, ...DAMAGE_ACTIONS]) tastes.set(action, 0);
   const weightOf = (action: Action): number =>
     without.some((name) => action.verb === `sojourn ${name}`)

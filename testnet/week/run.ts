@@ -68,7 +68,11 @@ const program = new Command("week")
   .option("--no-shrink", "print a failed week whole")
   .option("--shrink-for <duration>", "how long to search for shorter lists", duration, 600_000)
   .option("--checkout <folder>", "test the program of another checkout")
-  .option("--without <command...>", "do not draw these commands, which that program may lack", [])
+  .option(
+    "--without <command...>",
+    "do not draw these commands, which that program may lack; rot: no damage",
+    [],
+  )
   .addOption(
     new Option("--known <kind...>", "go on after faults of these kinds, where that is possible")
       .choices(FAULT_KINDS)

@@ -88,7 +88,7 @@ it("refuses a file that the guest no longer writes to, or may leave at any momen
   edit("</disk>", "<mirror/>$&");
   await expect(saved()).rejects.toThrow("a block job");
   edit(vm.vbds[0]!.path!, "/other.raw");
-  await expect(saved()).rejects.toThrow("other disks");
+  await expect(saved()).rejects.toThrow("its disks have just been changed");
 });
 
 it("takes no disks from a definition that is not the VM's own", async () => {
