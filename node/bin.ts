@@ -5,8 +5,8 @@
  */
 
 /**
- * The oldest major version of Node that can run the program. Npm may have an older one (`engines` in package.json),
- * because it installs a newer one with the package.
+ * The oldest major Node version that can run Sojourn. `engines` in package.json allows older versions, because the
+ * package installs a newer Node.
  */
 const NODE_MAJOR_MIN = 24;
 

@@ -95,7 +95,7 @@ type Host = {
 
 type DaemonDeps = {
   network: Libp2pNetwork;
-  /** Undefined unless the setting `router.openPorts` asks for it. */
+  /** The ports opened on the router; undefined unless `router.openPorts` is set. */
   ports: OpenPorts | undefined;
   gossip: ClusterView;
   links: HostLinks;
@@ -105,7 +105,7 @@ type DaemonDeps = {
   networks: HostNetworks;
   commands: CommandSender;
   reader: FarReader;
-  /** Resolved by `buildApi`: a restart shuts down and starts its VM by the methods of the API. */
+  /** Resolved by `buildApi`, because restarting a busy VM needs the API's handlers. */
   restarts: PromiseWithResolvers<BusyRestarts>;
   moves: DomainMoves;
   watchers: ProgressWatchers;

@@ -1,4 +1,4 @@
-/** Keeps each answer for a while, so that many clients with the same request cause the work only once. */
+/** Caches each answer for a while, so that identical requests from many clients are computed only once. */
 
 export class AnswerCache {
   readonly #forMs: number;

@@ -75,7 +75,7 @@ export type ApiDeps = {
   singleCopy: SingleCopyDomains;
   /** The address of this host's HTTP interface; undefined if it has none. */
   httpUrl(): string | undefined;
-  /** The configured address of the HTTP interface, while another program has its port. */
+  /** The HTTP interface's configured address if another program occupies the port; otherwise undefined. */
   httpTaken(): string | undefined;
   /** Throws KERNELS_UNGUARDED if every user could change the kernel that the new VM boots. */
   checkKernels(domain: { hypervisor: string; config: string }): Promise<void>;
@@ -90,7 +90,7 @@ export type ApiDeps = {
    */
   data(): DataSide;
   addresses(): readonly string[];
-  /** The IP addresses to which large packets get lost on the way. */
+  /** IP addresses whose network path drops large packets (an MTU problem). */
   narrowPaths(): readonly string[];
   /** Why the router does not open this host's ports, although `router.openPorts` asks for it. */
   portsProblem(): string | undefined;

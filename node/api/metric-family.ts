@@ -29,7 +29,7 @@ function family(
   return { ...about, type, samples };
 }
 
-/** Counts values by ranges of their size, so that a monitoring system can compute percentiles over many hosts. */
+/** A Prometheus histogram: counts values in buckets, so that percentiles can be computed across hosts. */
 export class Histogram {
   readonly #about: { name: string; help: string };
   readonly #bounds: readonly number[];

@@ -135,8 +135,7 @@ class Connection {
     });
     deps.socket.on("data", (chunk: Buffer) => this.#read(chunk));
     deps.socket.once("end", () => {
-      // The client has ended its side. That means that it has gone: Sojourn's client never does so while it waits for
-      // an answer.
+      // Treat a half-close as a disconnect: Sojourn's client never half-closes while it waits for an answer.
       this.#gone.abort(new Error("the client has disconnected"));
       deps.socket.end();
     });

@@ -14,8 +14,8 @@ import type { ApiDeps } from "./deps.ts";
 type Deps = Pick<ApiDeps, "metadata" | "placements" | "peers" | "hostName"> & Partial<Pick<ApiDeps, "clock">>;
 
 /**
- * A command that changes something needs at least this many characters of an id, as many as our own texts print. A
- * shorter text could be a mistyped name: `destroy d8` would end a VM whose id happens to begin so.
+ * Minimum length of an id prefix in commands that change something; Sojourn prints ids at this length. A shorter prefix
+ * could be a mistyped name: `destroy d8` would stop a VM whose id happens to start with `d8`.
  */
 const ID_BEGINNING_MIN = 8;
 /** The characters that occur in VM ids. Any other text can only be a name. */
@@ -69,8 +69,8 @@ async function meantDomain(
 }
 
 /**
- * Handles reused and changed names. Returns the id of a VM on another host if `query` is its name there, and this
- * host's records have that name for a removed VM, or have the VM under its former name. Otherwise returns `query`.
+ * Resolves a name that is stale in the local records, because the VM was renamed or a removed VM's name was reused.
+ * Returns the id of the remote VM that now has the name `query`. In all other cases returns `query`.
  */
 export async function presentDomain(
   { metadata, placements }: Pick<Deps, "metadata" | "placements">,

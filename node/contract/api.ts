@@ -55,10 +55,7 @@ export type ReadableMethod = {
   [M in ApiMethod]: Methods[M] extends { isOpenToMembers: true } ? M : never;
 }[ApiMethod];
 
-/**
- * The caller of a method, and the means by which its handler reports events. The handler gets them besides the
- * method's parameters.
- */
+/** The context that a handler gets besides its parameters: the caller, and a way to emit events. */
 export type ApiCall<M extends ApiMethod> = {
   caller: Caller;
   /** Sends an event to the client. If the client reads too slowly, events are left out, but never the result. */

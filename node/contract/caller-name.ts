@@ -1,9 +1,6 @@
 import type { Caller } from "./api.ts";
 
-/**
- * Returns a text that stands for the caller when its requests are counted. What another host says about its users is
- * left out, because the host could say something else each time.
- */
+/** Returns the caller's rate-limit key. It omits user names reported by another host, which could vary them at will. */
 export function callerKey(caller: Caller): string {
   return `${caller.kind} ${caller.kind === "host" ? caller.host : caller.name}`;
 }

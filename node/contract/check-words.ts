@@ -21,7 +21,7 @@ export function nameOfCopy({ kind, label }: Pick<CopyCheck, "kind" | "label">): 
   return label === undefined ? KINDS[kind] : `${KINDS[kind]} ${label}`;
 }
 
-/** Whether the copy was checked completely, and is sound now. */
+/** Whether the copy was checked completely and has no remaining damage. */
 export function isFine(copy: CopyCheck): boolean {
   return copy.verdict !== "not-checked" && copy.problem === undefined && problemsOf(copy).length === 0;
 }
@@ -41,7 +41,7 @@ export function sentenceOf(copy: CopyCheck, finding: Finding): string {
   return `${says[kind]}${placeOf(finding)}${reason === undefined ? "" : `: ${reason}`}`;
 }
 
-/** Returns undefined if the finding needs nothing from the operator. */
+/** Returns advice on how to fix the finding; undefined if the operator need not act. */
 export function remedyOf(
   { name, hostName, kind: copy }: CopyCheck,
   { kind, point, reason }: Finding,
@@ -51,7 +51,7 @@ export function remedyOf(
   const accept = `${toType`sojourn check ${name} --accept`} accepts the disk as it is`;
   if (copy === "live" && kind === "damaged")
     return `bring up a host that has a sound copy and type ${again}, or restore a backup; on the VM's host, ${accept}`;
-  // A live disk's finding without a reason is one whose right bytes were kept aside.
+  // On a live disk, `reason` is set only if no correct bytes were saved for `--put-back`.
   if (copy === "live" && reason !== undefined)
     return `check the guest's files, or restore a backup; on the VM's host, ${accept}`;
   if (kind !== "damaged")

@@ -121,7 +121,7 @@ export class ControlClient {
       this.#end(new ApiError(response.error));
       return;
     }
-    // The client may have aborted the call to which this answer belongs. Then the list has no such call any more.
+    // The call is no longer pending if the client has aborted it.
     const pending = this.#pending.get(response.id);
     if (pending === undefined) return;
     if ("event" in response) deliver(pending, response.event);

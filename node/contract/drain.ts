@@ -28,7 +28,7 @@ export type DrainedHost = { host: string; hostName: string; self: boolean };
 export type DrainPlan = {
   call: Call;
   from: DrainedHost;
-  /** The destination of all VMs: as the user named it, and its name. */
+  /** The destination of all VMs. `query` is what the user typed, `hostName` the resolved name. */
   to: { query: string; hostName: string } | undefined;
   /** Each VM goes to the host to which the least data has to be sent. */
   nearest: boolean;
@@ -40,7 +40,7 @@ export type DrainPlan = {
   stopsUnmovable: boolean;
   /** Suspended VMs are moved or shut down, too. Otherwise they are reported as failed. */
   includesSuspended: boolean;
-  /** The host is shutting down, so a VM that runs on would lose its power. */
+  /** The host is shutting down, so any VM left running would lose power. */
   isHostStopping: boolean;
   movesAtOnce: number;
   /** Notes a VM for `undrain`. Only called if the daemon is too old to do that itself. */
@@ -52,8 +52,8 @@ export type DrainedVm = Drain["domains"][number];
 
 const POLL_MS = 500;
 /**
- * Most VMs that are shut down at a time. One after the other, they would take longer than systemd lets a shutdown of
- * the host last. All at once, they would write to the host's disks at the same moment.
+ * Maximum number of concurrent VM shutdowns. Serial shutdowns would exceed systemd's timeout, and unlimited ones would
+ * all write to the host's disks at once.
  */
 const STOPS_AT_ONCE = 16;
 /** A drain that does not wait indefinitely cancels a migration when its link has been down for this long. */
@@ -70,11 +70,11 @@ const LEASED_LINK_DOWN_MS = 3_000;
 const CANCEL_MS = 30_000;
 /** VMs may arrive during a drain, so it lists the host's VMs again. After this many rounds it only reports new ones. */
 const ROUNDS_MAX = 3;
-/** With these errors the daemon says that the VM is on another host by now. */
+/** Error codes that mean the VM has already moved to another host. */
 const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
-/** With these errors the destination takes no VM at all, so the fault is not the VM's. */
+/** Error codes that mean the destination cannot accept any VM. */
 const HOST_IS_OUT = new Set(["HOST_DEAD", "HOST_TWICE", "PEER_UNREACHABLE"]);
-/** With these errors the daemon says that the user has named no host that it knows. */
+/** Error codes that mean the host name is unknown or ambiguous. */
 const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
 /**
  * Exit codes of a failed migration. 3: the VM has arrived, but still needs its old host. 4: its host is not known yet.
@@ -184,14 +184,14 @@ export class HostDrain {
       : { query: restart.takesOver, hostName: restart.takesOver };
   }
 
-  /** Whether the caller has asked for migrations. Otherwise a migration only spares a VM its shutdown. */
+  /** Whether the caller requested migrations. If not, the drain migrates a VM only to avoid shutting it down. */
   get #isMoveAskedFor(): boolean {
     return this.#plan.nearest || this.#plan.to !== undefined;
   }
 
   /**
-   * Whether to shut down a VM whose migration has failed. Never if it runs at the destination already. Unless the host
-   * is shutting down, also not if the destination is wrong or out of reach, or if the VM's host is undecided.
+   * Whether to shut down a VM after a failed migration. False if it already runs at the destination. While this host
+   * stays up, also false for a wrong or unreachable destination and for an undecided owner.
    */
   #mayStop({ code, exitCode }: ApiError): boolean {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
@@ -235,7 +235,7 @@ export class HostDrain {
     }
   }
 
-  /** Waits for the end of a migration that another command has begun, and that has handed the VM over. */
+  /** Waits for another command's migration to finish after its handover. */
   async #untilLeft(job: Job): Promise<Result> {
     const settled = await this.#untilSettled(job.row);
     if (settled.host === this.#plan.from.host)
@@ -274,8 +274,8 @@ export class HostDrain {
   }
 
   /**
-   * Migrates the VM. A migration waits for a lost link without a limit. That is right only if the user has asked for
-   * the migration and the host stays up. Otherwise the drain cancels it: the destination may have shut down, too.
+   * Migrates the VM. If the link fails, waits indefinitely only when the user requested the migration and this host
+   * stays up. Otherwise cancels the migration, because the destination may have shut down too.
    */
   async #migrate({ vm }: Job, row: DomainRow, to: NonNullable<DrainPlan["to"]>): Promise<string | undefined> {
     const { call, isHostStopping, busy = {} } = this.#plan;
@@ -304,7 +304,7 @@ export class HostDrain {
     return ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes].join("; ");
   }
 
-  /** Whether the host fails to answer the VM's host now. Gossip notices that only some seconds later. */
+  /** Whether the VM's host cannot reach `hostName` right now. Gossip would take some seconds to notice. */
   async #isSilent({ id }: DomainRow, hostName: string): Promise<boolean> {
     const plan = await this.#plan.call("plan", { domain: id }).catch(() => []);
     return plan.some((row) => row.hostName === hostName && !row.reachable);
@@ -343,7 +343,7 @@ export class HostDrain {
     return { ...result, reasons: [why, ...result.reasons] };
   }
 
-  /** Succeeds, too, if the VM is off by now, or has left the host. */
+  /** Shuts the VM down. Also succeeds if it is already off or has left the host. */
   async #shutDown(job: Job, { mayCancel }: { mayCancel: boolean }): Promise<Result> {
     const { row } = job;
     this.#refuseCancelled();
@@ -441,7 +441,7 @@ class LinkWatch {
 /** The parameters that identify a VM in `start`, `stop`, `migrate` and `cancel`. */
 export type Target = { domain: string; generation?: number; anywhere?: boolean };
 
-/** A command for another host's VM names its generation, so it does nothing if the VM has left that host meanwhile. */
+/** Identifies the VM for a command. Adds a remote VM's generation, so the command does nothing if it has moved. */
 export function targetOf({ self }: Pick<DrainedHost, "self">, { id, generation }: DomainRow): Target {
   return self ? { domain: id } : { domain: id, generation, anywhere: true };
 }

@@ -22,8 +22,8 @@ export const noParams = z.strictObject({});
 export const domainParams = z.strictObject({ domain: reference });
 
 /**
- * The VM's generation, a number that grows with each move between hosts. A client that sends it makes sure that a
- * repeated request does not move the VM a second time: the command is refused if the VM has another generation by then.
+ * The VM's expected generation, which grows with each move. The command is refused if it differs, so a repeated request
+ * cannot move the VM twice.
  */
 export const generation = z.int().min(1).exactOptional();
 export const commandParams = z.strictObject({ domain: reference, generation });

@@ -4,8 +4,8 @@ import { NodeError } from "../errors/errors.ts";
 import { nearestName } from "../system/nearest-name.ts";
 
 /**
- * An id may be shortened to this many characters. All ids begin with the same eight, so a shorter text could be a
- * mistyped name, and would still fit the only other host.
+ * Minimum length of a host id prefix. All ids start with the same eight characters, so a shorter prefix could match a
+ * host by accident.
  */
 const ID_BEGINNING_MIN = 12;
 

@@ -3,8 +3,8 @@
 import type { Api, HostDifference, PlanRow } from "./api.ts";
 
 /**
- * At most this many hosts are asked to take a VM. A single host may refuse because its disk is full. If this many
- * refuse, the reason is probably another one, and further hosts would refuse, too.
+ * Maximum number of destinations tried for one VM. One host may refuse because its disk is full, but if this many
+ * refuse, the rest probably would too.
  */
 export const HOSTS_ASKED_MAX = 5;
 

@@ -31,10 +31,7 @@ export type GossipDeps = {
   clock: GossipClock;
   log: Log;
   describe(): Promise<HostDescription>;
-  /**
-   * Dials a host that asked this one to do so, on the network for disk and memory data. The nonce is a random text
-   * from that request. It tells the other host which of its requests the connection answers.
-   */
+  /** Opens a data connection to a host that requested a dial-back. `nonce` identifies that host's request. */
   dialBulk(address: string, nonce: string): Promise<void>;
   /** The data process's side of hole punching and relaying. */
   dataMeetings(): MeetingSide;

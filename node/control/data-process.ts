@@ -43,7 +43,7 @@ export type DataProcessOptions = {
   config: NodeConfig;
   onChanged(domain: string): void;
   onProgress(domain: string, progress: MigrationSummary): void;
-  /** Called when other hosts reach the data process at other addresses than before. */
+  /** Called when the data process's addresses change. */
   onAddresses(): void;
   /** A further address of the data process, unless `data.announce` is set. */
   outerAddress?: OuterAddress;
@@ -58,7 +58,7 @@ export class DataProcess {
   readonly #reads = new DataReads();
   #child: ChildProcess | undefined;
   #rpc: Rpc | undefined;
-  /** The newest data process, also before it is ready. */
+  /** The most recently spawned data process, which may not be ready yet. */
   #newest: Rpc | undefined;
   #addresses: readonly string[] = [];
   #narrowPaths: readonly string[] = [];
@@ -83,7 +83,7 @@ export class DataProcess {
     return withOuter(this.#addresses, config.data.announce === undefined ? outerAddress?.() : undefined);
   }
 
-  /** The IP addresses to which large packets get lost on the way. */
+  /** IP addresses whose network path drops large packets (an MTU problem). */
   narrowPaths(): readonly string[] {
     return this.#narrowPaths;
   }

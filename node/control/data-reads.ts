@@ -22,7 +22,7 @@ export class DataReads {
     this.#withinMs = withinMs;
   }
 
-  /** Returns the same methods. Those of `status` throw DATA_PROCESS_SILENT if they get no answer in time. */
+  /** Wraps `service` so that its `status` methods throw DATA_PROCESS_SILENT on a timeout. */
   of(service: DataSide): DataSide {
     const status = new Proxy(service.status, {
       get:

@@ -106,7 +106,7 @@ function endIfNeedless(nowMs: number): void {
   process.exit(0);
 }
 
-/** True while the guest of a VM with a deadline may be running. */
+/** True while any VM with a lease deadline may have a running guest. */
 function isBurning(): boolean {
   const nowMs = uptimeMs();
   return Object.entries(saved.order.wicks).some(

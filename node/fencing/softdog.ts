@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { gunzipSync } from "node:zlib";
 import { kernelLog } from "../system/kernel-log.ts";
 
-/** The watchdogs that belong to no hardware. */
+/** The sysfs folder of software watchdogs. */
 const VIRTUAL = "/sys/devices/virtual/watchdog";
 const MODPROBE_FOLDERS = ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"];
 

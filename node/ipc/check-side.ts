@@ -8,11 +8,11 @@ export type Holders = { owner?: string | undefined; hosts: readonly string[] };
 export type CheckSide = {
   /** Lists this host's copies, of one VM or of all, with what their last checks have found. */
   list(domain?: string): Promise<CopyCheck[]>;
-  /** Checks the VM's copies on all hosts, or on its own and `only`. `id` is for `progress` and `leave`. */
+  /** Checks the VM's copies on all hosts, or just on its owner and `only`. Pass `id` to `progress` and `leave`. */
   everywhere(id: string, domain: { id: string; name: string }, only?: string): Promise<CopyCheck[]>;
   progress(id: string): Promise<CheckProgress | undefined>;
-  /** Stops waiting for the hosts. They go on within their rate limits. */
+  /** Stops waiting for the check. The hosts continue it in the background, rate-limited. */
   leave(id: string): Promise<void>;
-  /** Throws DOMAIN_STATE for `put-back`, unless the VM is off. */
+  /** Resolves the conflicts that a check found. `put-back` throws DOMAIN_STATE unless the VM is off. */
   resolve(domain: string, how: "put-back" | "accept"): Promise<ResolvedConflicts>;
 };

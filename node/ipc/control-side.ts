@@ -30,13 +30,10 @@ export type ControlSide = {
   peers: {
     dataAddressOf(host: string): Promise<string>;
     nameOf(host: string): string | Promise<string>;
-    /** Returns undefined if the host does not answer. Throws HOST_UNKNOWN. */
+    /** Asks a host for its recovery points of the VM; undefined if it does not answer. Throws HOST_UNKNOWN. */
     pointsOf(host: string, domain: string): Promise<HeldPoints | undefined>;
   };
-  /**
-   * Asks another host to dial this one, because this host cannot dial it. The nonce is a random text. The other host
-   * presents it when it connects, so that this host knows which request the connection answers.
-   */
+  /** Asks a host that cannot be dialled to dial back. It presents `nonce` to identify this request. */
   askToDial(host: string, nonce: string): Promise<void>;
   meetings: ArrangingSide;
   /**
@@ -49,7 +46,7 @@ export type ControlSide = {
    * Call this before the migration may write to a copy of the VM on this host.
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
-  /** Whether the VM, which `owner` has now, was adopted from an older state than this recovery point. */
+  /** Whether `owner`'s VM was adopted from a state older than this recovery point, and so lacks its writes. */
   isPointLost(domain: string, asked: { owner: string; point: Point }): Promise<boolean>;
   /**
    * Waits until the destination has a lease (permission to run) for a VM with automatic failover. Call this before the

@@ -38,10 +38,7 @@ import type { SeedingSide } from "./seeding-side.ts";
  */
 export type Candidate = { domain: DomainDescription; generation: number; bytesNeeded: number };
 
-/**
- * A host's answer to a request that asks whether it would accept a VM: which copies of the VM's disks it already has,
- * or the reason why it refuses.
- */
+/** A host's answer on whether it would accept a VM: the disk copies it already has, or why it refuses. */
 export type Probe =
   | {
       copies: readonly CopyAtDestination[];
@@ -122,7 +119,7 @@ export type ReplicaStatus = {
   sentBytesPerSecond?: number;
 };
 
-/** The two rates of a VM that writes faster than its changes can be sent to the host with its replica. */
+/** The write rate and the transfer rate of a VM that writes faster than it can be replicated. */
 export type Outrun = { writtenBytesPerSecond: number; sentBytesPerSecond: number };
 
 export type Resize = { vbd: string; sizeBytes: number };
@@ -174,8 +171,8 @@ export type FullDomainReport = DomainReport & { lacking: readonly (number | unde
 export type VbdPart = { vbd?: string; cells: number; from?: number; to?: number };
 
 /**
- * Where some blocks lie on a virtual disk. `bytes` is their total size. `cells` has a number for each cell of the
- * map: from 0, if none of the blocks are there, to 255, if they fill the cell, on a logarithmic scale.
+ * The distribution of a set of blocks over a disk. `bytes`: their total size. `cells`: how full each map cell is, from
+ * 0 (empty) to 255 (full), on a logarithmic scale.
  */
 export type VbdCells = { bytes: number; cells: Uint8Array };
 
@@ -193,8 +190,7 @@ export type VbdLanes = {
   /** The blocks that the destination does not have yet, while the VM migrates. */
   missing?: VbdCells;
   /**
-   * The reason why it is not known which blocks the guest has written since it came to this host. The lane for this
-   * time then contains every block.
+   * Why write tracking since the VM's arrival cannot be trusted. The current generation's lane then has every block.
    */
   untrusted?: string;
 };
@@ -220,7 +216,7 @@ export type AdoptionWord = {
   isChosen?: boolean;
   /** The votes, if the VM's voters have elected this host; absent if an operator adopts the VM. */
   election?: Election;
-  /** With `election`: when the former host's next request for a lease was due, and did not come. */
+  /** With `election`: when the former owner's first missed lease renewal was due. */
   silentSinceMs?: number;
   /** With `election`: whether the former host was up. */
   wasUp?: boolean;
@@ -344,9 +340,7 @@ export type PlanSide = {
 export type ReplicationSide = {
   /** Starts to replicate the VM to another host. Throws PROTECTION_REFUSED, USAGE. */
   protect(query: string, request: ReplicationRequest): Promise<DomainRecord>;
-  /**
-   * Returns both rates if the VM writes faster than its recovery points could be sent; undefined if not, or if unknown.
-   */
+  /** Returns the write and transfer rates if the VM writes too fast to replicate; undefined if not, or if unknown. */
   outrun(query: string, request: ReplicationRequest): Promise<Outrun | undefined>;
   /** Stops sending recovery points of the VM to one host, or to all. Returns the hosts that no longer get any. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
@@ -359,12 +353,12 @@ export type RecoverySide = {
   /** Finds a VM by id or name. Also finds a VM that has never run here, if a migration has brought some of its data. */
   find(query: string): Promise<{ id: string; name: string; description: DomainDescription } | undefined>;
   testify(id: string): Promise<Testimony>;
-  /** Begins to check this host's replica for a takeover. Resolves when known damage is mended, or stays. */
+  /** Starts checking the local replica for a takeover. Resolves after the attempt to repair known damage. */
   checkReplica(id: string): Promise<void>;
   carryOut(id: string, heard: Heard): Promise<Deed>;
   carryOutAlone(id: string): Promise<Deed>;
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
-  /** Marks this host's copy of a lost VM as `gone`, and ends a guest that is left of it. The disks stay. */
+  /** Marks this host's copy of a lost VM as `gone`, and stops its guest if one still exists. Keeps the disks. */
   retire(id: string): Promise<void>;
 };
 
@@ -376,8 +370,8 @@ export type StatusSide = {
    */
   problemOf(id: string): Promise<string | undefined>;
   /**
-   * Returns the present states of VMs in one answer, in the given order; undefined where one cannot be told. `lacking`
-   * has the answer of the method `lacking` for the given generations.
+   * Returns the VMs' current states in request order; undefined where unknown. Each report includes the result of
+   * `lacking()` for the requested generations.
    */
   reportAll(asked: readonly ReportRequest[]): Promise<(FullDomainReport | undefined)[]>;
   /**
@@ -403,10 +397,7 @@ export type DataSide = {
   checks: CheckSide;
   restores: RestoreSide;
   trials: TrialSide;
-  /**
-   * Dials another host at its request, because that host cannot dial this one. The nonce is a random text from the
-   * request. It tells the other host which of its requests the connection answers.
-   */
+  /** Dials back a host that cannot dial this one. `nonce` identifies that host's request. */
   dialBack(address: string, nonce: string): Promise<void>;
   meetings: MeetingSide;
   armFault(spec: string): void;

@@ -18,7 +18,7 @@ const HeldPoint = z.object({
   ownEndUntilMs: z.exactOptional(z.number().min(0).max(8e15)),
   /** The VM was set back to a state before this point. The point is then also kept until `ownEndUntilMs`. */
   isLaterState: z.exactOptional(z.literal(true)),
-  /** Another program has written to the replica, so the point is not as the VM's disks were. */
+  /** Another program has written to the replica, so the recovery point no longer matches what the VM wrote. */
   isChanged: z.exactOptional(z.literal(true)),
 });
 export type HeldPoint = z.infer<typeof HeldPoint>;

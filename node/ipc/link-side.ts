@@ -1,4 +1,4 @@
-/** What the data process asks of the links of the networks, which the control process keeps. */
+/** The control process's methods for network links between hosts, as called by the data process. */
 
 export type LinkSide = {
   /**
@@ -6,7 +6,7 @@ export type LinkSide = {
    * Returns false if the VM has no card on such a network.
    */
   expect(domain: { id: string; hypervisor: string; config: string }): Promise<boolean>;
-  /** Claims the MAC addresses of a VM that this host owns. Call this before its guest boots or resumes. */
+  /** Announces that a local VM's MAC addresses are on this host. Call this before its guest boots or resumes. */
   claim(domain: string): Promise<void>;
   /** Undoes `expect` and `claim`, unless the VM's record says that its guest is on this host. */
   giveUp(domain: string): Promise<void>;

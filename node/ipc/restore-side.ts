@@ -19,13 +19,13 @@ export type RestoredState = {
   notes: readonly string[];
 };
 
-/** A backup folder, which the command offers at the socket of `listen`; or a recovery point that a host keeps. */
+/** The source of a restore: a backup folder that the CLI serves on the `listen` socket, or a recovery point. */
 export type RestoreOrigin =
   "folder" | { host: string; domain: string; point: string; bandwidth?: readonly BandwidthRule[] };
 
 /**
- * One of this host's VMs by its id, or a new VM. `isClone`: the VM that the state was made of still exists.
- * `isSuccessor`: the new VM takes that one's place.
+ * The target of a restore: a local VM by id, or a new VM. `isClone`: the original VM still exists. `isSuccessor`: the
+ * new VM replaces the original.
  */
 export type RestoreTarget = { domain: string } | { name: string; isClone: boolean; isSuccessor?: boolean };
 
@@ -42,7 +42,7 @@ export type RestoreOutcome = {
 
 /** The methods of one restore, in the order of their calls. No VM changes before `commit`. */
 export type RestoreSide = {
-  /** For a restore from a folder: returns the socket at which the command has to offer it. */
+  /** Returns the socket on which the CLI must serve the backup folder. Only for a restore from a folder. */
   listen(id: string): Promise<string>;
   open(id: string, origin: RestoreOrigin): Promise<RestoredState>;
   /** Throws RESTORE_REFUSED, MIGRATION_BUSY, HYPERVISOR_BAD_SPEC. */

@@ -45,12 +45,12 @@ export function backupHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   };
 }
 
-/** Does `work`. Calls `end` if the client leaves meanwhile, or has left. */
+/** Runs `work`, and calls `end` if the client disconnects before or during it. */
 export async function endingWith<T>(
   signal: AbortSignal,
   { end, work }: { end(): Promise<unknown>; work(): Promise<T> },
 ): Promise<T> {
-  // Ignore a failure of `end`: the work ends anyway, when the data process does or at a remote test boot's time limit.
+  // Ignore a failed `end`: the work also stops when the data process exits, or a remote test boot times out.
   const onAbort = (): void => void end().catch(() => undefined);
   if (signal.aborted) onAbort();
   signal.addEventListener("abort", onAbort, { once: true });

@@ -9,9 +9,9 @@ import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 
 const HOUR_MS = 3_600_000;
-/** The usual time between backups is taken from this many of them. Those within one hour count as one. */
+/** Number of recent backups used to estimate the backup interval. Backups within one hour count as one. */
 const TIMES_MAX = 16;
-/** A backup is overdue after this many times the longest recent gap, but never sooner than `OVERDUE_MS_MIN`. */
+/** A backup is overdue after `max(OVERDUE_MS_MIN, OVERDUE_GAPS * longest recent gap between backups)`. */
 const OVERDUE_GAPS = 1.5;
 const OVERDUE_MS_MIN = 36 * HOUR_MS;
 /** The overdue limit while no gap between backups is known yet. It allows for weekly backups. */
@@ -91,8 +91,8 @@ export function merged(known: BackupRecord | undefined, news: BackupRecord): Bac
 }
 
 /**
- * Returns the news of a backup on this host. If it has replaced the last good backup by an older state, the earlier
- * backups are forgotten: only so do other hosts stop reporting that one.
+ * Returns the record to store for a new local backup. If it overwrote the last good backup with older data, sets
+ * `forgottenAt`, so that other hosts stop reporting the overwritten backup.
  */
 export function withoutReplaced(known: BackupRecord | undefined, news: BackupRecord): BackupRecord {
   const [before, made, [madeAt]] = [known?.last, news.last, news.madeAt];

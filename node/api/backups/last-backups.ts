@@ -1,7 +1,7 @@
 /**
- * Reports each VM's last good backup in `show`, `status` and the metrics. A backup is made on the VM's host or on one
- * with a replica, so those hosts are asked. The record matters most when they are lost. So each backup is also told to
- * the witnesses: all hosts of a small cluster, and the same few of a large one.
+ * Reports each VM's last good backup in `show`, `status` and the metrics. Backups are made on the VM's host or on a
+ * replica's host, so this module asks those hosts. To survive their loss, each backup record is also sent to
+ * "witnesses": every host of a small cluster, or a fixed few of a large one.
  */
 
 import { join } from "node:path";
@@ -26,7 +26,7 @@ import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
 
-/** `copies`: those of the hosts that answer. `published`: what the VM's host has last said of its copies. */
+/** A lost VM's last backup and replicas. `copies` come from live hosts, `published` from its placement record. */
 export type SavedStates = {
   backup: Pick<NonNullable<LastBackup["last"]>, "takenAt" | "hostName">;
   copies: readonly Copy[];
@@ -41,17 +41,17 @@ type KnownVm = { id: string; name: string; host: string; hosts: readonly string[
 /** One call asks at most this many hosts. Those with replicas of this host's own VMs come first. */
 const HOSTS_MAX = 32;
 const WITNESSES_MAX = 16;
-/** A backup command waits this long for the witnesses. */
+/** How long a backup command waits for other hosts to store its backup record. */
 const TELL_MS = 3_000;
-/** An answer is reused for this long, times the number of hosts to ask. That bounds the rate of requests. */
+/** Answers are cached for `KEPT_MS * number of hosts to ask`, which limits the request rate. */
 const KEPT_MS = 1_000;
-/** A caller waits this long for the answers. Later ones serve the next caller. */
+/** How long a caller waits for other hosts. Late answers are cached for the next caller. */
 const WAIT_MS = 500;
 const ANSWER_MS = 10_000;
-/** A time that is further ahead than this would hide all later backups, so its record is ignored. */
+/** Records dated further in the future than this are ignored, because they would hide all later backups. */
 const FUTURE_MS_MAX = 10 * 60_000;
 
-/** Returns the handlers about backups, and those of `plain` which report backups or depend on them. */
+/** Returns the backup RPC handlers, plus wrappers for the `plain` handlers that need backup records. */
 export function lastBackupHandlers(
   deps: ApiDeps,
   plain: Reporting,
@@ -101,7 +101,7 @@ class LastBackups {
   constructor(deps: ApiDeps) {
     this.#deps = deps;
     this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
-    // A host that keeps backup records (a witness) fetches those from while it was away, or before it joined.
+    // If this host stores backup records for others, fetch the records it missed while down or before joining.
     deps.membership.onChange(({ host, from, to }) => {
       if (to !== "alive" || from === to || !this.#witnesses().includes(deps.self)) return;
       void this.#catchUp(host).catch(() => undefined);
@@ -160,7 +160,7 @@ class LastBackups {
     return [...(await this.#records.all()).values()].map(forMembers);
   }
 
-  /** Returns undefined if the VM has no backup, or its host is alive. */
+  /** Returns a lost VM's last backup and replicas; undefined if it has no backup or its host is alive. */
   async ofLostVm(query: string): Promise<SavedStates | undefined> {
     const { placements, membership, recovery, self } = this.#deps;
     const claim = placements.find(query)?.claim;
@@ -213,7 +213,7 @@ class LastBackups {
     return answered;
   }
 
-  /** Rejects if the host does not answer, or runs an earlier version. */
+  /** Fetches and stores a host's backup records. Rejects if it does not answer or runs an earlier version. */
   async #learn(host: string): Promise<void> {
     await this.take(await this.#deps.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS));
   }

@@ -9,9 +9,7 @@ import { hostNameOf } from "../names.ts";
 import { roughly } from "../words.ts";
 
 const ANSWER_MS = 5_000;
-/**
- * A late replica is backed up with a warning until it is this old: that is better than no backup. Then it is refused.
- */
+/** Maximum age of a lagging replica that may still be backed up, with a warning. Older replicas are refused. */
 const LATE_MS_MAX = 60 * 60_000;
 
 /**
@@ -60,7 +58,7 @@ export async function replicaAge(
   return { notes: [`this backup may lack later writes; ${late}`] };
 }
 
-/** Returns undefined if the VM's host does not answer, or runs an earlier version. */
+/** Asks the VM's host for the replication state; undefined if it does not answer or runs an earlier version. */
 async function askOwner(
   { reader, membership }: ApiDeps,
   { owner, id }: { owner: string; id: string },

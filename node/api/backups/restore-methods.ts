@@ -49,7 +49,7 @@ export function restoreHandlers(
         });
       } finally {
         waiting.delete(id);
-        // Ignore the error: the data process has ended, and the next one deletes what is left.
+        // Ignore the error: the data process has exited, and will delete the leftover files when it restarts.
         await end().catch(() => undefined);
       }
     },
@@ -140,7 +140,7 @@ async function stop(
       const reason = `it did not shut down: ${messageOf(error)}; its disks are unchanged`;
       throw new NodeError("RESTORE_REFUSED", { domain: name, reason, remedy: "--force powers it off" });
     });
-  // A VM that has crashed would be restarted by automatic failover. This makes it one that is meant to be off.
+  // Mark a crashed VM as stopped on purpose, or automatic failover would restart it.
   else if (force || (await deps.metadata.domains.get(domain))?.state !== "stopped")
     await domains.destroy(domain);
   return (await toldOff(deps, domain)).notes ?? [];

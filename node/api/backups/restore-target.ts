@@ -1,4 +1,4 @@
-/** Decides which VM a restore writes to: one of this host, the successor of a lost or removed one, or a second one. */
+/** Chooses the target of a restore: an existing local VM, a replacement for a lost or removed VM, or a clone. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { isSameLineage } from "../../../protocol/lineage.ts";
@@ -10,7 +10,7 @@ import type { ApiDeps } from "../deps.ts";
 import { revokeFirst } from "../failover/lost-hosts.ts";
 import { domainHere, hostNameOf } from "../names.ts";
 
-/** `host`: its owner. It is absent if the VM is lost: no member owns it. */
+/** A VM of the cluster. `host` is its owner, and is absent if no member owns the VM. */
 type KnownVm = { id: string; name: string; host?: string };
 
 /** `doubts`: warnings for the user. `losses`: newer states of the lost VM that the restored VM lacks. */
@@ -138,7 +138,7 @@ async function successor(
 function isNewer({ generation, point }: Copy, id: string, state: RestoredState): boolean {
   if (typeof point === "object") return point.atMs > state.atMs;
   if (id !== state.domain) return true;
-  // A migration has left the copy behind, at the end of its generation.
+  // A migration left this copy behind, so it has all writes of its generation.
   return generation >= (state.generation ?? 0) && state.point !== `${generation}.end`;
 }
 

@@ -37,8 +37,8 @@ export function lastStateOf(
 }
 
 /**
- * Returns how old the last news of a VM from its host is. A host publishes each change at once. So if the host is
- * alive, its last news was still true when this host last received a message from it.
+ * Returns the age of this host's information about a remote VM. Hosts publish each change at once, so for a live host
+ * this is the time since its last message.
  */
 export function placedAgeSeconds(
   { membership }: { membership: Pick<HostMembership, "statusOf" | "heardAtMs"> },

@@ -11,7 +11,7 @@ import { domainRows } from "./domain-rows.ts";
 import { historyRows, withFailures } from "./history-rows.ts";
 
 const ANSWER_TIMEOUT_MS = 3_000;
-/** At most this many hosts are asked: those that the VM was on last. */
+/** Maximum number of hosts to ask. The VM's most recent hosts come first. */
 const ASKED_MAX = 16;
 
 type Told = ReadonlyMap<string, readonly HistoryRow[]>;

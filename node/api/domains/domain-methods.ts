@@ -87,7 +87,7 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   };
 }
 
-/** Throws DOMAIN_REPLACED if the same machine runs under another id, as after restores on two hosts that were apart. */
+/** Throws DOMAIN_REPLACED if this VM also runs under another id, e.g. after two restores during a partition. */
 function refuseRunningRelative({ placements }: ApiDeps, domain: string): void {
   const other = placements.relativesOf(domain).find(({ state }) => state === "running");
   if (other === undefined) return;

@@ -15,7 +15,7 @@ import { hostNameOf } from "../names.ts";
 import { behindBytesOf } from "../replication/replication-rows.ts";
 import { olderRow } from "./older-rows.ts";
 
-/** A VM of which this host has a record, and what this host knows of it. */
+/** A VM's local record, together with its current state and known copies. */
 export type SeenDomain = {
   record: DomainRecord;
   /** The data process's answer about the VM; undefined if it gave none. */
@@ -59,7 +59,7 @@ export async function reportsOf(
     const left = known[index]!.map((copy, at) => {
       const { host, isPoint = false } = copy;
       const summary = summaryOf(deps, copy, isPoint ? undefined : look?.lacking[at]);
-      // Without the data process's answer, a recovery point may belong to a replication that is still active.
+      // If the data process did not answer, replication may still be active, so a recovery point is not "left over".
       const isLeftOver = !isPoint || (look !== undefined && !look.restarting && !look.waitsForDisk);
       return { host, isPoint, summary: isLeftOver ? { ...summary, kind: "left-over" as const } : summary };
     });
@@ -89,7 +89,7 @@ function freshCopies(deps: ApiDeps, look: DomainReport | undefined): SeenDomain[
   });
 }
 
-/** Returns this host's own replica if it is at a recovery point. The VM's host publishes its age only now and then. */
+/** Returns the local replica if it is at a recovery point. The age that the owner publishes may be stale. */
 async function ownPoint(deps: ApiDeps, { id: domain, owner }: DomainRecord): Promise<SeenDomain["copies"]> {
   const { metadata, self: host } = deps;
   const point =

@@ -133,7 +133,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
   });
 }
 
-/** Replaces what the VM's host has published about this host's replica by the recovery point that is here. */
+/** Updates this host's entry in the published replica list with the recovery point stored here. */
 function withOwnPoint(
   published: readonly ReplicaSummary[],
   copies: SeenDomain["copies"],

@@ -1,7 +1,6 @@
 /**
- * The read-only RPC methods that only a VM's owner can answer, on whichever host the user calls them. If the VM is on
- * another host, this host forwards the request there. It answers other hosts only about its own VMs, so no request is
- * forwarded twice.
+ * Read-only RPC methods that only a VM's owner can answer. Users may call them on any host, which forwards the request
+ * to the owner. A request that came from another host is never forwarded again.
  */
 
 import type { Api, ApiHandlers, PlanRow } from "../../contract/api.ts";

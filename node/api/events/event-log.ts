@@ -34,8 +34,8 @@ const KEPT_MAX = 5000;
 const KEPT_OF_HOST_MAX = KEPT_MAX / 2;
 
 /**
- * An event's number is the milliseconds since this date, or the last event's number plus one if that is higher. So an
- * event that another host reports late can be numbered between the earlier and the later events.
+ * Event numbers are `max(now - EPOCH_MS, previous number + 1)`. The gaps leave room to insert events that other hosts
+ * report late.
  */
 const EPOCH_MS = Date.UTC(2025, 0);
 

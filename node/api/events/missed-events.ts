@@ -27,7 +27,7 @@ const ANSWER_TIMEOUT_MS = 10_000;
 const EVENTS_MAX = 250;
 /** Most hosts asked about one period. All hosts see the same events, but each knows most about its own migrations. */
 const HOSTS_MAX = 16;
-/** A request for missed events covers a period even if it begins this much later, or ends this much earlier. */
+/** Tolerance at both ends when checking whether an earlier request already covers a period. */
 const SAME_MS = 2 * 60_000;
 /** How many answered periods are remembered. */
 const TOLD_MAX = 256;
@@ -37,10 +37,7 @@ const TOLD_MAX = 256;
  */
 const AT_ONCE_MAX = 4;
 
-/**
- * A host counts as dead only some time after its last message. So this host asks for events from this long before it
- * noticed the death.
- */
+/** A host's death is detected with a delay, so requests for missed events start this long before the detection. */
 const NOTICE_MS = 60_000;
 
 /** Begins to ask. Call it when `eventLog` has started. */

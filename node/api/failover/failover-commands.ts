@@ -9,7 +9,7 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { withRestart } from "./failover-rows.ts";
 
-/** Tells the voters that the VM was shut down. Returns a warning if no majority has heard that. */
+/** Tells the voters that the VM was shut down. Returns a warning unless a majority confirms. */
 export async function toldOff({ failover }: ApiDeps, id: string): Promise<{ notes?: string[] }> {
   if (await failover.told(id)) return {};
   return {
@@ -19,7 +19,7 @@ export async function toldOff({ failover }: ApiDeps, id: string): Promise<{ note
   };
 }
 
-/** Tells the voters that the VM was started. Returns a warning if no majority has heard that. */
+/** Tells the voters that the VM was started. Returns a warning unless a majority confirms. */
 export async function toldOn(
   { failover }: ApiDeps,
   { id, name }: { id: string; name: string },

@@ -1,7 +1,6 @@
 /**
- * Finds the failovers that no operator has acknowledged yet. A VM's host, its voters and the hosts with a replica
- * know them. They ask each other for acknowledgements, so one on any of them counts for all. Other hosts ask the VM's
- * host.
+ * Finds the failovers that no operator has acknowledged yet. A VM's owner, voters and replica hosts share their
+ * acknowledgements, so acknowledging on one of them is enough. All other hosts ask the owner.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -16,12 +15,12 @@ import { ToldFailovers } from "./told-failovers.ts";
 
 type Deps = Pick<ApiDeps, "self" | "failover" | "placements" | "membership" | "recovery" | "reader">;
 
-/** `status` is asked often, and must not wait long for other hosts. */
+/** Timeout for other hosts' answers. It is short because `status` is called often. */
 const ANSWER_MS = 2_000;
 const ANSWERS_KEPT_MS = 2_000;
 /** A signed ownership history is fetched again after this long if the VM's host did not answer. */
 const RETRY_MS = 30_000;
-/** Earlier versions know no acknowledgements. Their failovers are reported for this long. */
+/** How long to report the failovers of earlier Sojourn versions, which do not support acknowledgements. */
 const EARLIER_SHOWN_MS = 7 * 24 * 3_600_000;
 
 type Lookup = { generation: number; retryAtMs: number; failover: Promise<Failover | undefined> };
@@ -49,8 +48,7 @@ export class FailoverNotices {
 
   /** Returns the last failover of each VM whose failover group this host knows, unless it is acknowledged. */
   async open(): Promise<Failover[]> {
-    // Skip VMs that cannot have failed over: only an election raises the term, and only a later failover group resets
-    // it.
+    // Skip VMs still in term 1 of their first failover group: they have had no election, and so no failover.
     const claims = [...this.#deps.failover.claims].filter(
       ([, { term, guard }]) => term > 1 || guard.number > 1,
     );

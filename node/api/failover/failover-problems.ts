@@ -54,7 +54,7 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
 
 type MemoryNeed = { host: string; names: string[]; neededBytes: number; freeBytes: number };
 
-/** Returns, for each host that would take VMs over, the memory for all of them: they restart at the same time. */
+/** Sums, for each failover target, the memory of all VMs it would take over, since they restart together. */
 export function memoryNeeds(domains: readonly DomainRow[]): MemoryNeed[] {
   const measured = domains.filter(({ restart }) => restart?.freeMemoryBytes !== undefined);
   return [...Map.groupBy(measured, ({ restart }) => restart!.takesOver!)].map(([host, all]) => ({

@@ -20,7 +20,7 @@ const FailoverFacts = z.object({
   /** The state that the new owner started from: `replica`, or the guest of an interrupted migration. */
   from: z.string(),
   pointAtMs: Ms,
-  /** When the former host's next request for a lease was due, and did not come. */
+  /** When the former owner's first missed lease renewal was due. */
   silentSinceMs: Ms,
   /** The former host was up, and had stopped asking for leases. */
   wasUp: z.exactOptional(z.boolean()),

@@ -7,15 +7,9 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
 import { named, roughly } from "../words.ts";
 
-/**
- * A host that this daemon has never heard from counts as silent only after this time, because a daemon that has just
- * started has heard from no host.
- */
+/** Grace period after the daemon starts, before a host that has sent nothing yet counts as silent. */
 const FIRST_WORD_WITHIN_SECONDS = 60;
-/**
- * Maximum number of VM names in a problem's list. The list is for programs that show more names than the problem's
- * sentence does.
- */
+/** Maximum number of VM names in a problem's machine-readable list. Its message shows fewer. */
 export const NAMED_MAX = 100;
 
 /** Whether the host is believed dead, or has not been heard since this daemon started. */

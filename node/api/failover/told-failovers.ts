@@ -1,6 +1,6 @@
 /**
- * Tells a host outside a VM's failover group that the VM has failed over. It asks a host once whenever a VM has come to
- * that host, and again only while a failover there is not acknowledged.
+ * Learns of failovers of VMs whose failover group does not include this host. Asks a host once when a VM arrives there,
+ * and keeps asking only while that host has an unacknowledged failover.
  */
 
 import type { ApiDeps } from "../deps.ts";
@@ -8,13 +8,13 @@ import type { Failover } from "./failovers.ts";
 
 type Deps = Pick<ApiDeps, "self" | "placements" | "membership" | "reader">;
 
-/** `status` is asked often, and must not wait long for other hosts. */
+/** Timeout for other hosts' answers. It is short because `status` is called often. */
 const ANSWER_MS = 2_000;
 const ANSWERS_KEPT_MS = 2_000;
 /** A host that did not answer, or runs an earlier version, is asked again after this long. */
 const RETRY_MS = 60_000;
 
-/** `arrivals` names the VMs that the host had when it was asked, each with its generation and state. */
+/** A host's cached answer. `arrivals` lists the VMs it had at the time, with their generations and states. */
 type Answer = { arrivals: string; againAtMs: number; failovers: Promise<readonly Failover[]> };
 
 export class ToldFailovers {
@@ -25,7 +25,7 @@ export class ToldFailovers {
     this.#deps = deps;
   }
 
-  /** Returns the unacknowledged failovers that other hosts report of their own VMs, except VMs that `isKnown`. */
+  /** Returns the unacknowledged failovers of other hosts' VMs. Skips VMs for which `isKnown` returns true. */
   async open(isKnown: (domain: string) => boolean): Promise<Failover[]> {
     const { self, placements, membership } = this.#deps;
     const moved = placements

@@ -7,10 +7,10 @@ import type { Api, DomainRow } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withRestart } from "./failover-rows.ts";
 
-/** `status` is asked often, and must not wait long for other hosts. */
+/** Timeout for other hosts' answers. It is short because `status` is called often. */
 const ANSWER_MS = 2_000;
 
-/** Returns the failover summaries of the VMs of `owner`, as far as this host is in their failover groups. */
+/** Returns the failover summary of each VM of `owner` whose failover group includes this host. */
 export function restartsOf(deps: ApiDeps, owner: string): Api["restarts"]["result"] {
   return deps.failover.domains.flatMap((id) => {
     const placement = deps.placements.view(id)?.claim;

@@ -1,4 +1,4 @@
-/** Turns the results of checks into problems for `status`. Every host words them itself, so they read alike on all. */
+/** Turns check results into problems for `status`. Each host builds the texts locally, so all hosts show the same. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { CopyCheck, DomainRow, Want } from "../../contract/api.ts";
@@ -9,7 +9,7 @@ type Facts = { domains: readonly DomainRow[]; checks?: readonly CopyCheck[] };
 
 const VERDICTS: readonly CopyCheck["verdict"][] = ["conflict", "damaged", "mended", "not-checked", "sound"];
 
-/** With these limits, a copy's result fits into one row of an answer to another host. */
+/** These limits keep one copy's check result within the row size that other hosts accept. */
 const FINDINGS_MAX = 6;
 const RANGES_MAX = 4;
 const TEXT_LENGTH_MAX = 300;
@@ -51,7 +51,7 @@ function wantsOf(copy: CopyCheck, owner = "the VM's host"): Want[] {
   return wants;
 }
 
-/** Sorts the copies, so that a list which is cut keeps the damaged ones. */
+/** Sorts damaged copies first, so that they survive when the list is truncated. */
 export function worstFirst(copies: readonly CopyCheck[]): CopyCheck[] {
   return copies.toSorted((a, b) => VERDICTS.indexOf(a.verdict) - VERDICTS.indexOf(b.verdict));
 }

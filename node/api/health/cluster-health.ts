@@ -38,10 +38,10 @@ type Question = {
 
 /** One call asks at most this many hosts. In a larger cluster, the next call asks the next ones. */
 const ASKED_MAX = 64;
-/** An answer is reused for this long, times the number of hosts. That bounds the rate of requests. */
+/** Answers are cached for `KEPT_MS_PER_HOST * number of hosts`, which limits the request rate. */
 const KEPT_MS_PER_HOST = 250;
 const KEPT_MS_MIN = 1_000;
-/** After that time, an answer still counts for this long while there is no newer one. */
+/** How long an expired answer is still used while no newer one has arrived. */
 const GRACE_MS = 30_000;
 /** Callers wait this long for a request, from its start. A late answer is kept for the next caller. */
 const WAIT_MS = { status: 2_000, rows: 500 };
@@ -177,7 +177,7 @@ function credibleWants({ wants }: Health, claims: readonly Placement[]): Health[
   return wants.filter(({ domain, domains }) => names.has(domain ?? domains?.[0] ?? ""));
 }
 
-/** A host speaks only for its own copies. It may know a VM by an earlier name. */
+/** Accepts a host's check results only for copies that it stores. The results may use a VM's former name. */
 function credibleChecks(
   { checks = [] }: Health,
   claims: readonly Placement[],

@@ -11,7 +11,7 @@ type Reporting = Pick<ApiHandlers, "show" | "replicas" | "metrics" | "check" | "
 /** A failing disk may block the data process, and `status` has to answer then too. */
 const WAIT_MS = 1_000;
 
-/** The results of this host's own copies. */
+/** Provides the check results of the copies stored on this host. */
 export class OwnChecks {
   readonly #deps: Pick<ApiDeps, "data">;
   #last: readonly CopyCheck[] = [];
@@ -20,7 +20,7 @@ export class OwnChecks {
     this.#deps = deps;
   }
 
-  /** Lists the copies of one VM or of all. While the data process does not answer, its last answer counts. */
+  /** Lists the copies of one VM or of all VMs. Uses the last result if the data process does not answer. */
   async list(domain?: string): Promise<CopyCheck[]> {
     const isAsked = (copy: CopyCheck): boolean => copy.domain === (domain ?? copy.domain);
     const renew = async (): Promise<void> => {

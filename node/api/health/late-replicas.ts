@@ -8,8 +8,8 @@ import { roughly } from "../words.ts";
 type Facts = { domains: readonly DomainRow[]; members: readonly MemberRow[] };
 
 /**
- * Reports replicas that lag behind their schedule. That is urgent if points fail, and the VM has failover. If all of a
- * VM's replicas are on lost hosts, as after a failover or an adoption, they are reported before a point is due.
+ * Reports replicas that lag behind their schedule, as urgent if replication fails for a VM with failover. Reports at
+ * once if all of a VM's replicas are on lost hosts, for example after a failover or an adoption.
  */
 export function lateCopies({ domains, members }: Facts): Want[] {
   const lost = lostAmong(members);
@@ -21,7 +21,7 @@ export function lateCopies({ domains, members }: Facts): Want[] {
       const isExcused = late === undefined || (!isFailing && (point === undefined || state !== "running"));
       if (isExcused && !isCutOff) return [];
       const age = point === undefined ? "is not made yet" : `is ${roughly(point.ageSeconds)} old`;
-      // Recovery points that pause during a migration are not urgent.
+      // Not urgent during a migration, which pauses replication.
       const isUrgent = isFailing === true && restart !== undefined && migration === undefined;
       const risk =
         isUrgent && point !== undefined ? ", and a failover to it would lose all writes since" : "";

@@ -7,7 +7,7 @@ import type { ToldHealth } from "./cluster-health.ts";
 
 type Facts = { domains: readonly DomainRow[]; told?: ToldHealth };
 
-/** Leaves out the problems that this host has `found` itself. */
+/** Returns the problems that other hosts report, except those already in `found`. */
 export function toldProblems({ domains, told }: Facts, found: readonly Want[]): Want[] {
   if (told === undefined) return [];
   const subjectOf = ({ domain, domains: several }: Want): string => domain ?? several?.[0] ?? "";

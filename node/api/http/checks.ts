@@ -1,4 +1,4 @@
-/** The route that checks a VM's copies. Conflicts have none: like a restore, the decision can change the VM's disks. */
+/** The route that checks a VM's copies. Resolving conflicts has no route: like a restore, it can change VM disks. */
 
 import { z } from "zod";
 import { CheckReport } from "../../contract/schemas/checks.ts";

@@ -125,9 +125,8 @@ async function power(domain: string, request: z.infer<typeof Power>, call: Asked
 type Wish = z.infer<typeof METHODS.migrate.params>;
 
 /**
- * Looks for a running migration of the VM. Returns it if it goes to the requested host. Throws MIGRATION_BUSY if it
- * goes to another host. Returns undefined if no migration runs. Also returns undefined if the request names a
- * generation (a number that grows with each move) that is not the VM's present one: `migrate` then refuses the request.
+ * Returns the VM's running migration to the requested host. Throws MIGRATION_BUSY if it goes to another host. Returns
+ * undefined if none runs, or if the request has the wrong generation (`migrate` then refuses it).
  */
 async function runningMigration({ domain, to, generation: asked }: Wish, call: Asked["call"]) {
   const running = (await call("migrations", {})).find((migration) => {

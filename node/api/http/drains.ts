@@ -158,7 +158,7 @@ function memberCalled(members: readonly MemberRow[], query: string): MemberRow {
   }
 }
 
-/** Makes calls that go on after the client has gone, and reject with an ApiError. */
+/** Wraps `call` so that calls continue after the client disconnects, and reject with an ApiError. */
 function detached(call: Asked["call"]): Call {
   return (method, params, options) =>
     call(method, params, { ...options, isDetached: true }).catch((error: unknown) => {

@@ -39,8 +39,8 @@ const STEP_MS = 500;
  */
 const STATUS_EVERY_MS = 10_000;
 /**
- * After reading changed VMs and hosts, wait 20 times as long as the reading took, so that reading takes only a small
- * part of the time. With 10,000 VMs, one reading takes a tenth of a second.
+ * After each scan of changed VMs and hosts, pause for `REST_PER_LOOK * scan time` to limit CPU use. With 10,000 VMs, a
+ * scan takes 0.1 s.
  */
 const REST_PER_LOOK = 20;
 const COMMENT_EVERY_MS = 15_000;

@@ -1,6 +1,6 @@
 /**
- * Returns long lists in parts. To get the next part, a client names the last row that it has, and not a row number.
- * So the client misses no row when other rows are added or removed meanwhile.
+ * Cursor pagination for long lists. The client names the last row it has, not an offset, so it misses no row when
+ * others are added or removed between requests.
  */
 
 import { z } from "zod";
@@ -28,7 +28,7 @@ export function listOf<Row extends z.ZodType>(row: Row) {
   });
 }
 
-/** Sorts the rows by `keyOf`, and returns the part that the query asks for. Each row must have a different key. */
+/** Sorts the rows by `keyOf`, and returns the requested page. Keys must be unique. */
 export function partOf<Row>(
   rows: readonly Row[],
   keyOf: (row: Row) => string,

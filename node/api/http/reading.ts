@@ -108,10 +108,7 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
   ];
 }
 
-/**
- * Whether one host receives no messages from another one: the other host seems to be dead, or only third hosts hear
- * from it.
- */
+/** Whether direct messages from a host are missing: it seems dead, or only other hosts hear from it. */
 function isHeardBadly({ status, heardSecondsAgo }: HostHears["hears"][number]): boolean {
   return status === "alive" ? heardSecondsAgo === undefined : status !== "left";
 }
@@ -239,7 +236,7 @@ function recordRoutes(list: List): Route[] {
   ];
 }
 
-/** Returns a text by which a list is sorted so that the newest entry comes first. */
+/** Returns a sort key that puts the newest entry first. */
 function newestFirst(startedAt: string | undefined, id: string): string {
   const ms = startedAt === undefined ? 0 : Date.parse(startedAt);
   return `${String(Number.MAX_SAFE_INTEGER - ms).padStart(16, "0")} ${id}`;

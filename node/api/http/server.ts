@@ -145,15 +145,15 @@ export class HttpServer {
     return `${tls === undefined ? "http" : "https"}://${name}:${address.port}/`;
   }
 
-  /** The configured address, while another program has its port. */
+  /** The configured address if another program occupies the port; otherwise undefined. */
   get takenAddress(): string | undefined {
     return this.#takenAddress;
   }
 
   /**
-   * Listens on the configured port. If another program has that port, the daemon still starts, and the server listens
-   * on any free port. But if tokens exist, clients would go on sending them to that program, which may be another
-   * user's. So in that case the server stays off until its port is free, which makes people notice.
+   * Listens on the configured port, or on any free port if that one is in use. Exception: if API tokens exist, the
+   * server stays off until its port is free. Clients would be sending their tokens to another program, and the outage
+   * makes the operator notice. The daemon starts in either case.
    */
   async start(): Promise<void> {
     const { host, port } = this.#options;

@@ -1,7 +1,4 @@
-/**
- * Keeps the sessions of people who signed in with a browser, and the codes with which they can do so. Both are in
- * memory only, so they end with the daemon. Ages are measured with the clock that never goes back.
- */
+/** Stores browser sessions and sign-in codes, in memory only. Their ages use the monotonic clock. */
 
 import { createHash, randomBytes } from "node:crypto";
 import type { BrowserSession, Caller } from "../../contract/api.ts";

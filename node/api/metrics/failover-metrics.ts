@@ -59,7 +59,7 @@ function waitingNames(parts: ApiDeps): Set<string> {
   const names = new Set<string>();
   for (const id of parts.failover.domains) {
     const claim = parts.placements.view(id)?.claim;
-    // A lost VM that was restored or given up waits for nothing.
+    // Skip a lost VM that has since been restored or given up.
     if (claim === undefined) continue;
     const { name, memoryBytes } = claim;
     const { restart } = withRestart(parts, { id, name, memoryBytes, state: "unknown" });

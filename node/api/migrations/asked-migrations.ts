@@ -10,7 +10,7 @@ import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { BookedMigration } from "./migration-book.ts";
 
-/** A migration that reported something within this time still has a connection with this host. */
+/** A migration counts as still connected if its last progress report is more recent than this. */
 const SILENT_MS = 10_000;
 const ASK_AGAIN_MS = 10_000;
 /** `migrations` waits for these answers, so a host that does not answer must not delay it for long. */
@@ -27,7 +27,7 @@ export class AskedMigrations {
   readonly #deps: Deps;
   readonly #now: () => number;
   readonly #answers: AnswerCache;
-  /** For each migration that its source does not know: when the source first said so. */
+  /** By migration id: when its source first answered that it does not know the migration. */
   readonly #unknownSince = new Map<string, number>();
 
   constructor(deps: Deps, now: () => number = () => Date.now()) {

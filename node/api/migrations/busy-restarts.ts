@@ -55,9 +55,9 @@ const ANSWER_MS = { expect: 10_000, boot: 120_000 };
 const RETRY_MS = { min: 100, max: 5_000 };
 /** The migration's caller waits this long for the boot. Attempts to boot go on afterwards. */
 const PATIENCE_MS = 60_000;
-/** A guest that still runs this long after its note was written has ignored its shutdown. */
+/** A guest still running this long after its restart was recorded has ignored the shutdown request. */
 const SHUTDOWN_MS = 130_000;
-/** With these errors, a start may succeed later. */
+/** Transient errors: a later attempt to start the VM may succeed. */
 const PASSING = new Set([
   ...["MIGRATION_BUSY", "DOMAIN_STOPPING", "OWNERSHIP_UNCERTAIN", "RPC_LOST", "CONTROL_STOPPING"],
   ...["PEER_UNREACHABLE", "COMMAND_UNANSWERED"],
@@ -73,7 +73,7 @@ export class BusyRestarts {
     this.#notes = new RestartNotes(hostPaths(deps.dataDir).restarts);
   }
 
-  /** Call this before the network starts: a source that finds no handler takes this host for an earlier version. */
+  /** Registers the request handler. Call it before the network starts, or peers assume an earlier version. */
   serve(network: Pick<Network, "handle">): Promise<void> {
     return answerOn(network, { protocol: RESTART_PROTOCOL, question: Question }, (peer, { ask, ...vm }) => {
       const note: RestartNote = { role: "destination", peer, ...vm, atMs: Date.now() };
@@ -162,7 +162,7 @@ export class BusyRestarts {
     );
   }
 
-  /** Returns undefined if the destination runs an earlier version. */
+  /** Sends a restart request to the destination. Returns undefined if that host runs an earlier version. */
   async #ask(
     ask: "expect" | "boot",
     { peer: host, domain, generation }: RestartNote,
@@ -190,7 +190,7 @@ export class BusyRestarts {
       const boot = await this.#bootAtOwner(note, { mayStillRun }).catch((): Boot => ({ outcome: "later" }));
       if (boot.outcome === "failed")
         this.#deps.log.error("a restarted VM did not boot", { ...note, ...boot });
-      // Ignore the error: the note of a VM that runs, or has moved on, is dropped at the daemon's next start.
+      // Ignore a failed removal: the next daemon start drops the notes of VMs that are running or have moved.
       if (boot.outcome !== "later")
         return this.#notes.remove(note).then(
           () => boot,
@@ -294,7 +294,7 @@ function afterShutdown(
   });
 }
 
-/** `peer` is the other host. `generation` is the VM's at the source. */
+/** A pending restart, as stored on disk. `peer`: the other host. `generation`: the VM's generation at the source. */
 const RestartNote = z.object({
   role: z.enum(["source", "destination"]),
   domain: z.string(),
@@ -304,7 +304,7 @@ const RestartNote = z.object({
 });
 type RestartNote = z.infer<typeof RestartNote>;
 
-/** The file with the restarts of busy guests that are not finished, so that a later daemon finishes them. */
+/** Stores unfinished restarts of busy guests in a file, so that they resume after a daemon restart. */
 class RestartNotes {
   readonly #file: JsonFile<RestartNote[]>;
 

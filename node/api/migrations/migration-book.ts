@@ -20,7 +20,7 @@ type Teller = { host: string; isAskedFor: boolean };
 
 export class MigrationBook {
   readonly rates = new MigrationRates();
-  /** All kept migrations by id, the one that began first in front. */
+  /** All stored migrations by id, oldest first. */
   readonly #entries = new Map<string, BookedMigration>();
   readonly #newest = new Map<string, string>();
   readonly #listeners = new Set<(entry: BookedMigration) => void>();
@@ -139,9 +139,8 @@ export class MigrationBook {
   }
 
   /**
-   * Call this when waiting for a migration has failed. The migration itself may still run: for example, if a second
-   * migration of the VM is refused, the first one continues. So this marks the migration as ended only if the error
-   * proves that. `by`: the other host that was asked for the migration, if one was.
+   * Handles an error from waiting for a migration. Marks the migration as ended only if the error proves it: a refused
+   * second migration, for example, leaves the first one running. `by`: the remote host that was asked, if any.
    */
   failed(domain: string, { code, message, remedy, exitCode }: Failure, by?: string): void {
     const entry = this.newest(domain);
@@ -214,8 +213,7 @@ const MIGRATIONS_MAX = 100;
 type Curve = { points: RatePoint[]; everyMs: number };
 
 /**
- * Keeps, for each migration, how fast it sent data and how fast its guest wrote at the same time. The values are kept
- * as a limited number of samples, which are spread over the migration's whole time.
+ * Samples each migration's transfer rate and guest write rate. A bounded number of samples covers its whole duration.
  */
 class MigrationRates {
   readonly #curves = new Map<string, Curve>();

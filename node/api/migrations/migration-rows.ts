@@ -75,8 +75,8 @@ export async function lastMigrations(
 }
 
 /**
- * Marks migrations as completed that the history lists as completed. This is needed for migrations whose end no
- * client has waited for: those that a restarted daemon continued, and those whose outcome was undecided.
+ * Marks migrations as completed if the history says so. This covers migrations with no waiting client: those resumed
+ * after a daemon restart, and those whose outcome was undecided.
  */
 function settle({ migrations }: ApiDeps, past: readonly HistoryRecord[]): void {
   const open = new Set(

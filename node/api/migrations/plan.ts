@@ -129,8 +129,8 @@ export async function plan(
 }
 
 /**
- * For a VM that is or was replicated: adds the recovery point of the host's replica to the answer. Sets
- * `protectionLost` if the host's version is too old to continue the replication.
+ * Adds the recovery point of the host's replica to its answer, if the VM is or was replicated. Sets `protectionLost` if
+ * the host's version is too old to continue the replication.
  */
 async function withPoints(
   answer: Answer,
@@ -191,7 +191,7 @@ async function ask(
   }
 }
 
-/** Like `probeOf`. Earlier versions take no base images, and need their own copies of CDs and kernels. */
+/** Like `probeOf`, but handles earlier versions: they accept no base images, and need local CDs and kernels. */
 async function probeWithLayers(
   asker: Pick<HostAsker, "probe">,
   request: { candidate: Candidate; state: string },
@@ -262,7 +262,7 @@ function withReason(
   return foretold.forecast === undefined ? { ...foretold, noForecast: failure } : foretold;
 }
 
-/** Returns the layers of a VM with these settings that the probed host lacks, each once. */
+/** Returns the VM's layers (base images, CDs, kernels) that the probed host lacks, without duplicates. */
 function lackedLayers(config: string, probe: Probe): PlanLayer[] {
   const lacked = "copies" in probe ? new Set(probe.layers) : [];
   return [...lacked].flatMap((sha256) => {
@@ -271,7 +271,7 @@ function lackedLayers(config: string, probe: Probe): PlanLayer[] {
   });
 }
 
-/** Describes a layer for the forecast: it takes as long as a disk of its size that is sent whole. */
+/** Represents a layer in the forecast as a disk of the same size that must be sent in full. */
 function asWholeDisk({ name, use, bytes }: PlanLayer): PlanVbd {
   return { name, rung: "allocated", reason: use, blocks: blockCountOf(bytes), bytes };
 }

@@ -1,4 +1,4 @@
-/** Finds out what a migration would mean for a VM's networks: whether it keeps its address, and what the detour costs. */
+/** Predicts a migration's effect on a VM's networks: whether it keeps its address, and the added latency. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { cardsOn, type NetworkView, networksOfHost } from "../../../protocol/networks/records.ts";
@@ -14,10 +14,10 @@ const ANSWER_MS = 2_000;
 
 type Domain = Pick<DomainRecord, "name" | "hypervisor" | "config">;
 
-/** `isInLan`: the card is on this host's own bridge to the network's LAN, not on the network. */
+/** A network that the VM uses. `isInLan`: its card is on the host's own LAN bridge, not on Sojourn's bridge. */
 type Used = { network: NetworkView; isInLan: boolean };
 
-/** Returns what the host lacks of the VM's networks. A bridge of the right name in another LAN is only a warning. */
+/** Returns the VM's network problems on that host. A bridge of the same name in another LAN is only a warning. */
 export async function networkDifferences(
   deps: ApiDeps,
   domain: Domain,
@@ -122,7 +122,7 @@ function lackOf(deps: ApiDeps, { network, isInLan }: Used, host: string): HostDi
   return { text: `${fact}: ${reason} (${remedy})`, isFatal: !isOtherLan };
 }
 
-/** Asks the host for its round trips, and returns the nearest of the hosts through which its guests reach the outside. */
+/** Returns the gateway or LAN-attached host with the lowest round-trip time, as measured by the given host. */
 async function nearestOf(
   { peers, membership, self }: ApiDeps,
   exits: readonly string[],

@@ -8,7 +8,7 @@ export function networkProblems({ networks = [] }: { networks?: readonly Network
   return [...namesakes(networks), ...[cutOff, linksDown, lacking].flatMap((rule) => networks.flatMap(rule))];
 }
 
-/** Whether guests of the network reach the outside: a tied host or the gateway is alive. */
+/** Whether the network's guests can reach the outside, through a live gateway or LAN-attached host. */
 export function hasExit({ hosts }: NetworkRow): boolean {
   return hosts.some(({ role, isAlive }) => isAlive && (role === "tied" || role === "gateway"));
 }
@@ -71,7 +71,7 @@ function linksDown({ name, hosts, links }: NetworkRow): Want[] {
     });
 }
 
-/** Reports hosts that lack the network, or whose tie does not work. Hosts with the same problem share one notice. */
+/** Reports hosts that lack the network or cannot attach it to their LAN, with one notice for each problem. */
 function lacking({ name, hosts }: NetworkRow): Want[] {
   const troubled = hosts.filter(
     ({ isAlive, problem, role, lan }) =>

@@ -48,7 +48,7 @@ export function networkRow(deps: ApiDeps, network: NetworkView): NetworkRow {
   };
 }
 
-/** Explains why a member has no part in the network. */
+/** Explains why a cluster member is not in the network. */
 export function absenceOf(deps: ApiDeps, { id, definition, hosts }: NetworkView, host: string): Obstacle {
   const { networks } = deps;
   if (hosts !== undefined && !hosts.has(host))

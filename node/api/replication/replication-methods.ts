@@ -80,7 +80,7 @@ async function protect(
   return { domain, name, protection: await protectionOf(deps, domain), ...(notes.length > 0 && { notes }) };
 }
 
-/** A new machine with the name of a revoked host takes its place. Otherwise that name would mean two replicas. */
+/** Ends replication to former members named `hostName`, so that the name refers only to the new host's replica. */
 async function endFormerNamesakes(deps: ApiDeps, domain: string, hostName: string): Promise<void> {
   for (const { host, everyMs } of await deps.metadata.replications.list(domain))
     if (everyMs !== undefined && deps.peers.nameOf(host) === hostName && !deps.membership.isMember(host))

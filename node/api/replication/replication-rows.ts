@@ -6,7 +6,7 @@ import type { ReplicaStatus } from "../../ipc/data-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { hostNameOf, type Names } from "../names.ts";
 
-/** A replica whose next point fails is late when that point is overdue by this long, however long its interval is. */
+/** If replication is failing, a replica counts as late once its next recovery point is overdue by this long. */
 const FAILING_PATIENCE_MS = 60_000;
 
 export function replicationRows(names: Names, looks: readonly ReplicaStatus[] = []): readonly Protection[] {
@@ -39,8 +39,8 @@ export function replicationRows(names: Names, looks: readonly ReplicaStatus[] = 
 }
 
 /**
- * Returns how much the replica lacks; undefined if that is not known. While points fail, the count is not trusted: the
- * guest may write to a disk that is not tracked.
+ * Returns how many bytes the replica is behind; undefined if unknown. The count is not trusted while replication fails,
+ * because the guest may be writing to an untracked disk.
  */
 export function behindBytesOf(look: ReplicaStatus): number | undefined {
   const { isLast, problem, behindBytes } = look;
@@ -73,7 +73,7 @@ function lateText(look: ReplicaStatus): string | undefined {
   const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
   if (point === undefined) return `the first replica is being made${left}`;
   const writtenBytesPerSecond = ((behindBytes ?? 0) * 1000) / ageMs;
-  // The rates are only the reason if the link needs most of an interval for what the guest writes in one.
+  // Blame the link only if the guest writes at least half as fast as the link sends.
   if (sentBytesPerSecond === undefined || writtenBytesPerSecond < sentBytesPerSecond / 2)
     return `the next recovery point takes longer than the interval${left}`;
   return `${ratesText(writtenBytesPerSecond, sentBytesPerSecond)}${left}`;

@@ -8,7 +8,7 @@ import { pointOf } from "./replication-rows.ts";
 
 type Reporting = Pick<ApiHandlers, "list" | "show" | "points">;
 
-/** Returns the handlers of `plain`, with what other hosts say added to their results. */
+/** Wraps the `plain` handlers to add the replica states that other hosts report. */
 export function toldReplicaHandlers(deps: ApiDeps, health: ClusterHealth, plain: Reporting): Reporting {
   return {
     list: async (params, call) => {

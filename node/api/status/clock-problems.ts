@@ -4,9 +4,9 @@ import type { Want } from "../../contract/api.ts";
 import { named, roughly } from "../words.ts";
 
 export type ClockFacts = {
-  /** Whether this host's clock shows a time that is possible. */
+  /** Whether this host's clock has been set, that is, shows a plausible date. */
   isSet: boolean;
-  /** The hosts whose clocks are so far ahead of this one's that this host refuses what they say. */
+  /** Hosts whose records this host rejects because their clocks are too far ahead. */
   ahead: readonly { host: string; hostName: string; seconds: number }[];
 };
 

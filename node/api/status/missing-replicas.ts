@@ -1,4 +1,4 @@
-/** Finds the VMs that would be lost with their host, for lack of a replica. One on a revoked host does not count. */
+/** Finds VMs without a replica, which would be lost with their host. Replicas on revoked hosts do not count. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";

@@ -36,13 +36,13 @@ const UNTOLD: ReadonlySet<WantCode> = new Set([
   "DOMAIN_CRASHED",
   "HOST_SILENT",
   "COPY_MISSING",
-  // This reminder needs the answers of third hosts.
+  // Finding this problem would need requests to further hosts.
   "COPY_NOT_TRIED",
 ]);
 
-/** The most bytes of each list, so that the answer fits into one message. */
+/** Maximum size of each list in bytes, so that the answer fits into one message. */
 const LIST_BYTES_MAX = 300 << 10;
-/** A longer text is cut, because the other host would drop its whole row. */
+/** Texts are truncated to this length, because the receiving host drops rows that are too long. */
 const TEXT_LENGTH_MAX = 1500;
 
 type Methods = keyof typeof statusMethods | "migrations" | "rates";
@@ -115,7 +115,7 @@ async function status(
   });
 }
 
-/** Answers another host, and asks no third one. */
+/** Answers another host's `health` request from local data only. */
 async function healthHere(deps: ApiDeps, notices: Notices): Promise<Api["health"]["result"]> {
   const own = (await deps.metadata.domains.list()).filter(({ owner }) => owner === deps.self);
   const domains = (await reportsOf(deps, own)).map((seen) => domainRow(deps, seen));
@@ -256,7 +256,7 @@ class StateClock {
   }
 }
 
-/** Answers `health` with what other hosts cannot see of this host. `facts.domains` are this host's own VMs. */
+/** Builds the `health` answer: the facts that only this host can see. `facts.domains` are its own VMs. */
 function ownHealth(facts: StatusFacts): Health {
   const wants = statusOf(facts)
     .wants.filter(({ code, domain, domains }) => !UNTOLD.has(code) && (domain ?? domains) !== undefined)

@@ -51,9 +51,9 @@ export type StatusFacts = {
   /** Free space and size of the file system that holds this host's virtual disks. */
   disk: { freeBytes: number; sizeBytes: number };
   clock?: ClockFacts;
-  /** The IP addresses to which large packets get lost on the way. */
+  /** IP addresses whose network path drops large packets (an MTU problem). */
   narrowPaths?: readonly string[];
-  /** Why the router does not open this host's ports, although it is asked to. */
+  /** Why the router refused or failed to open this host's ports. */
   portsProblem?: string | undefined;
   /** Pairs of hosts that cannot reach each other, and relays without which a VM would lose its lease. */
   weakWays?: readonly WeakWaysOfHost[];

@@ -16,7 +16,7 @@ const REMEDIES: ReadonlyMap<string, string> = new Map([
   ["unreachable", `check the firewalls between them; behind NAT, ${OPEN_PORTS}`],
 ]);
 
-/** Reports living hosts between which no VM can move. Both hosts of a pair may have told it; it is named once. */
+/** Reports pairs of live hosts with no route for a migration. Lists each pair once, even if both report it. */
 export function missingWays({ weakWays = [] }: Facts): Want[] {
   const told = new Set<string>();
   return weakWays.flatMap(({ hostName: from, missing }) => {

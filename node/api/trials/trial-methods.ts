@@ -64,7 +64,7 @@ export function trialHandlers(deps: ApiDeps, tried: TriedCopies): Pick<ApiHandle
   };
 }
 
-/** Returns the host that `query` names, unless it is this one. A command of another host is never passed on. */
+/** Returns the host named by `query`; undefined for this host. Commands from other hosts are never forwarded. */
 function otherHost(deps: ApiDeps, query: string | undefined, caller: Caller): Host | undefined {
   if (query === undefined || caller.kind === "host") return undefined;
   const found = hostCalled(deps, query);

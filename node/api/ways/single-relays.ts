@@ -1,4 +1,4 @@
-/** Finds the relays whose loss would suspend a guest, because its host reaches no majority of its voters without them. */
+/** Finds relays that are single points of failure: without one, a VM loses its quorum and is suspended. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { majorityOf } from "../../../protocol/guard/claim.ts";
@@ -9,7 +9,7 @@ import type { WayDeps } from "./way-rows.ts";
 
 type Deps = WayDeps & Pick<ApiDeps, "failover">;
 
-/** Returns the names of such relays for each of these VMs. Only a VM with failover on this host can have any. */
+/** Returns the names of the relays that each VM's quorum depends on. Only local VMs with failover have any. */
 export async function singleRelays(deps: Deps, domains: readonly string[]): Promise<Map<string, string[]>> {
   const guards = domains.flatMap((domain) => {
     const look = deps.failover.look(domain);
@@ -30,7 +30,7 @@ export async function singleRelays(deps: Deps, domains: readonly string[]): Prom
   );
 }
 
-/** Returns the relay without which this host would not reach the other one; undefined if it needs none, or has two. */
+/** Returns the only relay that reaches the host; undefined if no relay is needed or there are several. */
 async function onlyRelayTo({ reach }: Deps, host: string): Promise<string | undefined> {
   const way = reach.wayTo(host);
   if (way?.kind !== "relayed") return undefined;

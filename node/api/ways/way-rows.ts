@@ -1,4 +1,4 @@
-/** Describes the way on which this host reaches another one: directly, through a punched hole, or by a relay. */
+/** Describes the route to another host: direct, by NAT hole punching, or through a relay. */
 
 import type { Way } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
@@ -8,7 +8,7 @@ import { named } from "../words.ts";
 
 export type WayDeps = Pick<ApiDeps, "self" | "hostName" | "peers" | "membership" | "reach">;
 
-/** Returns the way of control messages. Undefined if this host has not needed one yet, or the other is not alive. */
+/** Returns the route of control messages to the host; undefined if none was needed yet or the host is not alive. */
 export function wayTo(deps: WayDeps, host: string): Way | undefined {
   const way = deps.reach.wayTo(host);
   if (way === undefined || deps.membership.statusOf(host) !== "alive") return undefined;
@@ -24,7 +24,7 @@ export function wayTo(deps: WayDeps, host: string): Way | undefined {
   }
 }
 
-/** Returns the way that disks and memory would take. If that is a relay, asks for its limits. */
+/** Returns the route that disk and memory data would take. For a relayed route, fetches the relay's limits. */
 export async function dataWayTo(deps: WayDeps, host: string): Promise<Way | undefined> {
   const { reach } = deps;
   const way = reach.wayTo(host);

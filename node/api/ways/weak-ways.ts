@@ -1,6 +1,6 @@
 /**
- * Finds the pairs of hosts that have no way to each other, and the relays on which a guest depends. Only a host itself
- * knows its ways, so this asks the hosts behind NAT. In a cluster without NAT it asks none.
+ * Finds pairs of hosts with no route between them, and relays that a guest depends on. Each host knows only its own
+ * routes, so this asks the hosts behind NAT, if there are any.
  */
 
 import type { Api } from "../../contract/api.ts";
@@ -15,7 +15,7 @@ export type WeakWaysOfHost = WeakWays & { hostName: string };
 
 /** Report a missing route only after this long: a host that has just died or returned lacks one for some seconds. */
 const PATIENCE_MS = 15_000;
-/** `status` is asked often, and must not wait long for other hosts. */
+/** Timeout for other hosts' answers. It is short because `status` is called often. */
 const ANSWER_MS = 2_000;
 const KEPT_MS = 5_000;
 const ASKED_MAX = 64;

@@ -32,7 +32,7 @@ export const backupMethods = {
     audited: false,
     isOpenToMembers: true,
   }),
-  /** Passes on a record of `backup-records` when it has changed, so that it survives the loss of the caller's host. */
+  /** Pushes a changed backup record to another host, so that the record survives the loss of the sender. */
   "backup-news": method({
     params: z.strictObject({ record: BackupRecord }),
     result: z.strictObject({}),

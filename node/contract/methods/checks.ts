@@ -6,7 +6,7 @@ import { method } from "../method.ts";
 import { CheckProgress, CheckReport, CopyCheck, ResolvedConflicts } from "../schemas/checks.ts";
 
 export const checkMethods = {
-  /** Checks and mends the VM's copies on all hosts. If the caller leaves, the hosts go on within their rate limits. */
+  /** Checks and repairs the VM's copies on all hosts. If the caller disconnects, the checks continue, rate-limited. */
   check: method({
     params: domainParams.extend({
       host: reference.describe("check only this host and the VM's own").exactOptional(),

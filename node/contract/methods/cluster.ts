@@ -114,16 +114,13 @@ export const clusterMethods = {
     result: Revoked,
     audited: ["host", "withAdmitted", "force"],
   }),
-  /** Returns the operator's key that this host follows: only this key can then admit and revoke hosts. */
+  /** Returns the operator key that this host trusts. If one is set, only that key can admit and revoke hosts. */
   operator: method({
     params: noParams,
     result: OperatorReport,
     audited: false,
   }),
-  /**
-   * Makes the cluster follow the operator's key that signed these statements. `replace`: even if it follows another
-   * key already.
-   */
+  /** Makes the cluster trust the operator key that signed these statements. `replace` overrides an existing key. */
   operate: method({
     params: z.strictObject({
       key: z.string().min(1).max(64),

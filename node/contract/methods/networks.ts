@@ -25,7 +25,7 @@ export const networkMethods = {
     audited: false,
     http: { path: "/networks", summary: "The cluster's networks, their hosts, and this host's links" },
   }),
-  /** Creates a network. With `lan` this host is tied to that LAN; without, it is the gateway. */
+  /** Creates a network. With `lan`, this host bridges it to that LAN. Otherwise this host becomes its gateway. */
   "create-network": method({
     params: z.strictObject({
       network: z.string().regex(NETWORK_NAME, NAME_RULE),
@@ -40,7 +40,7 @@ export const networkMethods = {
     result: NetworkRow,
     audited: ["network", "lan", "hosts", "subnet"],
   }),
-  /** Ties this host to the network's LAN, or lets further hosts in. `force`: even if the LANs seem to differ. */
+  /** Bridges the network to this host's LAN, or admits more hosts. `force`: even if the LANs seem to differ. */
   "attach-network": method({
     params: z.strictObject({
       network: reference,
@@ -51,7 +51,7 @@ export const networkMethods = {
     result: NetworkRow,
     audited: ["network", "lan", "hosts", "force"],
   }),
-  /** Unties this host from the network's LAN. `force`: even if VMs lose the LAN. */
+  /** Disconnects the network from this host's LAN. `force`: even if VMs lose access to the LAN. */
   "detach-network": method({
     params: z.strictObject({ network: reference, force }),
     result: NetworkRow,

@@ -28,10 +28,7 @@ export const statusMethods = {
   }),
   /** Returns those problems of VMs that only this host can notice, and the state of its VMs' replicas. */
   health: method({ params: noParams, result: Health, audited: false, isOpenToMembers: true }),
-  /**
-   * Tells `status` that the VM is meant to have a single copy, so that it stops warning about that. `back`: it warns
-   * again.
-   */
+  /** Silences the `status` warning that the VM has only one copy. `back` turns the warning on again. */
   "put-away": method({
     params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),
     result: z.strictObject({ domain: z.string(), name: z.string(), isPutAway: z.boolean() }),
@@ -57,21 +54,21 @@ export const statusMethods = {
     audited: false,
     isOpenToMembers: true,
   }),
-  /** Lists the failovers that nobody has acknowledged, of the VMs in whose failover groups this host is. */
+  /** Lists the unacknowledged failovers of VMs whose failover group includes this host. */
   failovers: method({
     params: noParams,
     result: z.array(PastFailover).readonly(),
     audited: false,
     isOpenToMembers: true,
   }),
-  /** Lists the failover summaries of the VMs of the host `owner`, as far as this host is in their failover groups. */
+  /** Lists the failover summary of each VM of `owner` whose failover group includes this host. */
   restarts: method({
     params: z.strictObject({ owner: reference }),
     result: z.array(z.strictObject({ domain: z.string(), restart: Restart })).readonly(),
     audited: false,
     isOpenToMembers: true,
   }),
-  /** Lists the living hosts to which this one has no way, and the relays whose loss would suspend a guest here. */
+  /** Lists the live hosts that this host cannot reach, and the relays whose loss would suspend a local guest. */
   "weak-ways": method({
     params: noParams,
     result: z.strictObject({

@@ -70,10 +70,7 @@ export const Revoked = z.strictObject({
     .exactOptional(),
 });
 
-/**
- * A host that `revoke` with `withAdmitted` revokes as well: one that the revoked host admitted, or that was admitted
- * by such a host.
- */
+/** A host that the revoked host admitted, directly or indirectly. `withAdmitted` revokes it too. */
 export const AdmittedRow = z.strictObject({
   host: z.string(),
   hostName: z.string(),
@@ -84,7 +81,7 @@ export const AdmittedRow = z.strictObject({
 });
 export type AdmittedRow = z.infer<typeof AdmittedRow>;
 
-/** Describes the operator's key that the cluster follows. Only this key can then admit and revoke hosts. */
+/** Describes the operator key that the cluster trusts. Only this key can admit and revoke hosts. */
 export const OperatorReport = z.strictObject({
   cluster: z.string(),
   key: z.string().describe("the public key; absent while this host follows none").exactOptional(),

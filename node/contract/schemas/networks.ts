@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { Count } from "./values.ts";
 
-/** One host's part in a network, as that host has last said. */
+/** One host's role and state in a network, as it last published them. */
 export const NetworkHost = z.strictObject({
   host: z.string(),
   hostName: z.string(),

@@ -79,8 +79,8 @@ export class AuditFiles {
   }
 
   /**
-   * Returns the text of the first file in the list, which names versions of the same log file. If a crash left both
-   * `audit-7.log` and `audit-7.log.gz`, the first is `audit-7.log`, because the compressed file may be incomplete.
+   * Reads the first of the names of one log file. A crash may leave both `audit-7.log` and `audit-7.log.gz`. The
+   * uncompressed name comes first, because the compressed file may be incomplete.
    */
   async #textOf([name = ""]: readonly string[]): Promise<string> {
     try {

@@ -21,8 +21,7 @@ export type ClusterChange = {
 export type Learned = { readonly added: number; readonly refused: readonly string[]; readonly wrong: number };
 
 /**
- * How signed statements reached this host. With `gossip`, they also reach the other members by themselves. With
- * `comparison`, this host found them when it compared its member list with that of another host, so only this host
- * got them.
+ * How signed statements arrived. `gossip`: the other members receive them too. `comparison`: this host found them by
+ * comparing member lists with one peer, so other members may lack them.
  */
 export type HeardBy = "gossip" | "comparison";

@@ -1,4 +1,4 @@
-/** Writes the files of this host's cluster, and tries again if a change that is in force could not be written. */
+/** Writes this host's cluster files. Retries failed writes of changes that have already taken effect. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { MemberList } from "../../../protocol/members/member-list.ts";

@@ -123,7 +123,7 @@ export class Cluster {
     return this.#state?.list;
   }
 
-  /** The statements of the cluster's operator; undefined if this host follows no operator's key. */
+  /** The operator's signed statements; undefined if this host trusts no operator key. */
   operator(): Pick<OperatorList, "key" | "ids" | "get" | "statements" | "allows"> | undefined {
     return this.#state?.operator;
   }
@@ -137,7 +137,7 @@ export class Cluster {
     this.#listeners.add(listener);
   }
 
-  /** Resolves when all changes so far are on the disk, or have failed to get there for the last time. */
+  /** Resolves when all pending changes are on disk, or the final attempt to write them has failed. */
   readonly close = (): Promise<void> => this.#writer.close();
 
   /** Which hosts may connect to this one now, and with which keys. */
@@ -329,9 +329,8 @@ export class Cluster {
   }
 
   /**
-   * Makes this host follow an operator's key, or adds further statements that the operator signed. If this host
-   * follows no key yet, it accepts the first key that allows it, whether a member or a user sends it. Once it follows
-   * a key, it refuses any other, unless a user sets `replace`.
+   * Trusts an operator key, or adds statements signed with it. The first key that admits this host is accepted, from a
+   * member or a user. After that, other keys are refused unless a user sets `replace`.
    */
   operate(
     statements: readonly Uint8Array[],

@@ -139,7 +139,7 @@ export class HostCluster {
     await this.cluster.renew(this.#described());
   }
 
-  /** Tells the other members this host's addresses, if they have changed. Several changes at once are told together. */
+  /** Schedules an announcement of this host's addresses if they have changed. Close changes are batched. */
   announceSoon(): void {
     this.#renewal ??= setTimeout(() => this.#renewNow(), RENEW_DELAY_MS).unref();
   }
@@ -158,7 +158,7 @@ export class HostCluster {
         "this host announces no address, and no member relays for it: invite from another member";
       throw new NodeError("USAGE", { reason });
     }
-    // A token has room for few addresses. Public ones serve most joiners.
+    // A token has room for only a few addresses. Prefer public ones, which most joining hosts can reach.
     const relays = seats
       .flatMap(({ addresses }) => reachable(addresses))
       .toSorted((one, other) => Number(isPrivate(one)) - Number(isPrivate(other)))

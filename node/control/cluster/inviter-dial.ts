@@ -15,7 +15,7 @@ import type { Connection, Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import type { Token } from "./token.ts";
 
-/** How long an attempt runs alone, unless it fails earlier. */
+/** Delay before the next address is dialled in parallel. A failed attempt skips the delay. */
 const HEAD_START_MS = 500;
 
 type Deps = { privateKey: Identity["privateKey"]; log: Log };
@@ -33,8 +33,8 @@ export class InviterDial {
   }
 
   /**
-   * If all attempts fail, rejects with the inviter's refusal if there was one, or else with the error of the address
-   * that should have worked. Call `stop` in any case.
+   * Returns the first connection that succeeds. If all fail, rejects with the inviter's refusal, or else with the error
+   * of the most promising address. Always call `stop` afterwards.
    */
   async connect(signal: AbortSignal): Promise<Connection> {
     const { inviter, addresses, relays = [] } = this.#token;

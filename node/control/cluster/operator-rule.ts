@@ -9,10 +9,7 @@ import { OperatorList, openOperatorStatement } from "../../../protocol/members/o
 import { NodeError } from "../../errors/errors.ts";
 import { statementCrypto } from "../../network/signing.ts";
 
-/**
- * Returns the list of the operator whose key signed the first statement that allows this host; undefined if no
- * statement does.
- */
+/** Finds the first statement that admits this host, and returns its signer's `OperatorList`; undefined if none. */
 export function followed(
   statements: readonly Uint8Array[],
   { cluster, self }: { cluster: string; self: string },

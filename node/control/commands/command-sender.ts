@@ -97,9 +97,7 @@ export class CommandSender {
       } catch (error) {
         if (error instanceof NodeError) throw error;
         const now = nowMs();
-        // This host gives up when the connection has been lost for PATIENCE_MS. But if this attempt lasted long, the
-        // hosts were connected during the attempt, and the connection was lost again just now. So count the time from
-        // now.
+        // After a long attempt, restart the PATIENCE_MS countdown: the hosts were connected until just now.
         if (lostAtMs === undefined || now - beganAtMs > 2 * ANSWER_TIMEOUT_MS) lostAtMs = now;
         if (signal.aborted || now - lostAtMs > PATIENCE_MS)
           throw this.#unanswered(host, messageOf(error), error);

@@ -27,7 +27,7 @@ export type CommandTakerDeps = {
   nowMs(): number;
 };
 
-/** The number that another host got for one command. Until `answer` is set, the command has not arrived. */
+/** A ticket issued to another host for one command. `answer` is unset until the command arrives. */
 type Ticket = {
   peer: string;
   madeAtMs: number;
@@ -36,10 +36,7 @@ type Ticket = {
   listeners: Set<(event: unknown) => void>;
 };
 
-/**
- * How long a ticket (the number for one command) can be used. If the command arrives later than this after the ticket
- * was given out, it is not carried out.
- */
+/** How long an unused ticket stays valid. A command that arrives later is not run. */
 const UNUSED_MS = 60_000;
 /** How long an answer is kept for a host that has lost its connection. That host keeps asking for one minute. */
 const ANSWERED_MS = 10 * 60_000;

@@ -58,10 +58,7 @@ export function answerReading(network: Pick<Network, "handle">, deps: ReadingAns
 /** Maximum length of a row as JSON. Rows of an honest host are much shorter. */
 const ROW_LENGTH_MAX = 8 << 10;
 
-/**
- * Whether a row that another host has sent is short enough to be kept. The schemas of results do not limit the lengths
- * of texts, because they are made for answers of this host.
- */
+/** Whether a row from another host is small enough to keep. The result schemas do not limit text lengths. */
 export function isShort(row: unknown): boolean {
   return JSON.stringify(row).length <= ROW_LENGTH_MAX;
 }

@@ -37,7 +37,7 @@ export class ClockRates {
     return rate > TOLERATED_RATE ? rate : 1;
   }
 
-  /** How much earlier than `promiseMs`, on this host's clock, the voter's promise not to elect another owner ends. */
+  /** Returns how many ms early a voter's fast clock ends its promise not to elect another owner. */
   earlierMs(host: string, promiseMs: number): number {
     return Math.ceil(promiseMs - promiseMs / this.of(host));
   }

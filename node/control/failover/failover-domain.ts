@@ -42,7 +42,7 @@ export type FailoverDomainDeps = FailoverDeps & {
 /** Facts from the journal are cached only this long, because changes of schedules and migrations are not reported. */
 const FACTS_VALID_MS = 1_000;
 const CHECK_EVERY_MS = 50;
-/** A voter that shuts down waits this long at most for the owner's answer, and grants leases until then. */
+/** How long a voter that is shutting down waits for the owner's answer. It keeps granting leases meanwhile. */
 export const FAREWELL_MS = 4_000;
 
 export class FailoverDomain {
@@ -56,7 +56,7 @@ export class FailoverDomain {
   #wantsPause = false;
   /** The last request for a lease from another host, and when its next one is due by the wall clock. */
   #lastAsk: { host: string; nextAtMs: number } | undefined;
-  /** The hosts that have told this host, the VM's owner, about a failover group that it has no record of. */
+  /** Voters that have reported a failover group of which this host, the VM's owner, has no record. */
   #vouchers: { guard: Claim["guard"]; hosts: Set<string> } | undefined;
   #state: GuardState;
   #read: JournalFacts | undefined;
@@ -186,7 +186,7 @@ export class FailoverDomain {
     return { ...answer, signature: signVote(this.#ballot(request, from), this.#deps.sign) };
   }
 
-  /** Resolves with false if the condition has not come true in time. */
+  /** Waits until `holds` returns true. Resolves with false on a timeout. */
   async until(holds: () => boolean, timeoutMs: number): Promise<boolean> {
     const { nowMs } = this.#deps;
     const endMs = nowMs() + timeoutMs;
@@ -249,8 +249,8 @@ export class FailoverDomain {
   }
 
   /**
-   * Whether this host may answer the request. If it has missed that a host joined the failover group, it learns that
-   * from the answers to its own polls.
+   * Whether this host may answer the sender's request. A new group member that this host has not heard of becomes known
+   * through the answers to this host's own polls.
    */
   #mayTell(from: string, claim: Claim, facts: Facts): boolean {
     const [state, knows] = [this.#state, this.#knowledge(facts)];

@@ -76,7 +76,7 @@ export type Outlook = z.infer<typeof Outlook>;
 
 export type FailoverAnswers = {
   nowMs(): number;
-  /** Resolves with undefined if this host does not answer the request. */
+  /** Handles a peer's failover request. Resolves with undefined to send no answer. */
   request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
   invite(peer: string, domain: string, guard: GuardName): Promise<void>;
   fitness(domain: FailoverCandidate): Promise<Fitness>;
@@ -86,7 +86,7 @@ export type FailoverAnswers = {
    */
   leased(domain: string): Promise<void>;
   outlook(domain: string): Promise<Outlook>;
-  /** `peer` shuts down. Resolves when this host's guests can run on without its vote. */
+  /** Handles `peer`'s shutdown notice. Resolves when this host's guests no longer need its vote. */
   farewell(peer: string): Promise<void>;
 };
 
@@ -137,7 +137,7 @@ export class FailoverLink {
     this.#log = log;
   }
 
-  /** Requests that are made at about the same time share a message. Resolves with undefined if there is no answer. */
+  /** Sends a request, batched with others made at about the same time. Resolves with undefined if unanswered. */
   request(host: string, letter: Omit<Letter, "answered">): Promise<Answer | undefined> {
     return new Promise((answered) => {
       const waiting = this.#waiting.get(host);
@@ -165,7 +165,7 @@ export class FailoverLink {
     return Outlook.parse(await this.#ask(host, { ask: "outlook", domain }, timeoutMs));
   }
 
-  /** Rejects if the host runs an earlier version, which lacks this RPC method. */
+  /** Announces this host's shutdown. Rejects if the peer runs an earlier version without this RPC method. */
   async farewell(host: string, timeoutMs: number): Promise<void> {
     await this.#ask(host, { ask: "farewell" }, timeoutMs);
   }

@@ -38,8 +38,8 @@ import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
 
 const TICK_MS = 500;
 /**
- * A failover group's `patience` (the factor on its timeouts) stretches the time between ticks, but only up to this
- * limit, because commands have fixed timeouts.
+ * Upper limit of the tick interval, which otherwise grows with a failover group's `patience` (its timeout factor). The
+ * limit is needed because commands have fixed timeouts.
  */
 const TICK_MAX_MS = 2_000;
 /** How long a command waits for the voters. */
@@ -204,7 +204,7 @@ export class Failover {
     });
   }
 
-  /** Tells the voters that an operator has started or stopped the VM. Returns false if no majority has heard that. */
+  /** Tells the voters that an operator has started or stopped the VM. Returns whether a majority confirmed. */
   async told(id: string): Promise<boolean> {
     const domain = this.#domains.get(id);
     if (!domain?.isHolder) return true;

@@ -17,8 +17,8 @@ export class FreshLinks {
   }
 
   /**
-   * Calls `ask`. If it fails, or has no answer after a tenth of `leaseMs`, redials the host until it connects, and
-   * calls `ask` again. There is no second call if the host's last answer is older than `leaseMs`.
+   * Calls `ask`. If it fails or takes longer than `leaseMs / 10`, reconnects to the host and calls `ask` again. Does
+   * not retry if the host has been silent for longer than `leaseMs`.
    */
   async ask<T>(host: string, leaseMs: number, ask: () => Promise<T>): Promise<T> {
     const untilMs = (this.#answeredAtMs.get(host) ?? -Infinity) + leaseMs;

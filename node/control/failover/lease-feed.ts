@@ -122,7 +122,7 @@ export class LeaseFeed {
     this.#answeredAtMs = nowMs();
   }
 
-  /** Writes the lease marks of the VMs that need a lease here, and removes the others. */
+  /** Writes the marker file of each VM that needs a lease on this host, and removes all other marker files. */
   async #fitMarks(): Promise<void> {
     const { log } = this.#deps;
     const [leased, looks] = [this.#leased, [...(this.#looks?.values() ?? [])]];

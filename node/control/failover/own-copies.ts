@@ -23,7 +23,7 @@ type OwnCopiesDeps = FailoverDeps & {
 const OWNER_WITHIN_MS = 1_500;
 const OTHER_WITHIN_MS = 2_000;
 const POLL_EVERY_MS = 2_000;
-/** A check of the copy is valid for this long. A data process that takes longer to answer could not start the VM. */
+/** How long a check of the copy stays valid. A data process slower than this could not start the VM. */
 const VALID_MS = 10_000;
 /**
  * A host lets another one take over if that one's recovery point is newer by more than this. Smaller differences are
@@ -35,25 +35,25 @@ export class OwnCopies {
   readonly #deps: OwnCopiesDeps;
   readonly #found = new Map<string, { copy: OwnCopy; atMs: number }>();
   readonly #looking = new Set<string>();
-  /** Since when, and in which term, this host has left each VM to a host with a newer replica. */
+  /** By VM: when, and in which election term, this host began to defer to a host with a newer replica. */
   readonly #yielding = new Map<string, { term: number; sinceMs: number; atMs: number }>();
   /** The comparisons with other replicas that are in progress. */
   readonly #comparing = new Map<string, Promise<Copy | undefined>>();
-  /** By VM: the hosts that the last comparison has passed over, because their replicas are damaged. */
+  /** By VM: the hosts that the last comparison skipped because their replicas are damaged. */
   readonly #damaged = new Map<string, string[]>();
 
   constructor(deps: OwnCopiesDeps) {
     this.#deps = deps;
   }
 
-  /** Returns the cached result of `now`, unless it is too old, and refreshes it in the background when that is due. */
+  /** Returns the cached result of `now()`, or undefined if stale. Refreshes it in the background when due. */
   lately(domain: string, claim: Claim): OwnCopy | undefined {
     const { nowMs } = this.#deps;
     const found = this.#found.get(domain);
     const ageMs = found === undefined ? Infinity : nowMs() - found.atMs;
     if (ageMs >= POLL_EVERY_MS && !this.#looking.has(domain)) {
       this.#looking.add(domain);
-      // Ignore the error: without the data process, `now` finds an obstacle too.
+      // Ignore the error: if the data process is down, `now()` reports that too.
       this.#check(domain).catch(() => undefined);
       void this.now(domain, claim).finally(() => this.#looking.delete(domain));
     }
@@ -67,7 +67,7 @@ export class OwnCopies {
     return copy;
   }
 
-  /** Names the hosts whose damaged replicas a takeover by this host passes over; undefined if there are none. */
+  /** Names the hosts skipped as failover targets because their replicas are damaged; undefined if none. */
   passedOver(domain: string): string | undefined {
     return this.#damaged.get(domain)?.map(this.#deps.nameOf).join(", ") || undefined;
   }
@@ -137,7 +137,7 @@ export class OwnCopies {
     }
     const own = await datedCopy(this.#deps, domain, { host: mine.host, generation });
     if (own === undefined) return { obstacle: "another program has changed its replica" };
-    // Hosts of earlier versions ignore damage, so a question may come back in a circle. It must not begin another.
+    // Reuse a running comparison. Earlier versions ignore damage, so hosts could otherwise ask each other in a loop.
     if (!this.#comparing.has(domain))
       this.#comparing.set(
         domain,
@@ -152,9 +152,8 @@ export class OwnCopies {
   }
 
   /**
-   * Returns the replica of a host that would take over, if it is much newer than `own`, or sound while `own` is damaged.
-   * This host yields to such a host for twice as long as a voter's promise lasts. If no election has taken place by then,
-   * that host cannot win one.
+   * Returns another failover candidate's replica if it is much newer than `own`, or intact while `own` is damaged. This
+   * host defers to that candidate for two voter promise periods. A candidate not elected by then cannot win.
    */
   async #betterCopy(domain: string, claim: Claim, own: Copy): Promise<Copy | undefined> {
     const { link, living, nowMs, replicaOn } = this.#deps;
@@ -183,7 +182,7 @@ export class OwnCopies {
   }
 }
 
-/** Whether `other` is newer than `own`, and not only by NEWER_BY_MS or less. */
+/** Whether `other` is newer than `own` by more than NEWER_BY_MS. */
 function isMuchNewer(other: Copy, own: Copy): boolean {
   const { point } = other;
   const earlier = typeof point === "object" ? { point: { ...point, atMs: point.atMs - NEWER_BY_MS } } : {};
@@ -203,8 +202,8 @@ export function lackOfMemory(
 }
 
 /**
- * Returns a host that publishes a later generation than the claim's, and is neither the claim's owner nor its heir (the
- * destination of a migration).
+ * Returns a host that has adopted the VM: one that publishes a later generation than `claim`. Ignores the claim's owner
+ * and its migration destination.
  */
 export function adopterOf(
   { claimants }: Pick<FailoverDeps, "claimants">,

@@ -11,10 +11,7 @@ import type { LeaseFeed } from "./lease-feed.ts";
 export const BOOTS_MAX = 3;
 export const BOOTS_WITHIN_MS = 10 * 60_000;
 const RETRY_MS = 5_000;
-/**
- * A host that could not boot a VM does not take it over for this long. Otherwise hosts would pass it back and forth
- * forever.
- */
+/** Cooldown before this host takes over a VM that it failed to boot. It keeps the VM from bouncing between hosts. */
 const UNABLE_FOR_MS = 60 * 60_000;
 /** A boot begins only if the lease lasts at least this much longer. */
 export const LEASE_LEFT_MS = 3_000;

@@ -26,7 +26,7 @@ export type AheadOfUs = { host: string; aheadMs: number };
 
 export class ClusterClock implements Clock {
   readonly #clock: Clock;
-  /** The latest time that this host has heard of, and when it heard of it. */
+  /** The latest timestamp seen in another host's record, and when it was received. */
   #latest = { wallMs: 0, atMs: 0 };
   /** For each host, the date of its last refused record, and when that record came. */
   readonly #refused = new Map<string, { datedMs: number; atMs: number }>();
@@ -57,14 +57,14 @@ export class ClusterClock implements Clock {
     return Math.max(own, Math.floor(this.#latest.wallMs + this.nowMs() - this.#latest.atMs));
   };
 
-  /** Whether the machine's clock shows a time that is possible. */
+  /** Whether the system clock has been set, that is, shows a plausible date. */
   get isSet(): boolean {
     return isPossibleTime(this.#clock.wallMs());
   }
 
   /**
-   * Call this before records of other hosts are judged. `dated` returns the latest of their dates; it is only called
-   * while the machine's clock was never set.
+   * Takes the time from other hosts' records if the system clock is unset. Call it before validating the records.
+   * `dated` returns their latest timestamp, and is called only in that case.
    */
   heard(dated: () => number): void {
     if (this.isSet) return;

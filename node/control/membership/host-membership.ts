@@ -72,10 +72,7 @@ export type MemberView = {
 
 export type MembershipChange = { host: string; from: MemberStatus | undefined; to: MemberStatus | undefined };
 
-/**
- * This host contacts members of which gossip has said nothing yet: this many at once at its start, and then one at a
- * time.
- */
+/** How many members to contact at startup among those that gossip has not mentioned. Later it is one at a time. */
 const SEEDS_AT_ONCE = 3;
 const SEEK_EVERY_MS = 2_000;
 const SEEK_SOON_MS = 1_000;

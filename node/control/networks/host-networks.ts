@@ -1,7 +1,7 @@
 /**
- * Keeps this host in the cluster's networks (NETWORKS.md). Whenever a record, a VM, a member or a link has changed, a
- * pass sets up bridges, ties and gateways, tells the links whom to link with, and publishes the result. A host without
- * networks makes one pass at its start, and none after that.
+ * Keeps this host in the cluster's networks (NETWORKS.md). Each change of a record, VM, member or link triggers a
+ * reconciliation pass. It sets up bridges, LAN attachments, gateways and links, then publishes the result. A host
+ * without networks runs only one pass, at startup.
  */
 
 import { isIPv4 } from "node:net";
@@ -55,10 +55,10 @@ export type Change = {
 /** How often the kernel's state is checked. Every fifth check is thorough. */
 const CHECK_EVERY_MS = 2_000;
 const THOROUGH_EVERY = 5;
-/** After its start, a host waits this long to hear of the gateway before it takes over. */
+/** How long a newly started host waits to hear from the current gateway before it takes over that role. */
 const HEARING_MS = 20_000;
 const RIVAL_WAIT_MS = 3_000;
-/** After a failure as gateway or tied host, another host gets this long to stand in. */
+/** Retry delay after this host failed as gateway or LAN uplink. It gives another host time to take the role. */
 const RETRY_MS = 30_000;
 /** A link counts as down only after this long, so that a new or remade link is not reported. */
 const DOWN_AFTER_MS = 10_000;
@@ -71,9 +71,9 @@ export class HostNetworks {
   readonly #networksAllowed: readonly string[] | undefined;
   readonly #usage: NetworkUsage;
   readonly #turns = new Turns();
-  /** By network: why this host has failed as gateway or tied host, and when. */
+  /** By network: why and when this host failed as gateway or LAN uplink. */
   readonly #failures = new Map<string, { obstacle: Obstacle; atMs: number }>();
-  /** By network: since when another host, which became gateway before this one, also acts as gateway. */
+  /** By network: when this host noticed a second gateway that has had the role for longer. */
   readonly #rivalsSinceMs = new Map<string, number>();
   /** The link plans that were last applied, each with the interface index of its bridge. */
   #planned: readonly { plan: LinkPlan; index: number | undefined }[] = [];
@@ -158,7 +158,7 @@ export class HostNetworks {
     return !routes().some(({ subnet, router }) => router === undefined && overlap(subnet, `${ip}/32`));
   }
 
-  /** With `isPatient`, a host that was not heard from yet counts as alive, just after the daemon's start. */
+  /** Says which hosts are alive. With `isPatient`, hosts not heard from yet count as alive just after startup. */
   livenessIn(network: string, { isPatient = true } = {}): Liveness {
     const { membership } = this.#deps.gossip;
     const isHearing = isPatient && performance.now() - this.#startedAtMs < HEARING_MS;
@@ -172,8 +172,8 @@ export class HostNetworks {
   }
 
   /**
-   * Carries out a user's change. If its check fails, undoes it: no other host has heard of it then. Resolves when the
-   * members that answer have followed the change.
+   * Applies a user's change, and rolls it back before publishing if its check fails. Resolves when all reachable
+   * members have applied it.
    */
   async change({ edit, check }: Change): Promise<void> {
     await this.#turns.run(async () => {
@@ -196,7 +196,7 @@ export class HostNetworks {
     if (parts.length > 0 || this.#planned.length > 0 || this.all().length > 0) void this.#settle(care);
   }
 
-  /** Resolves after the next pass. Never rejects. */
+  /** Queues a reconciliation pass over the networks, and resolves when it is done. Never rejects. */
   #settle({ isThorough }: Care = { isThorough: false }): Promise<void> {
     if (this.#waiting === undefined) {
       const care = { isThorough };
@@ -244,7 +244,7 @@ export class HostNetworks {
       this.records.view({ parts, removed }).networks.find((network) => network.id === id)!;
     parts = await inTurn(parts, (part) => this.#withGateway(part, viewOf(part), care));
     if (parts.every(({ gatewaySinceMs }) => gatewaySinceMs === undefined)) await this.setup.endForwarding();
-    // The links must know that this host is tied before the LAN is joined, or they could close a loop through the LAN.
+    // Tell the links about the LAN attachment before making it, or they could form a loop through the LAN.
     await this.#plan(parts.flatMap((part) => (part.obstacle ? [] : [this.#planOf(part, viewOf(part))])));
     parts = await inTurn(parts, (part) => this.#withTie(part));
     return { parts, removed };
@@ -296,7 +296,7 @@ export class HostNetworks {
   }
 
   async #withGateway({ gatewaySinceMs, ...part }: Part, network: NetworkView, care: Care): Promise<Part> {
-    // Stay the gateway if the host that was gateway before may be long dead.
+    // A current gateway gives silent hosts no startup grace period: the previous gateway may be long dead.
     const liveness = this.livenessIn(part.id, { isPatient: gatewaySinceMs === undefined });
     // A reboot resets this host's time as gateway, so that the host which replaced it stays the gateway.
     const since = gatewaySinceMs !== undefined && this.setup.isGateway(part) ? gatewaySinceMs : Date.now();
@@ -353,7 +353,7 @@ export class HostNetworks {
 
   async #plan(plans: readonly LinkPlan[]): Promise<void> {
     const planned = plans.map((plan) => ({ plan, index: interfaceCalled(plan.bridge)?.index }));
-    // A bridge that was made anew has lost the links' taps. Leave its network out once, so that they are made anew too.
+    // A recreated bridge has lost its tap devices. Omit its network once, so that the taps are recreated too.
     const intact = planned.filter(({ plan, index }) =>
       this.#planned.every((before) => before.plan.network !== plan.network || before.index === index),
     );

@@ -95,8 +95,9 @@ export class NetworkCommands {
   }
 
   /**
-   * With `hosts`, lets these hosts in. With `lan`, ties this host. With neither, makes this host take part although
-   * that replaces its libvirt network, or its settings do not allow the network. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED.
+   * With `hosts`, admits those hosts to the network. With `lan`, attaches this host to that LAN. With neither, joins
+   * this host, even if that replaces its libvirt network or overrides its settings. Throws NETWORK_UNKNOWN,
+   * NETWORK_UNCHANGED.
    */
   attach({ name, lan: bridge, hosts, force = false }: NetworkWish): Promise<void> {
     const isForOthers = hosts !== undefined && bridge === undefined;
@@ -127,7 +128,9 @@ export class NetworkCommands {
     return this.#change(name, edit, { mustWork: !isForOthers });
   }
 
-  /** Unties this host from the LAN, or gives it its own libvirt network back. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED. */
+  /**
+   * Detaches this host from the LAN, or restores its own libvirt network. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED.
+   */
   detach({ name, force = false }: NetworkWish): Promise<void> {
     const { self } = this.#deps;
     const edit = async (own: OwnRecord): Promise<OwnRecord> => {
@@ -213,7 +216,7 @@ export class NetworkCommands {
     );
   }
 
-  /** Two hosts that are tied to LANs get no link between them, so guests would reach either LAN by chance. */
+  /** Refuses a second, different LAN. LAN-attached hosts are not linked, so guests would reach one LAN at random. */
   async #refuseOtherLan(network: NetworkView, lan: Lan): Promise<void> {
     const { networks, nameOf } = this.#deps;
     const tied = network.parts.filter((part) => part.lan !== undefined);
@@ -251,7 +254,7 @@ function differenceOf(one: Lan, other: Lan): string | undefined {
   return `their routers are ${one.router} and ${other.router}`;
 }
 
-/** Describes the LAN at the bridge. Two networks at one LAN would make a loop wherever both are tied. */
+/** Describes the bridge's LAN. Refuses a LAN that another network uses, because the two could form a loop. */
 function freeLan(bridge: string, own: OwnRecord): Lan {
   const lan = lanAt(bridge);
   const name = own.parts.find((part) => part.lan?.bridge === bridge)?.definition.name;

@@ -1,6 +1,6 @@
 /**
- * Keeps the newest record of networks of every member, on the disk too, and exchanges records with the other members.
- * A host that knows no network sends nothing.
+ * Stores each member's newest network record, in memory and on disk, and exchanges the records with other members. A
+ * host that knows no network sends nothing.
  */
 
 import { mkdir } from "node:fs/promises";
@@ -34,7 +34,7 @@ export type NetworkRecordsDeps = {
   onNews(): Promise<void>;
 };
 
-/** What this host says about itself. */
+/** The contents of the network record that this host publishes. */
 export type OwnRecord = Pick<HostRecord, "parts" | "removed">;
 
 const FORMAT = "sojourn-networks-v1";
@@ -49,7 +49,7 @@ export class NetworkRecords {
   readonly #exchange: Exchange;
   readonly #offences: OffenceLog;
   readonly #file: JsonFile<z.infer<typeof RecordsFile>>;
-  /** The hosts whose version has no networks. */
+  /** Hosts whose Sojourn version does not support networks. */
   readonly #unaware = new Set<string>();
   /** Resolves when this host has applied the newest records. One that was not stored is fetched again after a restart. */
   #followed: Promise<unknown> | undefined;
@@ -79,7 +79,7 @@ export class NetworkRecords {
     const { network, membership } = this.#deps;
     this.#load();
     await this.#exchange.serve(network);
-    // Compare whichever host has dialled: the other one may know no network yet.
+    // Compare records on inbound connections too: a peer that knows no network yet will not start a comparison.
     network.onConnection((connection) => {
       if (membership.isMember(connection.peer) && this.#knowsAny()) void this.#compareOn(connection);
     });
@@ -117,7 +117,7 @@ export class NetworkRecords {
     return records.filter(({ parts }) => parts.some(({ id }) => id === network)).map(({ host }) => host);
   }
 
-  /** Whether the last exchange with the host has shown that its version has no networks. */
+  /** Whether the last exchange showed that the host's Sojourn version does not support networks. */
   isUnaware(host: string): boolean {
     return this.#unaware.has(host);
   }

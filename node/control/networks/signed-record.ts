@@ -91,7 +91,7 @@ export function signRecord(record: HostRecord, sign: HostSigner): SignedRecord {
   return { record, bytes, id: hashOf(bytes) };
 }
 
-/** Returns the record, or the offence of the host that sent it. */
+/** Decodes and verifies a signed record. If it is invalid, returns the kind of protocol violation. */
 export function readRecord(bytes: Uint8Array): SignedRecord | "malformed" | "forged" {
   const body = bytes.subarray(0, -SIGNATURE_SIZE);
   let record: HostRecord;

@@ -1,7 +1,4 @@
-/**
- * A token bucket per host. It limits how much work each other host may cause here, for example by signatures that this
- * host has to check: a certain amount at once (the burst), and after that a certain amount per second.
- */
+/** A token bucket per host. It limits the work, such as signature checks, that each peer can cause on this host. */
 
 export type AllowanceLimits = { readonly burst: number; readonly perSecond: number };
 

@@ -26,10 +26,7 @@ export type DialBackDeps = {
   links: Links;
   /** Hosts that are alive. */
   active(): readonly string[];
-  /**
-   * Dials a host on the network for disk and memory data. The nonce is a random text from that host's request. It
-   * tells the host which of its requests the connection answers.
-   */
+  /** Opens a data connection to a host that requested a dial-back. `nonce` identifies that host's request. */
   dialBulk(address: string, nonce: string): Promise<void>;
 };
 
@@ -37,7 +34,7 @@ export type DialBackDeps = {
 const RELAYS_MAX = 4;
 const ASK_TIMEOUT_MS = 10_000;
 const PING_TIMEOUT_MS = 1_000;
-/** Maximum number of dials to the same host that this host makes at a time because it was asked to. */
+/** Maximum number of concurrent dial-backs to one host. */
 const DIALS_PER_HOST_MAX = 4;
 
 export class HostDialBack {
@@ -59,10 +56,7 @@ export class HostDialBack {
     await peers.askToDial({ ask: "dial-back", from: host, to: self }, some, signal);
   };
 
-  /**
-   * Makes `host` open a connection for disk and memory data to this host. There, `host` presents the nonce, a random
-   * text, so that this host knows which request the connection answers.
-   */
+  /** Asks `host` to open a data connection to this host. It presents `nonce` there to identify this request. */
   async askForBulk(host: string, nonce: string): Promise<void> {
     const { self, peers } = this.#deps;
     const request: DialBack = { ask: "dial-back", from: host, to: self, data: { nonce } };

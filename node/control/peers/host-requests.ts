@@ -236,7 +236,7 @@ export class HostAsker {
   }
 }
 
-/** A plan asks hosts that may never get the VM, so they do not learn its layers' hashes. */
+/** Hides the VM's layer hashes, because a migration plan also queries hosts that may never get the VM. */
 function forAnyMember(domain: Candidate["domain"]): z.infer<typeof DomainDescribed> {
   return { ...withHashes(domain, maskedHash), vbds: domain.vbds.map((vbd) => ({ ...vbd })) };
 }

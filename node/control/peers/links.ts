@@ -36,8 +36,8 @@ const HINTS_MAX = 8;
 export type Summon = (host: string, signal: AbortSignal) => Promise<void>;
 
 /**
- * Whether a data connection with a host is made by a meeting. `last`: only if no dial works. `unknown`: the first
- * control connection will show it.
+ * Whether a data connection needs a rendezvous at a relay (a "meeting"). `last`: only if dialling fails. `unknown`: not
+ * known until the first control connection.
  */
 export type MeetingNeed = "always" | "last" | "unknown" | "never";
 
@@ -137,7 +137,7 @@ export class Links {
     return this.#usable(host, protocol).at(-1);
   }
 
-  /** Returns the newest open connection with the member that does not come from a meeting. */
+  /** Returns the newest open connection to the member that is neither hole-punched nor relayed. */
   direct(host: string): Connection | undefined {
     return this.#usable(host, HOSTS_PROTOCOL).findLast(isDirect);
   }
@@ -212,7 +212,7 @@ export class Links {
     for (const connection of this.#network.connections()) if (connection.peer === host) this.#cut(connection);
   }
 
-  /** Dials the host's addresses, or summons a host that has none. */
+  /** Dials the host's addresses. If it has none, asks it through another member to dial back. */
   dialDirectly(host: string): Promise<Connection> {
     const { dialTimeoutMs: timeoutMs } = this.#options;
     const addresses = this.addressesOf(host);

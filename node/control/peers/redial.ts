@@ -16,7 +16,7 @@ export type RedialDeps = {
   active(): readonly string[];
   /** All members but this host. */
   members(): readonly string[];
-  /** `isHidden`: hosts of other sites cannot dial this one. `hasMet`: the member can be reached only by a meeting. */
+  /** `isHidden`: other sites cannot dial this host. `hasMet`: the member needs hole punching or a relay. */
   reach?: { isHidden(): boolean; hasMet(host: string): boolean };
 };
 

@@ -50,7 +50,7 @@ export async function answerOn<Question>(
       }
     };
     for await (const frame of channel.frames()) {
-      // Any member may ask, and any plan, event or error may name a layer's file.
+      // Mask the names of layer files: any member may ask, and they can appear in any plan, event or error.
       const text = withMaskedNames(JSON.stringify(await reply(frame)));
       await channel.send(new TextEncoder().encode(text));
     }

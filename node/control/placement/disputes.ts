@@ -1,6 +1,6 @@
 /**
- * This host may own a VM according to its own journal, while another host says that it owns the same VM. Then this host
- * publishes that it disputes the other one's claim, and repeats that as long as the claim stands.
+ * Handles another host's claim to a VM that this host owns according to its journal. This host publishes a dispute, and
+ * repeats it for as long as the claim stands.
  */
 
 import type { Placement } from "../../../protocol/placement.ts";

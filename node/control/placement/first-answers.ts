@@ -38,7 +38,7 @@ export class FirstAnswers {
     this.#settle?.();
   }
 
-  /** Resolves when enough hosts have answered, or when none can be waited for any longer. Asks only once. */
+  /** Resolves when enough hosts have answered, or on a timeout. Later calls share the first call's result. */
   wait(): Promise<void> {
     this.#asking ??= this.#ask();
     return this.#asking;

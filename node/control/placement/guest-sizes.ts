@@ -9,7 +9,7 @@ import { readDiskBytes } from "../../../storage/blocks/qcow2-layout.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
-/** By disk name. Leaves out raw disks, and images that cannot be read. */
+/** Returns each qcow2 disk's virtual size, by disk name. Skips raw disks and unreadable images. */
 export async function guestSizesOf(
   { vbds }: Pick<Metadata, "vbds">,
   record: DomainRecord,

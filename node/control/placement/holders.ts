@@ -12,7 +12,7 @@ type Deps = {
   membership: { isMember(host: string): boolean };
 };
 
-/** Leaves out hosts that are no longer members. A VM that was removed has no owner. */
+/** Returns the VM's owner and the hosts with a copy, without former members. A removed VM has no owner. */
 export async function holdersOf(
   { self, metadata, placements, membership }: Deps,
   domain: string,

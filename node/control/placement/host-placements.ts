@@ -165,13 +165,13 @@ export class HostPlacements {
     return claim === undefined || claim.state === "gone" ? undefined : { claim, others };
   }
 
-  /** Returns this host's own record of the VM, if it is of a later generation than the given one. */
+  /** Returns this host's own placement record for the VM, if its generation is above `generation`. */
   laterStay(domain: string, generation: number): Placement | undefined {
     const said = [this.#table.claimOf(domain, this.#deps.self), this.#early.get(domain)];
     return said.find((record) => record !== undefined && record.generation > generation);
   }
 
-  /** Returns the members' records of other VMs that stand for the same machine, because of a restore. */
+  /** Returns the placement records of VMs that are this VM under another id, as the result of a restore. */
   relativesOf(domain: string): Placement[] {
     const lineage = lineageOf(domain);
     return [...this.#table.domains()]
@@ -180,8 +180,8 @@ export class HostPlacements {
   }
 
   /**
-   * Tells all hosts that a lost VM is gone, which frees its name. That is a former member's VM, or one that this host has
-   * published and that its journal does not own any more.
+   * Publishes a lost VM as gone, which frees its name. The VM either belonged to a former member, or was published by
+   * this host but is no longer owned in its journal.
    */
   giveUp(domain: string): void {
     const { self: host, hostName } = this.#deps;
@@ -198,10 +198,7 @@ export class HostPlacements {
     return this.view(query) ?? this.views().find(({ claim }) => claim.name === query);
   }
 
-  /**
-   * Returns a short text that two hosts can compare: if they have the same records of where VMs are, the texts are
-   * equal.
-   */
+  /** Returns a digest of all placement records. Hosts with the same records have the same digest. */
   summary(): string {
     return summaryOf(this.#table.digest())
       .map((half) => half.toString(16).padStart(8, "0"))
@@ -324,8 +321,8 @@ export class HostPlacements {
   }
 
   /**
-   * Call this when this host's journal has given the VM up. This host may have published that it disputes the new
-   * owner's claim. If so, withdraws the dispute. Otherwise all hosts would show a conflict for a while.
+   * Withdraws this host's dispute of the new owner's claim, so that other hosts stop showing a conflict. Call this once
+   * the journal has given the VM up.
    */
   #giveIn(known: Placement | undefined): void {
     if (known?.disputes === undefined) return;

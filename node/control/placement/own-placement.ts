@@ -12,18 +12,11 @@ export type OwnPlacementDeps = {
   /** The VM as this host's journal has it; undefined when it no longer exists. */
   record: DomainRecord | undefined;
   replicas: readonly KnownCopy[];
-  /**
-   * For each replica (a copy on another host), how many blocks a migration to that host would have to send now. The
-   * keys are the replicas' generations: each is the last generation whose writes the replica has in full. A replica has
-   * no entry if its number of blocks is not known.
-   */
+  /** How many blocks each replica lacks, keyed by its last complete generation. Unknown counts have no entry. */
   dirtyBlocks: ReadonlyMap<number, number>;
   /** The record that this host published last. */
   known: Placement | undefined;
-  /**
-   * Another host's record that says it owns the VM, under a higher generation (a number that grows with each move) than
-   * this host. This host disputes that.
-   */
+  /** Another host's claim to the VM with a higher generation, which this host disputes. */
   rival: Placement | undefined;
 };
 
@@ -105,8 +98,8 @@ function dirtyOf(dirtyBlocks: number | undefined): { dirtyBlocks?: number } {
 }
 
 /**
- * Whether `word` says the same as `known`, the record that was published last. The number of blocks that a replica
- * lacks counts as different only when it has about doubled.
+ * Whether the new placement record matches the last published one. Dirty block counts are rounded to a power of two
+ * before the comparison.
  */
 export function isSameWord(word: Word, known: Placement): boolean {
   const { seq: _, timeMs: __, ...said } = known;

@@ -6,10 +6,7 @@ import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/
 import { guestSizesOf } from "./guest-sizes.ts";
 import type { OwnPlacementDeps } from "./own-placement.ts";
 
-/**
- * Counts how many disk blocks a VM's older copies (replicas) lack now: one number for each generation that such a copy
- * is from, or undefined where that is not known.
- */
+/** Counts the disk blocks that a replica of each given generation lacks; undefined where that is unknown. */
 export type MeasureReplicas = (
   domain: string,
   generations: readonly number[],

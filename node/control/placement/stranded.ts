@@ -1,6 +1,6 @@
 /**
- * The last records of former members about VMs that no other host claims, so that a user who looks for such a VM learns
- * which host had it. They are neither counted as claims nor sent to other hosts.
+ * Keeps former members' last placement records for VMs that no other host claims, so that users can see where those VMs
+ * were. These records do not count as claims, and are not sent to other hosts.
  */
 
 import { lineageOf } from "../../../protocol/lineage.ts";

@@ -37,12 +37,12 @@ const Offer = z.object({
   purpose: z.string().max(64),
   note: z.string().max(4096),
   key: z.string().regex(/^[0-9a-f]{64}$/),
-  /** `dial`: the opener dials, and asks for a ticket and addresses (a seat). If it sends a seat, the acceptor dials. */
+  /** Who connects. `dial`: the opener, which asks for a seat (a ticket and addresses). A seat: the acceptor. */
   by: z.union([z.enum(["dial", "meeting"]), NamedSeat]),
 });
 type Offer = z.infer<typeof Offer>;
 
-/** `from`: the relay of the meeting that has succeeded, or `direct`. */
+/** `from`: the relay that set up the socket, or `direct`. */
 const Take = z.object({ ask: z.literal("take"), id: Hex16, from: IdText });
 
 /**
@@ -106,7 +106,7 @@ export class PlainSockets {
     );
   }
 
-  /** Attends the meeting for a socket that the peer has offered. Throws if there is no such offer. */
+  /** Joins the relay rendezvous for a socket that the peer has offered. Throws if there is no such offer. */
   join(appointment: Appointment, id: string | undefined): void {
     const { peer, relay } = appointment;
     const { coming } = this.#offerOf(peer, id);
@@ -144,7 +144,7 @@ export class PlainSockets {
         unreachable,
       );
     }
-    // The host that has dialled the control connection dials again.
+    // Dial this socket in the same direction as the control connection.
     if (connection.direction === "outbound") {
       const seat = NamedSeat.parse(await offer("dial"));
       return { ...(await this.#knock(connection, seat, signal).catch(unreachable)), from: DIRECT };

@@ -33,6 +33,6 @@ export type ReachOptions = {
   usageFile: string;
   /** How long one address may take to answer. */
   dialTimeoutMs: number;
-  /** How long a host may take to answer a request about a meeting. */
+  /** Timeout for requests that arrange a rendezvous at a relay. */
   askTimeoutMs: number;
 };

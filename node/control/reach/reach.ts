@@ -22,14 +22,14 @@ import { type PeerWay, Ways } from "./ways.ts";
 
 const UPKEEP_EVERY_MS = 2_000;
 const PING_TIMEOUT_MS = 1_000;
-/** Limits the meetings that one relay may ask this host to attend. Each makes it send a few SYNs to two endpoints. */
+/** Rate limit for rendezvous requests from one relay. Each makes this host send a few SYNs to two endpoints. */
 export const CALLS_PER_RELAY = { burst: 256, perSecond: 16 };
 
 export class Reach {
   readonly sockets: PlainSockets;
-  /** Load it before the networks start, and save it when they have stopped. */
+  /** Counts the relayed bytes. Load it before the networks start, and save it after they stop. */
   readonly usage: RelayUsage;
-  /** What the data process calls. */
+  /** The methods that the data process calls to reach hosts behind NAT. */
   readonly forData: ArrangingSide;
   readonly #deps: ReachDeps;
   readonly #options: ReachOptions;
@@ -127,7 +127,7 @@ export class Reach {
     return this.#ways.isHidden();
   }
 
-  /** Whether the last connection with the host came from a meeting. */
+  /** Whether the last connection to the host was hole-punched or relayed. */
   hasMet(host: string): boolean {
     return this.#ways.hasMet(host);
   }
@@ -137,14 +137,14 @@ export class Reach {
     return this.#relays.candidates().map(({ peer }) => peer);
   }
 
-  /** Asks which of `relays` would arrange a meeting with the host. */
+  /** Returns the relays that are willing to connect this host to `host`. */
   async relaysTo(host: string): Promise<string[]> {
     const candidates = this.#relays.candidates(host);
     const terms = await Promise.all(candidates.map((connection) => this.#termsOver(connection, host)));
     return candidates.filter((_, index) => terms[index]?.reaches).map(({ peer }) => peer);
   }
 
-  /** Asks what the relay carries; undefined if it does not answer. */
+  /** Asks whether the relay forwards VM data, and at what limits; undefined if it does not answer. */
   async termsOf(relay: string): Promise<Omit<Terms, "reaches"> | undefined> {
     const connection = this.#deps.links.direct(relay);
     return connection && this.#termsOver(connection, undefined);

@@ -1,4 +1,4 @@
-/** Answers the members that ask this host to be their relay. `network/meeting/relay.ts` then holds the meeting. */
+/** Handles members' requests to use this host as a relay. `network/meeting/relay.ts` then connects them. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { untilAborted } from "../../../storage/turns.ts";

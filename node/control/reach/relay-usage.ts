@@ -4,7 +4,7 @@ import { z } from "zod";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 
-/** A crash forgets at most the bytes of `SAVE_SOON_MS`, or `UNSAVED_BYTES_MAX`. Gossip alone causes few writes. */
+/** A crash loses at most this many counted bytes, or the last `SAVE_SOON_MS`. Gossip alone rarely causes a save. */
 const UNSAVED_BYTES_MAX = 1 << 20;
 const SAVE_SOON_MS = 2_000;
 /** Several months are kept, so that a clock which is wrong for a while does not reset the count. */

@@ -1,4 +1,4 @@
-/** Chooses a relay, and asks it to arrange a meeting with another host. Remembers which punches and relays have failed. */
+/** Chooses a relay and asks it for a rendezvous ("meeting") with a host. Remembers failed relays and hole punches. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Appointment, Arranger, Outcome, Tried } from "../../network/meeting/appointments.ts";
@@ -7,14 +7,14 @@ import type { Connection } from "../../network/network.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
 import { type Arrange, Arranged, askOver, isEarlierVersion, type Lane, type Obstacle } from "./requests.ts";
 
-/** One punch in twenty fails between routers that allow it, so only a second failure in a row is remembered. */
+/** Hole punching fails 5 % of the time even where routers allow it, so give up only after two failures in a row. */
 const PUNCH_FAILURES_MAX = 2;
 const PUNCH_PAUSE_MS = 10 * 60_000;
-/** A relay that has not answered comes last for this long. */
+/** How long a relay stays at the end of the candidate list after it failed to answer. */
 const BEHIND_MS = 30_000;
 /** If a relay has not answered after this time and four round trips, the next one is asked as well. */
 const ASK_NEXT_MS = 400;
-/** How long to stop asking for meetings with a host that is too old for them. Once updated, it asks by itself. */
+/** Retry delay for a peer whose version lacks NAT traversal. After an upgrade, the peer connects by itself. */
 const EARLIER_VERSION_MS = 5 * 60_000;
 const RELAYS_ASKED_MAX = 16;
 /** The reasons for a failed meeting, the most informative first. */
@@ -41,11 +41,11 @@ export class Relays {
   readonly #options: ReachOptions;
   readonly #failedPunches = new Map<string, FailedPunches>();
   readonly #failedAtMs = new Map<string, number>();
-  /** By peer: the relay of the last meeting, which both hosts can dial. */
+  /** By peer: the relay used last. Both hosts are known to reach it. */
   readonly #lastUsed = new Map<string, string>();
-  /** By peer: a relay's answer that the peer's version is too old for meetings. */
+  /** By peer: a relay's cached answer that the peer's version lacks NAT traversal. */
   readonly #earlier = new Map<string, { noWay: NoWay; atMs: number }>();
-  /** Connections with hosts of an earlier version. A host that is upgraded makes a new one. */
+  /** Connections to hosts whose version cannot relay. An upgraded host reconnects, and so leaves this set. */
   readonly #unable = new WeakSet<Connection>();
 
   constructor(deps: ReachDeps, options: ReachOptions) {
@@ -54,7 +54,7 @@ export class Relays {
     deps.network.onConnection(({ peer }) => this.#earlier.delete(peer));
   }
 
-  /** The connections with the members that this host can dial, best first for a meeting with `host`. */
+  /** Returns the connections to possible relays (members that this host can dial), best for `host` first. */
   candidates(host?: string): Connection[] {
     const { links, members, viewOf, clock } = this.#deps;
     const ranked = members().flatMap((relay) => {
@@ -71,7 +71,7 @@ export class Relays {
     return ranked.map(({ connection }) => connection);
   }
 
-  /** False for ten minutes after punches to the host have failed, or until an address of either host changes. */
+  /** Whether to try hole punching. After failures, false for ten minutes or until either host's address changes. */
   mayPunch(host: string): boolean {
     return (this.#failuresOf(host)?.count ?? 0) < PUNCH_FAILURES_MAX;
   }
@@ -96,7 +96,7 @@ export class Relays {
     if (hasNoHole && !mayRelay) throw new NoWay("not-carried", "hole punching failed");
     const punches = !hasNoHole && this.mayPunch(host);
     const request: Arrange = { ask: "arrange", with: host, lane, punches, mayRelay, id };
-    // A relay at which only the punch has failed is asked again: it carries the connection now, or says why not.
+    // If only hole punching failed, ask the same relay again: it may still forward the traffic itself.
     const isOver = (relay: string): boolean =>
       tried.some((each) => each.relay === relay && each.outcome === "failed");
     const failures = tried

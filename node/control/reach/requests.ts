@@ -1,6 +1,6 @@
 /**
- * The requests about meetings (CLUSTER.md §17.4). They have a protocol of their own, which hosts of earlier versions do
- * not speak. Unknown fields are ignored, so that later versions can add some.
+ * Requests that arrange a rendezvous ("meeting") at a relay (CLUSTER.md §17.4). They use a separate protocol, which
+ * earlier versions lack. Unknown fields are ignored, so that later versions can add some.
  */
 
 import { z } from "zod";
@@ -10,7 +10,7 @@ import type { Connection } from "../../network/network.ts";
 import { askHost, IdText } from "../peers/request.ts";
 
 export const SEAT_ADDRESSES_MAX = 32;
-/** As many as a host may have open invitations. */
+/** Maximum number of tickets that a host registers at a relay: one for each open invitation. */
 const SEATS_MAX = 1024;
 
 export const Hex16 = z.string().regex(/^[0-9a-f]{32}$/);
@@ -49,8 +49,8 @@ export const Request = z.discriminatedUnion("ask", [
 export type Request = z.infer<typeof Request>;
 
 /**
- * Why two hosts have no way to each other. `no-relay`: no member that both can dial is willing. `earlier-version`: the
- * other host cannot meet. `not-carried`: there is no hole, and no relay carries such data. `unreachable`: anything else.
+ * Why two hosts cannot connect. `no-relay`: no member that both can dial will relay. `earlier-version`: the peer lacks
+ * NAT traversal. `not-carried`: no hole was punched, and no relay forwards such data. `unreachable`: any other reason.
  */
 export const Obstacle = z.enum(["no-relay", "earlier-version", "not-carried", "unreachable"]);
 export type Obstacle = z.infer<typeof Obstacle>;
@@ -65,7 +65,7 @@ export type Arranged = z.infer<typeof Arranged>;
 export const Terms = z.object({ carriesData: z.boolean(), bytesPerSecondMax: Rate, reaches: z.boolean() });
 export type Terms = z.infer<typeof Terms>;
 
-/** Sends a request over exactly this connection. A dial could lead to another meeting. */
+/** Sends a request on the given connection. Never dials, because a dial could start another rendezvous. */
 export function askOver(connection: Connection, request: Request, signal: AbortSignal): Promise<unknown> {
   const to = { host: connection.peer, protocol: MEETING_PROTOCOL };
   return askHost({ connect: async () => connection }, to, request, signal);

@@ -23,9 +23,9 @@ import type { Obstacle } from "./requests.ts";
 
 /** A host behind NAT waits this long for its first dial to a member before it also asks a relay for a meeting. */
 const HEAD_START_MS = 500;
-/** Hosts that have had a direct connection meet only after dials have failed for this many dial timeouts. */
+/** Hosts that once connected directly use a relay only after dials have failed for this many dial timeouts. */
 const PATIENCE_DIALS = 15;
-/** The number of dial timeouts before a meeting with a host that answers, but refuses the connection. */
+/** How many dial timeouts to wait before using a relay, if the peer answers but refuses the connection. */
 const REFUSED_DIALS = 3;
 const IMPROVE_DELAY = { firstMs: 10_000, maxMs: 10 * 60_000 };
 
@@ -35,11 +35,11 @@ export type PeerWay = Way | { kind: "none"; obstacle: Obstacle; reason: string; 
 type Pair = {
   /** How the newest connection was made. */
   last?: "dialled" | "met";
-  /** Whether the peer has come from behind a router. It is remembered for the time between two connections. */
+  /** Whether the peer last connected from behind NAT. Kept while there is no connection. */
   isPeerHidden?: boolean;
-  /** The dial in progress. It may outlast several meetings. */
+  /** The direct dial in progress. It may outlast several attempts through relays. */
   dialling?: Promise<Connection> | undefined;
-  /** When the first of the dials began that have failed since the last connection. */
+  /** When the current series of failed dials began. */
   failingSinceMs?: number | undefined;
   wasRefused?: boolean;
   noWay?: NoWay | undefined;
@@ -111,7 +111,7 @@ export class Ways implements Detours {
       const dialled = dialling.catch(() => meeting);
       return await Promise.race([dialled, meeting]);
     } catch (error) {
-      // The dial to a host that needed a meeting is almost hopeless. Waiting for it would delay the next meeting.
+      // A direct dial rarely works if the host needed a relay last time, so do not let it delay the relay request.
       const connection = await settledWithin(dialling, pair.last === "met" ? HEAD_START_MS : undefined);
       if (connection !== undefined) return connection;
       pair.noWay = error instanceof NoWay ? error : new NoWay("unreachable", messageOf(error));
@@ -121,7 +121,7 @@ export class Ways implements Detours {
     }
   }
 
-  /** Looks for a better way to each host that was met: a dial, or a punch instead of a relay. Call it regularly. */
+  /** Tries to upgrade connections: to a direct dial, or from relayed to hole-punched. Call it regularly. */
   improve(): void {
     const { links, clock } = this.#deps;
     for (const [host, pair] of this.#pairs) {
@@ -199,7 +199,7 @@ export class Ways implements Detours {
     return meetAtAnyRelay(arranger, (appointment) => meetings.dial(appointment, signal), signal);
   }
 
-  /** Tells both why the dial has failed and why the meeting has. */
+  /** Builds one error from the failures of the direct dial and of the attempt through a relay. */
   async #failureOf(host: string, failedDial: Promise<unknown> | undefined, noWay: NoWay): Promise<unknown> {
     const cause = await failedDial?.catch((error: unknown) => error);
     if (isRefusal(cause)) return cause;

@@ -50,11 +50,9 @@ export async function refuseAlive(deps: AdoptionDeps, peer: string): Promise<voi
 }
 
 /**
- * Refuses the adoption if another host has a newer copy of the VM. That copy contains writes that this host's copy
- * lacks, and the next recovery point or migration would overwrite them. With `althoughOlder` it refuses no copy. An
- * operator who names an older `point` has chosen to give up the later ones of that generation, on whichever host.
- * Throws POINT_UNKNOWN.
- * Returns what the operator has to know: the newer copy that is given up, and the copies that could not be compared.
+ * Refuses the adoption if another host has a newer copy, whose extra writes the next recovery point or migration would
+ * overwrite. `althoughOlder` overrides this. Naming an older `point` gives up that generation's later points on all
+ * hosts. Returns warnings about a discarded newer copy and copies that could not be compared. Throws POINT_UNKNOWN.
  */
 export async function refuseOlder(
   deps: AdoptionDeps,
@@ -109,7 +107,7 @@ function describeOwn(own: Copy, newer: Copy): string {
   return isToldByPoint ? describeCopy(own) : `of ${own.generation}`;
 }
 
-/** `isChosen`: the operator chose an older state on purpose, so other hosts need not keep their newer ones. */
+/** Warns that silent hosts may have newer replicas. `isChosen`: the operator chose an older state on purpose. */
 function unheardText(hosts: readonly string[], isChosen: boolean): string {
   const kept = isChosen ? "" : "; from version 0.4.0 on, a host keeps a newer recovery point for a week";
   return `${hosts.join(", ")}: no answer; a replica there may be newer than the one here, and will be overwritten${kept}`;

@@ -1,6 +1,6 @@
 /**
- * Schedules the checks whether another host has taken over one of this host's VMs: after each piece of news about the
- * VM, and regularly. A host with a thousand VMs has hardly anything to do while there is no news.
+ * Schedules checks for takeovers of this host's VMs by other hosts. A VM is checked periodically and after each update
+ * about it. Without updates, even a thousand VMs cost almost nothing.
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";

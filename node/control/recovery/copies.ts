@@ -15,7 +15,7 @@ export type Copy = {
   generation: number;
   /** The copy's newest recovery point. `end`: a migration left the copy behind. Absent if the host does not say. */
   point?: { name: string; atMs: number } | "end";
-  /** What is known to be damaged, and is not mended. Absent if the host does not say. */
+  /** Bytes known to be damaged and not yet repaired. Absent if the host does not report them. */
   damagedBytes?: number;
 };
 
@@ -99,8 +99,8 @@ export function compareCopies(a: Copy, b: Copy): number {
 }
 
 /**
- * Whether `copy` is damaged, and `other` is taken instead. That must be sound, and not from an earlier generation: a copy
- * that a migration has left behind may be months old.
+ * Whether to prefer `other` because `copy` is damaged. `other` must be intact and of the same or a later generation,
+ * since a copy left behind by a migration may be months old.
  */
 export function isPassedOver(copy: Copy, other: Copy): boolean {
   return (copy.damagedBytes ?? 0) > 0 && other.damagedBytes === 0 && other.generation >= copy.generation;

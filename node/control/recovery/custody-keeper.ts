@@ -35,10 +35,7 @@ const CERTIFICATES_PER_MESSAGE_MAX = 16;
 export class CustodyKeeper {
   readonly #deps: CustodyKeeperDeps;
   readonly #checks: SignatureChecks;
-  /**
-   * By VM: the generation up to which its signed ownership history is complete and signed by this host. (A VM's
-   * generation grows by one with each move.)
-   */
+  /** By VM: the generation up to which its ownership history is complete and signed by this host. */
   readonly #settled = new Map<string, number>();
 
   constructor(deps: CustodyKeeperDeps) {

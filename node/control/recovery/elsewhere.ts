@@ -73,7 +73,7 @@ export async function recoverLost(
   return { domain, name, found, did: [], decision: "wait", where: hostName, advice };
 }
 
-/** Says what is left if no host that answers has a replica: the hosts that do not answer, and a backup. */
+/** Describes the remaining options when no reachable host has a replica: unreachable hosts, and a backup. */
 function withoutReplica(
   deps: ElsewhereDeps,
   { id, name, owner }: { id: string; name: string; owner: string },
@@ -85,8 +85,8 @@ function withoutReplica(
 }
 
 /**
- * Returns the names of the living hosts that have a copy, the newest copy first. Asks the hosts for this. If none
- * reports a copy, returns those that did not answer in time, and have one according to the VM's last published record.
+ * Asks the live hosts for copies, and returns the names of those that have one, newest copy first. If there are none,
+ * returns the hosts that timed out but have a copy according to the VM's last placement record.
  */
 async function copies(deps: ElsewhereDeps, domain: string): Promise<string[]> {
   const { copies: found, silent } = await surveyCopies(deps, domain);

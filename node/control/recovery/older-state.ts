@@ -15,7 +15,7 @@ import { timeOf } from "./copies.ts";
 export type OlderStateDeps = {
   self: string;
   metadata: Pick<Metadata, "domains" | "vbds" | "replicas">;
-  /** Returns this host's own record of the VM, if it is of a later generation than the given one. */
+  /** Returns this host's own placement record for the VM, if its generation is above `generation`. */
   laterStay(domain: string, generation: number): Placement | undefined;
 };
 
@@ -31,7 +31,7 @@ export type OlderState = {
   copies: readonly PlacedReplica[];
 };
 
-/** Returns undefined if the journal is up to date, as far as this host knows. */
+/** Describes this host's outdated state of the VM; undefined if the journal seems up to date. */
 export async function olderStateOf(
   { self, metadata, laterStay }: OlderStateDeps,
   domain: string,
@@ -48,8 +48,8 @@ export async function olderStateOf(
     return info?.isFile() ? info.mtimeMs : 0;
   });
   const writtenAtMs = Math.max(0, ...(await Promise.all(times)));
-  // The state of an owner is from the middle of a generation that has since ended, so a copy from the end of that
-  // generation contains later writes. A replica is already from the end of its generation.
+  // An owner's restored disks date from the middle of their generation, so a complete copy of that generation is newer.
+  // A replica already has its whole generation, so only a later generation is newer.
   const newerFrom = isMine ? generation : generation + 1;
   const copies = later.replicas
     .filter((copy) => copy.host !== self && copy.generation >= newerFrom)

@@ -189,8 +189,8 @@ export class Recovery {
   }
 
   /**
-   * Throws DOMAIN_OUTDATED if this host's disks are older than the VM's last state, and no guest goes on from them. Call
-   * it before they are saved as the VM's present state.
+   * Throws DOMAIN_OUTDATED if this host's disks are older than the VM's last state and no guest is using them. Call it
+   * before saving the disks as the VM's current state.
    */
   async refuseOutdatedDisks(domain: string): Promise<void> {
     await this.#deps.ownPast();
@@ -235,7 +235,7 @@ export class Recovery {
     return doubtOfArrival(this.#deps, { domain, source });
   }
 
-  /** Whether the history that `owner` shows has an adoption from an older state than `point`. False if it shows none. */
+  /** Whether `owner`'s ownership history has an adoption from a state older than `point`. False without a history. */
   async isPointLost(domain: string, { owner, point }: { owner: string; point: Point }): Promise<boolean> {
     const { chain = [] } = (await this.#deps.custody.shownBy(owner, domain)) ?? {};
     return isLostIn(
@@ -244,10 +244,7 @@ export class Recovery {
     );
   }
 
-  /**
-   * The name of the member from which this host took the VM over with `--adopt`, if that member has not yet given the
-   * VM up.
-   */
+  /** Returns the former owner's name after an `--adopt`, as long as that host has not given the VM up. */
   async unfenced(domain: string): Promise<string | undefined> {
     const { custody, self, nameOf, isMember } = this.#deps;
     const adoptions = (await custody.chain(domain)).filter(
@@ -447,9 +444,8 @@ export class Recovery {
   }
 
   /**
-   * Adopts the VM (takes it over) because the operator wants it, if the journals of the two hosts do not decide who
-   * owns it. Returns undefined if they do. Throws USAGE when the other host answers or is alive, and when another host
-   * has a newer copy.
+   * Adopts the VM at the operator's request. Returns undefined if the two hosts' journals already settle who owns it.
+   * Throws USAGE if the other host answers or is alive, or if another host has a newer copy.
    */
   async #adopt(
     id: string,

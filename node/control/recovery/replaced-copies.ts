@@ -1,6 +1,6 @@
 /**
- * Retires this host's copies of lost VMs in whose place a backup was restored (OWNERSHIP.md §15.10). Such a copy would
- * keep the restored VM's name taken here, and a failover could boot it beside that VM.
+ * Retires this host's copies of lost VMs that a restore has replaced (OWNERSHIP.md §15.10). Such a copy would block the
+ * restored VM's name on this host, and a failover could boot it as a duplicate.
  */
 
 import { messageOf } from "../../../protocol/errors.ts";

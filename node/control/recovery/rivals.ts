@@ -47,8 +47,8 @@ export type RivalsDeps = ControlDeps<"self" | "metadata" | "clock" | "log"> & {
 
 export type Claim = { host: string; generation: number };
 /**
- * `claims`: other hosts' claims to the VM that are neither proved nor refuted. Each is for the VM's present generation
- * (a number that grows with each move) or a later one. `silent`: hosts that did not answer.
+ * `claims`: other hosts' unresolved claims to the VM's current or a later generation. `silent`: the hosts that did not
+ * answer.
  */
 type Found = { claims: Claim[]; silent: string[] };
 
@@ -64,8 +64,8 @@ const RETRY_MS = 250;
  */
 export const FOUND_FOR_MS = 5 * 60_000;
 /**
- * How long the silence of a host is remembered if it is said to own the VM. Its daemon may just have been starting, and
- * until it has answered, this host cannot give the VM up and keep its disks as a replica.
+ * Retry delay for a silent host that reportedly owns the VM. It is short: its daemon may be starting, and this host
+ * needs its answer to give the VM up and keep the disks as a replica.
  */
 const CLAIMANT_SILENT_FOR_MS = 5_000;
 /** At most this many hosts are asked about one VM, even if their answers name more. */
@@ -76,9 +76,8 @@ export class Rivals {
   readonly #deps: RivalsDeps;
   readonly #answerWithinMs: number;
   /**
-   * When each host last said that it knows of no rival owner of a VM. The outer key is the VM, the inner one the host.
-   * There is also an entry for this host itself: when it last made sure that it runs no guest of the VM if the VM
-   * belongs to another host.
+   * By VM, then by host: when that host last reported no rival owner. The entry for this host itself says when it last
+   * verified that it runs no guest of a VM owned elsewhere.
    */
   readonly #clearedAtMs = new Map<string, Map<string, number>>();
   readonly #silentAtMs = new Map<string, number>();
@@ -102,10 +101,10 @@ export class Rivals {
   }
 
   /**
-   * Checks whether another host may own the VM. Call it before the VM runs. Returns the hosts that may have adopted the
-   * VM and do not answer. They do not keep the VM from starting. Throws OWNERSHIP_UNCERTAIN if another host claims the
-   * VM's present generation (a number that grows with each move) or a later one, or is said to do so and does not
-   * answer. Throws DOMAIN_OUTDATED if this host has had a later one. Throws HOST_TWICE.
+   * Checks that no other host owns the VM. Call it before the VM runs. Returns the silent hosts that may have adopted
+   * the VM; they do not block the start. Throws OWNERSHIP_UNCERTAIN if another host claims the current or a later
+   * generation, or a reported claimant is silent. Throws DOMAIN_OUTDATED if this host once had a later generation.
+   * Throws HOST_TWICE.
    */
   async refuse(domain: string): Promise<string[]> {
     const { metadata, nameOf, log, self, isTwice } = this.#deps;
@@ -350,10 +349,7 @@ export class Rivals {
     return this.#isRecent(host, this.#clearedAtMs.get(domain)?.get(host));
   }
 
-  /**
-   * Whether something that the host said at `atMs` may still be used. It may not if it is too old, or if the host has
-   * connected anew since.
-   */
+  /** Whether the host's answer from `atMs` is still valid: not too old, and the host has not reconnected since. */
   #isRecent(host: string, atMs: number | undefined, forMs = FOUND_FOR_MS): boolean {
     if (atMs === undefined || atMs <= (this.#metAtMs.get(host) ?? 0)) return false;
     return this.#deps.clock.nowMs() - atMs < forMs;
@@ -370,7 +366,7 @@ export class Rivals {
     return [...new Set(hosts)];
   }
 
-  /** Returns the VMs that `#hostsThatHad` names `host` for. Reads the records of all VMs at once. */
+  /** Returns the VMs that `host` could have taken over (the inverse of `#hostsThatHad`), in one batch read. */
   async #domainsOf(host: string): Promise<string[]> {
     return (await this.#stays(undefined)).filter((stay) => stay.host === host).map(({ domain }) => domain);
   }

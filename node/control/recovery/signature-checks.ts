@@ -12,8 +12,8 @@ import { Allowance } from "../peers/allowance.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
 
 /**
- * How many signatures are checked for one host: as many as four of the longest chains have at once, and then 200 per
- * second, which takes at most 2 % of a core.
+ * Per-host rate limit for signature checks. The burst covers four chains of maximum length, and the steady rate uses at
+ * most 2 % of a core.
  */
 const SIGNATURES = { burst: 8192, perSecond: 200 };
 

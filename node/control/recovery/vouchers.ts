@@ -14,11 +14,11 @@ export type VouchersDeps = {
   isMember(host: string): boolean;
 };
 
-/** Only the last adoptions are looked into, because the host that shows a chain chooses its length. */
+/** Only this many recent adoptions are checked, because the sender controls the length of the chain. */
 const ADOPTIONS_MAX = 8;
 const ANSWER_WITHIN_MS = 3_000;
 
-/** `held`: the VM's generation in this host's records. Adoptions up to it need no evidence. */
+/** Collects evidence for the adoptions after `held`, the VM's generation in this host's records. */
 export async function vouchersOf(
   { self, asker, isMember }: VouchersDeps,
   { domain, chain, held }: { domain: string; chain: readonly SignedCertificate[]; held: number },

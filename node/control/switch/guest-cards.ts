@@ -11,7 +11,7 @@ import type { Log } from "../../system/log.ts";
 export type GuestCardsDeps = { self: string; metadata: Pick<Metadata, "domains">; log: Log };
 export type DomainSettings = Pick<DomainRecord, "id" | "hypervisor" | "config">;
 
-/** The settings are kept to see whether they have changed: reading them takes too long for a frozen guest. */
+/** A VM's parsed network cards, cached with their `config`: parsing is too slow while a guest is paused. */
 type Cards = { config: string; cards: readonly NetworkCard[] };
 
 export class GuestCards {

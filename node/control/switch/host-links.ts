@@ -21,10 +21,10 @@ const RETRY = { firstMs: 250, maxMs: 10_000 };
 const OPEN_MS = 20_000;
 /** A migration waits this long for the links of its VM. It then goes on without them. */
 const ARRIVAL_WAIT_MS = 5_000;
-/** The refusal of the host with the lower id, if two hosts ask each other for the same link. */
+/** Breaks the tie when two hosts request the same link at once: the host with the lower id refuses with this. */
 const BOTH_ASK = "the other host is making this link itself";
 
-/** What the host that asks for a link says about it. */
+/** The request with which a host asks another for a link. */
 const Request = z.object({ network: IdText, isTied: z.boolean() });
 
 export type HostLinksDeps = GuestCardsDeps & {
@@ -36,7 +36,7 @@ export type HostLinksDeps = GuestCardsDeps & {
 /** The state of this host's attempts to connect one link. */
 type Effort = {
   isAsking: boolean;
-  /** How many of the other host's connections are becoming a link now. */
+  /** Number of inbound connections from the peer that are being set up as this link. */
   accepting: number;
   /** Set while the next attempt has to wait. */
   backOff: NodeJS.Timeout | undefined;
@@ -54,7 +54,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
   readonly #events = new EventEmitter<{ change: []; step: [] }>().setMaxListeners(0);
   readonly #stopping = new AbortController();
   #plans: readonly LinkPlan[] = [];
-  /** Resolves when the guests' cards are known. Undefined while there is no network: they are not followed then. */
+  /** Resolves when the guests' network cards are loaded. Undefined while this host has no network. */
   #loaded: Promise<void> | undefined;
   #isLoaded = false;
   #lastStates = "";
@@ -148,7 +148,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
     return this.#update(domain);
   }
 
-  /** The links go on without the daemon. */
+  /** Stops managing the links. The switch process keeps them running without the daemon. */
   stop(): void {
     this.#stopping.abort(new Error("this host's daemon is stopping"));
     this.#switch.close();

@@ -1,10 +1,10 @@
-/** What the daemon's records of networks ask of the links between hosts, and what the links report back. */
+/** Types for the links (tunnels) between hosts: their desired configuration and their reported state. */
 
 import type { LinkCounts, LinkWay } from "../../switch/orders.ts";
 
 export type { LinkCounts, LinkWay };
 
-/** This host's part in one network. */
+/** This host's link configuration for one network. */
 export type LinkPlan = {
   /** The network's id, which is the same on all hosts. At most 256 characters. */
   network: string;
@@ -20,13 +20,13 @@ export type LinkPlan = {
   admitted: readonly string[];
   /** The admitted hosts with which this host wants links, if it needs any. */
   peers: readonly string[];
-  /** True if this host needs links even without a VM on the network: it is tied, a gateway, or keeps a replica. */
+  /** True if this host needs links even with no VM on the network: as LAN uplink, gateway or replica host. */
   isNeeded: boolean;
 };
 
 /**
- * One link of this host. `up`: it carries frames. `standby`: it is connected and carries only claims, because the host
- * that is not tied reaches the LAN through another tied host. `down`: it is wanted, but not connected, or silent.
+ * One link of this host. `up`: it carries Ethernet frames. `standby`: it carries only MAC announcements, because LAN
+ * traffic goes through another LAN-attached host. `down`: it is wanted, but disconnected or silent.
  */
 export type LinkState = {
   network: string;

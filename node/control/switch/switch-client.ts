@@ -31,7 +31,7 @@ const CONNECT_EVERY_MS = 20;
 const START_MS = 20_000;
 /** The switch process reports every second. One that has missed this many reports hangs, and is replaced. */
 const MISSED_REPORTS_MAX = 15;
-/** The kernel's send buffer for a link. Further frames wait in the switch, which can drop them or send claims first. */
+/** A link's kernel send buffer. Excess frames queue in the switch, which can drop them or send MAC updates first. */
 const UNSENT_BYTES_MAX = 32 << 10;
 
 export type SwitchClientDeps = {
@@ -63,13 +63,13 @@ export class SwitchClient {
   }
 
   /**
-   * Gives the switch process its orders, and resolves when it has obeyed them. Starts no process: a later one gets them
-   * at its start. With a running process, the orders are written before this returns.
+   * Sends the configuration to the switch process, and resolves when it is applied. The write happens before this
+   * returns. If no process runs, none is started: the next one gets the configuration at startup.
    */
   async order(networks: readonly NetworkOrder[]): Promise<void> {
     this.#orders = networks;
     if (this.#session === undefined) await this.find();
-    // If the process ends meanwhile, it has no links left that could break the orders.
+    // Ignore the error: if the process has exited, it has no links left to configure.
     await this.#session?.side.set(this.#orders).catch(() => undefined);
   }
 
@@ -193,7 +193,7 @@ export class SwitchClient {
     }
   }
 
-  /** Ends a process that hangs. Counts turns of a timer, not time, because this process may have been paused itself. */
+  /** Kills a hung switch process. Counts timer ticks, not elapsed time, since this process may have been paused. */
   #watch(socket: Socket): void {
     let missed = 0;
     const timer = setInterval(() => {

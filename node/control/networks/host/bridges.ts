@@ -61,7 +61,7 @@ export function ownBridgeReason(name: string): string {
 export async function keepBridge(site: Site, scripts: UndoScripts): Promise<void> {
   const { id, name } = site;
   const [found, script] = [interfaceCalled(name), scriptName("5-bridge", id)];
-  // The kernel takes no alias at the creation. So the bridge gets its name last, and a crash leaves none without alias.
+  // An alias cannot be set at creation. Use a temporary name until it is set, in case the daemon crashes between.
   const early = `sjb${hashOf(aliasOf(site)).slice(0, 10)}`;
   if (!scripts.has(script))
     await scripts.write(script, [

@@ -14,7 +14,7 @@ import { scriptName, type UndoScripts } from "./undo-scripts.ts";
 
 const ALL_FORWARD = "/proc/sys/net/ipv4/ip_forward";
 
-/** `isThorough`: also restores the rules, which another program may have flushed. Throws Hindered. */
+/** Enables IP forwarding. `isThorough` also restores firewall rules that were flushed. Throws Hindered. */
 export async function keepForwarding(
   scripts: UndoScripts,
   { isThorough }: { isThorough: boolean },
@@ -37,7 +37,7 @@ export async function endForwarding(scripts: UndoScripts): Promise<void> {
   for (const name of scripts.names()) if (name.startsWith("2-forwarding")) await scripts.undo(name);
 }
 
-/** With br_netfilter, frames that a bridge only switches pass this chain too. They leave where they have come in. */
+/** Returns the firewall rules. With br_netfilter they also see bridged frames, which enter and leave on one bridge. */
 function rulesOf(name: string, index: number): string {
   const table = `ip ${tableOf(name)}`;
   return `table ${table}

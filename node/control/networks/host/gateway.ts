@@ -18,7 +18,7 @@ export type Gateway = Site & { subnet: string; folder: string };
 /** Ignore routes with a prefix up to this length, such as a VPN's: they cover most addresses, and name no LAN. */
 const WIDE_PREFIX_MAX = 7;
 
-/** Returns the subnets that this host reaches by routes of their own, except through the interface `except`. */
+/** Returns the subnets for which this host has specific routes, ignoring the interface `except`. */
 export function routedSubnets(except?: string): string[] {
   return routes()
     .filter(({ interfaceName }) => interfaceName !== except)

@@ -1,6 +1,6 @@
 /**
- * Brings this host's bridges, ties and gateways into the state that its parts in the networks describe. Every method
- * may be called again and again: it looks at the kernel, and changes only what differs.
+ * Reconciles this host's bridges, LAN attachments and gateways with its network settings. Every method is idempotent:
+ * it reads the kernel's state and changes only what differs.
  */
 
 import { join } from "node:path";
@@ -36,7 +36,7 @@ export type HostSetupOptions = {
   log: Log;
 };
 
-/** `isThorough`: also check what only another program can tell, such as libvirt's networks and the firewall's rules. */
+/** `isThorough`: also run the checks that need an external program, such as for libvirt and firewall rules. */
 export type Care = { isThorough: boolean };
 
 export class HostSetup {
@@ -53,7 +53,7 @@ export class HostSetup {
     this.libvirt = new LibvirtNetworks(options.libvirtSockets, this.#scripts);
   }
 
-  /** Whether this host has changed its network for a network that is not in `parts`. */
+  /** Whether this host still has configuration for a network that is not in `parts`. */
   hasOthers(parts: readonly Part[]): boolean {
     return this.#scriptsOfOthers(parts).length > 0;
   }
@@ -68,7 +68,7 @@ export class HostSetup {
     for (const name of this.#scriptsOfOthers(parts)) await this.#scripts.undo(name);
   }
 
-  /** Makes the network's bridge. Returns why that is not possible. `before`: what the last call returned. */
+  /** Creates the network's bridge. Returns the reason if that fails. `before`: the previous call's result. */
   bridge(part: Part, care: Care, before: Obstacle | undefined): Promise<Obstacle | undefined> {
     const { lan, definition } = part;
     const site = this.#siteOf(part);
@@ -87,7 +87,7 @@ export class HostSetup {
     });
   }
 
-  /** Returns why this host could not be tied to the LAN, or be the gateway, as far as that is known without trying. */
+  /** Returns any known reason why this host cannot attach to the LAN or be the gateway. Changes nothing. */
   exitObstacle({ lan, definition: { name, subnet } }: Part): Promise<Obstacle | undefined> {
     return obstacleOf(async () => {
       if (lan !== undefined) bridgeOfLan(lan.bridge);
@@ -95,7 +95,7 @@ export class HostSetup {
     });
   }
 
-  /** Joins the network's bridge to the LAN. Returns why that is not possible. */
+  /** Connects the network's bridge to the LAN. Returns the reason if that fails. */
   tie(part: Part): Promise<Obstacle | undefined> {
     const [site, bridge] = [this.#siteOf(part), part.lan!.bridge];
     return obstacleOf(async () => {
@@ -115,7 +115,7 @@ export class HostSetup {
     return this.#scripts.has(scriptName("1-gateway", id));
   }
 
-  /** Makes this host the gateway. Returns why that is not possible. */
+  /** Makes this host the gateway. Returns the reason if that fails. */
   gateway(part: Part, care: Care): Promise<Obstacle | undefined> {
     const gateway = { ...this.#siteOf(part), subnet: part.definition.subnet!, folder: this.#options.folder };
     return obstacleOf(async () => {
@@ -134,7 +134,7 @@ export class HostSetup {
     return endForwarding(this.#scripts);
   }
 
-  /** Call this before the links get their first plan, and after their last. The links end their process themselves. */
+  /** Writes or deletes the undo script that stops the switch process. Call it before links start and after they end. */
   async noteSwitch({ isWanted }: { isWanted: boolean }): Promise<void> {
     const script = scriptName("0-switch", "all");
     if (!isWanted) return this.#scripts.forget(script);
@@ -143,7 +143,7 @@ export class HostSetup {
       await this.#scripts.write(script, endProcess(join(folder, PID_FILE), folder));
   }
 
-  /** libvirt starts its networks only when it is first asked something. Waits for the answer only the first time. */
+  /** Sends libvirt a query, which makes it start its networks. Only the first call waits for the answer. */
   async #wakeLibvirt(bridge: string): Promise<void> {
     if (interfaceCalled(bridge) !== undefined) return;
     if (this.#hasWokenLibvirt && !this.libvirt.isAnswering()) return;
@@ -152,8 +152,8 @@ export class HostSetup {
   }
 
   /**
-   * Before a network's bridge is first made: throws Hindered if a stopped libvirt network has a bridge of that name. It
-   * could not be started any more.
+   * Throws Hindered if a stopped libvirt network uses the same bridge name, because that network could then never
+   * start. Call this before first creating the bridge.
    */
   async #refuseLibvirtsName({ id, definition: { name, libvirt } }: Part): Promise<void> {
     if (this.#scripts.text(scriptName("5-bridge", id)) !== undefined) return;
@@ -206,8 +206,8 @@ export class HostSetup {
 }
 
 /**
- * A host's own bridge or libvirt network is gone for a while at boot, and when its owner restarts it. A bridge made
- * meanwhile would keep it from coming back, or get its network card and close a loop. Throws Hindered.
+ * Throws Hindered if the name belongs to a host bridge or libvirt network that is briefly missing, at boot or during a
+ * restart. A new bridge of that name would block its return, or get its network card and form a loop.
  */
 function keepNameFree({ definition: { name, libvirt } }: Part, before: Obstacle): void {
   if (libvirt !== undefined) throw new Hindered(before);
@@ -220,7 +220,7 @@ function keepNameFree({ definition: { name, libvirt } }: Part, before: Obstacle)
   });
 }
 
-/** Runs `work`, and returns why it has failed, in words that fit into a record. */
+/** Runs `work`. If it fails, returns the reason in a form that fits into a network record. */
 async function obstacleOf(work: () => Promise<void>): Promise<Obstacle | undefined> {
   try {
     await work();

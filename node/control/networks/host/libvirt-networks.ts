@@ -1,7 +1,7 @@
 /**
- * Makes a libvirt network, such as `default`, follow its guests. On a host that is not tied, a transient libvirt
- * network of that name leads to the bridge of the cluster's network. libvirt's stored definition stays as it is, and
- * counts again when the transient one ends.
+ * Extends a libvirt network, such as `default`, to other hosts. On a host that is not attached to the LAN, a transient
+ * libvirt network of that name points to the cluster network's bridge. libvirt's persistent definition is unchanged,
+ * and applies again when the transient network ends.
  */
 
 import { existsSync } from "node:fs";
@@ -56,8 +56,8 @@ export class LibvirtNetworks {
   }
 
   /**
-   * Stops this host's own libvirt network of that name, if a user has asked for that and no guest is on it. One that
-   * is stopped already is not replaced unasked either. Returns whether `lead` has to follow. Throws Hindered.
+   * Stops this host's own libvirt network of that name, if no guest uses it. Replacing it needs the user's request
+   * (`isAttached`), even if it is already stopped. Returns whether `lead` must be called next. Throws Hindered.
    */
   async makeWay(site: Site, libvirt: string, { isAttached }: { isAttached: boolean }): Promise<boolean> {
     if (this.#uri() === undefined) return false;

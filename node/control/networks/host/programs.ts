@@ -11,7 +11,7 @@ const PACKAGES: Readonly<Record<string, string>> = {
   virsh: "libvirt-clients",
 };
 
-/** This host cannot have a network, or cannot be its gateway. */
+/** Thrown when this host cannot set up a network or act as its gateway. */
 export class Hindered extends Error {
   override readonly name = "Hindered";
   readonly obstacle: Obstacle;

@@ -59,7 +59,7 @@ export class UndoScripts {
     return existsSync(path) ? readFileSync(path, "utf8") : undefined;
   }
 
-  /** `lines` must do no harm if the change was never made, or only in part. */
+  /** Writes an undo script. `lines` must be safe to run even if the change was made only partly, or not at all. */
   async write(name: string, lines: readonly string[]): Promise<void> {
     await mkdir(this.#folder, { recursive: true, mode: 0o700 });
     await replaceFile(join(this.#folder, name), `${head()}${lines.join("\n")}\n`);
