@@ -1,4 +1,4 @@
-/** Connects the data network to the control process, which arranges dial-backs and meetings. */
+/** Connects the data network to the control process, which arranges connections to hosts that cannot be dialled. */
 
 import type { NodeConfig } from "../config/config.ts";
 import type { ControlSide } from "../ipc/control-side.ts";

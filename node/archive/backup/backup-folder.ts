@@ -73,7 +73,7 @@ export class BackupFolder {
   #checkedAt = new Date().toISOString();
   /** True if `#list` is the spare copy, which may be older than the images. */
   #isSpare = false;
-  /** What the backup in progress mends, for the user. */
+  /** Notes for the user about the damage that the backup in progress repairs. */
   readonly #mended: string[] = [];
   readonly #notes: string[] = [];
 
@@ -123,7 +123,7 @@ export class BackupFolder {
     for (const { changes } of imagesIn(this.path, list))
       if (changes !== undefined && !(await areChangesSound(changes))) harmed ??= changes.path;
     if (harmed !== undefined) this.#mended.push(`${harmed} of an interrupted backup is missing or damaged`);
-    // Give such a backup up only when the VM can be read. Until then, a restore may salvage it.
+    // Keep a damaged, unfinished backup until the VM can be read again: a restore may still salvage it.
     if (harmed !== undefined || this.#isSpare) return;
     for (const image of this.#images.values()) await image.reserve();
     await this.#finish(list.next);
@@ -147,7 +147,7 @@ export class BackupFolder {
   refuseOlder({ domain, point, takenAt, generation, isCurrent }: Backup): void {
     const list = this.#list;
     if (list?.takenAt === undefined || !isSameLineage(list.domain, domain)) return;
-    // Generations need no clock, so they decide first. A restored VM counts them anew.
+    // Compare generations first, because they do not depend on clocks. A restore restarts the VM's generation count.
     const ahead =
       list.domain !== domain || generation === undefined || list.generation === undefined
         ? 0

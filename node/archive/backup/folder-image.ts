@@ -46,7 +46,7 @@ export type ServedDisk = { socketPath: string; exportName: string; isIncremental
 /** `scrubbed` is undefined for an image without checksums. `asidePath`: see `ImageUpdate`. */
 type Former = { scrubbed: Scrubbed | undefined; asidePath: string };
 
-/** `conflicts`: where the image differs from the VM, although no write was tracked and no checksum blames the image. */
+/** `conflicts`: ranges that differ from the VM, although no write was tracked and no checksum shows damage. */
 type Read = { readBytes: number; conflicts: ByteRange[]; changesSha256?: string };
 
 export class FolderImage {
@@ -55,7 +55,7 @@ export class FolderImage {
   readonly #changesPath: string;
   readonly #shape: ImageShape;
   readonly #take: TakeSpace;
-  /** Where the next backup of this disk is until `finish`. */
+  /** Which temporary file holds the new backup until `finish`: `FILE.new` or `FILE.changes`. */
   how: "new" | "changes";
   /** The space that `reserve` has added to the image: the holes that it has filled, and the size before. */
   #reserved: { holes: ByteRange[]; sizeBytes: number } | undefined;
@@ -205,7 +205,7 @@ export class FolderImage {
     return nlink === 1 && uid === lstatSync(this.#changesPath).uid;
   }
 
-  /** Gives the image a file of its own. The other names keep the old file. */
+  /** Replaces the image with a copy of itself, so that other links to the old file do not see our changes. */
   async #replaceByCopy(): Promise<void> {
     await rm(this.#newPath, { force: true });
     await copyToFile(this.#path, this.#newPath, { mayClone: false, take: this.#take });
@@ -228,7 +228,7 @@ export class FolderImage {
     });
   }
 
-  /** `work` gets a path that names the checked file itself, whatever happens to the folder meanwhile. */
+  /** Checks the image and runs `work`. Its path leads to the checked file, even if the folder changes meanwhile. */
   async #withFile(
     file: string,
     work: (fd: number, path: string, later: CloseLater) => Promise<void>,

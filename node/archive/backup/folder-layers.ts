@@ -20,7 +20,7 @@ import type { TakeSpace } from "../../data/backup/image-blocks.ts";
 import { unnamedAmong } from "../../data/domains/layers/unused-layers.ts";
 import type { Scrubbed } from "./folder-scrub.ts";
 
-/** The modification time of a layer whose contents were checked. Any write changes it, and so do most ways to copy it. */
+/** This modification time marks a layer as verified. Any write removes the mark, and so do most copy tools. */
 const CHECKED_AT = new Date("2000-01-01T00:00:00Z");
 
 /** A layer that the daemon serves under its file name. `below`: the name of the next layer in its chain. */
@@ -72,7 +72,7 @@ async function copyLayer(path: string, layer: ServedLayer, { socketPath, take }:
       await writer.finish(layer.below);
     } catch (error) {
       if (!(error instanceof WrongLayer) || keptBytes === 0) throw error;
-      // The part that an earlier attempt has left was damaged, and is deleted now.
+      // The partial file of an earlier attempt was damaged and has been deleted, so start again.
       return await copyLayer(path, layer, { socketPath, take });
     } finally {
       await writer.close();

@@ -1,4 +1,4 @@
-/** Checks a backup folder for `sojourn check --from`. It takes no lock, so that a long check keeps no backup out. */
+/** Checks a backup folder for `sojourn check --from`. Takes no lock, so that a long check does not block backups. */
 
 import { statSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
@@ -18,7 +18,7 @@ export type FolderReport = {
   takenAt: string | undefined;
   ok: boolean;
   isComplete: boolean;
-  /** False without a sound list: a backup then refuses the folder. */
+  /** False if the folder has no valid `backup.json`. Backups refuse such a folder. */
   takesBackups: boolean;
   files: FileCheck[];
   damage: string[];

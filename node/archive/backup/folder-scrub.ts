@@ -1,4 +1,4 @@
-/** The check with which each backup begins. It reads so much of the folder that all of it is read once in 30 days. */
+/** Verifies a part of the folder before each backup. The parts are sized to cover the whole folder in 30 days. */
 
 import type { BlockIndex, BlockRun } from "../../../protocol/units.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
@@ -13,7 +13,7 @@ const ROUND_MS = 30 * 24 * 3_600_000;
 /** `isWhole`: reads the whole folder. */
 export type ScrubOptions = ReadPace & { isWhole?: boolean; nowMs: number };
 
-/** A file of the former backup, with what was found in it. Its next slice begins at the block `checkFrom`. */
+/** The check result for one file of the previous backup. The next check continues at block `checkFrom`. */
 export type Scrubbed = FileCheck & { sums: NonNullable<FolderFile["sums"]>; checkFrom: BlockIndex };
 
 /** Returns the files that have checksums, by their names. */
@@ -34,7 +34,7 @@ export async function scrubFolder(
       return runs;
     };
     const check = await checkFile(file, { ...options, choose });
-    // Damage seldom comes alone, and the user will take the folder for mended.
+    // After any damage, check the whole folder: more damage is likely, and the user expects a full repair.
     if (!isSound(check) && share < 1) return scrubFolder(folder, list, { ...options, isWhole: true });
     scrubbed.set(file.file, { ...check, sums: file.sums, checkFrom });
   }

@@ -35,17 +35,17 @@ import type { CloseLater } from "../../system/closing.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { RestoredImage } from "./restored-image.ts";
 
-/** `dataDir`: this host's. `isSalvage`: takes a damaged backup as it is. `onRead` reports a search for damage. */
+/** `dataDir`: this host's data folder. `isSalvage`: accept a damaged backup. `onRead`: progress of a damage scan. */
 export type FolderOptions = ReadPace & { dataDir?: string; isSalvage?: boolean };
 
 export type FolderSource = RestoreSource & {
-  /** Call this when the restore has failed. If it has met damage, this finds all of it, and throws RESTORE_FOLDER. */
+  /** Call this after a failed restore. If a read hit damage, scans for all damage and throws RESTORE_FOLDER. */
   refuseDamaged(): Promise<void>;
 };
 
 const OTHER_BACKUP = "restore another backup";
 
-/** No backup can write to the folder until `later` closes it. Throws RESTORE_FOLDER. */
+/** Opens the folder, and locks it against backups until `later` closes it. Throws RESTORE_FOLDER. */
 export async function openFolder(
   folder: string,
   later: CloseLater,
@@ -97,7 +97,7 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
     return { vbd, path: file.path, store };
   });
   const layers = openLayers(folder, config, later);
-  // This host may have a sound one.
+  // Ignore the folder's damaged layers: this host may have intact copies of them.
   for (const { file, damaged } of checks) if (damaged.length > 0) layers.delete(file);
   const state: RestoredState = {
     domain: list.domain,
@@ -128,7 +128,7 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
   };
 }
 
-/** Whether the daemon has made the folder, which then links to the disks that a restore has replaced. */
+/** Whether the daemon created this folder to keep the disks that a restore replaced. It then contains links. */
 function isReplacedState(folder: string, dataDir: string | undefined): boolean {
   const vbds = dataDir === undefined ? undefined : hostPaths(dataDir).vbds;
   return vbds !== undefined && existsSync(vbds) && realpathSync(folder).startsWith(`${realpathSync(vbds)}/`);
@@ -159,7 +159,7 @@ function openLayers(folder: string, config: string, later: CloseLater): Map<stri
   return new Map([...sizes].map(([name, size]) => [name, later(readImage(join(folder, name), size))]));
 }
 
-/** `checks` begins with those of the images, in their order. */
+/** `checks` lists the results for the images first, in disk order. */
 type Checked = { checks: FileCheck[]; notes: string[] };
 
 /** Checks all but the images' data, which is checked as it is restored. Throws RESTORE_FOLDER. */
@@ -202,7 +202,7 @@ async function refuseDamaged(folder: string, pace: ReadPace): Promise<never> {
   );
 }
 
-/** Says what the restore cannot check. */
+/** Returns warnings about data that the restore cannot verify. */
 function doubtsOf(folder: string, { vbds }: BackupList, { file, unknownBytes }: FileCheck): string[] {
   if (unknownBytes === 0) return [];
   const doubts = [`${formatSize(unknownBytes)} of ${file} have no checksums, so damage there is not found`];

@@ -24,9 +24,9 @@ import {
 type Parts = {
   image: BlockStore;
   changes: ChangesWriter;
-  /** The sums of the new backup. They begin as those of an empty disk. */
+  /** The checksums of the new backup. Initially they describe an empty disk. */
   sums: SumFile;
-  /** Where the image's blocks are kept if the VM has others, although no write was tracked. */
+  /** The file that saves image blocks which differ from the VM although no write was tracked. */
   asidePath: string;
   take: TakeSpace;
 };
@@ -55,13 +55,13 @@ export class ImageUpdate {
     this.wanted = this.#rangesOf(wanted);
   }
 
-  /** Takes the VM's contents of a piece. */
+  /** Compares a piece read from the VM with the image, and records the differences. */
   async take(piece: ByteRange, contents: Uint8Array): Promise<void> {
     const { image, changes, sums } = this.#parts;
     const run = blocksTouched(piece.offset, piece.length);
     const [before, after] = [sums.get(run), sumsOf(contents)];
     sums.set(run.start, after);
-    // A piece with a sector that cannot be read is replaced.
+    // If the image has an unreadable sector here, replace the whole piece.
     const present = await contentsOf(image, piece).catch(() => undefined);
     if (present === undefined) return changes.add(piece.offset, contents);
     const differing = differingParts(contents, present);
@@ -78,7 +78,7 @@ export class ImageUpdate {
     else for (const { from, to } of differing) changes.add(piece.offset + from, contents.subarray(from, to));
   }
 
-  /** Takes a range in which the VM has zeroes. */
+  /** Like `take`, for a range that is all zeroes in the VM. */
   async takeZeroes(range: ByteRange): Promise<void> {
     const { image, sums } = this.#parts;
     let done = range.offset;

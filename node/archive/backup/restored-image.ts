@@ -19,12 +19,12 @@ export class RestoredImage extends ReadOnlyStore {
   readonly #store: BlockStore;
   readonly #salvaged: readonly ByteRange[];
 
-  /** `salvaged`: the damage that the user accepts. It reads as it is, or as zeroes if the disk cannot read it. */
+  /** `salvaged`: damaged ranges that the user accepts. Reads return their bytes, or zeroes if they are unreadable. */
   constructor(file: FolderFile, salvaged: readonly ByteRange[], later: CloseLater) {
     const { path, changes } = file;
     super(file.sizeBytes ?? Math.max(file.bytesMin, sizeOfPath(path)));
     const sums = file.sums && later(openSums(file.sums));
-    // The sums of a qcow2 image reach as far as its file may grow. The user may have enlarged an image.
+    // A qcow2 image's checksums cover its maximum file size. Grow them in case the user has enlarged an image.
     sums?.grow(this.sizeBytes, { isZero: false });
     for (const { offset, length } of salvaged) sums?.forget(blocksTouched(offset, length));
     const { sizeBytes } = sums ?? this;
@@ -59,6 +59,6 @@ export class RestoredImage extends ReadOnlyStore {
     return this.#store.extents(offset, length);
   }
 
-  /** `later` closes the files. */
+  /** Does nothing: the caller's `later` clean-up closes the files. */
   async close(): Promise<void> {}
 }

@@ -13,7 +13,7 @@ const SLICE_REGIONS_MIN = 16;
 /** A sample has this many stripes: enough to meet a large damaged area, and few enough for a rotating disk. */
 const STRIPES = 256;
 
-/** Returns the regions from the block `from` on, round the file's end, and the block at which the next slice begins. */
+/** Returns the regions to check, starting at block `from` and wrapping around, and the start of the next slice. */
 export function sliceOf(
   sums: SumFile,
   { from, share }: { from: BlockIndex; share: number },

@@ -1,4 +1,4 @@
-/** The command's end of an import: reads a file from front to back, and checks each block that it hands out. */
+/** The CLI side of an import: reads the export file sequentially, and verifies each block that it returns. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { useOf } from "../../../protocol/layers.ts";
@@ -42,7 +42,7 @@ export class FileReader implements ImportSource {
     this.#isIntact = end !== undefined;
   }
 
-  /** Throws COURIER_FILE, also for a file without its end, unless it is salvaged. */
+  /** Opens an export file. Throws COURIER_FILE if it is unusable, or truncated and `isSalvage` is not set. */
   static async open(path: string, options: ReaderOptions): Promise<FileReader> {
     let file: PartedFile | undefined;
     try {

@@ -1,4 +1,4 @@
-/** The command's end of an export: writes a new file, or continues one whose export was interrupted. */
+/** The CLI side of an export: writes a new file, or resumes an interrupted export. */
 
 import { rm } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";

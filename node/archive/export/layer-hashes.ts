@@ -1,4 +1,4 @@
-/** Hashes the layers in an export file. Its records only prove that it has what the exporting host has read. */
+/** Verifies the layers in an export file by hash. Record checksums miss damage that occurred before the export. */
 
 import { createHash, type Hash } from "node:crypto";
 import type { UsedLayer } from "../../../protocol/layers.ts";

@@ -67,7 +67,7 @@ export interface Copies {
 
 export type ArrivedBlocks = { runs: readonly BlockRun[]; zeroes: readonly BlockRun[]; data: Uint8Array };
 
-/** Ties open disks to one guest, where another program can end that guest and start the next. */
+/** Binds open disks to one guest process. Needed if another program, such as libvirt, can restart the guest. */
 export interface GuestBond {
   /** True if the guest has ended. Its successor may have other files, and its writes are not tracked. */
   readonly isOutdated: boolean;
@@ -94,7 +94,7 @@ export interface Attachment extends Copies {
   readonly isNative?: boolean;
   /** Absent if this attachment cannot take points (snapshots of all disks at one moment). */
   readonly points?: PointAccess;
-  /** Throws if the disks may have got another guest. Absent if that cannot happen: see `GuestBond`. */
+  /** Throws if a different guest process may be using the disks now. Absent if that cannot happen: see `GuestBond`. */
   refuseOutdated?(): void;
   /**
    * Switches to NBD mode: when this resolves, all I/O of the VM goes through our exports. Needed before `startRounds`,

@@ -41,7 +41,7 @@ export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStor
   return openAt(file.held.link, file, readOnly);
 }
 
-/** Opens a copy that gets blocks from the VM. It is read only for comparisons, which must go on after damage. */
+/** Opens a copy, with its checksums, to receive blocks. Damage does not fail reads, which only serve comparisons. */
 export function openSummed(file: CopyFile, sums: SumFile): SummedStore<FdBlockStore> {
   return new SummedStore(openCopy(file), sums, { what: file.path, onDamage: "note", fillsUnknown: true });
 }

@@ -307,7 +307,7 @@ export class NbdAttachment implements Attachment {
     for (const stack of this.#stacks) {
       if ((await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);
     }
-    // Also for a disk that is untrusted already: a recovery point or a backup may have compared it since.
+    // Do this even if the disk is already untrusted: a recovery point or backup may have compared it since.
     if (changed.size > 0) this.#since?.lose();
     await this.distrust(reason, (stack) => stack.untrusted === undefined && changed.has(stack));
   }

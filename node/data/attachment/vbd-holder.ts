@@ -34,7 +34,7 @@ export interface VbdHolder {
   guardExports?(): Promise<void>;
   /** Says why the guest's I/O to some disk does not go to our export any more; undefined if all of it does. */
   bypass?(): Promise<Error | undefined>;
-  /** Keeps that program from starting any block job until `toNative`. Throws VBD_BUSY if one runs. */
+  /** Keeps QEMU's manager (libvirt) from starting block jobs until `toNative`. Throws VBD_BUSY if one is running. */
   excludeJobs?(): Promise<void>;
   /**
    * Lets the guest use the disks' files or devices directly. Calls `flush` when no more requests can reach our exports,
@@ -50,7 +50,7 @@ export interface VbdHolder {
    * record may have been lost.
    */
   written(tracker: string): Promise<readonly BlockBitmap[]>;
-  /** Returns the blocks that the tracker has recorded since the last call of `harvest`, or more. */
+  /** Returns at least the blocks that the tracker has recorded since the last `harvest`. */
   harvest(tracker: string): Promise<Harvest>;
   forget(tracker: string): Promise<void>;
   /**

@@ -237,7 +237,7 @@ export abstract class WindowedAttachment implements Attachment {
     try {
       // Do the steps that can fail while the guest is still on our exports. If one fails, the guest stays there.
       native = new NativeVbds(this.#options.vbds, tracker);
-      // Ask only now: the tracker records all later writes that bypass our exports.
+      // Check for a bypass only after the tracker has started: it records all later writes that bypass our exports.
       const bypass = await holder.bypass?.();
       if (bypass !== undefined) await window.distrust(bypass.message);
       await window.setTracker(tracker);

@@ -44,7 +44,7 @@ const FileSums = z.object({
 });
 export type FileSums = z.infer<typeof FileSums>;
 
-/** Earlier versions drop this before they change an image, so it never describes their data. */
+/** Checksum metadata. Earlier versions drop this field before they change an image, so it is never stale. */
 const Sums = z.object({
   files: z.record(z.string().regex(/^[\w.-]+$/), FileSums),
   /** When a backup last checked a slice of the files. */
@@ -105,7 +105,7 @@ export type ExaminedList =
   | { state: "damaged"; list?: BackupList }
   | { state: "missing"; list?: undefined };
 
-/** Throws the system's errors. */
+/** Reads and validates `backup.json`, falling back to its spare copy. File system errors are thrown unchanged. */
 export async function examineList(folder: string): Promise<ExaminedList> {
   const first = await examineFile(join(folder, LIST));
   if (first === "foreign") return { state: "damaged" };
@@ -145,7 +145,7 @@ async function examineFile(path: string): Promise<ExaminedList | "foreign"> {
     const asStored = JSON.parse(new TextDecoder().decode(bytes)) as BackupList;
     const list = BackupList.parse(asStored);
     const { sums } = list.next ?? list;
-    // Damage may also have hit the names `sums` and `next`.
+    // The keys `sums` and `next` may themselves be corrupted.
     const isSound = sums
       ? sums.listSha256 === sha256Of(asStored)
       : !JSON.stringify(asStored).includes('"listSha256":');
@@ -157,7 +157,7 @@ async function examineFile(path: string): Promise<ExaminedList | "foreign"> {
   }
 }
 
-/** Leaves out what earlier versions change while they keep `sums`: `asWritten`, and entries without a name. */
+/** Hashes the list, except `asWritten` and unnamed entries: earlier versions change those without updating `sums`. */
 function sha256Of(list: BackupList): string {
   const named = list.vbds.filter(({ name }) => name !== undefined).map(({ asWritten: _, ...image }) => image);
   const text = JSON.stringify(list.next ? list : { ...list, vbds: named }, (key, value: unknown) => {

@@ -157,7 +157,7 @@ export class BackupMarks {
     });
   }
 
-  /** A file that cannot be read, or is damaged, counts as none. */
+  /** Reads the VM's marks. Returns undefined if the file is unreadable or damaged. */
   async #read(domain: string): Promise<MarksFile | undefined> {
     try {
       return MarksFile.parse(parseCheckedJson(await readFile(join(this.#folder, domain), "utf8")));

@@ -69,7 +69,7 @@ export class Changes {
   readonly #fd: number;
   readonly #all: Change[] = [];
 
-  /** False if the file is cut short, or its records do not fit together. */
+  /** False if the file is truncated, or its records are inconsistent. */
   readonly isComplete: boolean;
 
   /** Throws if the file is not complete. With `isSalvage`, takes the records before the fault instead. */
@@ -86,7 +86,7 @@ export class Changes {
     const head = Buffer.alloc(HEAD_BYTES);
     for (let at = 0, end = 0; readFully(this.#fd, at, head) === HEAD_BYTES; ) {
       const [offset, length] = [Number(head.readBigUInt64BE()), head.readUInt32BE(8)];
-      // A block that reads as zeroes looks like the last record.
+      // A zeroed block looks like the end record, so also check that the file ends here.
       if (length === 0) return at + HEAD_BYTES === size;
       const isZero = head.readUInt32BE(12) === 1;
       const next = at + HEAD_BYTES + (isZero ? 0 : length);
@@ -141,7 +141,7 @@ export class Changes {
   }
 }
 
-/** Without `sha256`, this finds only damage of the records' heads. */
+/** Whether a changes file is intact. Without `sha256`, only the record headers are checked. */
 export async function areChangesSound({
   path,
   sha256,

@@ -21,7 +21,7 @@ export type DiskSnapshot = {
   refuseChanged?(): Promise<void>;
   /** Returns the error of the first read that has met a damaged block, if any has. */
   damage?(): Error | undefined;
-  /** Idempotent. */
+  /** Releases the snapshot. Idempotent. */
   close(): Promise<void>;
 };
 

@@ -22,7 +22,7 @@ import { contentsOf, readImage } from "./image-blocks.ts";
 export type FileCheck = {
   file: string;
   disk?: string;
-  /** What a layer is to the VM. */
+  /** For a layer: what the VM uses it for. */
   use?: string;
   /** The bytes of the file that differ from their checksums, or cannot be read. */
   damaged: ByteRange[];
@@ -41,7 +41,7 @@ export type CheckOptions = ReadPace & { choose?(sums: SumFile): readonly BlockRu
 
 const RANGES_TOLD = 8;
 
-/** Throws the system's errors. */
+/** Checks the folder's list and files against their checksums. File system errors are thrown unchanged. */
 export async function checkFolder(folder: string, options: CheckOptions = {}): Promise<FolderCheck> {
   const examined = await examineList(folder);
   const { list } = examined;
@@ -100,7 +100,7 @@ async function compareSums(
     check.readBytes += scanned.readBytes;
   }
   if (file.changes !== undefined && statSync(file.changes.path, { throwIfNoEntry: false })?.isFile()) {
-    // The sums are those of the merged image, so the changes decide about their blocks.
+    // The checksums describe the merged image, so take changed blocks from the changes file.
     const changes = later(new Changes(file.changes.path, { isSalvage: true }));
     const merged = new ChangedImage(later(readImage(file.path, sums.sizeBytes)), changes);
     for (const { offset, length } of changes.ranges) {

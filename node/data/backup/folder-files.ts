@@ -10,17 +10,17 @@ import { type BackupList, type NextBackup, stampOf } from "./backup-list.ts";
 
 /** A disk's image, or a layer. */
 export type FolderFile = {
-  /** Its name in `backup.json`. */
+  /** The file's name in `backup.json`. */
   file: string;
-  /** Where it is now. */
+  /** The file's current path. */
   path: string;
   disk?: string;
   layer?: UsedLayer;
-  /** The file is damaged if it is shorter. */
+  /** The minimum size. A shorter file is damaged. */
   bytesMin: number;
-  /** The disk's size, if the file does not tell it because the backup is not merged yet. */
+  /** The disk's size. Set while the backup is not merged yet, because the file's size may differ. */
   sizeBytes?: number;
-  /** The blocks that still have to be merged into it. Earlier versions note no `sha256`. */
+  /** The file of changes that are not merged into the image yet. Earlier versions store no `sha256`. */
   changes?: { path: string; sha256: string | undefined };
   sums: { path: string; seal: SumSeal } | undefined;
 };
@@ -57,7 +57,7 @@ export function imagesIn(folder: string, list: BackupList): (FolderFile & { disk
   });
 }
 
-/** Leaves out CDs and kernels that the folder may never have had: a replaced state has none. */
+/** Lists the backup's layers. Skips absent CDs and kernels that the folder may never have had (a replaced state). */
 export function layersIn(folder: string, list: BackupList): (FolderFile & { layer: UsedLayer })[] {
   const { config = "" } = list.next ?? list;
   const layers = new Map(layersOf({ config }).map((layer) => [layerName(layer), layer]));
@@ -68,7 +68,7 @@ export function layersIn(folder: string, list: BackupList): (FolderFile & { laye
   });
 }
 
-/** The caller closes the result. */
+/** Opens a file's checksums. The caller closes the result. */
 export function openSums({ path, seal }: NonNullable<FolderFile["sums"]>): SumFile {
   return SumFile.open(path, seal, { readOnly: true });
 }

@@ -18,7 +18,7 @@ export class Reading<Outcome> {
     return this.#isEnding;
   }
 
-  /** Lets a long step give way to `end`. */
+  /** Throws if `end` was called. Long steps call this to stop early. */
   throwIfEnding(): void {
     if (this.#isEnding) throw new Error("it was ended");
   }

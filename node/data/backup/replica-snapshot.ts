@@ -63,7 +63,7 @@ export async function replicaSnapshot(
   }
 }
 
-/** Returns undefined for a base without a time if several of the `known` points have its name. */
+/** Resolves `base` among the `known` points. Undefined if it has no time and its name is ambiguous. */
 function baseOf(base: BasePoint, known: readonly BasePoint[]): BasePoint | undefined {
   const times = new Set(known.filter(({ name }) => name === base.name).map(({ atMs }) => atMs));
   return base.atMs === undefined && times.size > 1 ? undefined : base;

@@ -18,7 +18,7 @@ import type { Reading } from "./reading.ts";
 
 type Served = NonNullable<ServedPoint["layers"]>[number];
 
-/** The layers that a backup serves. `config`: the VM's settings, without the CDs and kernels that are not among them. */
+/** The layers that a backup serves. `config`: the VM's settings, minus any CD or kernel that is not served. */
 type OpenLayers = {
   config: string;
   layers: Served[];
@@ -39,7 +39,7 @@ export async function openLayers(
   const stores: DiskSnapshot["vbds"][number][] = [];
   for (const layer of layersOf(domain)) {
     const sound = await hostLayers.store.find(layer);
-    // A backup folder may have a sound copy of a damaged layer. Its backups then go on.
+    // Do not fail yet for a damaged layer: the backup folder may already have an intact copy.
     const path = sound ?? hostLayers.store.damagedFiles(layer)[0];
     if (path === undefined && "file" in layer) continue;
     if (path === undefined) throw hostLayers.store.lackOf(domain.name, layer);

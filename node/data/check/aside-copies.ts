@@ -151,7 +151,7 @@ async function checkImage(deps: AsideDeps, pass: Pass, image: Image): Promise<vo
   const { path, sums, takesSums } = image;
   if (!existsSync(path)) return found(pass, "damaged", `${path} is missing`);
   if (hasLostEnd(image)) {
-    // Without sums, zeroes would take the place of the lost blocks unnoticed.
+    // Without checksums, the lost blocks would silently become zeroes.
     if (sums.unknown.population > 0) return found(pass, "damaged", `${path} is truncated`);
     await writeTo(image, async () => undefined);
     found(pass, "mended", `${path} was truncated`);

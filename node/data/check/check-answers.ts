@@ -36,7 +36,7 @@ export function checkAnswers(deps: Deps): Answers {
     begin: async ({ domain }) => {
       const record = await metadata.domains.get(domain);
       if (record === undefined) return {};
-      // A copy that a migration writes to is not listed, and must not pass for checked.
+      // A copy that a migration is writing to is not listed, so it must not be reported as checked.
       if (record.owner !== deps.self && domains.jobs.isMoving(domain))
         throw new Error("the VM is being migrated");
       const copies = await deps.copiesOf(domain);
@@ -125,7 +125,7 @@ async function isOwner(
   );
 }
 
-/** Looks in the live disk or the copy, and then in the undo logs of the copy's older points. */
+/** Finds blocks by checksum: first in this host's live disk or copy, then in the undo logs of older points. */
 async function matchingHere(
   { domains, points }: Deps,
   record: DomainRecord,

@@ -34,7 +34,7 @@ const FAILURE_LENGTH_MAX = 1000;
 /** The other host runs an earlier version. */
 export class HasNoChecks extends LinkLost {}
 
-/** Call this before the network starts. */
+/** Registers the handler for other hosts' check requests. Call this before the network starts. */
 export function answerChecks(network: Pick<Network, "handle">, answers: Answers): Promise<void> {
   const answer = async <Type extends RequestType>(
     type: Type,
@@ -63,7 +63,7 @@ export function answerChecks(network: Pick<Network, "handle">, answers: Answers)
   });
 }
 
-/** The connections of one piece of work. Each is opened at its first use. */
+/** One operation's connections to other hosts. Each is opened on first use. */
 export class CheckLinks {
   readonly #deps: LinksDeps;
   readonly #own: Answers;
@@ -111,7 +111,7 @@ export class CheckLinks {
       await this.#links.get(host)?.bulk.close();
       this.#links.delete(host);
       this.#signal.throwIfAborted();
-      // Every request may be repeated.
+      // Retrying is safe: all requests are idempotent.
       if (known !== undefined) return this.#exchange(host, request);
       const isOld = (cause as { code?: string }).code === "NETWORK_NO_PROTOCOL";
       const name = await this.#deps.nameOf(host);

@@ -31,7 +31,7 @@ const Result = z.object({
   path: z.string().optional(),
   firstSeenMs: z.number(),
   last: Tally.extend({ atMs: z.number() }).optional(),
-  /** The last attempt, if it did not come to its end. */
+  /** The last attempt, if it failed before finishing. */
   failure: z.object({ atMs: z.number(), reason: z.string() }).optional(),
   position: Position.optional(),
   /** Set until the live disks of a VM that has arrived are checked. `hasRun`: its guest may have read them here. */

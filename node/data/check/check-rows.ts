@@ -47,7 +47,7 @@ function isGone({ path }: Result): boolean {
   return path !== undefined && !existsSync(path);
 }
 
-/** A host that the VM has left still reports the damage that its guest may have read here. */
+/** Returns the report rows for live disks. Damage that the guest may have read is listed even after the VM has left. */
 async function liveRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[]> {
   const result = deps.results.of({ domain: record.id, kind: "live" });
   const isHere = record.owner === deps.self;
@@ -102,7 +102,7 @@ async function replicaRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[
   ];
 }
 
-/** A check that has not ended adds to the findings of the one before. A failed one must not seem to have mended. */
+/** Merges the last check's findings with an unfinished check's. After a failure, omits the earlier repairs. */
 function findingsOf({ last, position, failure }: Partial<Result> = {}): Finding[] {
   const isOver = ({ kind }: Finding): boolean =>
     failure !== undefined && (kind === "mended" || kind === "sums-renewed");

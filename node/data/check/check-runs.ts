@@ -30,18 +30,18 @@ export type Run = {
   readonly id: string;
   readonly progress: CheckProgress;
   readonly stop: AbortController;
-  /** Until when a caller counts as following; undefined for a scheduled check. */
+  /** Until this time, a caller is assumed to be waiting for the result. Undefined for a scheduled check. */
   followedUntilMs: number | undefined;
   isOver: boolean;
-  /** Never rejects. */
+  /** Resolves when the check has ended. Never rejects. */
   ended: Promise<void>;
 };
 
-/** A caller that has not asked for this long has gone. */
+/** A caller that has not polled for this long is assumed to have disconnected. */
 export const FOLLOWED_MS = 15_000;
-/** A crash repeats at most this much of a check. */
+/** How often a check saves its position. After a crash, at most this much work is repeated. */
 const STORE_POSITION_MS = 60_000;
-/** Under the rate limit, a slice has the data of this many seconds. */
+/** Under the rate limit, a slice is sized to take this many seconds. */
 const SLICE_SECONDS = 2;
 
 export class CheckRuns {
@@ -132,7 +132,7 @@ export class CheckRuns {
       });
     } catch (error) {
       const failure = { atMs: clock.wallMs(), reason: messageOf(error) };
-      // The next daemon goes on at once.
+      // A scheduled check that a shutdown interrupts resumes as soon as the daemon restarts.
       const isResumed = isScheduled && this.#stopping.signal.aborted;
       position = { disk: "", block: 0, ...position, tally };
       await results.update(copy, { position, failure: isResumed ? undefined : failure });

@@ -50,12 +50,12 @@ export class Checks implements CheckSide {
     this.#takeovers = new TakeoverChecks({ ...deps, reach }, this.#stopping.signal);
   }
 
-  /** Call this before the network starts. */
+  /** Starts answering other hosts' check requests. Call this before the network starts. */
   serve(network: Pick<Network, "handle">): Promise<void> {
     return answerChecks(network, this.#answers);
   }
 
-  /** Begins the scheduled checks, and those after a reader has met damage. */
+  /** Starts the check schedule. From now on, a read that hits damage also triggers a check. */
   start(): void {
     const { domains, log } = this.#deps;
     domains.vbds.sums.onDamage = (domain) =>
@@ -143,7 +143,7 @@ export class Checks implements CheckSide {
     return { ...resolved, resolvedBytes: resolved.resolvedBytes + acceptedBytes };
   }
 
-  /** Begins the check of a VM that has come to this host with blocks that were not read on the way. Never rejects. */
+  /** Starts checking a VM that has arrived here, if some blocks were not read during the move. Never rejects. */
   arrived(domain: string): Promise<void> {
     const { domains, results, runs } = this.#deps;
     return this.#checkLive(domain, async (live) => {
@@ -190,7 +190,7 @@ export class Checks implements CheckSide {
     if (runs.of(domain)?.isOver !== false) runs.begin(domain, copies);
   }
 
-  /** Also forgets the results of the VM's copies that are gone. */
+  /** Lists this host's copies of the VM, and deletes the results of copies that no longer exist. */
   async #copiesOf(domain: string): Promise<StoredCopy[]> {
     const { results, metadata } = this.#deps;
     const copies = await copiesOnHost(this.#deps, domain);

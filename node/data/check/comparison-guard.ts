@@ -89,7 +89,7 @@ export class SoundBlocksGuard implements ComparisonGuard {
       const [sum, liveSum] = [sums.get(run)[0]!, sumsOf(contents)[0]!];
       if (sum !== SUM_UNKNOWN && sum !== liveSum) damage.push({ block, sum, liveSum });
     }
-    // A write is in the log before it lands, so the log now has every write that the reads have seen.
+    // Writes are logged before they reach the disk, so the log now includes every write that the reads saw.
     if (damage.length > 0) this.#written = written();
     return damage.filter(({ block }) => !this.#written![vbd]!.has(block));
   }

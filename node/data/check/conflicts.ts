@@ -109,7 +109,7 @@ async function resolveEach(
   return result;
 }
 
-/** Writes the blocks that the live disk still has as the check found them. Returns numbers of blocks. */
+/** Restores the saved blocks, except where the live disk has changed since the check. Returns block counts. */
 export async function putBack(
   deps: LiveDeps & KeepingDeps,
   record: DomainRecord,

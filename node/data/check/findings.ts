@@ -5,7 +5,7 @@ import { type CopyCheck, type Finding, RANGES_MAX } from "../../contract/schemas
 
 type Subject = Omit<Finding, "bytes" | "ranges">;
 
-/** The reason of damaged blocks that the seal of the sums marks until they are written again. */
+/** The reason reported for blocks that could not be repaired. They stay marked as damaged until they are rewritten. */
 export const UNMENDED = "no reachable host has an intact copy of these blocks";
 
 /** Adds blocks, in ascending order, to the finding about the same subject. Makes that finding if it is the first. */

@@ -1,4 +1,4 @@
-/** Lists all that this host stores of a VM, each with its way of being checked. */
+/** Lists everything that this host stores for a VM, each item with its check function. */
 
 import { layersOf } from "../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";

@@ -22,7 +22,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { addFinding } from "./findings.ts";
 import { CONTENTS_MAX } from "./requests.ts";
 
-/** `replaced` needs no decision, and `sojourn purge` deletes it. */
+/** Why blocks were saved. `replaced` blocks need no decision by the operator, and `sojourn purge` deletes them. */
 type Kind = "replaced" | "conflict" | "live-damaged";
 
 export type KeptBlock = { block: BlockIndex; contents: Uint8Array; liveSum?: number };
@@ -94,7 +94,7 @@ export async function conflictsOf(paths: HostPaths, domain: string): Promise<Fin
   return findings;
 }
 
-/** Ends the conflict in the file `resolved`, whose bytes stay. Returns the name of the next file with a conflict. */
+/** Marks the conflict file `resolved` as resolved, keeping its data. Returns the next conflict file's name. */
 export async function nextConflict(
   paths: HostPaths,
   domain: string,

@@ -25,7 +25,7 @@ import type { Pass } from "./stored-copy.ts";
 
 export type LiveCheckDeps = LiveDeps & KeepingDeps & DataDeps<"self" | "log"> & { results: CheckResults };
 
-/** `sum` is the stored one, and `liveSum` that of the block as it was read. */
+/** A damaged block. `sum`: its stored checksum. `liveSum`: the checksum of the data just read. */
 type Damage = { block: BlockIndex; sum: number; liveSum: number };
 /** `overwritten`: the blocks that were marked as damaged, and that the guest has written since. */
 type Read = BlockRun & {
@@ -108,7 +108,7 @@ export class LiveCheck {
     const sums = await domains.vbds.sums.read(record.id, name);
     try {
       const marked = blocksOf(sums.damaged, run);
-      // A written block has no sum. Forgetting it also takes it out of `sums.damaged`.
+      // Drop the checksums of blocks that the guest has written. That also removes them from `sums.damaged`.
       const forgetWritten = async (): Promise<void> => {
         const written = await writes.ofGeneration();
         sums.forget(written instanceof BlockBitmap ? written : run);
@@ -121,7 +121,7 @@ export class LiveCheck {
       const { found, suspects = [] } = hasSums ? await readAgainstSums(path, sums, run, limits) : {};
       const left = (): BlockIndex[] =>
         suspects.filter((block) => !sums.unknown.has(block) || sums.damaged.has(block));
-      // Each step costs the guest more than the one before. After the last, every write that the read has seen is known.
+      // Rule out guest writes, cheapest method first. After the last one, all writes that the read saw are known.
       for (const learnWrites of [() => writes.harvest(), () => writes.settle()]) {
         if (left().length === 0) break;
         await learnWrites();
@@ -146,7 +146,7 @@ export class LiveCheck {
     }
   }
 
-  /** Mends the blocks, or keeps their right bytes for `check --put-back`. Returns those for which it can do neither. */
+  /** Repairs the blocks, or saves their correct data for `check --put-back`. Returns the blocks where both fail. */
   async #treat(vbd: VbdIndex, damage: readonly Damage[]): Promise<BlockIndex[]> {
     const { id: domain, vbds } = this.#record;
     const { name: disk } = vbds[vbd]!;
@@ -173,7 +173,7 @@ export class LiveCheck {
     return damage.map(({ block }) => block).filter((block) => !matching.has(block));
   }
 
-  /** Returns false if a mend is not safe now. */
+  /** Writes the intact blocks to the live disk. Returns false if that is not safe now. */
   async #mend(vbd: VbdIndex, sound: readonly KeptBlock[]): Promise<boolean> {
     const { domains } = this.#deps;
     const present = await this.#present();
@@ -211,7 +211,7 @@ export class LiveCheck {
     });
   }
 
-  /** Reads are not tracked, so this alarm stays until the operator accepts it. */
+  /** Warns that the guest may have read damage. Reads are not tracked, so only the operator can clear the warning. */
   async #noteExposed(disk: string, blocks: readonly BlockIndex[]): Promise<void> {
     if (blocks.length === 0) return;
     const { results, log } = this.#deps;
@@ -222,7 +222,7 @@ export class LiveCheck {
     await results.update(copy, { exposed });
   }
 
-  /** Runs `work` as a job. Waits while a command or a migration has the disks, and repeats what one has interrupted. */
+  /** Runs `work` as a job. Waits while a command or migration uses the disks, and retries if one interrupts it. */
   async #asJob<T>(work: (record: DomainRecord, signal: AbortSignal) => Promise<T | "again">): Promise<T> {
     const { jobs } = this.#deps.domains;
     for (; ; await wait(RETRY_MS, this.#pass.signal)) {

@@ -35,7 +35,7 @@ export async function compareWithLive(deps: LiveDeps, asked: Asked): Promise<Ans
   const live = await Slice.read(reader, copy, { regionsMax, signal }).finally(() => reader.close());
   let suspects = live.differing(copy).filter((block) => copy.sumOf(block) !== SUM_UNKNOWN);
   const unwritten = (blocks: BlockBitmap): BlockIndex[] => suspects.filter((block) => !blocks.has(block));
-  // Each step costs the guest more than the one before. After the last, every write that the read has seen is known.
+  // Rule out guest writes, cheapest method first. After the last one, all writes that the read saw are known.
   for (const learnWrites of [() => writes.harvest(), () => writes.settle()]) {
     if (unwritten(written).length === 0) break;
     await learnWrites();
@@ -67,7 +67,7 @@ async function writtenSince(
   const exact = point && (await replication.since(record, host, point))?.[writes.vbd];
   if (exact !== undefined)
     return writes.isCurrent ? exact : passing("the VM was started or stopped meanwhile");
-  // Believe only a state that this host has recorded. The answer tells the other host what these blocks contain.
+  // Accept only a state that this host has recorded, because the answer reveals the blocks' contents.
   const sent = (await metadata.replications.list(record.id)).find((each) => each.host === host)?.point;
   if (point !== undefined && !isSamePoint(point, sent)) {
     const reason = "the VM's host does not know what was written since this point";

@@ -1,4 +1,4 @@
-/** Finds the contents of blocks by their sums, in any host's disk or copy. The sum makes a lock or snapshot needless. */
+/** Fetches blocks by checksum from any host's disk or copy. The checksum verifies them, so no lock is needed. */
 
 import { open } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";

@@ -1,4 +1,4 @@
-/** Writes to a closed disk or copy, so that the write is not taken for another program's. */
+/** Writes to a closed disk or copy without making it look modified by another program. */
 
 import { open } from "node:fs/promises";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
@@ -10,7 +10,7 @@ import { enlarge } from "../domains/changes/resize-vbd.ts";
 
 type Identity = NonNullable<VbdRecord["identity"]>;
 
-/** Whether certainly no program has written to the file since it was closed. Ignores its contents, which damage changes. */
+/** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */
 export async function isUnwritten({ path, identity }: VbdRecord): Promise<boolean> {
   if (identity === undefined) return false;
   const before = identity as unknown as FileIdentity;

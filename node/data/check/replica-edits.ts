@@ -17,7 +17,7 @@ import { hasLostEnd, isUnwritten, renewedIdentity, writeTo } from "./own-writes.
 
 type Deps = DataDeps<"self" | "metadata"> & { domains: HostDomains };
 
-/** `closed` has the identity with which this host last closed the file. It has none while a point arrives. */
+/** `closed`: the record with the file's identity when it was last closed. No identity is set while a point arrives. */
 type Records = { vbd: VbdRecord; closed: VbdRecord; point: PointRecord | undefined };
 
 export class ReplicaEdits {
@@ -38,7 +38,7 @@ export class ReplicaEdits {
     return this.#pinned.domain;
   }
 
-  /** Whether another program has written to the file, or has cut it. */
+  /** Whether another program has written to the file or truncated it. */
   isForeign(): Promise<boolean> {
     // A point takes this lock before its first write.
     return this.#deps.domains.locks.points.run(this.#domain.id, async () => {
@@ -51,7 +51,7 @@ export class ReplicaEdits {
     return hasLostEnd(withFormats(this.#domain, this.#pinned.vbds)[this.#index]!);
   }
 
-  /** A crash before the new identity is stored makes the mend look like another program's write, which is safe. */
+  /** Lets `work` repair the file. A crash midway is safe: the repair then looks like another program's write. */
   mend(work: (file: BlockStore) => Promise<void>): Promise<void> {
     return this.#alone(async (records) => {
       const { closed } = records;
@@ -65,7 +65,7 @@ export class ReplicaEdits {
     });
   }
 
-  /** Returns false if no seal can apply to the file. */
+  /** Applies `edit` to the disk's checksums and stores them. Returns false if they cannot be sealed for this file. */
   editSums(edit: (sums: DiskSums, vbd: VbdRecord) => void): Promise<boolean> {
     return this.#alone(async ({ vbd, closed, point }) => {
       const sums = await this.#deps.domains.vbds.sums.edit(this.#domain.id);
@@ -90,7 +90,7 @@ export class ReplicaEdits {
     });
   }
 
-  /** Unless `isCertain`, the replica gets a new state, so that the VM's host compares it: sums do not prove equality. */
+  /** Stores the file's new identity. Unless `isCertain`, forces a comparison: checksums do not prove equality. */
   async #renewIdentity(
     { vbd, closed, point }: Records,
     { isCertain }: { isCertain: boolean },
@@ -110,7 +110,7 @@ export class ReplicaEdits {
     }
   }
 
-  /** The signal ends the wait for an arriving point, but not `work`. */
+  /** Runs `work` while no recovery point is arriving. The abort signal cancels only the wait, not `work`. */
   async #alone<T>(work: (records: Records) => Promise<T>): Promise<T> {
     const { jobs, locks } = this.#deps.domains;
     const begun = Promise.withResolvers<void>();

@@ -49,7 +49,7 @@ export const REQUESTS = {
     params: z.object({
       domain,
       disk,
-      /** What the copy is: a recovery point, or without `point` the end of `generation`. */
+      /** The state that the copy holds: the recovery point `point`, or else the end of `generation`. */
       state: z.object({ generation: z.int().min(0), point: PointName.optional() }),
       slice: Slice,
       regionsMax: z
@@ -58,13 +58,13 @@ export const REQUESTS = {
         .max(2 * SLICE_REGIONS_MAX),
     }),
     answer: z.union([
-      /** `isPassing`: the same slice can be compared a moment later, perhaps at a newer point. */
+      /** `isPassing`: the failure is temporary. A retry may succeed, perhaps at a newer recovery point. */
       z.object({ reason: Text, isPassing: z.boolean() }),
       z.object({
         /** How many blocks from the slice's start this answer covers. */
         count: z.int().min(1),
         readBytes: z.int().min(0),
-        /** An encoded bitmap of these blocks: those that were written since, and not compared. */
+        /** An encoded bitmap of the blocks that were skipped because the VM has written them since the copy's state. */
         written: z.base64(),
         /** `sum` is that of the live block. `isLiveDamaged`: the live disk's own stored sum agrees with the copy. */
         differing: z.array(z.object({ block: Block, sum: Sum, isLiveDamaged: z.boolean() })),

@@ -30,7 +30,7 @@ export type CheckedDisk = {
   sums: SumFile;
   /** The sums have come from another host, so a mismatch does not say which side is wrong. */
   isBorrowed: boolean;
-  /** Another program has written to the file, so what is read must not become a sum. */
+  /** Another program has written to the file, so no checksums may be stored for its current data. */
   isForeign: boolean;
   /** The blocks that newer points have overwritten since `sums` was opened. Call this again after every `await`. */
   overwritten(): readonly BlockBitmap[];
@@ -85,7 +85,7 @@ export class SliceCheck {
       const [sum] = this.#disk.sums.get({ start, count: 1 });
       return sum !== SUM_UNKNOWN && (differing.get(start)?.sum ?? sum) !== sum;
     });
-    // Damaged bytes are no side of a conflict: they must never be put back.
+    // Do not save damaged blocks as conflicts: they must never be written back to the VM.
     for (const block of damaged) differing.delete(block);
     const conflicts = await this.#keepConflicts([...differing.values()], found);
     const unsent = damaged.filter((block) => written?.has(block - found.start) === false);
@@ -112,7 +112,7 @@ export class SliceCheck {
     };
   }
 
-  /** Updates `found` and `suspects` for the blocks that it has mended. */
+  /** Repairs the blocks where possible, and updates `found` and `suspects` accordingly. */
   async #mend(blocks: readonly BlockIndex[], found: Slice, suspects: Set<BlockIndex>): Promise<void> {
     const { domain, name: disk, path, sums } = this.#disk;
     const wanted = new Map(blocks.map((start) => [start, sums.get({ start, count: 1 })[0]!]));
@@ -134,7 +134,7 @@ export class SliceCheck {
     addFinding(this.#pass.tally.findings, { kind: "mended", disk }, mended);
   }
 
-  /** Keeps the copy's side of each conflict. Returns the blocks in which the copy is to follow the VM. */
+  /** Saves the copy's version of each conflicting block. Returns the blocks to overwrite with the VM's data. */
   async #keepConflicts(differing: Compared["differing"], found: Slice): Promise<BlockIndex[]> {
     if (differing.length === 0) return [];
     const { domain, name: disk, path } = this.#disk;
@@ -164,7 +164,7 @@ export class SliceCheck {
     return (kinds.get("conflict") ?? []).map(({ block }) => block);
   }
 
-  /** Gives `renewed` and the blocks without a sum the sums that were read, and marks exactly `damaged` as damaged. */
+  /** Stores the checksums just read, for `renewed` and for blocks that had none. Marks exactly `damaged` as damaged. */
   async #storeSums(
     found: Slice,
     {
@@ -268,7 +268,7 @@ export async function replaceBlocks(
   }
 }
 
-/** `written` begins at the slice's start. */
+/** Returns how many bytes were compared. Bit 0 of `written` is the slice's first block. */
 function comparedBytesOf(slice: Slice, written: BlockBitmap): number {
   const skipped = slice.regions.flatMap(({ start, count }) => [
     ...runsIn(written, { start: start - slice.start, count }),

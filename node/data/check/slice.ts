@@ -19,7 +19,7 @@ export type EncodedSlice = BlockRun & { regions: [start: BlockIndex, sums: strin
 export class Slice {
   readonly start: BlockIndex;
   count: number;
-  /** By their first block. */
+  /** The checksums of each region, keyed by the region's first block. */
   readonly #regions = new Map<BlockIndex, Uint32Array>();
 
   /** All blocks are zero at first. */
@@ -28,7 +28,7 @@ export class Slice {
     this.count = count;
   }
 
-  /** Reads from the start of `run`, and ends early after `regionsMax` regions that are no holes. */
+  /** Reads checksums from the start of `run`. Stops after `regionsMax` regions with data. */
   static async read(
     reader: SumReader,
     run: BlockRun,
@@ -52,7 +52,7 @@ export class Slice {
     return this.start + this.count;
   }
 
-  /** The regions that are no holes. */
+  /** The regions that contain data. */
   get regions(): BlockRun[] {
     return [...this.#regions.keys()]
       .filter((start) => start < this.end)
@@ -86,7 +86,7 @@ export class Slice {
     return this.#regions.get(block - at)?.[at] ?? SUM_ZERO;
   }
 
-  /** The run must lie within one region. */
+  /** Returns the checksums of a run of blocks. The run must lie within one region. */
   sumsOf({ start, count }: BlockRun): Uint32Array {
     const at = start % REGION_BLOCKS;
     return (this.#regions.get(start - at) ?? ZERO_REGION).subarray(at, at + count);

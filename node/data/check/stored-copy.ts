@@ -1,4 +1,4 @@
-/** What the kinds of stored copies have in common for a check. */
+/** The interface that every kind of stored copy implements for checks. */
 
 import type { BlockIndex } from "../../../protocol/units.ts";
 import type { Holders } from "../../ipc/check-side.ts";
@@ -6,19 +6,19 @@ import type { CheckLinks } from "./check-links.ts";
 import type { CopyName, Position, Tally } from "./check-results.ts";
 
 export type StoredCopy = CopyName & {
-  /** About how much a check reads. */
+  /** An estimate of the bytes that a check reads. */
   dataBytes: number;
   /** Checks and mends the copy. Adds what it finds to `pass.tally` at once, so that a failure does not lose it. */
   check(pass: Pass): Promise<void>;
 };
 
-/** The sum that each of some blocks of a disk should have. */
+/** The blocks to fetch for one disk, each with its expected checksum. */
 export type WantedBlocks = { disk: string; wanted: ReadonlyMap<BlockIndex, number> };
 
 /** One check of one copy. */
 export type Pass = {
   tally: Tally;
-  /** Where an interrupted check goes on. `tally` has its findings. */
+  /** The position at which an interrupted check resumes. `tally` has its findings so far. */
   from: Omit<Position, "tally"> | undefined;
   /** An operator has asked for this check. */
   isAsked: boolean;
@@ -31,6 +31,6 @@ export type Pass = {
   regionsMax(): number;
   /** Counts progress, and waits as the rate limit demands. */
   onRead(bytes: number): Promise<void>;
-  /** Notes that all before this block is checked. `isUrgent`: the findings are stored at once. */
+  /** Records that everything before `position` is checked. `isUrgent`: store the findings at once. */
   reached(position: Omit<Position, "tally">, options?: { isUrgent: boolean }): Promise<void>;
 };

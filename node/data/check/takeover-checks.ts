@@ -16,7 +16,7 @@ type Begun = { generation: number; idle: NodeJS.Timeout; knownDamage: Promise<vo
 
 /** The check ends this long after the last `begin`: the owner is back, or a host has taken over. */
 const IDLE_MS = 15_000;
-/** The VM is down, so no other host is waited for longer. */
+/** The timeout for fetching blocks from another host. Short, because the VM is down. */
 const FETCH_MS = 4_000;
 /** Short slices, because an adoption does not stop the one in progress. */
 const SLICE_REGIONS = 32;
@@ -33,7 +33,7 @@ export class TakeoverChecks {
     this.#stopping = stopping;
   }
 
-  /** Begins the check, or keeps it going. Resolves when it has tried to mend the damage that was known. */
+  /** Starts the check, or extends its time. Resolves after the attempt to repair already known damage. */
   async begin(domain: string): Promise<void> {
     const { metadata, self } = this.#deps;
     const record = await metadata.domains.get(domain);

@@ -68,7 +68,7 @@ export class HostDomains {
   readonly saveWarnings = new Map<string, SaveWarning>();
   readonly locks = new HostLocks();
   readonly startUp: StartUpChecks;
-  /** By VM: a restore whose disks are in use, while the VM's manager may still have the state from before. */
+  /** By VM: a restore that has switched the disks, while libvirt may still hold the old definition or saved memory. */
   readonly unfinishedRestores = new Map<string, { stamp: string; settle(): Promise<readonly string[]> }>();
 
   constructor(deps: HostDomainsDeps) {
@@ -123,7 +123,7 @@ export class HostDomains {
     return record;
   }
 
-  /** Throws RESTORE_UNFINISHED if the definition and saved memory that the VM's manager has may not fit its disks. */
+  /** Throws RESTORE_UNFINISHED if libvirt's definition or saved memory of the VM may not match the restored disks. */
   refuseHalfRestored({ id, name, hypervisor }: DomainRecord): void {
     if (!this.unfinishedRestores.has(id)) return;
     const reason = `${hypervisor} has not accepted its definition`;
@@ -306,7 +306,7 @@ export class HostDomains {
     if (config === record.config) return record;
     const { metadata } = this.#deps;
     const hypervisor = this.hypervisor(record.hypervisor);
-    // `plan` does not hold the VM's lock, and hashing a CD takes a while. Undo no change that was stored meanwhile.
+    // Re-read the record to keep concurrent changes: `plan` does not hold the VM's lock, and hashing a CD is slow.
     const stored = await metadata.domains.get(record.id);
     if (
       stored?.generation === record.generation &&

@@ -1,23 +1,23 @@
-/** The kinds of work on a VM, and what happens when two of them meet. architecture.md prints all pairs. */
+/** The kinds of jobs on a VM, and how conflicts between them are resolved. architecture.md lists all pairs. */
 
 import { NodeError } from "../../errors/errors.ts";
 
-/** `disks`: those of a VM of this host. `replica`: this host's replica of it. `points`: the sending of its points. */
+/** What jobs compete for: a local VM's `disks`, this host's `replica`, or the sending of recovery `points`. */
 type Resource = "disks" | "replica" | "points";
 
 export type Row<Kind = JobKind> = {
-  /** The reason that a job gets when this one ends or refuses it. */
+  /** The reason given to another job that this job aborts or refuses. */
   says: string;
-  /** A job that takes one of these ends this job, and refuses it. */
+  /** Resources that this job shares. A job that `takes` one of them aborts this job, and keeps it from starting. */
   uses?: readonly Resource[];
   takes?: readonly Resource[];
-  /** Refusals by a migration and a shutdown are MIGRATION_BUSY and DOMAIN_STOPPING, if they are listed here. */
+  /** Running jobs that refuse this job. A migration does so with MIGRATION_BUSY, a shutdown with DOMAIN_STOPPING. */
   refusedBy?: readonly Kind[];
-  /** This job waits for those, and they wait for it. */
+  /** Job kinds that never run at the same time as this one: the later job waits. */
   takesTurnsWith?: readonly Kind[];
-  /** The job holds the VM's lock. It takes the lock after the jobs that it ends have ended, as they may need it. */
+  /** The job holds the VM's lock. It first waits for the jobs that it aborts, because they may need the lock. */
   locks?: true;
-  /** Two such jobs for different hosts never meet. */
+  /** Jobs of this kind do not conflict if they are for different hosts. */
   isPerHost?: true;
   /** The error with which this job is refused; by default USAGE. */
   error?(facts: { reason: string; domain: string; host: string }): NodeError;
@@ -32,7 +32,7 @@ const ARRIVAL = {
 
 const ROWS = {
   point: { says: "a point is being sent", uses: ["disks", "points"], refusedBy: ["point"], isPerHost: true },
-  /** Of a running VM. */
+  /** A backup of a running VM. */
   backup: { says: "a backup is in progress", uses: ["disks"] },
   export: {
     says: "another export of it is in progress",
@@ -57,7 +57,7 @@ const ROWS = {
     uses: ["replica"],
     takesTurnsWith: ["reception", "import", "mend"],
   },
-  /** From its plan to its end. Its last step is a `switch`. */
+  /** A whole restore, from planning to completion. Its last step runs as a `switch` job. */
   restore: {
     says: "another restore of it is in progress",
     refusedBy: ["migration", "restore"],
@@ -65,16 +65,16 @@ const ROWS = {
       new NodeError("RESTORE_REFUSED", { domain, reason, remedy: "wait until it has finished" }),
   },
   protect: { says: "its replication is being changed", takes: ["points"], isPerHost: true },
-  /** Also adoption from a replica, and setting its points aside. */
+  /** Rolls a replica back. Also used to adopt a VM from its replica, and to set recovery points aside. */
   rollback: { says: "another operation needs the replica", takes: ["replica"] },
-  /** A short look for a user who waits, while a shutdown may take minutes. */
+  /** A quick inspection for a waiting user. Refused during a shutdown, which may take minutes. */
   survey: { says: "the VM is being examined", refusedBy: ["shutdown"], locks: true },
   /** Resumes a paused guest, or deletes left-over files. */
   upkeep: { says: "another command is in progress", refusedBy: ["migration"], locks: true },
   /** Gives the disks to a new guest, a restored state or a migration. */
   switch: { ...COMMAND, refusedBy: ["migration"], locks: true },
   shutdown: { ...COMMAND, refusedBy: ["migration"], locks: true },
-  /** It ends the guest even while another job has the lock. */
+  /** Kills the guest, even while another job holds the VM's lock. */
   destroy: { ...COMMAND, refusedBy: ["migration"] },
   /** `resize`, `set` and `release`. */
   change: { ...COMMAND, refusedBy: ["migration", "shutdown"], locks: true },
@@ -89,7 +89,7 @@ export const JOBS: Record<JobKind, Row> = ROWS;
 
 export type Answer = "is refused" | "ends it" | "waits" | "runs beside it";
 
-/** Returns what a new job does about a running one, apart from the VM's lock. */
+/** Returns how a conflict between a new job and a running one is resolved. Ignores the VM's lock. */
 export function answerOf(wanted: JobKind, running: JobKind): Answer {
   const [next, old] = [JOBS[wanted], JOBS[running]];
   if (next.refusedBy?.includes(running) || takesFrom(old, next)) return "is refused";

@@ -22,7 +22,7 @@ export type Job = Subject & {
 export class Jobs {
   /** Returns the id of the VM's migration. `Migrations` lists those itself, because they outlast a restart. */
   migrationOf: (domain: string) => string | undefined = () => undefined;
-  /** `KeptPoints` lists the pins itself, under the lock of the points. */
+  /** Ends all readers of the VM's recovery points. `KeptPoints` tracks them itself, under the `points` lock. */
   endPins: (domain: string, reason: string) => Promise<void> = async () => undefined;
   /** Called when a job of the VM has finished. */
   onFinish: (domain: string) => void = () => undefined;
@@ -50,7 +50,7 @@ export class Jobs {
     }
   }
 
-  /** Like `run`, for a job without the lock that outlasts its caller. The job is listed before the first await. */
+  /** Starts a job that outlives its caller and does not take the VM's lock. Registers it before the first await. */
   async begin(vm: Subject, kind: JobKind): Promise<Job> {
     this.refuse(vm, kind);
     const [ending, earlier] = [this.#met(vm, kind, "ends it"), this.#met(vm, kind, "waits")];
@@ -112,7 +112,7 @@ export class Jobs {
         throw new NodeError("MIGRATION_BUSY", { domain: name, migration: record.migration });
   }
 
-  /** Returns the running jobs for which the table has this answer. */
+  /** Returns the running jobs whose conflict with a new job of `kind` resolves to `answer`. */
   #met({ id, host }: Subject, kind: JobKind, answer: Answer): Job[] {
     const isApart = (job: Job): boolean | undefined =>
       JOBS[kind].isPerHost && JOBS[job.kind].isPerHost && (host ?? job.host) !== (job.host ?? host);

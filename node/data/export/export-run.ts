@@ -43,7 +43,7 @@ export class ExportRun {
   readonly #signal: AbortSignal;
   /** Per disk: the blocks whose data is in the file. All other blocks count as zero. */
   readonly #inFile: readonly BlockBitmap[];
-  /** By the `vbd` of its pieces: how much of a layer an earlier attempt has written. */
+  /** How much of each layer an earlier attempt has written, keyed by the layer's `vbd` index in the file. */
   readonly #keptOfLayer = new Map<number, LayerPart>();
   /** The earliest time for the next progress report to the command. Infinite while the last report is unanswered. */
   #progressAtMs = 0;

@@ -15,7 +15,7 @@ import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
 import type { ImportSource, Trailer } from "./file-link.ts";
 import { blockDigests, layersInFile, PIECE_BYTES_MAX, type Piece, type PieceHead } from "./format.ts";
 
-/** The beginning of a layer as a file has it: where it ends, and a hash of its pieces. */
+/** The part of a layer that an export file already contains: its end offset, and a hash of its pieces. */
 export class LayerPart {
   end = 0;
   readonly #hash: Hash = createHash("sha256");

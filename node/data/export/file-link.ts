@@ -17,7 +17,7 @@ export type ExportTarget = {
   begin(contents: Contents, reserves?: readonly Reserve[]): Promise<void>;
   /** Returns the next pieces that an earlier attempt has written; undefined when there are no more. */
   kept(): Promise<readonly PieceHead[] | undefined>;
-  /** Pieces are stored in the order of the calls. `leftBytes` is only shown. */
+  /** Appends a piece. Pieces are stored in call order. `leftBytes` is only for the progress display. */
   append(piece: Piece, leftBytes: number): Promise<void>;
   /** Tells the command that the export goes on, although there is nothing to append. */
   progress(leftBytes: number): Promise<void>;

@@ -101,12 +101,12 @@ export function pieceHeadOf({ vbd, runs, zeroes, digests }: StoredPiece): PieceH
   return { vbd, runs: runsOf(runs), zeroes: runsOf(zeroes), digests: Buffer.from(digests, "base64") };
 }
 
-/** Returns the VM's layers, each once. In a piece's `vbd`, they are numbered on after the disks. */
+/** Returns the VM's distinct layers. Their `vbd` indexes in the file follow those of the disks. */
 export function layersInFile(domain: { config: string }): UsedLayer[] {
   return [...new Map(layersOf(domain).map((layer) => [layerName(layer), layer])).values()];
 }
 
-/** Returns the sizes of the disks and layers, by a piece's `vbd`. */
+/** Returns the sizes of the disks and layers, indexed like a piece's `vbd` field. */
 export function sizesOf({ domain }: Contents): number[] {
   return [...domain.vbds, ...layersInFile(domain)].map(({ sizeBytes }) => sizeBytes);
 }

@@ -114,7 +114,7 @@ export class Seeding implements SeedingSide {
       await file.begin(contents, await this.#deps.room.reserves(await metadata.vbds.list()));
       const run = new ExportRun(this.#deps, { domain, file, signal: link.signal });
       let number = 0;
-      // The number is taken with the snapshot, so that recovery points that are taken later have higher ones.
+      // Allocate the export's number at snapshot time, so that later recovery points get higher numbers.
       const before = async (): Promise<void> => {
         number = await this.#deps.replication.nextNumber(id);
       };

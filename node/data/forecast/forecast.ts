@@ -22,7 +22,7 @@ export type Errand = {
   roundTripMs: number;
   bytesPerMsMax: number;
   rules: Rules;
-  /** Absent: the guest is frozen however long its pause is. */
+  /** The downtime limits. If absent, any downtime is accepted. */
   pause?: PauseRules;
 };
 
@@ -33,7 +33,7 @@ type Times = { totalMs: number; downtimeMs: number };
  * assumed for that, until earlier migrations show how long it really takes.
  */
 const FIXED_GUESS: Times = { totalMs: 650, downtimeMs: 150 };
-/** How long a guest takes to shut down and to be started again is not known. */
+/** A guess at how long a guest takes to shut down and boot again, which is not measured. */
 const RESTART_GUESS = { likelyMs: 30_000, lowMs: 5_000, highMs: 150_000, isGuess: true } as const;
 const NO_DOWNTIME = { likelyMs: 0, lowMs: 0, highMs: 0, isGuess: false } as const;
 /**

@@ -101,8 +101,8 @@ export class ForetoldMove {
   }
 
   /**
-   * Stores what a migration has measured until it failed: a guest that is too busy may never have another one. Never
-   * rejects. `cpuShareMin`: how far the guest could be slowed, if that is known.
+   * Stores a failed migration's measurements, because a very busy guest may never complete one. Never rejects.
+   * `cpuShareMin`: the lowest CPU share to which the guest could be throttled, if known.
    */
   async failed(cpuShareMin: number | undefined): Promise<void> {
     const errand = this.#errand;

@@ -66,11 +66,11 @@ export type Figures = { conditions: Conditions; link: LinkRate; guest: GuestFigu
 const READ_BYTES_PER_MS = 200e3;
 /** Without a measurement, a guest is assumed to rewrite a hundredth of its memory per second. */
 const MEMORY_REWRITTEN_PER_MS = 1e-5;
-/** That guess is at most this share of the link's rate. Otherwise it would call every large guest a busy one. */
+/** Caps the guessed memory write rate at this share of the link's rate, or every large guest would seem busy. */
 const GUESSED_SHARE_OF_LINK = 0.25;
 /** A read of fewer bytes does not show the disk's rate, because most of its time is spent waiting. */
 const TELLING_BYTES = 1 << 20;
-/** A transfer shows the rate at which a larger one would go if it has this many bytes, or has taken this long. */
+/** The minimum size or duration at which a transfer's rate is representative of larger transfers. */
 const STEADY: Transfer = { bytes: 8 << 20, ms: 1_500 };
 /** A guest's write rates are calculated from at most this many of its last migrations. */
 const WRITES_FROM = 3;

@@ -20,7 +20,7 @@ const WAIT_MS_MIN = 2_000;
 const RATE_WINDOW_MS = 10_000;
 const RATE_EVERY_MS = 500;
 
-/** Fewer bytes do not show how well the memory that is sent again compresses. */
+/** The minimum amount of resent memory needed to estimate its compression ratio. */
 const RESENT_BYTES_MIN = 4 << 20;
 
 /**
@@ -53,7 +53,7 @@ export class MoveMeter {
   #memoryRewrittenBytes = 0;
   #memoryAtFreezeBytes = 0;
   #firstPassBytes: number | undefined;
-  /** What the last pass left, when it ended, and how much was sent by then. */
+  /** The state at the end of the last memory pass: the bytes left, the guest's CPU share, and the bytes sent. */
   #lastPass = { restBytes: 0, cpuShare: 1, sentBytes: 0 };
   #wasSlowed = false;
   readonly #sent: { atMs: number; bytes: number }[] = [];
@@ -164,7 +164,7 @@ export class MoveMeter {
     const waitedMs = this.#waitedMs > WAIT_MS_MIN ? this.#waitedMs : 0;
     const sentBytes = this.#memoryAtFreezeBytes;
     const lastRestBytes = this.#memoryWrites.at(-1)?.bytes ?? 0;
-    // A busy guest's further passes are most of what was sent. Its first pass is long, and so measured well.
+    // For a busy guest, resent memory dominates the total. Its first pass is long enough to be measured directly.
     const isBusy = this.#memoryRewrittenBytes > Math.max(RESENT_BYTES_MIN, 2 * (this.#firstPassBytes ?? 0));
     const resentBytes = Math.max(0, this.#memoryRewrittenBytes - lastRestBytes);
     return {

@@ -21,14 +21,14 @@ type BusyGuest = {
   /** The fraction of its CPU time that the guest has now, and the lowest to which it can be slowed. */
   cpuShare: number;
   cpuShareMin: number;
-  /** How long a pass over so much memory takes. */
+  /** Returns the duration of a pass that sends `bytes` of memory. */
   passMs(bytes: number): number;
   pauseMs(restBytes: number): number;
-  /** How much memory the guest writes in so much time at its full speed. */
+  /** Returns how many bytes of memory the guest dirties in `ms` when it is not throttled. */
   writtenIn(ms: number): number;
 };
 
-/** Until a migration shows otherwise, a guest can be slowed this far: 1 ms in 500, if it keeps one core busy. */
+/** The assumed lowest CPU share of a throttled guest, until one is measured: 1 ms per 500 ms of one busy core. */
 const CPU_SHARE_MIN = 0.002;
 /** Keeps the calculation short whatever the figures are. */
 const PASSES_MAX = 100;
@@ -231,7 +231,7 @@ function copyMemory(
   }
 }
 
-/** Calculates how a guest would be slowed whose pause is too long. The rules are those of the migration itself. */
+/** Simulates throttling a guest whose downtime would be too long, by the same rules as a real migration. */
 function playSlowing(
   guest: BusyGuest,
   rules: PauseRules,

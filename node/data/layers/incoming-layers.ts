@@ -41,7 +41,7 @@ type Piece = Awaited<ReturnType<typeof decodePiece>>;
 const SESSIONS_MAX = 64;
 const OFFER_TIMEOUT_MS = 60_000;
 
-/** Also lets other hosts fetch layers. Call this before the network starts. */
+/** Registers the handlers that receive layers and serve them to other hosts. Call this before the network starts. */
 export async function receiveLayers(
   network: Pick<Network, "handle">,
   deps: IncomingLayersDeps,
@@ -88,7 +88,7 @@ class LayerReception {
     }
   }
 
-  /** Drops the pieces that are on their way. Ending the session first could lose the last answer. */
+  /** Discards incoming pieces until the sender disconnects. Closing first could lose our last answer. */
   async #untilSenderLeaves(): Promise<void> {
     try {
       for await (const _piece of this.#frames);

@@ -30,7 +30,7 @@ export async function checkLayers(
   request: LayerCheckRequest,
 ): Promise<LayerCheck[]> {
   const { layers } = deps.domains;
-  // A CD or a kernel has no place of its own on a host where the VM uses the user's file.
+  // Skip CDs and kernels for which the VM uses the user's own file: this host stores no layer for them.
   const needed = (await layers.neededBy(domain)).filter(
     ({ layer, path }) => "disk" in layer || existsSync(path),
   );

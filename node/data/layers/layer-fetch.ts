@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT_MS = 60_000;
 
 class LayerNotThere extends Error {}
 
-/** Puts the host's layer in its place here. Returns false if the host lacks it. Throws `WrongLayer` if it is damaged. */
+/** Downloads a layer from another host. Returns false if that host lacks it. Throws `WrongLayer` if it is damaged. */
 export async function fetchLayer(
   deps: FetchingDeps,
   placed: Placed,
@@ -63,7 +63,7 @@ export async function fetchLayer(
   }
 }
 
-/** Call this before the network starts. */
+/** Registers the handler that serves layers to other hosts. Call this before the network starts. */
 export function serveLayers(network: Pick<Network, "handle">, deps: ServingDeps): Promise<void> {
   let sessions = 0;
   return network.handle(LAYER_FETCH_PROTOCOL, async (channel, connection) => {

@@ -34,7 +34,7 @@ export const Offer = z.object({
   spaces: z.array(z.object({ sha256: Sha256, bytes: Bytes })).max(LAYERS_MAX),
   /** Set if the sender answers `compare`. */
   compares: z.boolean().optional(),
-  /** Set if a migration follows. The receiver then refuses now if it would refuse that. */
+  /** Set if a migration follows, so that the receiver can refuse it before any layer is sent. */
   migration: z.object({ generation: Bytes, bytesNeeded: Bytes, isOff: z.boolean() }).optional(),
 });
 export type Offer = z.infer<typeof Offer>;

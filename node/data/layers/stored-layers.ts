@@ -30,7 +30,7 @@ export async function storeLayer(
   };
   const { store } = layers;
   await store.exclusive(placed.path, async () => {
-    // Read the files that `put` would trust by their times.
+    // Re-hash the files first, because `put` would trust their timestamps.
     if (!(await store.reread(placed))) await store.findSound(placed.layer);
     if (!(await store.put(placed))) await store.write(placed, fill);
   });

@@ -65,7 +65,7 @@ function asUnit(args: readonly string[]): Promise<string | undefined> {
 function asChild(args: readonly string[]): Promise<string | undefined> {
   const { LD_LIBRARY_PATH } = process.env;
   const child = spawn(process.execPath, args, {
-    // A session of its own: neither a terminal's signals nor the end of the daemon reach it.
+    // Detach the process, so that it survives terminal signals and the daemon's exit.
     detached: true,
     cwd: "/",
     stdio: ["ignore", "ignore", "pipe"],

@@ -31,7 +31,7 @@ const Request = z.object({
   /** The generation that has ended. */
   generation: z.int(),
   disk: z.string().max(256),
-  /** For each run: the blocks between the former run and this one, and its own. */
+  /** Each run of blocks is a pair: [gap since the previous run, length]. */
   runs: z.array(z.tuple([z.uint32(), z.uint32()])).max(RUNS_MAX),
 });
 type Request = z.infer<typeof Request>;
@@ -45,7 +45,7 @@ type Departure = Pick<Request, "domain" | "generation"> & {
   limiter: RateLimiter;
 };
 
-/** Never rejects. What cannot be fetched, as from an earlier release, stays unknown until the copy is checked. */
+/** Fetches missing checksums. Never rejects: on failure, as with an older peer, a later check computes them. */
 export function borrowSums(
   deps: BorrowingDeps,
   { destination, vbds, limiter, ...ended }: Departure,
@@ -93,7 +93,7 @@ function* unknownRuns({ unknown }: SumFile): Generator<Request["runs"]> {
   if (runs.length > 0) yield runs;
 }
 
-/** Returns whether the answer has ended. Never replaces a sum that this host has. */
+/** Stores the received checksums, never replacing known ones. Returns true at the end of the answer. */
 function takeParts(sums: SumFile, words: Uint32Array): boolean {
   for (let at = 0; at < words.length; ) {
     const [kind, start = 0, count = 0] = words.subarray(at, at + 3);
@@ -107,7 +107,7 @@ function takeParts(sums: SumFile, words: Uint32Array): boolean {
   return false;
 }
 
-/** Answers the hosts from which VMs have come. Call this before the network starts. */
+/** Serves checksums to the source hosts of VMs that have migrated here. Call this before the network starts. */
 export function lendSums(deps: LendingDeps): Promise<void> {
   return deps.network.handle(SUMS_PROTOCOL, async (channel) => {
     try {
@@ -133,7 +133,7 @@ function answer({ domains, metadata, self }: LendingDeps, channel: Channel, requ
     const sums = later(await domains.vbds.sums.read(domain, disk));
     const words: number[] = [];
     const send = async (): Promise<void> => {
-      // The sums describe another state once the VM has moved on.
+      // Check again: if the VM has migrated away meanwhile, the checksums describe a different state.
       await refuseOthers();
       await channel.send(encodeSums(Uint32Array.from(words.splice(0))));
     };

@@ -1,4 +1,4 @@
-/** Stores a migration's choices for a busy guest in the queue, whose records have only numbers as options. */
+/** Encodes a migration's busy-guest options as numbers, because queue records can store only numeric options. */
 
 import type { IfBusy, PauseSettings } from "../../../protocol/pause-policy.ts";
 import type { WaitingRecord } from "../../../storage/metadata/records.ts";
@@ -8,7 +8,7 @@ export function storedIfBusy(ifBusy: readonly IfBusy[] | undefined): WaitingReco
   return { maySlow: Number(ifBusy.includes("slow")), mayRestart: Number(ifBusy.includes("restart")) };
 }
 
-/** Returns those settings that the migration's options replace. */
+/** Returns the downtime settings that the migration's options override. */
 export function pauseSettingsIn({
   downtimeMaxMs,
   maySlow,

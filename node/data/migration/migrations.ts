@@ -54,7 +54,7 @@ export class Migrations {
   readonly #outgoing = new Map<string, OutgoingMigration>();
   /** Outgoing migrations that were given up, but still have to tell their destination. */
   readonly #leaving = new Set<OutgoingMigration>();
-  /** By VM: a migration that sends its layers, and has not begun otherwise. */
+  /** By VM: a migration that is still sending layers, before its main transfer begins. */
   readonly #layers = new Map<string, LayersFirst>();
   readonly #incoming: IncomingMigrations;
   readonly #restarting: Restarting;

@@ -13,7 +13,7 @@ const BANK_BYTES = BANK_PAGES * PAGE_BYTES;
 /** A cache may take this share of a host's free memory. */
 const FREE_SHARE = 1 / 4;
 
-/** Returns how many banks a host can spare for the cache of a guest with `memoryBytes`; at least one. */
+/** Returns the page cache size, in banks, that a host can afford for a guest with `memoryBytes`. At least 1. */
 export function banksFor(memoryBytes: number, freeBytes: number): number {
   const spare = Math.floor((freeBytes * FREE_SHARE) / BANK_BYTES);
   return Math.max(1, Math.min(Math.ceil(memoryBytes / BANK_BYTES), spare, BANKS_MAX));

@@ -24,7 +24,7 @@ export class Restarting {
     this.#deps = deps;
   }
 
-  /** `live` is the migration that has given up, for `reason`. Its figures are added to the report. */
+  /** Moves the VM by restarting it, after the migration `live` gave up for `reason`. The report includes both. */
   async run(place: MigrationPlace, live: OutgoingMigration, reason: string): Promise<HopReport> {
     const { domain: id, generation, destination, bandwidth, options } = place.record;
     // Refuse if a disk's file was replaced while the guest ran: the restart would boot from the wrong file.
@@ -58,7 +58,7 @@ export class Restarting {
     return this.#shuttingDown.get(domain)?.summary;
   }
 
-  /** A shutdown cannot be taken back, so the VM boots here again. Returns the migration's id; undefined if there is none. */
+  /** Cancels the move and returns its id, if any. The shutdown cannot be undone, so the VM boots here again. */
   cancel(domain: string, reason: string): string | undefined {
     const entry = this.#shuttingDown.get(domain);
     if (entry !== undefined) entry.cancelReason = reason;

@@ -172,7 +172,7 @@ export class Session<M extends Message> {
       const begunAtMs = performance.now();
       const making = make();
       if (precedence === "urgent") return framesOf(making, begunAtMs);
-      // `framesOf` meets the error when its turn comes.
+      // Avoids an unhandled rejection. `framesOf` handles the error when it reaches this message.
       making.catch(() => undefined);
       return this.#packs.run(() => framesOf(making, begunAtMs));
     }, precedence);

@@ -140,9 +140,7 @@ export class VbdMaps {
     ];
   }
 
-  /**
-   * The blocks that take space on disk; undefined for a device, which cannot tell, and for a file that takes too long.
-   */
+  /** Returns the allocated blocks. Undefined for a device, or if listing the file's extents takes too long. */
   async #allocated(
     record: DomainRecord,
     vbd: number,

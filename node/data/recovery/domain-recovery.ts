@@ -225,7 +225,7 @@ export class DomainRecovery {
         migration: entry?.migration,
       }),
     }).finally(() => {
-      // Also after a failed boot, which damage may have caused. A guest that was here already has not arrived.
+      // Check the disks even after a failed boot, which damage may have caused. Skip a VM that was already here.
       if (!isClaimed) void this.#deps.checks?.arrived(id);
     });
     this.#deps.changed(id);

@@ -12,7 +12,7 @@ import { PointRefused } from "./point-talk.ts";
 
 type Deps = { paths: HostPaths; domains: Pick<HostDomains, "hypervisor" | "locks"> };
 
-/** The settings by host. */
+/** The last VM settings that each host has accepted. */
 const Accepted = z.record(z.string(), z.string());
 
 const REFUSALS_OF_SETTINGS = ["DOMAIN_SPEC", "DOMAIN_IMMOVABLE", "NETWORK_NOT_ALLOWED"];
@@ -29,7 +29,7 @@ export async function noteAccepted(
   );
 }
 
-/** Returns a function that gives the VM the host's last settings; undefined if these cannot help against the error. */
+/** Returns a function that applies the settings which the host last accepted; undefined if that cannot help. */
 export function asLastAccepted(
   { paths, domains }: Deps,
   { domain, host }: { domain: string; host: string },

@@ -80,7 +80,7 @@ export function hasOtherBase(known: DomainRecord, domain: DomainDescription): bo
   return kept.some(({ name }) => baseOf(known, name) !== baseOf(domain, name));
 }
 
-/** Whether the record describes the VM as its host does now. */
+/** Whether the stored record matches the owner's current description of the VM. */
 export function isDescribed(record: DomainRecord, domain: DomainDescription): boolean {
   const keys = ["name", "hypervisor", "memoryBytes", "config"] as const;
   return keys.every((key) => record[key] === domain[key]) && haveSameVbds(record, domain);

@@ -226,7 +226,7 @@ export class IncomingPoints {
     return this.#deps.kept.goBackTo(domain, point);
   }
 
-  /** Runs `work` with the replica to itself, after a rollback to its last complete state, which `work` gets. */
+  /** Rolls the replica back to its last complete state, then runs `work` with that state and exclusive access. */
   fromWhole<T>(domain: string, work: (whole: WholeState | undefined) => Promise<T>): Promise<T> {
     return this.#jobs.run({ id: domain }, "rollback", async () => work(await this.#goBack(domain)));
   }
@@ -340,7 +340,7 @@ export class IncomingPoints {
   }
 }
 
-/** Returns the states as other processes and hosts are told them, the newest first. */
+/** Converts the replica's states to the form sent to other processes and hosts, the newest first. */
 function pointsIn({ newest, older }: KeptPointsRecord): HeldPoint[] {
   return [{ ...newest, logs: [] }, ...older].map(
     ({ atMs, isFrozen, ownEndUntilMs, isLaterState, isChanged, logs, ...state }) => ({

@@ -245,7 +245,7 @@ export class KeptPoints {
     const vbds = withFormats(known, await domains.vbds.vbdsOf(known));
     const sums = await domains.vbds.sums.editCopy(domain);
     try {
-      // Hold the lock, so that no reader opens the former seal meanwhile.
+      // Hold the lock, so that no reader opens the outdated checksums meanwhile.
       await this.#locked(domain, async () => {
         for (const vbd of vbds) await this.#forgetSums(vbd, arriving.undo, sums.of(vbd));
         await metadata.journal.commit({ point, sums: await sums.arriving(point) });
@@ -264,8 +264,8 @@ export class KeptPoints {
   }
 
   /**
-   * Drops the sums of the blocks that a rollback will restore, also for readers. The log hides these sums only until it
-   * is cut, which is before the restored sums are sealed.
+   * Drops the checksums of the blocks that a rollback will restore, also for readers. The undo log masks these stale
+   * checksums, but it is truncated before the restored checksums are sealed.
    */
   async #forgetSums({ domain, name, sizeBytes }: VbdRecord, undo: string, sums: SumFile): Promise<void> {
     const file = this.#deps.paths.undoLog(domain, name, undo);
@@ -288,7 +288,7 @@ export class KeptPoints {
         for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;
       };
       if (hasLog) await this.logs.with(file, sizeBytes, (undo) => undo.rollBack(store, tellReaders));
-      // Also without a log: the daemon may have died while it enlarged the file, and a loss of power would undo that.
+      // Flush even without an undo log: a killed daemon may have enlarged the file without syncing it.
       await store.flush();
     } finally {
       await store.close();

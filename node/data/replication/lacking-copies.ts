@@ -29,7 +29,7 @@ export class LackingCopies {
    */
   readonly #since: Map<string, { whole?: SincePoint; sent?: SincePoint }>;
 
-  /** `before`: the instance from when the VM last ran, to continue from. `disks` must have its tracking. */
+  /** `before`: the instance from the VM's last run, whose state is kept. `disks` must use the same write tracking. */
   constructor(disks: Disks, generation: GenerationWrites, before?: LackingCopies) {
     this.disks = disks;
     this.generation = generation;

@@ -27,7 +27,7 @@ export type PinnedVbd = {
   /** The replica's file or device. It may become larger than `sizeBytes`. */
   path: string;
   sizeBytes: number;
-  /** The sums of the file's blocks that are in no segment. Read-only, and closed with the pin. */
+  /** Checksums of the blocks that no undo log overrides. Read-only, and closed when the pin is released. */
   sums: SumFile;
   /** The undo logs from the pinned state to the present one, the oldest first. Call this again after every `await`. */
   segments(): readonly UndoSegment[];
@@ -35,7 +35,7 @@ export type PinnedVbd = {
 
 export type PinnedPoint = {
   readonly state: HeldState;
-  /** Such as `7.412`, or `7.end` for the end of a generation. */
+  /** The point's name, such as `7.412`, or `7.end` for the end of a generation. */
   readonly name: string;
   readonly atMs: number;
   readonly isFrozen: boolean;
@@ -47,7 +47,7 @@ export type PinnedPoint = {
   readonly rollBacks: number;
   /** The error of the first read that has met damage. */
   readonly damage: Error | undefined;
-  /** A warning for the user: another program has, or may have, changed the point's disks, or it lacks one. */
+  /** A warning for the user: the point lacks a disk, or another program may have changed its disks. */
   readonly warning?: string | undefined;
   /** Opens a disk as it was at the point. A read of a damaged block fails with REPLICA_DAMAGED. */
   open(vbd: PinnedVbd): BlockStore;
@@ -62,7 +62,7 @@ export type PinnedPoint = {
 export type PinRequest = {
   /** The state's name; by default the newest one. */
   point?: string | undefined;
-  /** The reader judges the files itself, so neither their changes nor their undo logs are checked. */
+  /** Skips the checks for external writes and damaged undo logs, because the caller verifies the files itself. */
   isForCheck?: boolean;
   /** Called and awaited when the replica is needed for something else. The pin is released afterwards. */
   onEnd(reason: string): Promise<void>;
@@ -162,7 +162,7 @@ export class Pin implements PinnedPoint {
     const foundBytes = copy.isQcow2 ? vbd.sizeBytes : sizeOfPath(vbd.path);
     if (foundBytes < vbd.sizeBytes) throw errorFor(Math.floor(foundBytes / BLOCK_SIZE_BYTES));
     const file = openCopy(copy, { readOnly: true });
-    // The operator has asked for a state with another program's changes, which no sums describe.
+    // Skip checksums if the operator chose a state that another program has modified: they would not match.
     return new PointView(file, way, this.state.isChanged ? undefined : { sums: vbd.sums, errorFor });
   }
 
@@ -191,7 +191,7 @@ export class Pin implements PinnedPoint {
   }
 }
 
-/** Adds their sums to the replica's disks, for a new `Pin`. */
+/** Returns the replica's disks with their checksums opened, for a new `Pin`. */
 export function withSums<Vbd extends VbdRecord>(
   sums: HostSums,
   vbds: readonly Vbd[],

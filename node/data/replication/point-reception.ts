@@ -389,7 +389,7 @@ export class PointReception {
     this.#channel.abort(new Error(messageOf(error)));
   }
 
-  /** Fails the point if its blocks have gone to a file that is no longer the replica. The next point compares. */
+  /** Fails the point if a replica file was deleted or replaced meanwhile. The next point then compares the disks. */
   async #refuseDisplaced(): Promise<void> {
     const file = this.#files.find(({ isDisplaced }) => isDisplaced);
     if (file === undefined) return;

@@ -23,7 +23,7 @@ export type TalkOptions = {
   vbdSizesBytes: readonly number[];
   /** Returns what to send instead of a frame with blocks. */
   pack(frame: Frame): Promise<Frame>;
-  /** Lanes sum each block, so the frame needs only a sparse checksum. */
+  /** True if lanes (parallel connections) are in use. They checksum each block, so a sparse frame checksum suffices. */
   hasLanes?(): boolean;
   /** Called with the optional features that the other host has. */
   peerHas(abilities: readonly string[]): void;

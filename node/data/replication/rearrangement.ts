@@ -31,7 +31,7 @@ export type RearrangementDeps = CopyStateDeps & {
 type Host = RearrangementDeps & { hypervisor: Hypervisor };
 
 export class Rearrangement {
-  /** The VM as the replica's records describe it meanwhile. */
+  /** The VM's old record, which stays valid for the replica until the point is complete. */
   readonly former: DomainRecord;
   readonly #host: Host;
   readonly #domain: DomainDescription;

@@ -52,7 +52,7 @@ export class ReplicaWriter {
   readonly #deps: ReplicaWriterDeps;
   readonly #options: WriterOptions;
   #disks: OpenDisk[] = [];
-  /** By device number. */
+  /** The file systems being written to, by device number. */
   readonly #spaces = new Map<number, Space>();
   readonly #writing = new Set<Promise<void>>();
   /** Flushes now and then, so that a large recovery point leaves the page cache to this host's guests. */
@@ -163,7 +163,7 @@ export class ReplicaWriter {
     await this.#flushFiles();
   }
 
-  /** Idempotent. */
+  /** Closes the replica's files and undo logs. Idempotent. */
   async close(): Promise<void> {
     await Promise.allSettled(this.#writing);
     await this.#behind.underWay;

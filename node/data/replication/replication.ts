@@ -140,7 +140,7 @@ export class Replication {
     // No await between these two lines: a point that ended in between would store the old schedule again.
     const stored = metadata.replications.put(record, { sync: true });
     const schedule = this.#schedule(record, more);
-    // A point from before an adoption cannot take over, so do not wait for the end of its interval.
+    // A point from before the last adoption cannot be used for failover, so send a new one at once.
     if (isOffState(domain.state) || (point !== undefined && point.generation < domain.generation)) {
       Object.assign(schedule, { isAsked: isOffState(domain.state), dueAtMs: this.#deps.clock.nowMs() });
       this.#plan(id);
@@ -308,7 +308,7 @@ export class Replication {
     return all.get(host)!;
   }
 
-  /** Sets the timer for the VM's next point. Leaves out hosts that wait for a job, whose end calls this again. */
+  /** Sets the timer for the VM's next point. Skips hosts that a job blocks; this runs again when the job ends. */
   #plan(domain: string): void {
     clearTimeout(this.#timers.get(domain));
     this.#timers.delete(domain);

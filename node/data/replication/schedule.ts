@@ -12,7 +12,7 @@ import type { LackingCopies } from "./lacking-copies.ts";
 import type { OutgoingPoint } from "./outgoing-point.ts";
 import { PointRefused } from "./point-talk.ts";
 
-/** A host may refuse a point or two while it is busy with the replica. */
+/** The number of refusals in a row that count as temporary: the other host may be busy with the replica. */
 const PASSING_REFUSALS_MAX = 2;
 
 export type ScheduledRecord = ReplicationRecord & { everyMs: number };
@@ -28,7 +28,7 @@ export type Schedule = {
   problem?: string | undefined;
   /** How many attempts in a row have failed. */
   failures: number;
-  /** How many of them the other host has refused. */
+  /** How many of the failed attempts were refused by the other host. */
   refusals?: number;
   /** The VM is off, and the replica lacks nothing. */
   isLast?: boolean;
@@ -39,7 +39,7 @@ export type Schedule = {
   /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */
   sentBytesPerSecond?: number | undefined;
   notFrozen?: string | undefined;
-  /** Why the host has got the last point with earlier settings than the VM's present ones. */
+  /** Why the other host refused the VM's current settings. Its last point was sent with older settings. */
   refusedSettings?: string | undefined;
   /** The VM's layers, as JSON, when the other host last said that it has them. */
   layersThere?: string | undefined;

@@ -58,7 +58,7 @@ export type SetAsideOptions = {
   only?(state: HeldState): boolean;
   /** Give up if more than this has to be copied, because the file system cannot clone files. */
   copyBytesMax?: number;
-  /** The newest of the present folders stays, too. */
+  /** Also keep the newest existing folder of set-aside points. */
   sparesNewest?: boolean;
   signal?: AbortSignal;
 };
@@ -67,7 +67,7 @@ const Manifest = z.object({
   untilMs: z.number(),
   domain: DomainRecord,
   held: KeptPointsRecord,
-  /** By disk name. Folders of earlier releases have none. */
+  /** The checksum seals by disk name. Folders of earlier releases have none. */
   seals: z.record(z.string(), SumSeal).catch({}),
 });
 
@@ -250,7 +250,7 @@ export class SetAsidePoints {
     return (await this.#deps.metadata.keptPoints.list()).map(({ domain }) => domain);
   }
 
-  /** Returns undefined if a guest would destroy nothing that is not set aside already. */
+  /** Chooses the states to set aside. Undefined if all states that a guest would destroy are already saved. */
   async #plan(id: string, { only = () => true }: SetAsideOptions): Promise<Plan | undefined> {
     const { kept, metadata, domains, paths, clock } = this.#deps;
     const live = await kept.held(id);
@@ -263,8 +263,8 @@ export class SetAsidePoints {
     const files = await domains.vbds.filesOf(domain);
     if (!files.every(({ path }) => existsSync(path))) return undefined;
     const all = statesOf(live);
-    // If ordinary points are set aside, the newest point goes with them. If only this host's own last state as owner
-    // is, it becomes plain images, which need no logs.
+    // When ordinary points are set aside, include the newest point. If only this host's last state as owner is set
+    // aside, store it as plain images without undo logs.
     const first = lost.some(({ ownEndUntilMs }) => ownEndUntilMs === undefined) ? 0 : all.indexOf(lost[0]!);
     const needed = live.older.slice(0, all.indexOf(lost.at(-1)!));
     const { undo: _undo, logs: _logs, ...newest } = all[first] as OlderState;

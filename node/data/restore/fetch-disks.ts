@@ -96,7 +96,7 @@ async function fetchDisk(
   const present = fetch.isRemote ? openPresent(disk, later) : undefined;
   const copy = async (piece: number): Promise<void> => {
     const range = rangeOfPiece(piece, sizeBytes);
-    // The guest may write meanwhile. That does no harm: the bytes that are used are the bytes whose digests were sent.
+    // Concurrent guest writes are harmless: the same buffer is hashed and then reused.
     const known = present && (await contentsOf(present, range).catch(() => undefined));
     const packed = await source.read(index, piece, known && digestsOfPiece(known));
     await writeSparse(

@@ -123,7 +123,7 @@ export function servePoints(deps: ServingDeps): Promise<void> {
       const bulk = new BulkConnection(connection, { lanes: deps.lanes });
       connection.onClose(() => void bulk.release());
       const limiter = new RateLimiter(deps.clock, []);
-      // Only the reader knows how much of the disks it needs.
+      // This is only an upper bound: the restoring host alone knows how much of the disks it needs.
       let disksBytes = 0;
       const channel = bulk.sending(stream, { limiter, leftBytes: () => disksBytes });
       let compresses = false;

@@ -20,7 +20,7 @@ export type Reconnecting = {
   hostName: string;
 };
 
-/** Opens the point. A failure of this first attempt is not waited out, because the user has just typed the command. */
+/** Opens the point. The first attempt is not retried, so that the user sees a failure at once. */
 export async function reconnecting(
   { open, point, hostName }: Reconnecting,
   later: CloseLater,
@@ -72,7 +72,7 @@ export async function reconnecting(
   };
 }
 
-/** Whether the way to the other host has failed. A refusal by that host is final. */
+/** Whether the error is a connection failure, which is worth a retry. A refusal by the other host is final. */
 function mayPass(error: unknown): boolean {
   const { code = "", name } = error as { code?: string; name?: string };
   return error instanceof LinkLost || PASSING_CODES.includes(code) || name === "TimeoutError";

@@ -36,7 +36,7 @@ export type PlannedDisk = SavedDisk & {
   index: number;
   /** The new file, until it is moved to `place`. */
   staged: string;
-  /** The disk's path in the end, and the file or device that this path leads to. */
+  /** `path`: the disk's final path. `place`: the file or device to which that path resolves. */
   path: string;
   place: string;
   /** True if `place` cannot be replaced by another file, as a device cannot. The data is copied into it. */
@@ -48,9 +48,9 @@ export type PlannedDisk = SavedDisk & {
 };
 
 export type Plan = RestorePlan & {
-  /** The VM afterwards, with the disks that it has now. */
+  /** The VM's record after the restore, but still listing its current disks. */
   record: DomainRecord;
-  /** Undefined for a new VM. */
+  /** The VM and its disks before the restore; undefined for a new VM. */
   before: { record: DomainRecord; vbds: readonly VbdRecord[] } | undefined;
   /** True if the VM keeps the settings that it has when it is off. */
   keepsSettings: boolean;
@@ -65,7 +65,7 @@ export type Plan = RestorePlan & {
  */
 type Wish = { state: RestoredState; target: RestoreTarget; isPoint: boolean };
 
-/** Throws RESTORE_REFUSED, DOMAIN_ELSEWHERE, HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
+/** Plans a restore. Throws RESTORE_REFUSED, DOMAIN_ELSEWHERE, HYPERVISOR_UNSUPPORTED, HYPERVISOR_BAD_SPEC. */
 export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wish): Promise<Plan> {
   const time = new Date(deps.clock.wallMs()).toISOString().slice(0, 19).replaceAll(/[-:]/g, "");
   const stamp = `${time}-${randomBytes(2).toString("hex")}`;
@@ -241,7 +241,7 @@ async function planOver(
   return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
 }
 
-/** The replaced state lacks disks whose files are gone. So a replica may have the only copy of their newer contents. */
+/** Warns about disks whose files are gone. They cannot be saved, so a replica may have their only recent copy. */
 async function lossesOfMissingDisks(
   { metadata, nameOf }: PlanDeps,
   { record, vbds, state }: { record: DomainRecord; vbds: readonly VbdRecord[]; state: RestoredState },
@@ -321,7 +321,7 @@ function newDisk(
 ): PlannedDisk {
   const hypervisor = domains.hypervisor(record.hypervisor);
   const file = newFileOf({ hypervisor, paths }, record, disk.name);
-  // An external snapshot may have made that file a backing file, or the disk was detached.
+  // The usual path may be taken by a detached disk, or by the backing file of an external snapshot.
   const path = hypervisor.manager === undefined ? file : freePath(file, 1);
   return {
     ...disk,

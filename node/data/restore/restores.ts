@@ -75,7 +75,7 @@ export class Restores implements RestoreSide {
     this.#pending = new PendingRestores(deps);
   }
 
-  /** Call this before the network starts, and before any VM's disks are opened. */
+  /** Settles unfinished restores, and serves points. Call this before the network starts and any disks are opened. */
   async start(): Promise<void> {
     await servePoints(this.#deps);
     await this.#pending.settleAll();

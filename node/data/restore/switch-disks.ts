@@ -97,7 +97,7 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
     switching: { tokens: vbds.map(({ exportToken }) => exportToken), renames },
   });
   const hypervisor = domains.hypervisor(before.hypervisor);
-  // From here on, the VM's manager, such as libvirt, cannot start it. Before, it may have done so.
+  // From here on, libvirt cannot start the VM. It may have started it just before, though.
   await hypervisor.manager?.resting.leaves(domains.vbds.spec(before, present));
   await refuseUnlessEnded(deps, before);
   await faults.point("restore-before-commit");
@@ -140,7 +140,7 @@ async function refuseUnlessEnded({ domains }: SwitchDeps, { id, hypervisor }: Do
     throw new Error("the VM is not off, or its hypervisor cannot confirm that");
 }
 
-/** A disk that the VM has already keeps its size in the records: `HostDomains.fit` finds out later if it has grown. */
+/** Returns a restored disk's record. An existing disk keeps its size: `HostDomains.fit` detects growth later. */
 function stagedVbd(
   { record }: Plan,
   { name, staged, format, layer }: PlannedDisk,
@@ -175,7 +175,7 @@ async function changedBlocks(
     await sumReplaced(replaced, old, async (take) => {
       for await (const { offset, contents } of differences(present, restored, take))
         blocks.addRange(offset / BLOCK_SIZE_BYTES, blockCountOf(contents.length));
-      // Otherwise a loss of power could take writes from the disk that its checksums have.
+      // Sync the disk, or a power loss could drop writes that its checksums already include.
       await syncPath(old.path);
     });
     return blocks;

@@ -65,7 +65,7 @@ export class MigrationService implements MigrationSide {
       const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
       await this.#deps.points.refuseToLose(domain);
       const { copies } = await examineCopies(this.#deps, request);
-      // Name each layer as the question did: earlier versions send whole hashes.
+      // Answer with the same hash form as the request: earlier versions send full hashes, not masked ones.
       const told = new Set(layersOf(asked).map(({ sha256 }) => sha256));
       const lacked = await this.#deps.domains.layers.lackedBy(domain);
       const layers = lacked.map(({ sha256 }) => (told.has(sha256) ? sha256 : maskedHash(sha256)));

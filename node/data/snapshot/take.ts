@@ -73,7 +73,7 @@ export type CopyRequest = SnapshotRequest & {
 /** After this many passes the snapshot is taken, however much is left. */
 const PASSES_MAX = 30;
 
-/** Call this within `disks.hold`, and end the snapshot before that returns. */
+/** Takes a snapshot of all disks. Call this within `disks.hold`, and end the snapshot before `hold` returns. */
 export function takeSnapshot(
   { hostName, paths, clock, room, freezer, managedDisks }: SnapshotDeps,
   disks: Disks,

@@ -42,7 +42,7 @@ export class BulkConnection {
   /** Called when the peer hangs. The connection stays open until `close`. */
   onStall: ((error: LinkLost) => void) | undefined;
 
-  /** `signal` ends only the dial. */
+  /** Connects to `address`. `signal` aborts only the dial, not the open connection. */
   static async dial(deps: BulkDeps, address: string, signal: AbortSignal): Promise<BulkConnection> {
     return new BulkConnection(await deps.network.dial(address, signal), deps);
   }
@@ -83,7 +83,7 @@ export class BulkConnection {
     return this.#sending ?? { hasLanes: false, lanesMax: 0, load: 0 };
   }
 
-  /** Returns room for the data of a frame. A lane sends it without a copy, and it is empty afterwards. */
+  /** Allocates a buffer for a frame's data. A lane sends it without copying, which leaves the buffer empty. */
   readonly allocate = (bytes: number): Buffer =>
     this.lanes.hasLanes ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes);
 
@@ -119,7 +119,7 @@ export class BulkConnection {
     await this.#watch?.stop();
   }
 
-  /** Never rejects. */
+  /** Closes the connection. Never rejects. */
   async close(): Promise<void> {
     await this.release();
     await this.connection.close().catch(() => undefined);

@@ -91,7 +91,7 @@ function xenSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): s
   });
 }
 
-/** `bridges`: for each card of the VM, the bridge that it is on, if any. */
+/** Throws if the test boot may not use the bridge. `bridges`: the bridge of each of the VM's network cards, if any. */
 function refuseBridge(
   bridges: readonly (string | undefined)[],
   { bridge, refuse }: Parameters<Change>[1],

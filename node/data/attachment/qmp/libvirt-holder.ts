@@ -69,7 +69,7 @@ export function libvirtHolding(options: LibvirtHolderOptions): Holding {
   };
 }
 
-/** True if the graph is not as libvirt has built it. */
+/** True if Sojourn has added nodes to the block graph that libvirt built. */
 function hasOurNodes({ nodes }: BlockGraph): boolean {
   return lockedNodes(nodes).length > 0 || ourNodes(nodes).length > 0;
 }
@@ -105,11 +105,11 @@ class LibvirtHolder implements VbdHolder {
     }
   }
 
-  /** Locks the disks, and returns them as they are then. Throws if libvirt works on one, or has changed one. */
+  /** Locks the disks and returns their current state. Throws if libvirt runs a job on a disk, or has changed one. */
   async #lockIdle(graph: BlockGraph): Promise<LibvirtDisk[]> {
     const { vbds } = this.#options;
     const images = vbds.filter(({ isQcow2 }) => isQcow2).map(({ name }) => name);
-    // A lock could disturb the end of a job, so look first. Look again for a job that began just before the lock.
+    // Check for block jobs before locking, which could disturb their end. Check again afterwards for new jobs.
     await refuseJobs(this.#qmp, images);
     allDisksOf(graph);
     await this.#lock(graph).finally(() => refuseJobs(this.#qmp, images));
@@ -161,7 +161,7 @@ class LibvirtHolder implements VbdHolder {
   async guardExports(): Promise<void> {
     const { disks: all, nodes } = await this.#withoutDetached();
     const disks = all.filter(({ isOnExport }) => isOnExport);
-    // Ignore a refusal: a job runs already. Version 0.4.0 has left its guests on the exports without locks.
+    // QEMU refuses if a block job is running; ignore that. Version 0.4.0 left guests on the exports without locks.
     await this.#lock({ disks, nodes }).catch(ignoreRefusal);
     // A job on a raw disk does not see the guest's writes, so it must not succeed.
     await cancelJobs(
@@ -254,7 +254,7 @@ class LibvirtHolder implements VbdHolder {
     });
   }
 
-  /** Leaves lost disks out, so that the others can leave our exports. Such a tracker never counts as tracking. */
+  /** Starts a tracker. Skips lost disks so that the others can leave our exports; `isTracking` is then false. */
   async track(): Promise<string> {
     const options = await this.#trackerOptions((await this.#graph()).disks);
     return (await DirtyTracker.begin(this.#qmp, this.#options.generation, options)).id;
@@ -289,7 +289,7 @@ class LibvirtHolder implements VbdHolder {
     return libvirtDisks(this.#qmp, this.#options.vbds);
   }
 
-  /** Without `disks`, throws if a disk is lost. */
+  /** Returns the tracker with this id. If `disks` is omitted, it covers all disks, and a lost disk is an error. */
   async #tracker(id: string, disks?: readonly LibvirtDisk[]): Promise<DirtyTracker> {
     return new DirtyTracker(id, await this.#trackerOptions(disks ?? (await this.#disks())));
   }

@@ -49,7 +49,7 @@ type NewDisk = { vbd: VbdRecord; isQcow2: boolean; overlays: NewOverlay[] };
 export class ManagedDisks {
   readonly #host: Host;
   readonly #deps: Deps;
-  /** By VM: why a disk that it has gained cannot be taken over. */
+  /** By VM: why Sojourn cannot manage a newly attached disk. */
   readonly #leftOut = new Map<string, unknown>();
 
   constructor(host: Host, deps: Deps) {
@@ -103,7 +103,7 @@ export class ManagedDisks {
     if (this.#leftOut.has(id)) throw this.#leftOut.get(id);
   }
 
-  /** Returns the names of the disks whose present contents the recorded files do not have. */
+  /** Returns the names of the disks whose current data is not in the files on record. */
   async unrecorded(record: DomainRecord): Promise<string[]> {
     return (await this.#difference(record)).other.map(({ name }) => name);
   }
@@ -139,7 +139,7 @@ export class ManagedDisks {
     const facts = { mayBeOpen: true, knowsFormats: true, qcow2: isQcow2 ? [name] : [], overlays };
     const made = await newVbds([{ name, path }], { domain: record.id, paths, ...facts });
     await refuseOtherDomains(metadata, made);
-    // An image keeps its room, so that its copies on other hosts still fit it.
+    // Never shrink an image's recorded size, so that its copies on other hosts still match.
     const roomBytes = isQcow2 && qcow2Names(record).includes(name) ? (before?.sizeBytes ?? 0) : 0;
     const sizeBytes = Math.max(made[0]!.sizeBytes, roomBytes);
     return { vbd: { ...made[0]!, sizeBytes, ...(before?.kept && { kept: before.kept }) }, isQcow2, overlays };
@@ -235,7 +235,7 @@ export class ManagedDisks {
   }
 }
 
-/** Returns the name of a disk that differs, and that the record does not name as left out. */
+/** Returns the name of a disk that differs from the record. Ignores disks that the record lists as left out. */
 function changedDisk(record: DomainRecord, { other, former }: Difference): string | undefined {
   return (former[0] ?? other.find(({ name }) => !unsavedDisks(record).includes(name)))?.name;
 }

@@ -68,7 +68,7 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   };
 }
 
-/** Returns the VM with the files that the headers of its overlays name, in place of their layers. */
+/** Returns the spec with each layer replaced by the backing file that the overlay's header names. */
 function withPresentChains(spec: DomainSpec): DomainSpec {
   const vbds = spec.vbds.map((vbd) =>
     vbd.layers === undefined ? vbd : { ...vbd, layers: readChain(vbd.path!) },

@@ -57,6 +57,6 @@ export async function resizeQcow2(
   }
   await refuseOpenElsewhere(vbd.path);
   await qemuImg(["resize", "-q", "-f", "qcow2", vbd.path, `${sizeBytes}`]).catch(failed);
-  // Opening the disks records that the file has changed, so that it is not taken for one that another program replaced.
+  // Open the disks to record this change. Otherwise the file would look replaced by another program.
   await domains.writesNow(await domains.fit(record));
 }

@@ -46,7 +46,7 @@ type Arrival = {
   bytesNeeded: number;
   /** The VM is off and stays off, so it needs no memory here. */
   isOff: boolean;
-  /** The caller enlarges a file of the replica that has lost its end. */
+  /** True if the caller extends a truncated replica file to its full size. */
   repairsEnds?: boolean;
   hypervisor: Hypervisor;
 };
@@ -90,7 +90,7 @@ export async function examineCopies(deps: CopiesDeps, arrival: Arrival): Promise
   return examined;
 }
 
-/** Changes nothing. `known`: this host's record of the VM. */
+/** Examines this host's files for the arriving VM without changing them. `known`: this host's record of the VM. */
 async function examineFiles(
   { metadata, paths, self, hostName, control }: CopiesDeps,
   { domain, generation, source, bytesNeeded, repairsEnds = false, hypervisor }: Arrival,

@@ -20,7 +20,7 @@ export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDi
   const { history, vbds } = deps.metadata;
   const disks = (await history.fencedDisks(id)).filter(({ path }) => {
     const info = statSync(path, { throwIfNoEntry: false });
-    // A file that was missing then was not renamed. Another file may have its path now.
+    // A file that was missing at the takeover was not renamed, so an unrelated file may have its path now.
     return info !== undefined && (info.isBlockDevice() || ASIDE_SUFFIX.test(path));
   });
   if (disks.length === 0) return [];
@@ -38,7 +38,7 @@ export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDi
     });
 }
 
-/** Returns the paths that stay: the user's own files and devices, which are forgotten, and those in use. */
+/** Deletes the disks. Returns the paths that it keeps: disks in use, and the user's own, which are only forgotten. */
 export async function removeFencedDisks(deps: PurgeDeps, id: string): Promise<string[]> {
   const left: string[] = [];
   for (const disk of await fencedDisks(deps, id)) {

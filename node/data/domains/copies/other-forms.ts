@@ -127,7 +127,7 @@ function formerName(host: Host, copy: VbdRecord): string {
   return `${copy.name}~${isOurs(host, copy) ? "replaced" : "former"}`;
 }
 
-/** A commit on a host to which the VM has migrated makes a layer's file the disk. */
+/** Whether Sojourn created the file. This includes a layer's file that a block commit has turned into the disk. */
 function isOurs({ hypervisor, ...host }: Host, copy: VbdRecord): boolean {
   const hypervisors = new Map([[hypervisor.kind, hypervisor]]);
   return isOwnFile({ ...host, hypervisors }, copy) || formatOfLayerName(basename(copy.path)) !== undefined;

@@ -16,7 +16,7 @@ export type OpenSums = {
   sums: SumFile;
   /** The disk's state when the sums were opened; undefined if no seal can apply to it. */
   state: SealedState | undefined;
-  /** The disk is a closed file that ends with its sums, so it grows by zeroes. */
+  /** True for a closed file that is no longer than its checksums cover. Blocks added to it are then zero. */
   growsByZeroes: boolean;
 };
 
@@ -55,14 +55,14 @@ export class DiskSums {
     return sums;
   }
 
-  /** `vbds` have the identities of the closed and synced files. */
+  /** Seals the checksums of closed disks. `vbds` must have the identities of the closed and synced files. */
   atRest(vbds: readonly VbdRecord[]): Promise<SumsRecord | undefined> {
     return this.#sealed(({ name, exportToken }) =>
       restingState(vbds.find((vbd) => vbd.name === name && vbd.exportToken === exportToken)?.identity),
     );
   }
 
-  /** Only disks with an undo log get their sums back after a crash. */
+  /** Seals the checksums while a recovery point arrives. They survive a crash only for disks with an undo log. */
   arriving({ state, labelledAt }: PointRecord): Promise<SumsRecord | undefined> {
     return this.#sealed(() => ({ kind: "arriving", state, labelledAt }));
   }

@@ -39,7 +39,7 @@ type LeftDisks = {
 
 type Deps = DataDeps<"self" | "metadata" | "paths">;
 
-/** `seal` applies to the disk. `undoLog` has the blocks that it does not cover. */
+/** `seal`: the seal that matches the disk's state. `undoLog`: lists the blocks that the seal does not cover. */
 type Found = { vbd: VbdRecord; state: SealedState | undefined; seal: SumSeal | undefined; undoLog?: string };
 type AllFound = { disks: Found[]; isBorrowed: boolean };
 
@@ -171,7 +171,7 @@ export class HostSums {
     });
   }
 
-  /** Gives `fillBehind` a moment, and then ends it. By default for all VMs. */
+  /** Waits briefly for `fillBehind` to finish, then aborts it. Applies to all VMs by default. */
   async endFilling(domains: readonly string[] = [...this.#fillings.keys()]): Promise<void> {
     const ending = domains.map(async (domain) => {
       const filling = this.#fillings.get(domain);
@@ -201,7 +201,7 @@ export class HostSums {
       disks.push({ name, exportToken, sums, state: disk.state, growsByZeroes });
     }
     const editor = new DiskSums(this.#deps, { domain, disks, isBorrowed });
-    // Another caller may have come meanwhile.
+    // Another caller may have opened an editor meanwhile. Close it.
     void this.#editors.get(domain)?.deref()?.close();
     this.#editors.set(domain, new WeakRef(editor));
     return editor;
@@ -219,7 +219,7 @@ export class HostSums {
     return sums;
   }
 
-  /** `assumed` stands for the disks' present state. */
+  /** Finds the valid seal of each disk. If `assumed` is given, it is used instead of the disks' current state. */
   async #find(domain: string, assumed?: SealedState): Promise<AllFound> {
     // A record that cannot be read only makes the sums unknown.
     const read = (): Promise<SumsRecord | undefined> =>
@@ -235,7 +235,7 @@ export class HostSums {
           sealed.seal.sizeBytes <= sizeBytes;
         return { ...disk, seal: fits ? sealed.seal : undefined };
       });
-      // Read again if a batch has come between the reads.
+      // Retry if the records were updated between the reads.
       if (disks.every(({ seal }) => seal) || isDeepStrictEqual(record, await read()))
         return { disks, isBorrowed: disks.some(({ seal }) => seal) && record!.isBorrowed };
     }
@@ -264,7 +264,7 @@ export class HostSums {
   }
 }
 
-/** Gives a file a second name, durably. Returns false if that fails. */
+/** Creates a durable hard link. Returns false if that fails. */
 function isLinked(from: string, to: string): boolean {
   try {
     rmSync(to, { force: true });

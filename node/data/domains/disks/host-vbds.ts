@@ -61,7 +61,7 @@ export class HostVbds {
   readonly #late = new WeakMap<Attachment, LateContexts>();
   readonly #closedAs = new WeakMap<Attachment, readonly VbdRecord[]>();
   readonly #files = new WeakMap<Attachment, GuestFiles>();
-  /** By VM: why its running guest's disks could not be opened, if a file is displaced. */
+  /** By VM: the error from opening a running guest's disks after a file was moved, replaced or deleted. */
   readonly #refusals = new Map<string, NodeError>();
   /** By VM: why its disks were abandoned, until they are opened again. */
   readonly #abandoned = new Map<string, string>();
@@ -302,7 +302,7 @@ export class HostVbds {
 
   async close(domain: string): Promise<void> {
     const files = this.guestFiles(domain);
-    // Keep the note of a displaced file, because the guest may run on.
+    // If a file was moved or deleted, keep the note of the guest's files: the guest may still be running.
     if (files?.isDisplaced === false) removeNote(this.#deps.paths.guestFiles(domain));
     await this.#closeAttachment(domain).finally(() => files?.close());
   }
@@ -356,7 +356,7 @@ export class HostVbds {
     }));
   }
 
-  /** Returns a path that leads to the disk's file, even if that is open and displaced. */
+  /** Returns a path to the disk's file. It works even if the open file was moved or deleted. */
   usedPathOf({ domain, path }: Pick<VbdRecord, "domain" | "path">): string {
     const held = this.guestFiles(domain)?.held.find((file) => file.path === path);
     return held === undefined ? path : usedPath({ path, held });
@@ -370,7 +370,7 @@ export class HostVbds {
     return files.map((file, vbd) => ({ ...file, path: ways[vbd]! }));
   }
 
-  /** Notes the files that a migration opens by itself, so that `identify` and the next daemon take no others for them. */
+  /** Records which files a migration has opened, so that `identify` and the next daemon can detect replacements. */
   noteFiles(record: DomainRecord, vbds: readonly VbdRecord[]): void {
     const domain = this.#filesOfDomain(record, vbds);
     const files = new GuestFiles(domain, { ways: domain.paths });

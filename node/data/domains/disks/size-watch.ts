@@ -53,7 +53,7 @@ async function lookAtSizes(
   }
 }
 
-/** Rejects if the file is missing; its next use reports that. */
+/** Whether the disk's recorded size needs an update. Rejects if the file is missing; its next use reports that. */
 async function isResized(
   vbd: VbdRecord,
   { metadata, domains }: Pick<SizeWatchDeps, "metadata" | "domains">,

@@ -10,7 +10,7 @@ import type { LinkSide } from "../../../ipc/link-side.ts";
 import type { Log } from "../../../system/log.ts";
 import { overridden } from "../../../system/overridden.ts";
 
-/** A claim takes about a millisecond. A frozen guest waits no longer than this for it; the claim then follows. */
+/** The longest that a frozen guest waits for the announcement (normally 1 ms). After that, it resumes anyway. */
 const CLAIM_WAIT_MS = 50;
 
 export type ClaimingDeps = { control: { links: LinkSide }; log: Log };
@@ -23,7 +23,7 @@ export function claiming(
 }
 
 function withClaims(hypervisor: Hypervisor, { control: { links }, log }: ClaimingDeps): Hypervisor {
-  /** Arriving VMs without a card on any network. Their pause does not include a call to the control process. */
+  /** Arriving VMs with no card on any network. They skip the call to the control process during their downtime. */
   const unlinked = new Set<string>();
   const giveUp = (id: string): void => void links.giveUp(id).catch(() => undefined);
   const claimed = async (id: string, run: () => Promise<void>): Promise<void> => {

@@ -6,7 +6,7 @@ import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { HostDomains } from "../host-domains.ts";
 
-/** The part of this host's migrations that the end of a guest concerns. */
+/** The migration methods that are needed when a guest ends. */
 type RunningMigrations = {
   /** The ids of all VMs that are leaving or arriving. */
   readonly moving: readonly string[];

@@ -12,8 +12,8 @@ export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
 };
 
 /**
- * An event cannot be followed while its VM migrates, or while a file is displaced. So all VMs are also checked at this
- * interval.
+ * Polling interval for all VMs. It catches start events that could not be handled because the VM was migrating, or a
+ * disk file had been moved or deleted.
  */
 const POLL_EVERY_MS = 30_000;
 
@@ -29,7 +29,7 @@ export class GuestStarts {
     this.#deps = deps;
   }
 
-  /** Call this when the disks of the running guests are open, and the migrations go on. */
+  /** Starts watching. Call this after the running guests' disks are open and migrations have resumed. */
   start(): void {
     this.#timer = setInterval(() => void this.#poll(), POLL_EVERY_MS).unref();
     void this.#own().then((records) => records.map((record) => this.#watch(record)));
@@ -40,7 +40,7 @@ export class GuestStarts {
     this.#stopped.abort();
   }
 
-  /** Call this when a VM's record has changed. A manager's events are only received once it has a VM of ours. */
+  /** Call this when a VM's record has changed. We subscribe to libvirt's events only once it manages one of our VMs. */
   changed(id: string): void {
     const { hypervisors, metadata } = this.#deps;
     const areWatched = [...hypervisors.values()].every(
@@ -76,7 +76,7 @@ export class GuestStarts {
     }
   }
 
-  /** An event only says when to look: the guest may have ended or started again since. */
+  /** Checks the guest's current state. The event may be stale: the guest may have ended or restarted since. */
   async #look(id: string): Promise<void> {
     await noteEnd(id, this.#deps);
     if (!this.#stopped.signal.aborted) await noteStart(id, this.#deps);

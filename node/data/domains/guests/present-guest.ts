@@ -1,6 +1,6 @@
 /**
- * Keeps a VM's open disks in line with the guest that it has now. Another program may have ended the guest, replaced its
- * files, and started another guest, all between two looks.
+ * Keeps a VM's open disks in sync with its current guest process. Between two checks, another program may have ended
+ * the guest, replaced its files, and started a new guest.
  */
 
 import { isOffState } from "../../../../protocol/travelling-state.ts";
@@ -48,12 +48,12 @@ export async function fitToGuest(
     if (isManaged) vbds.guestFiles(id)?.refuseDisplaced();
     return isStarted ? { ...record, state: "running" } : record;
   } finally {
-    // Also if its disks cannot be opened: a replica of a running VM must not count as up to date.
+    // Record the start even if the disks cannot be opened: a running VM's replica must not count as up to date.
     if (isStarted) await domains.store({ domain: { ...(await domains.mine(id)), state: "running" } });
   }
 }
 
-/** True if the VM's disks are certainly open or closed as they should be. Asks no hypervisor. */
+/** True if the disks are known to need no opening or closing. Does not query the hypervisor. */
 export function isInLine(domains: Pick<Domains, "vbds" | "hypervisor">, record: DomainRecord): boolean {
   const { vbds } = domains;
   const files = vbds.guestFiles(record.id);
@@ -62,7 +62,7 @@ export function isInLine(domains: Pick<Domains, "vbds" | "hypervisor">, record: 
   return files !== undefined && !isOfOtherGuest(vbds, record);
 }
 
-/** True if the disks are open, but not as the running guest has them. */
+/** True if the open disks do not match the guest that is running now. */
 function isOfOtherGuest(vbds: HostVbds, { id, state }: DomainRecord): boolean {
   const files = vbds.guestFiles(id);
   if (files === undefined) return false;

@@ -85,7 +85,7 @@ export class StartUpChecks {
     }
   }
 
-  /** Never rejects. */
+  /** Runs the start-up check for one VM. Never rejects. */
   async #check(record: DomainRecord): Promise<void> {
     const domains = this.#domains;
     const { id } = record;

@@ -32,7 +32,7 @@ export async function sharedFiles(
   return (await vbds.list(id)).map(({ path }) => path).filter((path) => nodes.has(nodeOfPath(path)));
 }
 
-/** Whether the manager's guest and definition belong to a twin, because this VM is gone and the twin is not. */
+/** True if this VM is gone but a twin is not. The guest and its libvirt definition then belong to the twin. */
 export async function yieldsToTwin(
   metadata: Pick<Metadata, "domains">,
   hypervisor: Pick<Hypervisor, "manager">,

@@ -142,7 +142,7 @@ export class HostLayers {
   async fileLayers({ hypervisor, config }: Omit<LayeredDomain, "id">): Promise<FileLayer[]> {
     const layers: FileLayer[] = [];
     for (const { file, path } of (await this.#hypervisor(hypervisor).files?.list(config)) ?? []) {
-      // Damage must not become a new layer, which would replace the sound ones of other hosts.
+      // Use the hash from before any damage. Otherwise the damaged file would replace other hosts' intact copies.
       const sha256 = this.store.sha256BeforeDamage(path) ?? (await this.store.sha256Of({ path }));
       layers.push({ file, sha256, sizeBytes: statSync(path).size, format: "raw" });
     }
@@ -211,8 +211,8 @@ export class HostLayers {
   }
 
   /**
-   * Reads the VM's base images on this host, whatever their times say. Another file of this host may replace a damaged
-   * one. Throws LAYER_DAMAGED, LAYER_CHANGED, LAYER_MISSING.
+   * Re-hashes the VM's base images on this host, even if their timestamps are unchanged. A damaged image may be
+   * replaced by an intact local copy. Throws LAYER_DAMAGED, LAYER_CHANGED, LAYER_MISSING.
    */
   async verify(domain: LayeredDomain, pace?: ReadPace): Promise<void> {
     const bases = await this.#placesOf(withoutFileLayers(domain));
@@ -354,7 +354,7 @@ export class HostLayers {
     const claims = Object.entries(this.#notes.now.claims[id] ?? {});
     const record = await metadata.domains.get(id);
     if (record === undefined) {
-      // While the VM has files here, it may be arriving. Otherwise they are left over, and the layers go with them.
+      // A VM with disk files here may be arriving. If it is not, its layers are deleted together with those files.
       const mayArrive = this.#arriving.includes(id) || (await metadata.vbds.list(id)).length > 0;
       const paths = mayArrive ? [] : claims.map(([path]) => path);
       return { paths, reason: "a base image, CD or kernel of a VM that has not arrived on this host" };
@@ -375,7 +375,7 @@ export class HostLayers {
           for (const file of [path, partOf(path)]) await rm(file, { force: true });
       });
     }
-    // Only the layers may have kept the folder of a VM that is gone. Ignore the error: it is missing, or not empty.
+    // Remove the folder of a deleted VM if only layers were left in it. Ignore errors: it is missing or not empty.
     if ((await this.#deps.metadata.vbds.list(id)).length === 0)
       await rmdir(this.#deps.paths.domainFolder(id)).catch(() => undefined);
     await this.#notes.change(({ claims }) => {
@@ -441,8 +441,8 @@ export class HostLayers {
   }
 
   /**
-   * Nobody has vouched for an image that no other program runs: it may be a download, or a raw disk whose guest has written
-   * a qcow2 header. So its guest must not get to read another VM's disk, or a file that is no disk image.
+   * Throws if a backing file is another VM's disk, or is not a disk image. An image that no other program manages is
+   * untrusted: it may be a download, or a raw disk whose guest has written a qcow2 header.
    */
   async #refuseNoBase(image: Image, lowers: readonly Lower[]): Promise<void> {
     const disks = lowers.length === 0 ? [] : await this.#deps.metadata.vbds.list();
@@ -470,7 +470,7 @@ export class HostLayers {
     }
   }
 
-  /** libvirt's XML may list the user's own files below a disk. libvirt then opens those, whatever the header names. */
+  /** Checks the backing chain in libvirt's XML: libvirt opens those files, whatever the qcow2 header says. */
   async #refuseOtherChain(
     domain: LayeredDomain,
     disk: DiskFile,

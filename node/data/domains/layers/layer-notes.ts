@@ -8,8 +8,8 @@ import type { Log } from "../../../system/log.ts";
 
 const Notes = z.object({
   /**
-   * By path: the SHA-256 that a file had when it had this `identity`. With `over`, it is that of the file with a header
-   * that names this layer. `beforeDamage`: the SHA-256 that the file has lost, although nothing has written to it.
+   * Cached SHA-256 by path, valid while the file has this `identity`. `over`: hashed as if the header named that layer
+   * as its backing file. `beforeDamage`: the earlier hash of a file whose contents changed without a write.
    */
   hashes: z.record(
     z.string(),
@@ -27,7 +27,7 @@ const Notes = z.object({
    * no longer name. The value tells whether the layer is a base image.
    */
   claims: z.record(z.string(), z.record(z.string(), z.boolean())),
-  /** By the path of a user's image: the identities of those files below it that have bitmaps, by their paths. */
+  /** The identities of backing files with persistent bitmaps, keyed by image path and then by backing file path. */
   bitmapped: z.record(z.string(), z.record(z.string(), z.string())).optional(),
   /** The layers that released VMs use. They are never deleted. */
   released: z.array(z.string()),

@@ -98,7 +98,7 @@ export class LayerStore {
     return undefined;
   }
 
-  /** Like `has`, but reads the file whatever its time says. `has` and `find` then know the result, for all its names. */
+  /** Like `has`, but always re-hashes the file. Updates the cached hash for all paths of that file. */
   async reread({ layer, path }: Placed, pace?: ReadPace): Promise<boolean> {
     const identity = identityOf(path);
     if (identity === undefined) return false;
@@ -151,14 +151,14 @@ export class LayerStore {
       : new NodeError("LAYER_DAMAGED", { ...facts, path });
   }
 
-  /** Gives a mended layer to the other folders that have shared its damaged file. Leaves the user's own files alone. */
+  /** Puts a repaired layer into the other folders that shared the damaged file. Never changes the user's own files. */
   async replaceDamaged(mended: Placed): Promise<void> {
     for (const path of this.damagedFiles(mended.layer))
       if (basename(path) === basename(mended.path))
         await this.exclusive(path, () => this.put({ ...mended, path }, { path: mended.path }));
   }
 
-  /** Completes the masked hashes of those layers that this host knows. For answers to `plan` only, never for a guest. */
+  /** Replaces masked hashes with full ones for layers known here. Only for answering `plan`, never to run a guest. */
   unmasked<Domain extends { config: string }>(domain: Domain): Domain {
     const known = new Map(
       Object.values(this.#notes.now.hashes).map(({ sha256 }) => [maskedHash(sha256), sha256]),
@@ -224,7 +224,7 @@ export class LayerStore {
     throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
   }
 
-  /** Never makes libvirt's folder: its guests could not enter it, and its file system may only be unmounted. */
+  /** Creates the layer's folder, unless it is libvirt's: guests could not access it, and it may just be unmounted. */
   async #makeFolder(path: string): Promise<void> {
     if (this.#deps.isForeign(path) && !existsSync(path)) {
       const reason = "this folder for libvirt's disks and base images is missing";

@@ -165,7 +165,7 @@ export class Overlays {
   }
 }
 
-/** Returns the first bytes with which the file names `below`; undefined if it does so already. */
+/** Returns a new header that names `below` as the backing file; undefined if the file already names it. */
 function headFor(path: string, below: string): Buffer | undefined {
   const head = readHead(path);
   if (layerIn(head) === below) return undefined;

@@ -124,7 +124,7 @@ export class BlockReception {
     return this.#flushBehind.underWay;
   }
 
-  /** Gives up the copies when no thread writes to them any more. Blocks that come later fail. */
+  /** Waits for running writes, then hands the copies to the caller. Blocks that arrive later fail. */
   async takeCopies(): Promise<Copies | undefined> {
     const { copies } = this;
     this.copies = undefined;

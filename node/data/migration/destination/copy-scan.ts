@@ -11,9 +11,9 @@ import type { Log } from "../../../system/log.ts";
 import { pullsOf } from "./block-reception.ts";
 import type { TrustedCopy } from "./destination-deps.ts";
 
-/** The scan rests this many times as long as it has worked, which leaves the drive to the arriving blocks. */
+/** The ratio of the scan's idle time to its work time. The pauses leave disk bandwidth for arriving blocks. */
 const REST_FACTOR = 3;
-/** A shorter pre-copy has no time to spare. */
+/** Delay before the scan starts, so that it does not slow a very short pre-copy. */
 const BEGIN_AFTER_MS = 250;
 
 export class CopyScan {
@@ -42,13 +42,13 @@ export class CopyScan {
     });
   }
 
-  /** Repeats the open requests, which a lost link may have swallowed. */
+  /** Resends the unanswered requests, which may have been lost with the connection. */
   repeat(): void {
     this.#told.clear();
     for (const copy of this.#copies) this.#tell(copy);
   }
 
-  /** Call this before the memory is sent, which needs the processor. */
+  /** Stops the scan. Call this before the memory transfer, which needs the CPU. */
   stop(): void {
     this.#stopping.abort();
   }

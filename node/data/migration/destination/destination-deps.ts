@@ -54,7 +54,7 @@ export type DestinationDeps = {
   keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
   /** Opens this host's copies of the disks for the arriving blocks. No VM uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly SyncChoice[]): Promise<Copies>;
-  /** Call this after `openCopies`. */
+  /** Returns the old copies whose unchanged blocks are reused without comparison. Call this after `openCopies`. */
   trustedCopies?(): readonly TrustedCopy[];
   /** Called when the VM has all its blocks, if some of them are unchecked or damaged. Never rejects. */
   checkLater?(): Promise<void>;

@@ -75,7 +75,7 @@ export class DomainReception {
   readonly #incoming: IncomingDomain;
   #choices: readonly SyncChoice[] = [];
   #copies: CopyAttachment | undefined;
-  /** Per disk. */
+  /** The checksum file of each disk. */
   #sumFiles: readonly SumFile[] = [];
   #hasWritten = false;
   #generationStarted: Promise<void> | undefined;
@@ -170,7 +170,7 @@ export class DomainReception {
     return this.#copies;
   }
 
-  /** Gives new files to the disks that their old copies no longer fit. */
+  /** Creates new files for disks whose old copies no longer match in format, base image or size. */
   async #replaceOtherForms(): Promise<void> {
     const { metadata, domains } = this.#deps;
     const { domain } = this.#incoming;
@@ -344,7 +344,7 @@ export class DomainReception {
     await this.#startGeneration();
   }
 
-  /** Throws if the blocks have gone to a file that the VM would not get. */
+  /** Throws if a file that has received blocks was deleted or replaced: the VM would not see those blocks. */
   #refuseDisplaced(): void {
     const path = this.#copies?.displaced;
     if (path !== undefined) throw new Error(`another program has deleted or replaced ${path}`);
@@ -471,7 +471,7 @@ export class DomainReception {
     for (const run of zeroes) sums.fillUnknown(run, undefined);
   }
 
-  /** Never rejects: without a seal, the sums are only unknown. */
+  /** Seals the checksums of the received disks. Never rejects: after a failure, they just count as unknown. */
   async #sealSums(): Promise<void> {
     const { metadata, log } = this.#deps;
     const { domain, generation } = this.#incoming;

@@ -42,7 +42,7 @@ export class MemoryReception {
   begin(attempt: number, flushCopies: () => Promise<void>): void {
     const { domain, failBeforeHandover, machine, deps } = this.#run;
     void rehearseHandover(() => deps.rehearse());
-    // This host announced its number of banks when the session began. Keep to it unless the free memory has halved since.
+    // Keep the page cache size (in banks) announced at the session's start, unless free memory has halved since.
     const banks = banksFor(domain.memoryBytes, 2 * deps.spareMemoryBytes());
     const preparing = deps.prepareMemory(domain);
     preparing.catch(() => undefined);

@@ -1,4 +1,4 @@
-/** Finds out what limits a migration's rate: looks at the copy many times, and reports the most frequent cause. */
+/** Finds a migration's bottleneck: samples the transfer repeatedly, and reports the most frequent cause. */
 
 import type { HopReport } from "../../../contract/api.ts";
 import type { BulkConnection } from "../../transfer/connection.ts";
@@ -18,7 +18,7 @@ type Recent = { bytesPerSecond: number; load: number };
 
 const LOOK_EVERY_MS = 100;
 const LOOKS_MIN = 5;
-/** The rate is taken over this many looks, because a slow link takes a frame only now and then. */
+/** The rate is averaged over this many samples, because a slow link accepts frames only occasionally. */
 const RATE_LOOKS = 20;
 /** The link counts as full if the copy reaches this share of what the kernel has measured. */
 const LINK_SHARE_MIN = 0.7;
@@ -29,7 +29,7 @@ export class Bottleneck {
   readonly #counts = new Map<Cause, number>();
   #timer: NodeJS.Timeout | undefined;
 
-  /** `look` returns undefined while nothing is being copied. */
+  /** Starts sampling. `look` returns the transfer's state, or undefined while nothing is being copied. */
   watch(look: () => Copying | undefined): void {
     let used = performance.eventLoopUtilization();
     let looks: { connection: object; atMs: number; bytes: number }[] = [];
@@ -68,7 +68,7 @@ export function causeOf({ connection, isHeld, isReading, spareCores }: Copying, 
   if (pace !== undefined && !pace.isAtLeast && recent.bytesPerSecond >= pace.bytesPerSecond * LINK_SHARE_MIN)
     return "link";
   if (isReading && spareCores >= SPARE_CORES_MIN) return "disk";
-  // On a long path, answers take their time on the link.
+  // On a high-latency route, count the time spent waiting for answers against the link.
   if (pace !== undefined && !pace.isNear) return "link";
   return spareCores < SPARE_CORES_MIN ? "processor" : "destination";
 }

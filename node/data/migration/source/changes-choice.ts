@@ -7,7 +7,7 @@ import type { Pace } from "../../../network/network.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { isSlow, isSlowerThanComparing } from "../../transfer/slow-link.ts";
 
-/** On a link that is not slow, most guests need no cache. It begins only when this much memory has been sent again. */
+/** On a fast link, page caching starts only after this much memory was resent. Most guests never need it. */
 const BUSY_RESENT_BYTES = 32 << 20;
 /**
  * Within one site, the kernel measures a link over less than a millisecond. Whenever the destination is busy for a moment,
@@ -35,7 +35,7 @@ export class ChangesChoice {
   wantsChanges(resentBytes: number): boolean {
     const { limiter, isPauseTooLong } = this.#deps;
     const [pace, nowMs] = [this.#deps.pace(), this.#deps.nowMs()];
-    // Believe even a dip if a busy guest would otherwise be slowed: a tunnel shows its limit in no other way.
+    // If a busy guest would be throttled, trust even a brief drop in link speed: a slow tunnel gives no other sign.
     if (pace?.dipBytesPerSecond !== undefined && resentBytes >= BUSY_RESENT_BYTES && isPauseTooLong())
       return isSlowerThanComparing({ ...pace, bytesPerSecond: pace.dipBytesPerSecond }, limiter);
     const isWorthIt = resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing;

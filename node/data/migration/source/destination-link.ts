@@ -27,7 +27,7 @@ import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
 import type { SourceRun } from "./source-deps.ts";
 
-/** As many as the thread pool gives to bulk work. */
+/** Concurrent disk reads when lanes (parallel connections) are used. Equals the thread pool's limit for bulk work. */
 const READS_FOR_LANES = 3;
 
 export type LinkHooks = {
@@ -206,7 +206,7 @@ export class DestinationLink {
     }
   }
 
-  /** Blocks take lanes only while the guest runs here, so that a pull never waits for one. */
+  /** Blocks use lanes (parallel connections) only while the guest runs here, so post-copy reads never wait for one. */
   #transfer(): Transfer {
     const { machine, meter, limiter } = this.#run;
     return {

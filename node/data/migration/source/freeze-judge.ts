@@ -40,11 +40,11 @@ export type JudgeDeps = {
 const ROUND_MS = 1_000;
 const HANDOVER_ROUND_TRIPS = 2;
 /**
- * A frozen guest waits for the memory in flight, and a hypervisor may stop an idle guest at any time. So no more is in
- * flight than the link carries in this share of the goal, or in so many round trips.
+ * Limits the memory in flight, which a frozen guest has to wait for; an idle guest may be stopped at any time. The
+ * limit is what the link carries in `shareOfGoal` of the downtime goal, or in `roundTrips` round trips.
  */
 const WINDOW = { shareOfGoal: 0.25, msMax: 500, roundTrips: 4, bytesMin: 64 << 10, firstBytes: 1 << 20 };
-/** A shorter pass does not show how many bytes of the stream a changed page takes. */
+/** Limits for estimating stream bytes per dirty byte. A pass below `passBytesMin` is too small to measure. */
 const DENSITY = { passBytesMin: 2 << 20, min: 1 / 8 };
 
 /** `leftBytes` and `endOffset`: what was left, and where the stream had got to, when the round began. */
@@ -59,7 +59,7 @@ export class FreezeJudge {
   /** Bytes of the stream for each byte of changed memory: a hypervisor may leave out zeroes and unchanged parts. */
   #density = 1;
   #round: Round | undefined;
-  /** The smallest rest since the guest got its lowest cap, and how many rounds have not improved on it. */
+  /** The least memory left since throttling reached its maximum, and the number of rounds without improvement. */
   #floor = { leftBytes: Number.POSITIVE_INFINITY, stuckRounds: 0 };
   #windowBytes: number;
   #isReady = false;
@@ -73,7 +73,7 @@ export class FreezeJudge {
     this.#windowBytes = this.#nextWindow();
   }
 
-  /** True if the guest has to be stopped without delay, because the rest may not fit after another pass. */
+  /** True if the guest must be frozen at once: after another pass, too much dirty memory may be left. */
   get isUrgent(): boolean {
     return this.#stage !== "watching";
   }
@@ -84,13 +84,13 @@ export class FreezeJudge {
     return producedBytes - takenBytes >= this.#windowBytes;
   }
 
-  /** The most changed memory with which the guest may be stopped now. */
+  /** The maximum amount of dirty memory at which the guest may be frozen now. */
   get restBytesMax(): number {
     const streamBytes = this.#deps.gauge.bytesIn(this.#budgetMs - this.#handoverMs);
     return Math.max(0, streamBytes - this.#inFlightBytes) / this.#density;
   }
 
-  /** Undefined until the first pass has ended. */
+  /** Returns the progress of the memory passes; undefined until the first pass has ended. */
   progress(): Progress["memoryPass"] {
     if (this.#pass === undefined || this.#pass.isHeld) return undefined;
     const { isCapped, share } = this.#deps.slowdown;
@@ -130,20 +130,20 @@ export class FreezeJudge {
     this.#isFreezing = true;
   }
 
-  /** Lifts the cap until `goOn`. Call this when the link is lost, the guest has stopped, or the stream ends. */
+  /** Lifts the CPU limit until `goOn`. Call this when the link is lost, the guest has stopped, or the stream ends. */
   rest(): Promise<void> {
     this.#isResting = true;
     this.#round = undefined;
     return this.#deps.slowdown.lift();
   }
 
-  /** Call this before a thaw. The hypervisor may begin its stream again, so its last pass says nothing any more. */
+  /** Forgets the last pass, because the hypervisor may restart its stream. Call this before the guest is unfrozen. */
   thawed(): void {
     this.#pass = undefined;
     this.#isReady = false;
   }
 
-  /** Call this when a guest that had stopped runs again, and its freeze goes on. */
+  /** Call this when a stopped guest runs again while the freeze request is still pending. */
   resumed(): void {
     this.#isResting = false;
   }
@@ -159,7 +159,7 @@ export class FreezeJudge {
     return Math.max(producedBytes, this.#endOffset) - takenBytes;
   }
 
-  /** How much of the stream a guest that was frozen at the end of the last pass would have to wait for. */
+  /** The stream bytes still to transfer if the guest had been frozen at the end of the last pass. */
   get #leftBytes(): number {
     return (this.#pass?.remainingBytes ?? 0) * this.#density + this.#inFlightBytes;
   }
@@ -223,7 +223,7 @@ export class FreezeJudge {
       this.#help(leftBytes / Math.max(1, round.leftBytes), { ...round, weight: 1 });
   }
 
-  /** Acts on a round after which the pause does not fit. `weight`: for how many rounds it counts. */
+  /** Handles a round whose predicted downtime is too long. `weight`: how many rounds it counts as. */
   #help(shrink: number, { hasConverged, weight }: { hasConverged: boolean; weight: number }): void {
     const { rules, slowdown } = this.#deps;
     const isStuck = shrink > STUCK_SHRINK;
@@ -242,7 +242,7 @@ export class FreezeJudge {
 
   async #slow(factor: number): Promise<void> {
     const { slowdown } = this.#deps;
-    // While the guest's CPU time is measured, the pause may come to fit: the link had only stalled for a moment.
+    // Check again after measuring the guest's CPU use: if the link only stalled briefly, no throttling is needed.
     await slowdown.tighten(factor, () => this.#stage === "slowing" || !this.#fits);
     if (this.#stage === "watching" && slowdown.isCapped) this.#stage = "slowing";
   }

@@ -40,8 +40,8 @@ const FLUSH_PATIENCE_MS = 500;
 /** How long a stop, a handover and a start take, unless the hypervisor knows better. */
 const SWITCH_MS = 50;
 /**
- * A guest stands still for a moment after the destination is prepared, or after its limit is over. So it is given only
- * this share of a downtime that the operator has chosen.
+ * Plan with only this share of the operator's downtime limit. The guest stays frozen for a moment longer after the
+ * destination is prepared, or after the limit has expired.
  */
 const PREPARED_SHARE = 0.9;
 
@@ -186,7 +186,7 @@ export class MemoryCopy {
     return undefined;
   }
 
-  /** Makes the parts that predict the pause of this stream's guest, and slow the guest if the pause does not fit. */
+  /** Creates the objects that predict the downtime, and throttle the guest if it would be too long. */
   #judge(source: OutgoingMemory, relay: MemoryRelay): Pick<Stream, "gauge" | "judge"> {
     const { context, limiter, machine, deps } = this.#run;
     const rules = this.#rules;
@@ -253,7 +253,7 @@ export class MemoryCopy {
     return memoryPass === undefined ? {} : { memoryPass };
   }
 
-  /** The memory's connection while it has more than one chunk to carry, and the guest runs. */
+  /** The memory connection, if the guest is running and more than one chunk is waiting to be sent. */
   get busyConnection(): BulkConnection | undefined {
     const isCopying = this.#lastPhase === "memory-copy" && this.#link.session !== undefined;
     return isCopying && (this.#stream?.relay.leftBytes ?? 0) > MEMORY_CHUNK_SIZE_MAX
@@ -304,7 +304,7 @@ export class MemoryCopy {
       const connection = new MemoryConnection(bulk);
       this.#connection = connection;
       this.#link.opened("memory", bulk);
-      // A lane's start would take CPU time from the freeze.
+      // Report bytes only during the memory copy: opening a lane (parallel connection) would slow the freeze.
       const leftBytes = (): number => (this.#lastPhase === "memory-copy" ? context.domain.memoryBytes : 0);
       const opening = { type: "memory-open", migration, attempt, offset } as const;
       const channel = await connection.open(opening, { limiter, leftBytes }, stopping);

@@ -22,13 +22,13 @@ const SAMPLE_EVERY_MS = 10;
 const SAMPLES_MAX = 4096;
 /** The link's rate is measured over at least this time: acknowledgements come in bursts. */
 const RATE_MS = 500;
-/** Fewer bytes say too little about how well the stream compresses. */
+/** The minimum number of bytes needed to estimate the stream's compression ratio. */
 const RATIO_BYTES_MIN = 1 << 20;
 
 export class MemoryGauge {
   readonly #offsets: StreamOffsets;
   readonly #deps: GaugeDeps;
-  /** The last one is the present state. */
+  /** The history of the totals. The last sample is the current state. */
   readonly #samples: Sample[] = [{ ms: 0, streamBytes: 0, wireBytes: 0 }];
   /** Frames that the destination has not taken yet; `ms` is when each was sent. */
   #frames: Sample[] = [];
@@ -124,7 +124,7 @@ export class MemoryGauge {
     if (spanMs >= RATE_MS) this.#rateFrom = sample;
   }
 
-  /** Returns how much `wanted` grew while `known` grew by its last `amount`. Undefined if nothing was taken yet. */
+  /** Returns the growth of field `wanted` over the last `amount` of field `known`. Undefined without measurements. */
   #lookBack(known: keyof Sample, amount: number, wanted: keyof Sample): number | undefined {
     const [samples, now] = [this.#samples, this.#now];
     const target = now[known] - amount;
@@ -139,7 +139,7 @@ export class MemoryGauge {
     return now[wanted] - (from[wanted] + share * (to[wanted] - from[wanted]));
   }
 
-  /** Returns the bytes on the wire for each of the last `streamBytes` that were sent. */
+  /** Returns the ratio of wire bytes to stream bytes, over the last `streamBytes` sent. */
   #wireShare(streamBytes: number): number {
     const last = this.#lastSent;
     const target = last.streamBytes - Math.max(RATIO_BYTES_MIN, streamBytes);

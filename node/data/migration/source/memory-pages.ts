@@ -16,7 +16,7 @@ type Piece = { offset: number; data: Uint8Array };
 type ShortMessage = Extract<SourceMessage, { type: "memory-short" }>;
 type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-short" | "memory-changes" }>;
 
-/** The first refusal may only mean that the destination's file with kept pages is gone. The second one is about changes. */
+/** Page deltas stop after this many refusals. The first may only mean that the destination lost its kept pages. */
 const REFUSALS_MAX = 2;
 
 /** The digests of the pages that the destination has kept. */
@@ -96,7 +96,7 @@ export class MemoryPages {
   /** Call this with each piece of the stream, in order. */
   see({ offset, data }: Piece): void {
     const end = offset + data.length;
-    // After the first pass, changes leave the link idle, and its measured speed means nothing. So do not ask again.
+    // Keep sending page deltas after the first pass: they leave the link idle, so its measured speed is meaningless.
     const isSettled = this.#sendsChanges && this.#resentBytes > 0;
     this.#sendsChanges =
       isSettled || (this.#refusals < REFUSALS_MAX && this.#wantsChanges(this.#resentBytes));
@@ -175,7 +175,7 @@ export class MemoryPages {
     return message;
   }
 
-  /** A message either leaves out kept pages or has changes. Chooses the kind that promises to save more. */
+  /** Shortens a piece by omitting pages that the destination has, or by sending deltas, whichever should save more. */
   #shortened(piece: Piece): MemoryMessage | undefined {
     const end = piece.offset + piece.data.length;
     const pages = this.#pages.slice(this.#indexFrom(piece.offset), this.#indexFrom(end - PAGE_BYTES + 1));

@@ -169,7 +169,7 @@ export class MemoryRelay {
           if (wait !== undefined) await wait;
           await sending;
           sending = channel.send(frame);
-          // This line only avoids an unhandled rejection: the error is met when the next frame is ready.
+          // Avoids an unhandled rejection. The error is thrown when the next frame is ready.
           sending.catch(() => undefined);
         }
       }

@@ -415,7 +415,7 @@ export class OutgoingMigration {
     this.#lastPhase = state.phase;
     if (isNewPhase && (state.phase === "handing-over" || state.phase === "post-copy"))
       this.#placementNews.tell(state.phase);
-    // A lost link is the last change for a long time, so it must not fall between two reports.
+    // Always report a lost link at once: no further update may follow for a long time.
     const link = "link" in state ? state.link : undefined;
     const isNews = isNewPhase || link !== this.#lastLink;
     this.#lastLink = link;

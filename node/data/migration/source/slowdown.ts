@@ -39,7 +39,7 @@ export class Slowdown {
     return this.#obstacle;
   }
 
-  /** True if the hypervisor has no lower cap than the last one. */
+  /** True if the CPU limit is already the lowest that the hypervisor supports. */
   get isAtFloor(): boolean {
     return this.#isAtFloor;
   }
@@ -53,7 +53,7 @@ export class Slowdown {
     return this.#step !== undefined;
   }
 
-  /** The part of its CPU time that the last cap left the guest; undefined if it never had one. */
+  /** The fraction of its CPU time that the guest had under the last limit; undefined if it was never throttled. */
   get share(): number | undefined {
     return this.#cores === undefined ? undefined : Math.min(1, this.#cores / this.#usedCores!);
   }

@@ -31,7 +31,7 @@ const LANES_PROTOCOL = "/sojourn/lanes/1.0.0";
 const KEY_BYTES = 32;
 const [REFUSED, ACCEPTED] = [0, 1];
 const OPEN_TIMEOUT_MS = 10_000;
-/** If lanes have ended `count` sessions with a host within `ms`, transfers with it do without lanes. */
+/** Lanes to a host are turned off once they have caused `count` session failures within `ms`. */
 const FAILURES = { count: 2, ms: 10 * 60_000 } as const;
 
 export type HostLanesDeps = {
@@ -58,7 +58,7 @@ export class HostLanes {
     return this.#count;
   }
 
-  /** Call this before the network starts. */
+  /** Starts accepting lanes from other hosts. Call this before the network starts. */
   serve(network: Pick<Network, "handle">): Promise<void> {
     return network.handle(LANES_PROTOCOL, (channel, connection) =>
       this.#accept(channel, connection).catch((error: unknown) => this.#notOpened(channel, error)),
@@ -122,7 +122,7 @@ export class HostLanes {
     this.#deps.log.info("a further connection is open", { peer: channel.peer, protocol: receiver.protocol });
   }
 
-  /** Counts the lane from now until its thread has exited. */
+  /** Starts a lane. It counts against the host's limit until its thread exits. */
   async #start(
     start: Pick<ThreadStart, "role" | "key">,
     connect: () => Promise<Socket | undefined>,
@@ -160,7 +160,7 @@ export class HostLanes {
   }
 }
 
-/** `ticket` is for the peer, and empty if this host dials. `socket` takes the peer's ticket. */
+/** Prepares a lane's socket. Send `ticket` to the peer (empty if we dial), and pass the peer's ticket to `socket`. */
 function socketBeside(
   { beside, direction }: Connection,
   signal: AbortSignal,
@@ -175,7 +175,7 @@ function socketBeside(
       },
     };
   const { ticket, socket } = beside.expect();
-  // A lane moves the connection out of this socket. So this closes only one that no lane has taken.
+  // Closes the socket only if it is unused: a lane that starts takes the connection out of the socket.
   const closeUnused = (): void => {
     socket.then((unused) => unused.destroy()).catch(() => undefined);
   };

@@ -49,7 +49,7 @@ function fail(reason: string): void {
   leave({ type: "failed", reason });
 }
 
-/** Returns the sums of the data's blocks, as copies store them, and one sum of these and the rest of the frame. */
+/** Returns the checksum of each data block, as replicas store it, and a frame checksum that covers those too. */
 function summed(header: Buffer, frame: LaneFrame): { sums: Uint32Array; sum: number } {
   const bytes = bytesOf(frame);
   const sums = sumsOf(bytes.subarray(frame.headBytes));
@@ -156,7 +156,7 @@ class Receiver {
       fail(`a frame of ${headBytes} and ${dataBytes} bytes`);
       return;
     }
-    // Readers limit the bytes that they keep, not the buffers. So a short frame gets a short buffer.
+    // Give a short frame a short buffer: consumers limit their memory by frame length, not by buffer size.
     const buffer =
       dataBytes < DATA_BYTES_MAX / 4
         ? new ArrayBuffer(DATA_AT + dataBytes)
@@ -177,7 +177,7 @@ class Receiver {
     if (--this.#untaken < UNTAKEN_MAX) this.#tls.resume();
   }
 
-  /** Only the time in which this thread runs and reads counts: a slow disk here is no stall. */
+  /** Detects a stalled sender. Counts only time spent reading, so a slow local disk is not taken for a stall. */
   #checkSilence(): void {
     if (this.#untaken < UNTAKEN_MAX) this.#silentMs += BEAT_MS;
     if (this.#silentMs > stallTimeoutMs + BEAT_MS) fail(`no data for ${stallTimeoutMs} ms`);
@@ -207,7 +207,7 @@ function beginSending(socket: Socket): void {
 function beginReceiving(socket: Socket): void {
   const server = createServer({ ...TLS, pskCallback: () => key }, (tls) => {
     watch(tls);
-    // Node must not be in the middle of a read when its way of reading changes.
+    // Defer the receiver: it changes how the socket is read, which is unsafe during a read.
     ifKeyed(tls, () => setImmediate(() => new Receiver(tls)));
   });
   server.on("tlsClientError", (error) => fail(error.message));

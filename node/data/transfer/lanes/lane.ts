@@ -19,7 +19,7 @@ const THREAD = new URL(`./lane-thread.${import.meta.url.endsWith(".ts") ? "ts" :
 export class Lane {
   /** Resolves after the handshake. Rejects if the lane ends before. */
   readonly ready: Promise<void>;
-  /** Resolves when the thread has exited, with the reason if the lane did not end in order. No message follows. */
+  /** Resolves when the thread has exited, with the reason if the lane failed. No message arrives after that. */
   readonly exited: Promise<string | undefined>;
   onMessage: (message: FromThread) => void = () => {};
   /** Never read or written: it is only for the kernel's options and measurements. */
@@ -28,14 +28,14 @@ export class Lane {
   readonly #meter = new PaceMeter();
   #used: EventLoopUtilization | undefined;
 
-  /** Takes the socket, also if this throws. */
+  /** Takes ownership of the socket, even if the constructor throws. */
   constructor(socket: Socket, start: Omit<ThreadStart, "fd">) {
     this.#socket = renewed(socket);
     let fd: number | undefined;
     try {
       sendSteadily(this.#socket);
       fd = descriptorCalls()!.duplicate(descriptorOf(this.#socket));
-      // Copy the key: a view would take the rest of its buffer along.
+      // Copy the key: passing a view to the worker would clone its whole underlying buffer.
       const workerData: ThreadStart = { ...start, key: Uint8Array.from(start.key), fd };
       this.#thread = new Worker(THREAD, { workerData, name: "lane", execArgv: [] });
     } catch (error) {
@@ -49,7 +49,7 @@ export class Lane {
     this.exited = this.#follow(fd, ready);
   }
 
-  /** The buffer of a frame, or a spare one, moves to the thread. */
+  /** Sends a message to the thread. A frame's buffer, or a spare buffer, is transferred rather than copied. */
   post(message: ToThread): void {
     const buffer = message.type === "frame" ? message.buffer : message.type === "taken" && message.spare;
     this.#thread.postMessage(message, buffer ? [buffer] : []);

@@ -8,10 +8,10 @@ import { NetworkError } from "../../../network/errors.ts";
 import type { Channel, Connection, FrameSource, HostId } from "../../../network/network.ts";
 import type { Lane } from "./lane.ts";
 
-/** The sender's random mark, followed by a position, tells a skip from the stream's other frames. */
+/** Length of the sender's random marker. It starts each "skip" frame, which says that frames were sent on lanes. */
 export const MARK_BYTES = 16;
 export const POSITION_BYTES = 6;
-/** The lanes of an ended channel stay this long, so that the peer learns of the end, and its reason, from the stream. */
+/** Lanes stay open this long after the channel ends, so that the peer first reads the reason on the main stream. */
 const LINGER_MS = 1_000;
 
 export abstract class LanedChannel implements Channel {
@@ -66,14 +66,14 @@ export abstract class LanedChannel implements Channel {
     this.dismissLanes();
   }
 
-  /** Call this when the channel ends. The end of its lanes is then no failure of theirs. */
+  /** Call this when the channel ends. Lanes that close afterwards do not count as failed. */
   dismissLanes(): void {
     if (this.#isOpen && this.lanes.size > 0) setTimeout(() => this.#stopLanes(), LINGER_MS).unref();
     this.#isOpen = false;
     this.notify();
   }
 
-  /** `matters` says whether frames may have been lost with the lane. */
+  /** Adds a lane to the channel. If the lane fails, `matters` says whether frames may have been lost. */
   protected adopt(lane: Lane, matters: () => boolean): void {
     this.lanes.add(lane);
     if (!this.#isOpen) lane.stop();

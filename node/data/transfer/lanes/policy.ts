@@ -4,11 +4,11 @@ import { NodeError } from "../../../errors/errors.ts";
 
 /** Below this rate, one thread keeps up with the link, and compression may save time. */
 export const FAST_BYTES_PER_SECOND = 150e6;
-/** A lane takes about 80 ms of CPU time to start. It pays only if the transfer has sent and still has this much. */
+/** The minimum bytes sent and remaining before a transfer opens a lane. A lane costs about 80 ms of CPU to start. */
 export const WORTH = { sentBytes: 16 << 20, leftBytes: 256 << 20 } as const;
 
 const HOST_LANES_MAX = 8;
-/** Leaves some lanes to the host's other transfers, such as the memory of the same VM. */
+/** The most lanes for one transfer. The rest are left for other transfers, such as the same VM's memory. */
 const TRANSFER_LANES_MAX = 6;
 /** A lane is added if the others are busier than `high`, and removed if they would stay below `low` without it. */
 const LOAD = { high: 0.6, low: 0.3 } as const;
@@ -16,7 +16,7 @@ const LOAD = { high: 0.6, low: 0.3 } as const;
 const KEY_BYTES_MAX = 2 ** 37;
 
 export type LanePolicy = {
-  /** Most lanes of this host, in both directions together. */
+  /** The maximum number of lanes on this host, incoming and outgoing together. */
   hostMax: number;
   transferMax: number;
   /** For tests: every transfer uses `transferMax` lanes and waits for them, however small or slow it is. */
@@ -27,7 +27,7 @@ export type LanePolicy = {
   laneBytesMax: number;
 };
 
-/** `forced`: the variable SOJOURN_LANES, with which 0 turns lanes off. Throws USAGE. */
+/** Returns this host's lane limits. `forced`: the value of SOJOURN_LANES; 0 turns lanes off. Throws USAGE. */
 export function lanePolicy(cores: number, forced = ""): LanePolicy {
   const laneBytesMax = KEY_BYTES_MAX;
   if (forced === "") {

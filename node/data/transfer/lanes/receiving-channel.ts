@@ -42,7 +42,7 @@ export class ReceivingChannel extends LanedChannel {
   async *frames(signal?: AbortSignal): AsyncGenerator<Uint8Array> {
     for (;;) {
       signal?.throwIfAborted();
-      // A late block must lose: an aborted channel passes nothing on, whatever its lanes still bring.
+      // After an abort, deliver no more frames from the lanes: a late block could overwrite newer data.
       if (this.failure !== undefined) throw this.failure;
       const next = this.#order.take();
       if (next !== undefined) {

@@ -24,7 +24,7 @@ import { FAST_BYTES_PER_SECOND, type LanePolicy, lanesWanted, WORTH } from "./po
 import { HEAD_BYTES_MAX } from "./wire.ts";
 
 export type Transfer = {
-  /** The caller takes from it before `send`. */
+  /** The transfer's rate limit. The caller applies it before `send`. */
   limiter: Pick<RateLimiter, "bytesPerSecond">;
   /** About how much is still to be sent. */
   leftBytes(): number;
@@ -44,10 +44,10 @@ type SendingDeps = {
 
 type Carrier = { lane: Lane; queued: number; bytes: number };
 
-/** One frame that is being sent, and one that is ready. */
+/** The most frames queued per lane: one being sent, and one waiting. */
 const QUEUED_MAX = 2;
 const REVIEW_MS = 250;
-/** The lanes end after this many reviews at which they were idle, or the link was slow. */
+/** The lanes close after this many periodic checks have found them idle, or the link slow. */
 const REVIEWS_KEPT = 8;
 const ASK_AGAIN_MS = 2_000;
 
@@ -67,7 +67,7 @@ export class SendingChannel extends LanedChannel {
   readonly #carriers = new Set<Carrier>();
   #opening: Promise<unknown> | undefined;
   #mayAskAtMs = 0;
-  /** The data sent on the stream while the link was fast, less that sent while it was not. */
+  /** Bytes sent on the main stream while the link was fast, minus those sent while it was slow. */
   #fastBytes = 0;
   #reviews: { bytesSent: number; pace: Pace | undefined }[] = [];
   /** How many reviews in a row have found more lanes than needed. */
@@ -86,13 +86,13 @@ export class SendingChannel extends LanedChannel {
     return this.#carriers.size > 0 && this.isOpen && this.#deps.transfer.isUrgent?.() !== true;
   }
 
-  /** The best recent speed of all lanes together, because a host that is busy for a moment is no slow link. */
+  /** Returns the best recent total speed of the lanes, so that a briefly busy host does not look like a slow link. */
   pace(): Pace | undefined {
     const paces = this.#reviews.flatMap(({ pace }) => pace ?? []);
     return paces.sort((a, b) => b.bytesPerSecond - a.bytesPerSecond)[0];
   }
 
-  /** A frame's last part is its data. If that is from `takeBuffer`, it may be empty afterwards; other data is copied. */
+  /** Sends a frame; its last part is the data. A buffer from `takeBuffer` may be emptied, any other is copied. */
   send(frame: Uint8Array | readonly Uint8Array[], signal?: AbortSignal): Promise<void> {
     const parts = frame instanceof Uint8Array ? [frame] : frame;
     return this.#sends.run(async () => {
@@ -231,7 +231,7 @@ export class SendingChannel extends LanedChannel {
     };
     this.adopt(lane, () => true);
     if (this.#closing !== undefined) return lane.post({ type: "end" });
-    // The thread's start is no load.
+    // Reset the load measurement, so that the thread's start-up does not count.
     lane.takeLoad();
     this.#carriers.add(carrier);
     this.lanesMax = Math.max(this.lanesMax, this.#carriers.size);

@@ -43,7 +43,7 @@ export type FromThread =
   | { type: "ended" }
   | { type: "failed"; reason: string };
 
-/** Writes all but the sum. */
+/** Writes the frame header, except for its checksum. */
 export function writeHeader(header: Buffer, { position, headBytes, dataBytes }: LaneFrame): void {
   header[0] = KIND.frame;
   header.writeUIntBE(position, 1, 6);

@@ -42,7 +42,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
  * Frames that are smaller than this are not compressed, because that would take longer than to send them as they are.
  */
 const FRAME_BYTES_MIN = 8 << 10;
-/** The same limit for a frame with changes of pages. These are short and alike, and a frozen guest may wait for thousands. */
+/** The minimum size for compressing page deltas. They are small and similar, and a freeze may wait for thousands. */
 const CHANGES_BYTES_MIN = 256;
 
 export type PackerDeps = {
