@@ -91,7 +91,7 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
       warn(served.notes);
       return work(served, signal);
     });
-  // Nothing tells whether a program has read the served disks, so that does not count as a backup.
+  // Without a command to run, we cannot know whether the disks were read. So do not record a backup.
   if (run === undefined) return void (await read(untilInterrupted(options)));
   return recorded(client, { domain }, async () => {
     const backup = await read(forEachDisk(run));
@@ -190,7 +190,7 @@ function pointId({ point, takenAt }: Pick<Backup, "point" | "takenAt">): string 
   return `${point}@${takenAt}`;
 }
 
-/** Returns the disks, and their base images. `NAME.FORMAT` is the file name by which a disk's image names those. */
+/** Returns the disks and their base images. An image refers to its base by the file name `NAME.FORMAT`. */
 function disksOf({ vbds, layers = [] }: Backup): Omit<Backup["vbds"][number], "changedBytes">[] {
   const bases = layers.filter(({ isBase }) => isBase);
   return [...vbds, ...bases.map((layer) => ({ ...layer, name: parse(layer.file).name }))];

@@ -23,7 +23,7 @@ export function busyParamsOf({ maxDowntime, ifBusy }: BusyCliOptions): BusyOptio
   return { ...(maxDowntime !== undefined && { downtimeMaxMs: maxDowntime }), ...(ifBusy && { ifBusy }) };
 }
 
-/** Explains it if a daemon of an earlier version has refused these options. Returns any other error unchanged. */
+/** Adds an explanation if an older daemon refused these options. Returns any other error unchanged. */
 export function explainedIfOld(error: unknown, options: BusyCliOptions): unknown {
   const isRefused = (error as { code?: string }).code === "CONTROL_BAD_PARAMS";
   if (!isRefused || Object.keys(busyParamsOf(options)).length === 0) return error;

@@ -48,7 +48,7 @@ async function check(client: ControlClient, domain: string, options: Options): P
   if (!report.ok) process.exitCode = 1;
 }
 
-/** Shows the progress meanwhile. */
+/** Runs the check and shows its progress. */
 export function runCheck(
   client: ControlClient,
   params: { domain: string; host?: string },

@@ -22,7 +22,7 @@ export function addCommand(program: Command, usage: string, text: CommandText): 
     .addHelpText("after", `\nExample:\n  ${text.example}`);
 }
 
-/** Returns the options that the manual lists for this command: neither hidden ones nor those of all commands. */
+/** Returns the options that the manual lists for this command. Omits hidden options and common ones. */
 export function ownOptions(command: Command): Option[] {
   return command.options.filter(({ long, hidden }) => !hidden && long !== "--address" && long !== "--json");
 }

@@ -20,7 +20,7 @@ type Definition = {
 
 type Group = { title: string; commands: Readonly<Record<string, Definition>> };
 
-/** The commands by what a person wants to do, the common ones first. */
+/** The commands, grouped by task. The most used come first. */
 export const COMMAND_GROUPS: readonly Group[] = [
   {
     title: "See and move VMs",

@@ -56,7 +56,7 @@ function entryOf(command: Command): Entry {
 /** The command whose second argument is a host: `migrate VM HOST`. */
 const WITH_HOST = "migrate";
 
-/** Returns a pattern for `COMMAND:POSITION` that fits all commands whose first argument is of this kind. */
+/** Returns a shell pattern for `COMMAND:POSITION`. It matches the commands with this kind of first argument. */
 function taking(entries: readonly Entry[], argument: Entry["argument"]): string {
   return entries
     .filter((entry) => entry.argument === argument)
@@ -72,8 +72,8 @@ function optionBranches(entries: readonly Entry[], offer: string): string {
 }
 
 /**
- * A function for bash and zsh that collects the names which `sojourn list` or `sojourn hosts` prints. Other hosts have
- * chosen them, so it leaves out those that a shell would not read as a plain word.
+ * A bash and zsh function that collects the names from `sojourn list` or `sojourn hosts`. These names come from other
+ * hosts, so it skips any name with special shell characters.
  */
 const COLLECT = `_sojourn_names() {
   local name

@@ -17,8 +17,8 @@ import { UsageError } from "./output.ts";
 export type DrainOptions = ApiOptions & BusyCliOptions & { to?: string; nearest?: boolean; all?: boolean };
 
 /**
- * Most migrations that are requested at a time. Together with the shutdowns it is less than the daemon allows on one
- * connection.
+ * Maximum number of concurrent migration requests. These and the shutdown requests together stay below the daemon's
+ * limit per connection.
  */
 const MOVES_AT_ONCE = 40;
 

@@ -1,4 +1,4 @@
-/** Finds the host for `drain` and `undrain`, its VMs, and the notes about those that `drain` has shut down. */
+/** For `drain` and `undrain`: finds the host, its VMs, and the list of VMs that `drain` has shut down. */
 
 import { join } from "node:path";
 import { DrainedFile, type DrainNote } from "../config/drained-file.ts";
@@ -96,7 +96,7 @@ export type Notes = {
   remove(note: DrainNote): Promise<void>;
 };
 
-/** Returns the notes in a file of this host. They are read anew each time, because the daemon writes them, too. */
+/** Returns notes backed by a local file. Each access rereads the file, because the daemon also writes it. */
 function notesIn(path: string): Notes {
   // Make one change at a time: several VMs are shut down at once, and each change rewrites the whole file.
   const file = new DrainedFile(path);

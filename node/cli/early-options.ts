@@ -1,6 +1,6 @@
 /**
- * Options that every command has may also stand before the command, as `virsh` and `docker` users write them:
- * `sojourn --json list` is `sojourn list --json`. `--format json` is another spelling of `--json`.
+ * Accepts the common options before the command name, as `virsh` and `docker` do: `sojourn --json list` means
+ * `sojourn list --json`. `--format json` is an alias of `--json`.
  */
 
 const WITH_VALUE: readonly string[] = ["--address", "--format"];

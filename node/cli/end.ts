@@ -1,15 +1,15 @@
-/** `sojourn end`: one way to end anything that another command began. It runs the command that does so. */
+/** `sojourn end`: ends anything that another command started, by running the matching command. */
 
 import type { Command } from "commander";
 import { type ApiOptions, addApiCommand } from "./command.ts";
 import { UsageError } from "./output.ts";
 
 type Ending = {
-  /** The thing's name, then other names for it, such as the command that begins it. */
+  /** The name to type after `sojourn end`, then its aliases, such as the command that starts the activity. */
   names: readonly string[];
   /** The arguments. Those in brackets may be left out. */
   usage: readonly string[];
-  /** Returns the command line that ends it. */
+  /** Returns the command line that ends this activity. */
   words(...given: string[]): string[];
 };
 

@@ -47,9 +47,7 @@ function downtimeOf(hop: HistoryRow["hop"]): string {
   return hop.wasOff ? "off" : formatDuration(hop.downtimeMs);
 }
 
-/**
- * Returns the forecast for a migration's downtime and its total time. The table shows it behind the two actual times.
- */
+/** Formats the forecast of a migration's downtime and total time. The table shows it after the measured times. */
 function forecastOf({ hop }: HistoryRow): string {
   if (hop?.forecast === undefined) return "-";
   const { downtime, total } = hop.forecast;

@@ -106,8 +106,7 @@ async function readGiven(given: string | undefined): Promise<string> {
     if (given === "-") return readStandardInput("a token from `sojourn invite`");
     throw new UsageError("missing required argument 'token': give -, and the token on standard input");
   }
-  // Take the argument for a file's name if such a file exists and the name has a dot or a slash, which a
-  // token never has.
+  // Treat the argument as a file name if the file exists and the name has a dot or a slash. A token has neither.
   if (!/[./]/.test(given) || !existsSync(given)) return given;
   try {
     return readHandedText(given);

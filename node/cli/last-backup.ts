@@ -7,7 +7,7 @@ import { formatSeconds } from "./points.ts";
 /** `status` names at most this many VMs' backups; `--json` has all. */
 const LINES_MAX = 10;
 
-/** Returns a paragraph for `status`, with the oldest backups first. Failures are among its problems already. */
+/** Returns a paragraph for `status`, oldest backup first. `status` lists failed backups among its problems. */
 export function formatLastBackups(backups: readonly LastBackup[] = []): string {
   const good = backups
     .filter(({ last }) => last !== undefined)

@@ -8,7 +8,7 @@ import type { Column } from "./output.ts";
 
 type Field = [name: string, value: string];
 
-/** A dash means that the replica's host does not say. */
+/** A dash means that the replica's host did not report the value. */
 export const CHECK_COLUMNS: readonly Column<ReplicaRow>[] = [
   { title: "LAST CHECK", cell: ({ check }) => (check === undefined ? "-" : formatLastCheck(check)) },
   {

@@ -48,7 +48,7 @@ export function addLogs(program: Command): void {
 const ESCAPE = "\x1b";
 /** Matches an incomplete line ending or colour sequence at the end of a chunk. The next chunk may complete it. */
 const UNFINISHED = new RegExp(`(?:\r|${ESCAPE}(?:\\[[\\d;]{0,32})?)$`);
-/** Changes of colours, and of bold and underlined letters. Without them the text is the same. */
+/** Matches the escape sequences for colour, bold and underline. Removing them does not change the text. */
 const COLOURS = new RegExp(`${ESCAPE}\\[[\\d;]*m`, "g");
 /** All control characters of ASCII but tabs and newlines. */
 const CONTROLS = /(?![\n\t])(?=\p{ASCII})\p{Cc}/gu;

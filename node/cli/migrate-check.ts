@@ -22,7 +22,7 @@ export async function checkBeforeMigration(
 function obstaclesOf(copy: CopyCheck): { says: string; remedy: string }[] {
   const { kind, hostName, problem, verdict } = copy;
   if (kind === "set-aside" || kind === "replaced") return [];
-  // The migration sends the blocks that are damaged in a copy.
+  // Damage in a replica or an old copy is harmless: the migration sends those blocks again.
   const isSent = kind === "replica" || kind === "old-copy";
   const problems = problemsOf({
     ...copy,

@@ -108,8 +108,8 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
   const printer = printerFor(`${domain} to ${to}`, options);
   const leave = new AbortController();
   let place: number | undefined;
-  // Do not remove these listeners after the first signal. Without them, a second Ctrl-C would end this command before
-  // it has printed what happened at the first.
+  // Keep these listeners after the first signal. Otherwise a second Ctrl-C would end this command before it prints the
+  // outcome of the first.
   process.on("SIGINT", () => leave.abort("interrupted"));
   process.on("SIGTERM", () => leave.abort("interrupted"));
   try {
@@ -266,10 +266,7 @@ function overLimit({ downtimeMs, downtimeMaxMs = downtimeMs }: HopReport): strin
   return `, more than the limit of ${formatDuration(downtimeMaxMs)}: the handover could not be undone any more`;
 }
 
-/**
- * Formats how much was sent. Adds the size of the content only if that is larger, that is, if the content was
- * compressed.
- */
+/** Formats the number of bytes sent. Adds the uncompressed size if that is larger. */
 function formatSent(sentBytes: number, contentBytes = 0): string {
   const sent = `${formatSize(sentBytes)} sent`;
   return contentBytes > sentBytes ? `${sent} with ${formatSize(contentBytes)} of content` : sent;

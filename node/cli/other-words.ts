@@ -46,23 +46,17 @@ const INSTEAD: Readonly<Record<string, string>> = {
  */
 const ABOUT_ALL: readonly string[] = ["info", "list", "ls", "ps"];
 
-/** Returns what to type instead of a command that got more arguments than it takes; undefined if there is nothing better. */
+/** Suggests another command when `command` got too many arguments; undefined if there is no suggestion. */
 export function aboutOne(command: string): string | undefined {
   return ABOUT_ALL.includes(command) ? "`sojourn show VM` shows one VM" : undefined;
 }
 
-/**
- * Returns what to type in place of a command that Sojourn does not have; undefined if this list does not have the
- * command either.
- */
+/** Returns what to type instead of another tool's command; undefined if the command is not in the list. */
 export function otherWord(command: string): string | undefined {
   return Object.hasOwn(INSTEAD, command) ? INSTEAD[command] : undefined;
 }
 
-/**
- * Commands that are never suggested when the user mistypes another one, because what they remove cannot be brought
- * back.
- */
+/** Destructive commands that cannot be undone. They are never suggested as the correction of a typo. */
 const TAKE_AWAY: readonly string[] = ["revoke", "destroy", "leave", "repair", "rotate-secret"];
 
 /**

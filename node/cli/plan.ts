@@ -18,8 +18,8 @@ import { formatProtection } from "./points.ts";
 const FORECASTS_MIN = 3;
 
 /**
- * In a larger cluster, the table has about this many hosts: asking all would take seconds, and few people read on. JSON
- * has all hosts, because programs may look for any of them.
+ * The table shows about this many hosts, because asking every host of a large cluster takes seconds. JSON output has
+ * all hosts, because a program may look for any of them.
  */
 const NEAREST = 8;
 

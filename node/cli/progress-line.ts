@@ -1,4 +1,4 @@
-/** Shows the progress of a long copy on stderr: in one line on a terminal, and else in a line every half minute. */
+/** Shows a long copy's progress on stderr. Rewrites one line on a terminal; otherwise prints a line every 30 s. */
 
 import { formatSize } from "../system/sizes.ts";
 import { printable } from "./output.ts";

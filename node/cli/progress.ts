@@ -25,10 +25,10 @@ export function formatProgress(progress: Progress): string {
   const { phase, iteration, sentBytes, totalBytes, memoryBytes, rateBytesPerSecond } = progress;
   if (phase === "negotiating" && !progress.connected) return "connecting to the peer";
   if (phase === "restarting") return "too busy to move while it runs: shutting it down";
-  // Terminals cut the line, so say first what a user who waits for a busy guest wants to know.
+  // The line is cut to the terminal's width, so put the progress of the memory passes first.
   if (progress.memoryPass !== undefined && progress.connected)
     return formatMemoryPass(progress.memoryPass, progress);
-  // The hosts compare what each of them has. How much there is to send is known only afterwards.
+  // In these phases the hosts compare their data, so the amount to send is not known yet.
   if (phase === "negotiating" || phase === "reconciling")
     return `finding out what to send${progress.connected ? "" : ", link down"}`;
   // Daemons of earlier versions report only how long the disk will take (`etaSeconds`). Ignore this value while the

@@ -1,4 +1,4 @@
-/** `sojourn set`: changes a VM's name, and what its machine consists of. */
+/** `sojourn set`: changes a VM's name and virtual hardware. */
 
 import { type Command, InvalidArgumentError } from "commander";
 import type { SetParams, VbdRequest } from "../contract/api.ts";

@@ -26,7 +26,7 @@ export function addShow(program: Command): void {
       withClient(options, async (client) => {
         const detail = await client.call("show", { domain });
         if (options.json) return printResult(options, detail, () => "");
-        // Only the source of the last migration knows what it cost, so call `history`, which asks that host.
+        // Only the source host has the last migration's statistics. `history` asks that host.
         const { id, generation } = detail;
         const stays = generation > 1 ? await client.call("history", { domain: id }).catch(() => []) : [];
         const last = stays.find((stay) => stay.generation === generation);
@@ -68,8 +68,8 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
 }
 
 /**
- * Describes the VM's newest migration, which began the generation `last`. If the host that the VM left does not say how
- * long the migration took, the text says how to ask there.
+ * Describes the VM's latest migration, which began the generation `last`. If the source host did not report the
+ * duration, the text says how to query it there.
  */
 function lastHopOf(
   { name, lastHop, lastMove }: DomainDetail,
@@ -96,7 +96,7 @@ function vbdFields(
   if (file === undefined) return [[`disk ${name}`, size]];
   const { path, attachment, bytesAllocated, uri } = file;
   const allocated = bytesAllocated === undefined ? "" : `, ${formatSize(bytesAllocated)} allocated`;
-  // Scripts read `attachment` in the JSON, so only this text has the plain words.
+  // Reword `attachment` only in the text output: scripts depend on its value in the JSON.
   const way = attachment.replace(/^\w+, in a window/, "through the daemon");
   const line: [string, string] = [`disk ${name}`, `${size}${allocated}, ${way}, ${path}`];
   if (attachment === "closed") return [line];

@@ -23,7 +23,7 @@ type TryOptions = ApiOptions & {
   off?: boolean;
 };
 
-/** How long a guest has to show the expected text, unless the user says. */
+/** Default time limit for the guest to print the expected text. */
 const BOOT_MS = 10 * 60_000;
 /** The key that ends the test boot: Ctrl-], as in `sojourn console`. */
 const ESCAPE = 0x1d;
@@ -135,7 +135,7 @@ async function tryNow(client: ControlClient, domain: string, options: TryOptions
   if (report.hasBooted === false) process.exitCode = EXIT_INTERRUPTED;
 }
 
-/** Passes the user's keys to the guest. Returns the function that ends that. */
+/** Forwards the user's keystrokes to the guest. Returns a function that stops the forwarding. */
 function typeInto(consoleSocket: string, end: () => void): () => void {
   const { stdin } = process;
   // Only write to this socket: the daemon's events carry the guest's output and report its end. So ignore errors, too.

@@ -13,7 +13,7 @@ import { printWarning, UsageError } from "./output.ts";
 import { optionsMeant, readWords } from "./setup/drain-options.ts";
 import { SETTINGS_FILE } from "./setup/systemd.ts";
 
-/** Options that say how to reach the daemon. They are kept if others cannot be used; true: the option has a value. */
+/** Connection options, kept when invalid options are dropped. `true` means that the option takes a value. */
 const KEPT: Readonly<Record<string, boolean>> = { "--address": true, "--wait": true, "--json": false };
 
 /** Returns the arguments to run the command with. Drops wrong ones if the systemd unit runs the command. */

@@ -31,8 +31,8 @@ const PeerAddress = Address.refine((text) => hostOf(text) !== undefined || parse
 });
 
 /**
- * The value of `announce` for a host that no other one may dial, not even from its own LAN. Such a host dials the
- * others, and they ask it to dial back.
+ * The value of `announce` for a host that accepts no incoming connections, even from its own LAN. It dials out itself,
+ * and other hosts ask it to dial back.
  */
 const ANNOUNCE_NONE = "none";
 
@@ -54,8 +54,8 @@ export const Networks = words(z.array(Network).max(256), {
 });
 
 /**
- * The name of a web server. Often the whole address is copied from a browser, so the name is taken out of it. A text
- * without a name in it stays as it is: earlier versions accepted every text.
+ * A web server's host name. Users often paste a whole URL, so the name is extracted from it. Any other string is kept
+ * unchanged, because earlier versions accepted every string.
  */
 const WebName = z
   .string()
@@ -73,10 +73,7 @@ const WebName = z
 /** Names of web servers, as a list or as one text. */
 export const WebNames = words(z.array(WebName).max(64), { begin: /[^\s,;]+\./ });
 
-/**
- * Adds the port on which this host listens to an address that names only a machine. Without a port nobody could dial
- * it.
- */
+/** Adds this host's listen port to an address that has no port, so that other hosts can dial it. */
 export function withPort(address: string, listen: string): string {
   const port = parseListen(listen)?.port ?? 0;
   const [machine, ...others] = parsed(address)?.getComponents() ?? [];

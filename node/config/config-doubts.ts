@@ -57,7 +57,7 @@ function doubtOfDataDir(value: unknown, { dataDir }: NodeConfig): Doubt[] {
 const BYTES_DOUBTED = 1 << 20;
 const RATE_DOUBTED = 1024;
 
-/** For settings that are sizes: the unit that people leave out, and the consequences of a size that is far too small. */
+/** For each size setting: the unit that users tend to omit, and the consequence of a far too small value. */
 const COSTS: Readonly<Record<string, { unit: string; costs: string }>> = {
   "migration.bandwidthMaxBytesPerSecond": {
     unit: "MiB",

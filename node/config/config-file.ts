@@ -42,7 +42,7 @@ export async function loadConfig(
     config = parse(value);
   } catch (error) {
     if (lastOnly === undefined) throw error;
-    // Retry with only the last of two sections of the same name: released versions never read the first.
+    // If a section appears twice, retry with only the last one. Released versions ignored the first.
     value = lastOnly;
     config = parse(value);
     doubts.push({
@@ -88,8 +88,8 @@ async function readHanded(file: string): Promise<HandedJson | undefined> {
 }
 
 /**
- * Completes relative paths. They count from the data folder, in which config.json lies. Released versions looked for
- * them in the daemon's working directory, so a file that is only there is used, too.
+ * Resolves relative paths against the data folder. If a file exists only in the daemon's working directory, uses that
+ * one, as released versions did.
  */
 function placed(config: NodeConfig): NodeConfig {
   const { dataDir, hooks, http, migration, qemu, xen } = config;

@@ -48,9 +48,8 @@ export function flagsOf(schema: z.ZodObject): Option[] {
 }
 
 /**
- * Returns a copy of `base`, the content of the configuration file, with the values of `flags`, which is what
- * commander's `opts()` returns. If a value should be a number or JSON and is not, it stays a text, which the schema
- * then refuses.
+ * Returns a copy of `base` (the configuration file's content), overridden by `flags` (commander's `opts()`). An invalid
+ * number or invalid JSON stays a string, which the schema then rejects.
  */
 export function applyFlags(
   schema: z.ZodObject,

@@ -15,7 +15,7 @@ export class DrainedFile extends JsonFile<DrainNote[]> {
     super(path, { schema: z.array(DrainNote), empty: [], isShared: true });
   }
 
-  /** Replaces the notes about one VM by others, or by none. */
+  /** Replaces one VM's notes with `added`, which may be empty. */
   replace(domain: string, added: readonly DrainNote[]): Promise<void> {
     return this.change((notes) => [...notes.filter((note) => note.domain !== domain), ...added]);
   }

@@ -1,6 +1,6 @@
 /**
- * Reads JSON as people write it: with comments, a comma after the last value, special spaces from a web page, and a
- * section that stands twice. An error names the line and, where it can be known, what to write there.
+ * Parses hand-written JSON. Accepts comments, trailing commas, Unicode spaces pasted from web pages, and duplicate
+ * sections. Errors give the line number and, if possible, a correction.
  */
 
 import { isDeepStrictEqual } from "node:util";
@@ -57,7 +57,7 @@ class Reader {
   #at = 0;
 
   constructor(text: string, { joinsSections }: { joinsSections: boolean }) {
-    // A file from an old Mac has no other line ends than \r.
+    // Old Mac files end their lines with \r alone.
     this.#text = text.includes("\n") ? text.replaceAll("\r\n", "\n") : text.replaceAll("\r", "\n");
     this.#joinsSections = joinsSections;
   }
@@ -180,7 +180,7 @@ class Reader {
     return this.#failWord(word?.replace(/[:=].*/, ""), "the name of a setting is missing");
   }
 
-  /** Says what is wrong with a word that stands where a value or a name belongs. */
+  /** Throws a syntax error for an unexpected word in place of a value or a key. */
   #failWord(word: string | undefined, missing: string): never {
     if (word === undefined) return this.#fail(missing);
     this.#refuseLost(word);

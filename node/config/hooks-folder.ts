@@ -1,6 +1,6 @@
 /**
- * The folder of hooks: which of its files are hooks, and which ones people surely meant to be. A hook whose name is
- * wrong never runs, so a `pre-migrate` that should prevent a migration would not.
+ * Finds the hooks in the hooks folder, and files that look like misnamed hooks. A misnamed hook never runs: a misspelt
+ * `pre-migrate` would fail to block a migration.
  */
 
 import { constants } from "node:fs";
@@ -43,7 +43,7 @@ const ASIDE =
 /** A file that is no hook. `meant`: the hook that it was probably meant to be. */
 export type StrayFile = { name: string; meant: HookName | undefined };
 
-/** Lists the files in the folder that never run, but for those that were set aside on purpose. */
+/** Lists the files in the folder that never run as hooks. Skips those that match `ASIDE`. */
 export async function strayFiles(folder: string): Promise<StrayFile[]> {
   const names = await readdir(folder).catch((): string[] => []);
   return names

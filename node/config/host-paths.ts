@@ -38,7 +38,7 @@ export type HostPaths = {
   readonly singleCopy: string;
   /** The failovers and failed migrations that an operator has acknowledged. */
   readonly acknowledged: string;
-  /** The folder with the records of the cluster's networks, and the scripts that undo this host's part in them. */
+  /** The folder with the cluster's network records, and the scripts that tear those networks down on this host. */
   readonly networks: string;
   /** Contains a folder for each VM, with the files of its virtual disks and their logs. It may be a mount point. */
   readonly vbds: string;
@@ -52,14 +52,15 @@ export type HostPaths = {
   /** The file for the old contents of blocks that the guest overwrites while a recovery point of the VM is sent. */
   asideFile(domain: string, vbd: string): string;
   /**
-   * The file with what a newer recovery point has overwritten in this host's replica. `name` differs for each point.
+   * The undo log: the blocks of this host's replica that a newer recovery point overwrote. `name` differs for each
+   * point.
    */
   undoLog(domain: string, vbd: string, name: string): string;
   /** The file with the memory of a VM that has left this host. */
   keptMemory(domain: string): string;
-  /** The file with the VM's settings as each host with a replica has last accepted them. */
+  /** The file that records which VM settings each replica's host last accepted. */
   acceptedSettings(domain: string): string;
-  /** The note that says which files the VM's guest uses. */
+  /** The file that lists the files used by the VM's guest. */
   guestFiles(domain: string): string;
 };
 

@@ -1,4 +1,4 @@
-/** The types that several settings of `config.ts` have in common. All of them accept blanks around a text. */
+/** Schemas shared by several settings in `config.ts`. All of them ignore leading and trailing white space. */
 
 import { z } from "zod";
 import { pathMeant, trimmed } from "../system/handed-text.ts";
@@ -15,7 +15,7 @@ export function option<Schema extends z.ZodType>(schema: Schema, meta: OptionMet
   return schema.meta(meta) as Schema;
 }
 
-/** A setting that is a text, for which `schema` gets the text without the blanks around it. */
+/** Trims a string setting before `schema` validates it. */
 export function tidy<Schema extends z.ZodType>(schema: Schema): z.ZodPreprocess<Schema> {
   return z.preprocess((value) => (typeof value === "string" ? trimmed(value) : value), schema);
 }
@@ -34,7 +34,7 @@ export const Milliseconds = z
 /** A number of bytes, or a text such as 64MiB. */
 export const Size = sizeFrom(1);
 
-/** A size that is at least `leastBytes`: 0 or 1. */
+/** A size of at least `leastBytes` bytes. */
 export function sizeFrom(leastBytes: 0 | 1): z.ZodType<number> {
   return z.unknown().transform((value, context) => {
     const sizeBytes = typeof value === "string" ? parseSize(trimmed(value)) : value;
@@ -48,7 +48,7 @@ export function sizeFrom(leastBytes: 0 | 1): z.ZodType<number> {
   });
 }
 
-/** A size for each second: `12MB/s` is the same as `12MB`. */
+/** A rate in bytes per second. `12MB/s` and `12MB` mean the same. */
 export const Rate = z.preprocess(
   (value) => (typeof value === "string" ? withoutPerSecond(value) : value),
   Size,
@@ -64,8 +64,8 @@ export const List = z.union([
 ]);
 
 /**
- * Several values without blanks in them, as a list or as one text. `begin` matches the beginning of each, so that a
- * semicolon or a blank may stand between them, too. The text `none` is an empty list.
+ * A list of values, given as an array or as one string; `none` is the empty list. Values contain no blanks. `begin`
+ * matches the start of a value, so that semicolons and blanks also work as separators.
  */
 export function words<Schema extends z.ZodType>(
   schema: Schema,

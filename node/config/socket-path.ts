@@ -86,8 +86,8 @@ export function findSocketPath({
 }
 
 /**
- * Reads only one path from the configuration, and does not check the rest. Commands must start fast, and
- * must reach a running daemon even if a mistake has been made in its configuration since.
+ * Reads one path from the configuration without validating the rest. Commands must start fast, and must reach a running
+ * daemon even if its configuration file is now invalid.
  */
 export function configuredPath(dataDir: string, section: string, key: string): string | undefined {
   try {

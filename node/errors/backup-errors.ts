@@ -1,4 +1,4 @@
-/** Errors of backups and restores. Only after RESTORE_UNFINISHED have the VM's disks changed. */
+/** Errors of backups and restores. All except RESTORE_UNFINISHED leave the VM's disks unchanged. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";

@@ -80,7 +80,7 @@ const WORDS = {
   ),
 } as const;
 
-/** The end of a message about a name that does not exist: the name that the user probably meant. */
+/** Returns a "did you mean" suffix for a message about an unknown name. */
 function didYouMean(nearest: string | undefined): string {
   return nearest === undefined ? "" : `; did you mean "${nearest}"?`;
 }

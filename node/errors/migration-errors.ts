@@ -1,4 +1,4 @@
-/** The errors of a migration that does not begin, or does not end well. */
+/** Errors of migrations that are refused or fail. */
 
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";

@@ -1,4 +1,4 @@
-/** Texts that one host writes, and users of another host read. */
+/** Error texts that one host sends for display on another host. */
 
 import { nodeErrorOf } from "./told-errors.ts";
 

@@ -109,8 +109,8 @@ function storageFailure(code: string, detail: Facts): Told | undefined {
 }
 
 /**
- * Returns an error's code and details. If it has no details, the code is left out, too: only expected errors have
- * both, and unexpected errors from the daemon's other process have only a code.
+ * Returns an error's code and details. Omits the code if there are no details: such an error is an unexpected one from
+ * the daemon's other process.
  */
 function codedOf(error: unknown): { code: string; detail: Facts } {
   const { code, detail = factsOfSystem(error) } = (error ?? {}) as { code?: unknown; detail?: unknown };

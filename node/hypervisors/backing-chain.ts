@@ -1,4 +1,4 @@
-/** Finds the files below a qcow2 image of this host, and says why they cannot become layers. Reads only headers. */
+/** Reads a qcow2 image's backing chain from its headers, and rejects files that cannot migrate as layers. */
 
 import { statSync } from "node:fs";
 import { dirname, isAbsolute } from "node:path";
@@ -11,10 +11,10 @@ import { readHead } from "../../storage/blocks/qcow2-layout.ts";
 import { nodeOfPath } from "../../storage/files/file-identity.ts";
 import { HypervisorError } from "./errors.ts";
 
-/** A file below a qcow2 image. */
+/** A file in a qcow2 image's backing chain. */
 export type LowerFile = { path: string; format: LayerFormat };
 
-/** The files that libvirt's XML lists below an image, from the top. `isComplete`: it says that no other one follows. */
+/** The backing chain in libvirt's XML, top first. `isComplete`: the XML marks the end of the chain. */
 export type ListedChain = { files: readonly { path: string; format: string }[]; isComplete: boolean };
 
 const NOT_LISTED: ListedChain = { files: [], isComplete: false };
@@ -22,8 +22,8 @@ const NOT_LISTED: ListedChain = { files: [], isComplete: false };
 const PROTOCOL = /^[^/]*:/;
 
 /**
- * Returns the files below the qcow2 image, from the top; none if it has no backing file. libvirt prefers the files that
- * its XML lists to those that the headers name, and so does this. Throws HYPERVISOR_IMMOVABLE.
+ * Returns the qcow2 image's backing chain, top first; empty if it has no backing file. As in libvirt, the chain in the
+ * XML takes precedence over the image headers. Throws HYPERVISOR_IMMOVABLE.
  */
 export function readChain(image: string, listed: ListedChain = NOT_LISTED): LowerFile[] {
   const chain: LowerFile[] = [];

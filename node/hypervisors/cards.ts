@@ -12,7 +12,7 @@ import { parseXenConfig } from "./xen/config.ts";
 /** `network` has the form of `migration.networksAllowed`, such as `bridge:br0` or `network:default`. */
 export type NetworkCard = { mac: string; network: string };
 
-/** An odd first byte would mark a group address, from which no frame may come. */
+/** The first byte must be even. An odd one marks a multicast address, which is invalid as a source. */
 const MAC = /^[\da-f][02468ace](:[\da-f]{2}){5}$/;
 
 const CARDS: Readonly<Record<HypervisorKind, (config: string) => NetworkCard[]>> = {

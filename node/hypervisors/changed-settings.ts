@@ -43,8 +43,8 @@ type CardDeps = {
 };
 
 /**
- * Returns the VM's network cards after `change`. `cards`: those in its settings, which were checked. Throws
- * HYPERVISOR_BAD_SPEC if the VM has no such card.
+ * Returns the VM's network cards after `change`. `cards` are its current, validated cards. Throws HYPERVISOR_BAD_SPEC
+ * if `change` refers to a card that the VM lacks.
  */
 export function changedCards(
   cards: unknown,

@@ -9,7 +9,7 @@ export const DEFAULT_PERIOD_US = 100_000;
 const QUOTA_US_MIN = 1_000;
 const PERIOD_US = { min: 10_000, max: 1_000_000 };
 
-/** Returns the quota that comes closest to the wish. Below the smallest quota, the period gets longer instead. */
+/** Returns the quota closest to the requested cap. To go below the kernel's minimum quota, lengthens the period. */
 export function quotaFor({ cores, gapMsMax }: CapWish): CpuQuota {
   const longestUs = Math.min(PERIOD_US.max, Math.max(PERIOD_US.min, gapMsMax * 1000));
   const periodUs = Math.round(Math.min(longestUs, Math.max(DEFAULT_PERIOD_US, QUOTA_US_MIN / cores)));

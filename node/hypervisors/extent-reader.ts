@@ -7,14 +7,14 @@ import type { MemoryExtent } from "./memory-extents.ts";
 import { FrameReader } from "./stream-frames.ts";
 
 /**
- * Parses a header from the bytes of it that have arrived. If these are too few, returns how many it needs in all. Otherwise
- * calls `expect` and `body` to say what comes next, and returns 0.
+ * Parses a header. If the header is incomplete, returns the total number of bytes needed. Otherwise declares what comes
+ * next with `expect` and `body`, and returns 0.
  */
 export type HeadReader = (head: Buffer) => number;
 
 /**
- * Parses whole records directly in `data`, from `at` on, and adds their extents. `offset` is where `data` begins in the
- * stream. Returns where it has stopped: at a record that is cut off, or that it leaves to the `HeadReader`.
+ * Parses complete records in `data` from index `at`, and adds their extents. `offset` is the position of `data` in the
+ * stream. Returns the index of the first record that is incomplete or needs the `HeadReader`.
  */
 export type RecordSkimmer = (
   data: Uint8Array,
@@ -43,7 +43,7 @@ export class ExtentReader {
     this.#frames = isFramed ? new FrameReader() : undefined;
   }
 
-  /** How many bytes of the current body have arrived, if it holds the guest's memory and is incomplete; otherwise 0. */
+  /** Bytes received so far of an incomplete body of guest memory; 0 outside such a body. */
   get begunBytes(): number {
     const body = this.#bodies[0];
     return body?.address === undefined ? 0 : body.length - body.left;

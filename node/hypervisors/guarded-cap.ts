@@ -104,7 +104,7 @@ export class GuardedCap<Note> implements CpuCap {
       const cap = await this.#find(id);
       if (cap !== undefined) await this.#means.undo(cap.note);
       const result = await work();
-      // Ignore the error: the guest may have ended. Otherwise its next pass shows that it is too fast.
+      // Ignore the error: the guest may have ended. If not, the next memory pass shows that it needs a cap.
       if (cap?.wish !== undefined) await this.#means.apply(cap.note, cap.wish).catch(() => undefined);
       return result;
     });
@@ -116,7 +116,7 @@ export class GuardedCap<Note> implements CpuCap {
     try {
       return { note: this.#means.note.parse(JSON.parse(await readFile(this.#notePath(id), "utf8"))) };
     } catch {
-      // There is no note. It is never half written.
+      // The note does not exist. It is written atomically, so it cannot be partial.
       return undefined;
     }
   }
@@ -131,7 +131,7 @@ async function startGuard({
   values,
 }: ReturnType<CapMeans<unknown>["undoScript"]>): Promise<ChildProcess> {
   const guard = spawn("sh", ["-c", `${GUARD}; ${script}`, "sojourn-cap-guard", ...values], {
-    // In a session of its own, it survives a signal to the daemon's process group.
+    // Give the shell its own session, so that it survives a signal to the daemon's process group.
     detached: true,
     stdio: ["pipe", "ignore", "ignore"],
     env: { PATH: adminPath() },

@@ -24,13 +24,13 @@ export type VbdAttachment = {
   socketPath: string;
   exportName: string;
   /**
-   * The disk's file or device on this host. Needed to take over a VM that another program has started and that has the
-   * file open itself.
+   * The disk's file or device on this host. Needed to adopt a VM started by another program, because such a VM opens
+   * the file directly.
    */
   path?: string;
   /** The disk is the file of a qcow2 image, and `sizeBytes` is the size to which the file may grow. */
   isQcow2?: true;
-  /** The read-only files below a qcow2 image, from the top. */
+  /** The qcow2 image's read-only backing chain, top first. */
   layers?: readonly LowerFile[];
 };
 
@@ -78,13 +78,13 @@ export type DomainStatus = {
   isRebooting?: true;
 };
 
-/** Tells a hypervisor that chooses the moment of a guest's stop itself how long the guest may stand still. */
+/** The downtime limit, for hypervisors that decide themselves when to pause the guest. */
 export type PauseLimit = {
-  /** The guest may be stopped only while no more of its memory than this is left. Changes with the link's rate. */
+  /** Pause the guest only when at most this much memory is left to send. Varies with the link's speed. */
   restBytesMax(): number;
-  /** True if `freeze` must stop the guest as soon as the remaining memory is within the limit, not wait for less. */
+  /** True if `freeze` must pause the guest as soon as the remaining memory is within `restBytesMax`. */
   isUrgent(): boolean;
-  /** A guest that the hypervisor has stopped on its own runs on after this time at the latest. */
+  /** If the hypervisor pauses the guest before `freeze`, the guest resumes within this time. */
   readonly unaskedMsMax: number;
   /** Called during `freeze`, as soon as the guest is known to have stopped: `agoMs` ago. */
   stopped(agoMs: number): void;
@@ -100,8 +100,8 @@ export interface CpuCap {
   /** Measures for a moment how many cores the guest's vCPUs keep busy. */
   usedCores(id: string): Promise<number>;
   /**
-   * Lets the vCPUs use no more than so many cores together. Returns the cap that was set, which is higher if the
-   * hypervisor has none so low. Rejects with the reason if this host cannot cap the guest.
+   * Limits the vCPUs to `wish.cores` cores in total. Returns the actual cap, which is higher if the hypervisor cannot
+   * go that low. Rejects with the reason if this host cannot cap the guest.
    */
   set(id: string, wish: CapWish): Promise<number>;
   /** Lifts the cap, also one that an earlier process has set. Idempotent, and cheap if there is none. */
@@ -124,7 +124,7 @@ export interface OutgoingMemory {
   onPass(listener: (pass: MemoryPass) => void): void;
   /** Roughly how long the hypervisor needs to stop a guest here and start it there. Missing if that is negligible. */
   readonly switchMs?: number | undefined;
-  /** Call this once, before `freeze`. Missing if `freeze` stops the guest at once. */
+  /** Sets the downtime limit. Call it once, before `freeze`. Missing if `freeze` stops the guest at once. */
   keepTo?(limit: PauseLimit): void;
   /**
    * Stops the VM. Resolves when it no longer runs and issues no more I/O. Further passes may be needed before that, so
@@ -142,8 +142,8 @@ export interface OutgoingMemory {
    */
   stoppedForMs?(): number;
   /**
-   * Call this after `freeze`, once the disks' written blocks have been read. Some hypervisors hold back the last memory
-   * until this call. Resolves with the stream's total length in bytes when all of it was given to `stream`.
+   * Resolves with the stream's total length in bytes, once all of it was given to `stream`. Call this after `freeze`,
+   * once the disks' dirty blocks have been read. Some hypervisors hold back the last memory until then.
    */
   ended(): Promise<number>;
   /** After or during `freeze`: lets the VM run on here. The stream continues with further passes. */
@@ -202,15 +202,15 @@ export type SettingsChange = {
 export type ChangedSettings = { config: string; notes: readonly string[] };
 
 /**
- * Keeps another program, such as libvirt, from starting a VM that moves while it is off. Each method's change is
- * durable when the method resolves.
+ * Prevents another program, such as libvirt, from starting a VM during and after an offline migration. Each method's
+ * change is durable when the method resolves.
  */
 export type RestingDomains = {
   /** Keeps the other program from starting the VM here, because another host may own it from now on. */
   leaves(spec: DomainSpec): Promise<void>;
   /** Like `leaves`, but changes nothing if the VM has left already. */
   staysAway(spec: DomainSpec): Promise<void>;
-  /** Returns the name of the manager's VM that has the name or the UUID in these settings; undefined if none has. */
+  /** Looks in the other program for a VM with the same name or UUID. Returns its name, or undefined. */
   namesakeOf(config: string): Promise<string | undefined>;
   /** Undoes `leaves`: the VM remains here after all. */
   stays(spec: DomainSpec): Promise<void>;
@@ -224,8 +224,8 @@ export type VerifyResult = { ok: boolean; blocksChecked: number; pagesChecked: n
 /** Tells whether a VM that runs on one host can run on another. */
 export interface Compatibility {
   /**
-   * Returns a running VM's settings, completed with those that only the VM itself knows. Throws HYPERVISOR_IMMOVABLE if
-   * no other host could continue it. Called before a VM is adopted, and before anything is copied.
+   * Returns the VM's settings, plus the values read from the running guest. Throws HYPERVISOR_IMMOVABLE if the VM
+   * cannot migrate to any host. Called before a VM is adopted, and before anything is copied.
    */
   survey(spec: DomainSpec): Promise<string>;
   /**
@@ -242,8 +242,8 @@ export interface Compatibility {
   /** Says why this host could not boot its replica of a VM in a failover. Missing if `tryOut` checks all that. */
   bootObstacle?(config: string): Promise<string | undefined>;
   /**
-   * Returns what this host lacks to run a VM that runs on another host. `needs`: the text that the other host's method
-   * `needs` has returned; it may be wrong.
+   * Returns what this host lacks to run another host's VM. `needs` is the result of `needs()` on that host, and may be
+   * wrong.
    */
   differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<readonly HostDifference[]>;
 }
@@ -266,7 +266,7 @@ export interface Adoption {
  * released while it runs.
  */
 export interface Manager {
-  /** Keeps the manager from starting a VM that moves while it is off. */
+  /** Prevents the manager from starting a VM that leaves by offline migration. */
   readonly resting: RestingDomains;
   readonly overlays: ManagedOverlays;
   readonly machines: ManagedMachines;
@@ -286,13 +286,13 @@ export interface Manager {
   /** Returns how much of that memory is in huge pages, which the kernel does not count as free memory. */
   hugePageBytesOf(config: string): number;
   /**
-   * Asks the manager for the state of the guest with this `uuid`. Unlike this, `Hypervisor.status` relies on the VM's
-   * folder, and may report `incoming` or `shutoff` for a running guest.
+   * Asks the manager for the guest's real state. In contrast, `Hypervisor.status` relies on the VM's folder, and may
+   * report `incoming` or `shutoff` for a running guest.
    */
   guestStatus(id: string, uuid: string): Promise<DomainStatus>;
   /** True if the running guest's process is connected to one of the exports in `spec`. */
   usesExports(spec: DomainSpec): Promise<boolean>;
-  /** Throws HYPERVISOR_IMMOVABLE if the VM's disks or snapshots are no longer those in a migration's settings. */
+  /** Throws HYPERVISOR_IMMOVABLE if the VM's disks or snapshots no longer match the migration's `config`. */
   refuseLateChanges(config: string): Promise<void>;
   /**
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
@@ -300,11 +300,11 @@ export interface Manager {
   arrivingFile(domain: string, vbd: string): string;
   /** Creates block devices for arriving raw disks. Undefined if none is configured: the disks then become files. */
   readonly volumes: VolumeStore | undefined;
-  /** Called when the last block of a VM that has arrived is on disk. Until then, the manager must not start it. */
+  /** Called when all blocks of a received VM are on disk. Until then, the manager must not start the VM. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**
-   * Removes what is left here of a VM that is off and is being purged, including the files that `arrivingFile` named.
-   * `twin` is set if another VM here has the same UUID: `twin.files`, and everything stored under that UUID, then stay.
+   * Removes the remains of a purged VM, which is off, including the files from `arrivingFile`. `twin` is set if another
+   * local VM has the same UUID. Then `twin.files` and everything stored under that UUID are kept.
    */
   forget(id: string, twin?: { files: readonly string[] }): Promise<void>;
 }
@@ -359,8 +359,8 @@ export interface LiveMigration {
   migrateOut(id: string): Promise<OutgoingMemory>;
   migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /**
-   * Does the part of `resume` that is possible before a received VM may run, such as connecting its disks; writes
-   * cannot reach them yet. Steps that need the VM's memory must wait for `loaded`.
+   * Prepares `resume` for an incoming VM that may not run yet. For example, connects its disks, which accept no writes
+   * so far. Steps that need the VM's memory must wait for `loaded`.
    */
   makeReady(id: string, loaded: Promise<unknown>): Promise<void>;
 }
@@ -381,7 +381,7 @@ export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration 
   readonly files: ReadOnlyFiles | undefined;
   /** Undefined if guests cannot be slowed. */
   readonly cpuCap: CpuCap | undefined;
-  /** Watches a running guest for about a second. Never rejects. Undefined if only a migration shows these figures. */
+  /** Measures a running guest's memory use for about a second. Never rejects. Undefined if that needs a migration. */
   readonly measureMemory: ((id: string) => Promise<MemoryUse>) | undefined;
   /** The test guest's check of its own data. Undefined for real machines. */
   readonly selfCheck: SelfCheck | undefined;

@@ -1,6 +1,6 @@
 /**
- * What the command line, the control process and the data process must know of each kind of hypervisor, without its
- * adapter. Code outside the adapters reads this table instead of testing for a kind.
+ * A table of each hypervisor's traits, which the command line and the daemon's processes can read without loading an
+ * adapter. Code outside the adapters uses this table instead of testing for a kind.
  */
 
 import type { HypervisorKind } from "./hypervisor.ts";
@@ -9,7 +9,7 @@ import { withNewGenid } from "./libvirt/generation-id.ts";
 import { withGuid } from "./qemu/generation-id.ts";
 
 export type KindTraits = {
-  /** `test`: Sojourn's own test guest. `disks`: `create` makes a machine from disks. `takeover`: it only registers one. */
+  /** What `create` does. `test`: makes a test guest. `disks`: makes a VM from disks. `takeover`: registers a VM. */
   creation: "test" | "disks" | "takeover";
   /** The section of `config.json` whose `kernelFolder` holds the kernels that VMs boot directly. */
   kernelSettings: "qemu" | "xen" | undefined;
@@ -17,14 +17,15 @@ export type KindTraits = {
   withoutSecrets(config: string): string;
   /** Returns the settings for a guest that boots from an earlier state: with a new VM generation ID, if it has one. */
   withNewGenerationId(config: string): string;
-  /** True if one of the VM's read-only files is a disk, for which no file of another host can stand in. */
+  /** True if one of the VM's read-only files is a disk. Another host cannot substitute its own file for a disk. */
   hasReadOnlyDisks?(config: string): boolean;
   /** How the fencing process finds a guest: by `process.json` in its folder, by libvirt's pid files, or by asking Xen. */
   fencing: "process" | "libvirt" | "xen";
   /** How the QEMU guest agent is reached: by a socket in the VM's folder, or through libvirt. */
   agent: "socket" | "libvirt" | undefined;
   /**
-   * Who runs the guest of a test boot (`sojourn try`). `adapter`: `Hypervisor.start`, with an id that no record names.
+   * How a test boot (`sojourn try`) starts its guest. `adapter` means `Hypervisor.start`, with an id that belongs to no
+   * registered VM.
    */
   trial: "adapter" | "libvirt" | "xen";
   /**
@@ -40,7 +41,7 @@ export type KindTraits = {
 
 const unchanged = (config: string): string => config;
 
-/** The traits of a kind whose guests are processes that Sojourn starts, and of a kind that this version does not know. */
+/** Default traits: for guests that Sojourn starts as processes, and for hypervisors unknown to this version. */
 const PLAIN: KindTraits = {
   creation: "disks",
   kernelSettings: undefined,

@@ -1,16 +1,16 @@
 /**
- * Caches how guests have ended. Listing the VMs asks for each one's status, and a host may have a thousand that are
- * off. So their status must not open files or look for processes.
+ * Caches the exit status of guests. Listing the VMs asks for each one's status, and a host may have a thousand stopped
+ * VMs. So that query must not open files or look for processes.
  */
 
 import { statSync } from "node:fs";
 import type { DomainFolder, ExitFile } from "./domain-folder.ts";
 
 export class KnownEnds {
-  /** The cached ends, by the path of the VM's folder. `file` identifies the version of `exit.json` that was read. */
+  /** Exit statuses by VM folder. `file` identifies the version of `exit.json` that was read. */
   readonly #ends = new Map<string, { file: string; exit: ExitFile }>();
 
-  /** Returns the status of a VM that is known to be off: its guest's end was read before, or it has no folder. */
+  /** Returns the status of a VM that is known to be off: its exit status is cached, or it has no folder. */
   of({ path, exitPath }: DomainFolder): ExitFile | undefined {
     const file = identityOf(exitPath);
     const known = this.#ends.get(path);

@@ -4,9 +4,9 @@ import type { ListedChain } from "./backing-chain.ts";
 
 /** The CDs and kernels that a VM's settings name. They travel as layers (protocol/layers.ts). */
 export interface ReadOnlyFiles {
-  /** Where the layers with such files lie on this host. */
+  /** The folder in which this host stores these layers. */
   readonly folder: string;
-  /** Returns those that this host can read. `file`: the name in the settings. `path`: where the contents are. */
+  /** Lists the files that this host can read. `file`: the name in the settings. `path`: where the contents are. */
   list(config: string): Promise<readonly { file: string; path: string }[]>;
   /** True if this host has the file itself, and uses that instead of the layer. */
   hasOwn(config: string, file: string): Promise<boolean>;
@@ -15,15 +15,15 @@ export interface ReadOnlyFiles {
 /** `hasOpen` tells whether the guest's process has a file open. It is missing if the VM is off. */
 export type GuestChain = { listed: ListedChain; hasOpen?(path: string): boolean };
 
-/** The qcow2 images with backing files of VMs that another program manages. */
+/** Access to the qcow2 overlays of VMs that another program, such as libvirt, manages. */
 export interface ManagedOverlays {
-  /** Returns what the manager knows of the files below a disk. */
+  /** Returns the disk's backing chain, as the manager reports it. */
   chainOf(config: string, disk: string): Promise<GuestChain>;
   /**
-   * Lets the guest's process write another name for the same backing file into the image's header. Returns false if the VM
-   * is off, or no longer has the image.
+   * Makes the guest's process rewrite the backing file's name in the image header. The file itself stays the same.
+   * Returns false if the VM is off, or no longer has the image.
    */
   nameBacking(config: string, image: { path: string; backing: string }): Promise<boolean>;
-  /** Returns those of the layers that no VM or snapshot of the manager uses, whether Sojourn knows the VM or not. */
+  /** Returns the layers that none of the manager's VMs or snapshots use. VMs unknown to Sojourn count too. */
   unusedAmong(layers: readonly string[]): Promise<string[]>;
 }

@@ -21,14 +21,14 @@ export type RecordedMachine = {
 
 export interface ManagedMachines {
   /**
-   * Returns the disks of the running guest, or else those of its next start. Undefined if the manager has no definition
-   * that this host owns, as while the VM arrives. Throws if the manager does not answer.
+   * Returns the running guest's disks, or those of the next start if it is off. Undefined if this host does not own the
+   * manager's definition, for example while the VM arrives. Throws if the manager does not answer.
    */
   disksOf(vm: RecordedMachine): Promise<ManagedDisk[] | undefined>;
   /**
-   * Returns settings, without layers, that any host accepts and that have exactly the recorded disks. Parts of the
-   * machine that cannot move are as in the recorded settings. Throws HYPERVISOR_IMMOVABLE if the guest does not use the
-   * recorded disks.
+   * Returns settings that any host accepts, with exactly the recorded disks and no layers. For parts of the VM that
+   * cannot migrate, uses the recorded settings. Throws HYPERVISOR_IMMOVABLE if the guest does not use the recorded
+   * disks.
    */
   settingsToSave(vm: RecordedMachine): Promise<string>;
   /** Returns the `earlier` settings, with the disks and the firmware's state of the `present` ones. */

@@ -5,15 +5,15 @@
  */
 
 /**
- * `length` bytes of the stream from `offset` on are the guest's memory at `address`. The addresses only have to be
- * different for different memory of the same guest.
+ * `length` bytes at `offset` in the stream hold the guest's memory at `address`. Addresses need not be real, only
+ * unique within one guest.
  */
 export type MemoryExtent = { offset: number; length: number; address: number };
 
 export interface ExtentFinder {
   /**
-   * Takes the next bytes of the stream, however they are cut. Returns the extents that begin in them. An extent may
-   * reach beyond these bytes.
+   * Takes the next chunk of the stream, of any size. Returns the extents that begin in this chunk. An extent may
+   * continue beyond it.
    */
   push(bytes: Uint8Array): MemoryExtent[];
 }

@@ -7,9 +7,9 @@ export type MemoryPass = {
   converged: boolean;
   /** Bytes of the stream that the hypervisor has written, and that its reader has not got yet. */
   bufferedBytes?: number;
-  /** The hypervisor makes its further passes only during `freeze`, so the rest is not known yet. */
+  /** The hypervisor makes no more passes until `freeze`, so the remaining size is not known yet. */
   isHeld?: true;
-  /** The hypervisor is about to stop the guest. Unless `PauseLimit` allows that rest now, it begins its stream again. */
+  /** The hypervisor is about to pause the guest. If more remains than `PauseLimit` allows, it restarts the stream. */
   isLast?: true;
 };
 

@@ -16,7 +16,7 @@ export const CPUS_MAX = 64;
 export const NICS_MAX = 8;
 export const TEXT_MAX = 4096;
 
-/** A value that becomes part of the hypervisor's arguments or configuration. It must not be able to start another option. */
+/** A value for the hypervisor's arguments or configuration. It must not be able to inject another option. */
 export const Word = z
   .string()
   .max(200)

@@ -33,8 +33,8 @@ export async function threadGroupOf(
 ): Promise<ThreadGroup> {
   let own = cpuCgroupOf(pid);
   if (own.version === 2) {
-    // A process that the daemon has started without limits is still in the daemon's cgroup, which belongs to systemd
-    // unless the unit has `Delegate=`. Leave that one alone. A daemon that may not do so needs the delegation.
+    // A process started without limits is still in the daemon's cgroup. Do not change that cgroup: systemd owns it,
+    // unless the unit has `Delegate=`. A daemon that cannot move the process out needs that delegation.
     const isOurs = dirname(own.folder) === join(own.root, CGROUP_PARENT);
     if (isOurs || own.folder === cpuCgroupOf(process.pid).folder)
       await limitProcess(pid, { name, limits: { "cpu.max": "max" } }).catch(() => undefined);

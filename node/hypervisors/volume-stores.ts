@@ -27,7 +27,7 @@ export interface VolumeStore {
   readonly title: string;
   pathOf(name: string): string;
   state(): Promise<StoreState>;
-  /** Creates a volume that reads as zeroes. A crash leaves either such a volume under this name, or none. */
+  /** Creates a volume that reads as zeroes. After a crash, the volume is either fully zeroed or absent. */
   create(name: string, sizeBytes: number): Promise<void>;
   /** Idempotent. Fails if the volume is in use. */
   remove(name: string): Promise<void>;
@@ -39,7 +39,7 @@ const LINK_MS = 30_000;
 const LINK_POLL_MS = 50;
 /** A multiple of the block sizes that zvols have by default. */
 const ZVOL_UNIT_BYTES = 128 << 10;
-/** A system call zeroes this much, so that it holds none of Node's threads for long. */
+/** Bytes zeroed per system call. Limited so that no call blocks one of Node's threads for long. */
 const ZEROED_AT_ONCE_BYTES = 256 << 20;
 
 /** Returns undefined if the settings name no store. `devices` is `/dev` except in tests. */
@@ -76,7 +76,7 @@ class VolumeGroup implements VolumeStore {
     if (this.#thinPool === undefined) return { ...state, freeBytes: Number(free), isThin: false };
     const [, attributes = "", size, usedPercent] = volumes.find(([name]) => name === this.#thinPool) ?? [];
     if (!attributes.startsWith("t")) throw processFailed(`${this.#group} has no thin pool ${this.#thinPool}`);
-    // The eighth attribute says that the pool zeroes new chunks. Without it, a guest could read what others have left.
+    // The eighth attribute is `z` if the pool zeroes new chunks. Otherwise a guest could read other VMs' old data.
     if (attributes[7] !== "z")
       throw processFailed(
         `${this.title} does not zero new blocks; ${toType`lvchange --zero y ${`${this.#group}/${this.#thinPool}`}`} turns that on`,
@@ -104,8 +104,8 @@ class VolumeGroup implements VolumeStore {
       );
       return;
     }
-    // A new volume has the data of earlier ones, and a source does not send blocks of zeroes. So the volume gets its
-    // name only when it has been zeroed.
+    // A new volume contains old data, and the source does not send zero blocks to overwrite it. So zero the volume
+    // before giving it its final name.
     await this.remove(name);
     await run("lvcreate", "--yes", "--name", unfinished(name), "--size", size, this.#group);
     await zero(this.pathOf(unfinished(name)));

@@ -2,12 +2,12 @@
 
 import { crc32 } from "node:zlib";
 
-/** Adds the field `crc32`: that of the object's text without this field. */
+/** Serializes the object and adds a field `crc32`, the checksum of the JSON without that field. */
 export function checkedJson(value: object): string {
   return JSON.stringify({ ...value, crc32: crc32(JSON.stringify(value)) });
 }
 
-/** Throws if the text is damaged. Accepts one without a checksum, as earlier releases write it. */
+/** Parses the JSON, and throws if it is damaged. Accepts JSON without a checksum, as earlier releases wrote it. */
 export function parseCheckedJson(text: string): unknown {
   const { crc32: sum, ...value } = JSON.parse(text) as { crc32?: number };
   if (sum !== undefined && sum !== crc32(JSON.stringify(value)))

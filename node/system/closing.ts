@@ -2,10 +2,10 @@
 
 type Closable = { close(): unknown };
 
-/** Returns the resource, and closes it at the end of `closing`. */
+/** Registers the resource to be closed when `closing` ends, and returns it. */
 export type CloseLater = <Resource extends Closable>(resource: Resource) => Resource;
 
-/** Closes resources with the stack. One that comes too late, such as a slow dial's, is closed at once. */
+/** Returns a function that adds resources to the stack. If the stack is already disposed, it closes them at once. */
 export function closingWith(stack: AsyncDisposableStack): CloseLater {
   return (resource) => {
     const close = async (): Promise<void> => void (await resource.close());
@@ -15,14 +15,14 @@ export function closingWith(stack: AsyncDisposableStack): CloseLater {
   };
 }
 
-/** Runs `work`. Then closes what it has passed to `later`, the last one first, also if one of them fails. */
+/** Runs `work`, then closes the resources passed to `later` in reverse order, even if a close fails. */
 export async function closing<T>(work: (later: CloseLater) => Promise<T>): Promise<T> {
   const stack = new AsyncDisposableStack();
   try {
     return await work(closingWith(stack));
   } finally {
     await stack.disposeAsync().catch((error: unknown) => {
-      // Several failures come as one error without a useful message.
+      // Unwrap a SuppressedError: it combines several failures, but has no useful message.
       throw error instanceof SuppressedError ? error.error : error;
     });
   }

@@ -16,9 +16,9 @@ export function beginDaemonProcess(fields: { process: "control" | "data"; host: 
 }
 
 /**
- * Keeps the process alive after most uncaught errors, and logs them: the cause is one VM, one peer or one file, and the
- * process serves all of them. After a broken invariant it ends, because its state cannot be trusted, and the next
- * process starts from the journal.
+ * Logs uncaught errors, and survives most of them: they concern one VM, peer or file, and the process serves many.
+ * After a broken invariant the process exits, because its state cannot be trusted. The next process recovers from the
+ * journal.
  */
 function outliveStrayErrors(log: Pick<Log, "error">): void {
   process.on("uncaughtException", (error, origin) => {

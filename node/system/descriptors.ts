@@ -43,10 +43,7 @@ export interface DescriptorCalls {
   ioctl(fd: number, request: number, argument: Buffer | number): void;
 }
 
-/**
- * Returns the system calls of this file; undefined if the native library that makes them does not load on this
- * machine.
- */
+/** Returns the `DescriptorCalls`; undefined if their native library does not load on this machine. */
 export const descriptorCalls: () => DescriptorCalls | undefined = systemCalls((libc, koffi) => {
   const socket = libc.func("int socket(int domain, int type, int protocol)");
   const bind = libc.func("int bind(int fd, const void *address, uint32_t length)");

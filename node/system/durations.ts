@@ -9,7 +9,7 @@ const UNITS_MS: readonly (readonly [unit: RegExp, ms: number])[] = [
   [/^w(?:eeks?)?$/i, 604_800_000],
 ];
 
-/** Reads a duration and returns it in milliseconds. Returns undefined if `text` is none, or has no unit. */
+/** Parses a duration into milliseconds. Returns undefined if `text` is invalid or has no unit. */
 export function parseDuration(text: string): number | undefined {
   const [, count = "", unit = ""] = /^\s*(\d{1,6}(?:[.,]\d{1,3})?)\s*([a-z]+)\.?\s*$/i.exec(text) ?? [];
   const unitMs = UNITS_MS.find(([pattern]) => pattern.test(unit))?.[1];

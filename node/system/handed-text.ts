@@ -25,8 +25,8 @@ export function readHandedText(path: string, bytesMax?: number): string {
 }
 
 /**
- * Reads a file that a user has named, which may be a disk image or an endless device by mistake. Throws the system's
- * errors, and an error if it has more than `bytesMax`.
+ * Reads a user-specified file with a size limit, in case it is a disk image or an endless device. Throws the system's
+ * errors, and throws if the file exceeds `bytesMax`.
  */
 export function readSmallFile(path: string, bytesMax = TEXT_BYTES_MAX): Buffer {
   const fd = openSync(path, "r");

@@ -48,7 +48,7 @@ export class JsonFile<Value> {
     });
   }
 
-  /** Lets `read` return `value` until the next change is stored. For a change that must hold even on a full disk. */
+  /** Sets the value in memory only, until the next stored change. Use it if a change must apply on a full disk. */
   assume(value: Value): Value {
     this.#assumed = value;
     return value;

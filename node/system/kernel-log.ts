@@ -1,4 +1,4 @@
-/** Reads the kernel's log. It tells of the crash of a process that is not our child, whose exit status we cannot get. */
+/** Reads the kernel's log to detect crashes of other processes. Only a parent can get a process's exit status. */
 
 import { closeSync, constants, openSync, readSync } from "node:fs";
 

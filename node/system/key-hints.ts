@@ -5,7 +5,7 @@
 
 import { mistakesBetween } from "./nearest-name.ts";
 
-/** Most letters that may be added, missing, wrong or swapped in a key for it to count as a typing error. */
+/** The largest edit distance at which a key still counts as a typo. */
 const SLIPS_MAX = 2;
 
 /**

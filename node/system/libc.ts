@@ -6,8 +6,8 @@ type Koffi = typeof import("koffi");
 type Library = ReturnType<Koffi["load"]>;
 
 /**
- * Returns a function that loads the C library when it is first called. It returns the functions that `declare`
- * describes; undefined if the library cannot be loaded.
+ * Returns a lazy loader for the C functions that `declare` describes. The loader returns undefined if the C library
+ * cannot be loaded.
  */
 export function systemCalls<Calls>(declare: (libc: Library, koffi: Koffi) => Calls): () => Calls | undefined {
   let loaded: { calls: Calls | undefined } | undefined;

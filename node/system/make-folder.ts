@@ -6,7 +6,7 @@ import { dirname } from "node:path";
 /** The mode of the system's own folders. */
 const OPEN = 0o755;
 
-/** Makes the folder with exactly this mode, and those above it open to all. A folder that exists keeps its mode. */
+/** Creates the folder with exactly this mode, and missing parents with 0755. Existing folders keep their modes. */
 export function makeFolder(path: string, mode = OPEN): void {
   if (existsSync(path)) return;
   makeFolder(dirname(path));

@@ -56,8 +56,8 @@ export function keepFreedBuffers(): void {
 }
 
 /**
- * Gives the memory that is free now back to the system. This takes some milliseconds, and makes the next moments
- * slower by about as much, because some pages are needed again.
+ * Returns free memory to the system. Takes a few milliseconds, and costs about as much again later, when needed pages
+ * are faulted back in.
  */
 export function returnMemory(): void {
   const calls = memoryCalls();

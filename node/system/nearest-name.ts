@@ -2,7 +2,7 @@
 
 /** At most this many letters may be wrong, missing, added or swapped with the next one. */
 const MISTAKES_MAX = 3;
-/** The mistakes must be fewer than this fraction of the name's length, so a short name allows fewer of them. */
+/** The edit distance must stay below this fraction of the name's length. */
 const SHARE_MAX = 0.6;
 
 /** Returns the name that differs least from what was typed; undefined if none of them is similar. */
@@ -20,7 +20,7 @@ export function nearestName(typed: string, names: Iterable<string>): string | un
   return nearest;
 }
 
-/** Counts the letters to add, remove, replace, or swap with the next one, to get from `a` to `b`. */
+/** Returns the edit distance from `a` to `b`: insertions, deletions, replacements and swaps of adjacent letters. */
 export function mistakesBetween(a: string, b: string): number {
   let beforeLast: number[] = [];
   let last = Array.from({ length: b.length + 1 }, (_, column) => column);

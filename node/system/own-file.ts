@@ -1,4 +1,4 @@
-/** Checks that writing to an existing file gives no data to another user, and changes no file of another name. */
+/** Checks that an existing file is safe to write: it belongs to this user and has no other hard links. */
 
 import { randomUUID } from "node:crypto";
 import type { Stats } from "node:fs";
@@ -12,7 +12,7 @@ export async function whyNotOwn(path: string, { nlink, uid }: Stats): Promise<st
   return `it belongs to another user (${uid}), who could read what is written to it`;
 }
 
-/** FAT, exFAT and some network file systems give every file the same owner, whoever creates it. */
+/** Returns the owner that new files get here. FAT, exFAT and some network file systems give all files one owner. */
 async function ownerOfNewFiles(folder: string): Promise<number | undefined> {
   const path = join(folder, `.sojourn-${randomUUID()}`);
   const probe = await open(path, "wx", 0o600).catch(() => undefined);

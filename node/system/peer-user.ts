@@ -9,7 +9,7 @@ export type PeerUser = {
   name: string;
   /** The user's id; absent if the kernel cannot be asked. */
   uid?: number;
-  /** The name of the user who logged in, if he has become another user since by `sudo` or `su`. */
+  /** The original login name, if the user has switched accounts with `sudo` or `su`. */
   login?: string;
 };
 
@@ -17,9 +17,7 @@ const SOL_SOCKET = 1;
 const SO_PEERCRED = 17;
 /** Size of `struct ucred`, which has a process id, a user id and a group id of 32 bits each. */
 const CREDENTIALS_BYTES = 12;
-/**
- * What the kernel reports as the login's user id if a process was not started from a login, for example a service.
- */
+/** The login uid of a process that was not started from a login, such as a service. */
 const NO_LOGIN = 0xffff_ffff;
 
 type GetOption = (fd: number, level: number, name: number, value: Buffer, length: Uint32Array) => number;

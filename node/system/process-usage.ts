@@ -10,8 +10,8 @@ export type ProcessUsage = {
 };
 
 /**
- * How often the delay is measured. Each measurement wakes the process, so this is rare, but enough to see delays that
- * would make a probe fail.
+ * Sampling interval for the event loop delay. It is long, because each sample wakes the process. It still catches
+ * delays that would make a probe fail.
  */
 const DELAY_RESOLUTION_MS = 100;
 

@@ -56,16 +56,12 @@ export class Rpc {
     port.onClose(() => this.#lose());
   }
 
-  /**
-   * Returns an object that stands for the other process's object. Calling its methods sends the calls to the other
-   * process.
-   */
+  /** Returns a proxy for the other process's object. Each method call is sent to that process. */
   remote<T extends object>(path: readonly string[] = []): Remote<T> {
     const call = (): void => undefined;
     return new Proxy(call, {
       get: (_target, name) => {
-        // This object answers to every name. But `await` takes an object with a method called `then` for a promise,
-        // so return undefined for that name.
+        // The proxy returns a method for every name except `then`. Otherwise `await` would treat it as a promise.
         if (typeof name !== "string" || name === "then") return undefined;
         return this.remote([...path, name]);
       },
@@ -134,8 +130,8 @@ export class Rpc {
 }
 
 /**
- * Returns the details of a failed system call: the path of the file. Such an error has no `detail`, in which other
- * errors keep their details.
+ * Returns the file path of a failed system call as its details. Unlike our own errors, system errors have no `detail`
+ * field.
  */
 export function factsOfSystem(error: unknown): { path: string } | undefined {
   const { path } = (error ?? {}) as { path?: unknown };

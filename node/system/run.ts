@@ -1,4 +1,4 @@
-/** Runs another program to its end, within a time limit. Programs that stay are started with `spawn`. */
+/** Runs another program to completion, with a time limit. Use `spawn` for long-lived programs. */
 
 import { type ExecFileOptions, execFile } from "node:child_process";
 import { withStandardStreamsOnly } from "./inherited-descriptors.ts";
@@ -19,7 +19,7 @@ export type RunOptions = Pick<ExecFileOptions, "cwd" | "uid" | "gid" | "env"> & 
   closesDescriptors?: boolean;
 };
 
-/** The message is the program's own error text, if it has printed one and has ended in time. */
+/** A program has failed. The message is its own error output, unless it printed none or timed out. */
 export class ProgramFailed extends Error {
   override readonly name = "ProgramFailed";
   isMissing = false;

@@ -20,10 +20,7 @@ const FACTORS: Readonly<Record<string, number>> = {
   tb: 1e12,
 };
 
-/**
- * A size in this unit (MB) or a larger one need not be a whole number of bytes: `1.2GiB`, for example, is not. Such a
- * size is rounded up.
- */
+/** Sizes in MB or larger units are rounded up to whole bytes, so that `1.2GiB` is accepted. */
 const ROUNDED_FROM = 1e6;
 
 /**

@@ -216,7 +216,7 @@ export class GuestDomain {
     return this.#runner.steppedMs;
   }
 
-  /** Slows the guest until its stream ends, as it does when the daemon dies. Undefined lifts the cap. */
+  /** Caps the guest's CPU until its memory stream ends, which a daemon crash also causes. Undefined lifts the cap. */
   cap(wish: CapWish | undefined): void {
     if (wish !== undefined && !this.#outgoing) throw badState("cap", "not migrating");
     this.#runner.cap(wish);

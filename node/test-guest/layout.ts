@@ -86,8 +86,8 @@ export const S_DISK_TOKENS: u32 = 128;
 export const S_MEMORY_TOKENS: u32 = 136;
 export const S_IMAGE_TOKENS: u32 = 144;
 /**
- * The memory that the workload changes ("touched"): the address of the table of its sectors, the address of its first
- * page, the number of its pages, and how many of them have got their first stamps, which are known patterns.
+ * The memory that the workload writes ("touched"). In order: the address of its sector table, the address of its first
+ * page, its page count, and the number of pages already filled with stamps (known patterns).
  */
 export const S_TOUCHED_TABLE: u32 = 152;
 export const S_TOUCHED_START: u32 = 156;

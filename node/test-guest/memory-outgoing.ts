@@ -13,7 +13,7 @@ import type { GuestMachine } from "./guest-machine.ts";
 import { ALWAYS_DIRTY_BYTES, DIRTY_LOG, PAGE_BYTES } from "./layout.ts";
 import { isLogPage, MemoryEncoder } from "./memory-stream.ts";
 
-/** One pass over the memory. `totalBytes`: the stream's length so far. Processes of earlier versions do not tell it. */
+/** One pass over the memory. `totalBytes`: the stream's length so far. Older guest processes omit it. */
 export type Round = { round: number; remainingBytes: number; converged: boolean; totalBytes?: number };
 
 export type OutgoingOptions = {

@@ -88,7 +88,7 @@ export class MemoryEncoder {
     return taken;
   }
 
-  /** Appends what the receiver lacks of this page. Returns false if it lacks nothing. */
+  /** Appends the parts of this page that differ from the receiver's copy. Returns false if there are none. */
   page(page: number): boolean {
     const start = page * PAGE_BYTES;
     const end = start + PAGE_BYTES;

@@ -54,8 +54,8 @@ export class ReconnectingNbdClient extends NbdCommands {
   #info: NbdExportInfo | undefined;
   #sizeBytes: number | undefined;
   /**
-   * How often the connection was lost since the last answer; each time, the next wait gets longer. Otherwise a server
-   * that accepts and then refuses at once would be asked without pause.
+   * Connection losses since the last answer. Each one lengthens the back-off. This avoids a busy loop if a server
+   * accepts connections but refuses every request.
    */
   #failures = 0;
   #timer: NodeJS.Timeout | undefined;

@@ -52,7 +52,7 @@ export async function examineDom0Memory(xl: string, { run, root }: Deps): Promis
   return { what, state: "limited", found, costs, remedy };
 }
 
-/** What Linux reports of a dom0 of 2 GiB, less a margin for the kernel's own share. */
+/** Linux reports at least this much memory in a 2 GiB dom0. The kernel keeps some for itself. */
 const DOM0_BYTES_MIN = 1.7 * 2 ** 30;
 
 async function smallDom0(what: string, root: string): Promise<Finding | undefined> {
@@ -111,7 +111,7 @@ export async function examineLvmFilter({
 async function devicesSeenNow({ run, root }: Deps): Promise<string[] | undefined> {
   const numbers = await guestDeviceNumbers(root);
   if (numbers.size === 0) return undefined;
-  // LVM lists devices without its label only if the output has a column about volume groups.
+  // LVM lists devices that have no LVM label only if the output includes a volume group column.
   const columns = ["--noheadings", "--separator", " ", "-o", "pv_major,pv_minor,pv_name,vg_name"];
   const said = await run("pvs", ["--all", ...columns]);
   return said?.split("\n").flatMap((line) => {

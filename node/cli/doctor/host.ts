@@ -30,7 +30,7 @@ import { examineNetworks, networksAt } from "./networks.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
 
-/** Where `sojourn completion --help` tells users to write the script, and where the package does. */
+/** Paths of the completion script: the one that `sojourn completion --help` suggests, and the package's. */
 const FILES = ["etc/bash_completion.d/sojourn", "usr/share/bash-completion/completions/sojourn"];
 /** Earlier scripts contain this text. It makes bash expand names that other hosts have chosen. */
 const EXPANDS_NAMES = 'compgen -W "$(sojourn';

@@ -1,4 +1,4 @@
-/** Checks what gets in the way of the cluster's networks on this host. A host without networks has no findings. */
+/** Checks this host for settings that break the cluster's networks. Finds nothing on a host without networks. */
 
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -9,7 +9,7 @@ import { exitWords } from "../../contract/network-words.ts";
 import { blockingMs } from "../../system/interfaces.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run } from "./finding.ts";
 
-/** A network that this host is in, with this host's part. */
+/** A network that this host belongs to. `own` is this host's entry in it. */
 export type OwnNetwork = NetworkRow & { own: NetworkHost };
 
 type Probes = { run: Run; root: string };
@@ -87,7 +87,7 @@ function examineTaps({ root }: Probes): Finding[] {
   ];
 }
 
-/** A bridge that filters VLANs gives a new port only its default VLAN. A link's tap gets all; a tie's veth does not. */
+/** On a VLAN-filtering bridge, a new port gets only the default VLAN. Our taps get all VLANs; our veth does not. */
 function examineVlans({ name, own: { lan } }: OwnNetwork, { root }: Probes): Finding[] {
   if (lan === undefined || lan === name) return [];
   const setting = join(root, "sys/class/net", lan, "bridge/vlan_filtering");
@@ -103,7 +103,7 @@ function examineVlans({ name, own: { lan } }: OwnNetwork, { root }: Probes): Fin
   ];
 }
 
-/** Links and guests are ports of the LAN's own bridge if the network has its name. */
+/** If the network is named after the LAN's bridge, guests and links to other hosts are ports of that bridge. */
 function examineSpanningTree({ name }: OwnNetwork, { root }: Probes): Finding[] {
   const seconds = blockingMs(name, root) / 1000;
   if (seconds === 0) return [];
@@ -118,7 +118,7 @@ function examineSpanningTree({ name }: OwnNetwork, { root }: Probes): Finding[] 
   ];
 }
 
-/** With br_netfilter, which Docker loads, frames that a bridge only switches pass the firewall's chain for routing. */
+/** With br_netfilter, which Docker loads, bridged frames also go through the firewall's forward chain. */
 function examineBridgeFilter(
   { name, own }: OwnNetwork,
   filters: readonly Filter[],
@@ -171,7 +171,7 @@ async function examineGatewayPrograms({ run }: Probes): Promise<Finding[]> {
   ];
 }
 
-/** Returns the chains at the hook that drop by default, in tables where no rule names the bridge. */
+/** Returns the chains at this netfilter hook that drop by default. Skips tables with a rule for the bridge. */
 function closedTo(bridge: string, hook: string, filters: readonly Filter[]): Filter[] {
   const isNamed = (rules: string): boolean => rules.split(/[\s"]+/).includes(bridge);
   return filters.filter((filter) => filter.hook === hook && !isNamed(filter.rules));

@@ -1,6 +1,6 @@
 /**
- * `sojourn doctor` for the files that `sojourn setup` or the Debian package installs, and for what an administrator has
- * written about the host's shutdown and boot.
+ * `sojourn doctor` for the service. Checks the files that `sojourn setup` or the Debian package installs, and the
+ * administrator's settings for shutdown and boot.
  */
 
 import { existsSync } from "node:fs";

@@ -1,6 +1,6 @@
 /**
- * The options that an administrator gives `drain` and `undrain` in `/etc/default/sojourn`. Reads them as the commands do,
- * and guesses what was meant by options that a command cannot use.
+ * Parses the options for `drain` and `undrain` in `/etc/default/sojourn`, exactly as those commands do. Suggests a
+ * correction for invalid options.
  */
 
 import { Command } from "commander";
@@ -8,8 +8,8 @@ import { addDrain, type DrainOptions } from "../drain.ts";
 import { addUndrain } from "../undrain.ts";
 
 /**
- * Reads the words of `drain` or `undrain` without running the command. `host` is the host that they name as the one to
- * be drained. Throws CommanderError if the command would refuse them.
+ * Parses the arguments of `drain` or `undrain` without running the command. `host` is the host to drain. Throws
+ * CommanderError if the arguments are invalid.
  */
 export async function readWords(
   words: readonly string[],
@@ -24,7 +24,7 @@ export async function readWords(
   return { host: command.args[0], options: command.opts<DrainOptions>() };
 }
 
-/** Returns the options without a comment, quotes and invisible characters, with two dashes, and with `--to` before a name. */
+/** Corrects typical mistakes: strips comments, quotes and invisible characters, fixes dashes, adds a missing `--to`. */
 export function optionsMeant(value: string): string {
   const plain = value
     .replace(/[#\n].*$/s, "")

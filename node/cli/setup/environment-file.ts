@@ -37,10 +37,10 @@ export function parseEnvironmentFile(text: string): { set: Assignment[]; ignored
   return { set, ignored };
 }
 
-/** Reads the value that begins at `start`. It ends with its line, unless the line's end is between quotes. */
+/** Reads the value from `start` to the end of the line. A quoted value may span several lines. */
 function valueAt(text: string, start: number): { value: string; end: number } {
   let value = "";
-  /** The length of the value without blanks at its end, which count only between quotes. */
+  /** The value's length without unquoted trailing blanks. */
   let length = 0;
   let quote = "";
   /** Whether an unquoted part has begun. Quotes inside such a part are ordinary characters. */
@@ -68,7 +68,7 @@ function valueAt(text: string, start: number): { value: string; end: number } {
   return { value: value.slice(0, length), end };
 }
 
-/** Splits a value as systemd does where a unit's command has `$NAME` as a word of its own. */
+/** Splits a value into arguments, as systemd does when it expands `$NAME` in a unit's command. */
 export function wordsOf(value: string): string[] {
   const words = value.match(/(?:"[^"]*"?|'[^']*'?|[^ \t\r\n"'])+/g) ?? [];
   return words.map((word) => word.replace(/["']/g, ""));

@@ -11,10 +11,7 @@ import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
 
-/**
- * Reads the VM's definition from libvirt. `name`: the VM's name in Sojourn, if the user gives it another one than
- * libvirt.
- */
+/** Reads the VM's definition from libvirt. `name`: the VM's name in Sojourn, if it differs from libvirt's. */
 export async function readLibvirtDomain(
   domain: string,
   name?: string,

@@ -36,7 +36,7 @@ export type FromXlOptions = {
    * these kinds. If absent, the VM stays PV.
    */
   type?: PvWay;
-  /** The VM's name here, if the user gives it another one than the file. */
+  /** The VM's name in Sojourn. Overrides the name in the file. */
   name?: string | undefined;
 };
 
@@ -63,7 +63,7 @@ export async function readXlDomain(
 async function defaultsOf(file: string): Promise<XlDefaults> {
   try {
     const settings = parseXlSyntax(readConfiguration(file));
-    // Some settings have two names. xl prefers the new one, which is the first here, wherever it stands.
+    // Some settings have a new and an old name. Pass the new one first: xl prefers it, whatever the order in the file.
     const textOf = (...keys: string[]): string | undefined => {
       const values = keys.map((name) => settings.find(({ key }) => key === name)?.value);
       return values.find((value) => typeof value === "string" && value !== "") as string | undefined;

@@ -1,6 +1,6 @@
 /**
- * Reads `/etc/default/sojourn`, in which an administrator says what happens to the VMs when the host shuts down and
- * boots. Finds the lines that do not do what they seem to say.
+ * Reads `/etc/default/sojourn`, which configures what happens to the VMs when the host shuts down and boots. Finds
+ * lines that will not have their intended effect.
  */
 
 import { readFileSync } from "node:fs";
@@ -17,7 +17,7 @@ type Setting = keyof typeof COMMANDS;
 /** Invisible or blank-looking characters that systemd does not treat as white space. */
 const INVISIBLE = /[\u00A0\u00AD\u2000-\u200F\u202F\u2060\uFEFF]/;
 
-/** A line that does not do what it seems to say. `setting` is absent if the line is not about the VMs. */
+/** A line that will not have its intended effect. `setting` is absent if the line is not about the VMs. */
 export type Slip = { line: number; text: string; setting?: Setting; reason: string; remedy: string };
 
 export type ServiceSettings = {
@@ -76,7 +76,7 @@ async function remedyFor(setting: Setting, value: string): Promise<string> {
   return `${toType`sojourn ${COMMANDS[setting]} --help`} shows the options`;
 }
 
-/** Asks the command itself whether it takes these options. Returns undefined if it does not. */
+/** Parses the options with the command's own parser. Returns undefined if they are invalid. */
 async function usageOf(setting: Setting, words: readonly string[]): Promise<{ moves: boolean } | undefined> {
   const { host, options } = (await readWords([COMMANDS[setting], ...words]).catch(() => undefined)) ?? {};
   const { to, nearest = false } = options ?? {};

@@ -32,8 +32,8 @@ const XEN_UNITS = [
   "xendomains.service",
 ];
 /**
- * At a shutdown, systemd ends libvirt's guests as soon as this target has stopped. It orders nothing unless it was
- * started, which `libvirt-guests.service` does only where that is enabled.
+ * At shutdown, systemd ends libvirt's guests as soon as this target has stopped. The target affects the stop order only
+ * if it was started. `libvirt-guests.service` starts it, but that service may be disabled.
  */
 const GUESTS_TARGET = "virt-guest-shutdown.target";
 /** `libvirt-guests` shuts guests down or saves them. The others are libvirt's daemons: the single one, and the modular ones. */

@@ -68,8 +68,8 @@ export function refusesDiscards(device: string): boolean {
 }
 
 /**
- * Removes a loop device that is no longer used. On newer kernels, a device that stays would refuse discards also for
- * the next file that is attached to it. The kernel does not remove a device that is in use again. Never fails.
+ * Removes an unused loop device. Otherwise newer kernels would keep discards disabled for the next file attached to it.
+ * The kernel does not remove a device that is in use again. Never fails.
  */
 export function forgetLoop(device: string): void {
   const number = /^\/dev\/loop(\d+)$/.exec(device)?.[1];

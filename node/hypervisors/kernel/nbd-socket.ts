@@ -32,7 +32,7 @@ export type KernelSocket = {
   release(): void;
 };
 
-/** The features of our exports that the kernel's client can use. They must be the same for every connection of a device. */
+/** The NBD features that we offer to the kernel. They must be the same on every connection of a device. */
 const DEVICE_FLAGS = NBD_FLAG.HAS_FLAGS | NBD_FLAG.SEND_FLUSH | NBD_FLAG.SEND_FUA | NBD_FLAG.SEND_TRIM;
 
 /** Connects to one of our exports. Rejects while the export does not exist. */

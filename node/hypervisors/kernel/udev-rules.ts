@@ -4,8 +4,8 @@
  */
 
 /**
- * In this folder, every loop device that serves a guest has an empty file of its name. This mark is created before the
- * disk's file is attached, so that the rules see it at the device's first event.
+ * Holds an empty marker file for each loop device that serves a guest, named after the device. The marker is created
+ * before the disk's file is attached, so that udev sees it at the device's first event.
  */
 export const MARKED_LOOPS_FOLDER = "/run/sojourn/loops";
 /** The identifier that the kernel shows for each of our NBD devices begins with this word. */

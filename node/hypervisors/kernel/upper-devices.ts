@@ -18,8 +18,8 @@ export type UpperDevice = {
 };
 
 /**
- * Returns all devices above the one with this folder in sysfs. Lower devices come first. A device that spans several
- * others may be listed several times. Leaves out the devices whose name `isIgnored` accepts, and what is above them.
+ * Returns all devices stacked on the device at `sysfs`, lowest first. A device that spans several others may appear
+ * more than once. Skips devices that match `isIgnored`, and everything on top of them.
  */
 export function uppersOf(sysfs: string, isIgnored: (name: string) => boolean = () => false): UpperDevice[] {
   const holders = listSysfs(`${sysfs}/holders`);

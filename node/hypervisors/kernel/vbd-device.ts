@@ -112,8 +112,8 @@ export class VbdDevice {
   }
 
   /**
-   * Moves the device to the export. `between` runs when nothing reaches the old lower device any more, and before anything
-   * reaches the export.
+   * Switches the device to the NBD export. `between` runs after the last I/O to the old lower device, and before the
+   * first I/O to the export.
    */
   toExport(place: ExportPlace, between: () => Promise<void>): Promise<void> {
     return this.#exclusive(async () => {
@@ -131,8 +131,8 @@ export class VbdDevice {
   }
 
   /**
-   * Moves the device to `path`, a file or a device. `between` runs when nothing reaches the export any more. Throws
-   * DEVICE_FAILED also if `path` has larger sectors than 512 bytes, because the guest's requests would not fit them.
+   * Switches the device to `path`, a file or a device. `between` runs after the last I/O to the export. Throws
+   * DEVICE_FAILED, for example if `path` has sectors over 512 bytes: the guest's requests would be misaligned.
    */
   toNative(path: string, between: () => Promise<void>): Promise<void> {
     return this.#exclusive(() => this.#toNative(path, between));
@@ -219,7 +219,7 @@ export class VbdDevice {
     });
   }
 
-  /** Both the hypervisor's code and the attachment replace the device below this one, so they take turns. */
+  /** Serializes changes: both the hypervisor adapter and the `Attachment` swap the lower device. */
   async #exclusive<T>(work: () => Promise<T>): Promise<T> {
     const queue = queues.get(this.path) ?? { turns: new Turns(), asked: 0 };
     queues.set(this.path, queue);

@@ -1,11 +1,11 @@
 /**
- * Keeps the order of QMP commands that go through libvirt, which keeps none among concurrent calls. A command waits for
- * those before it, unless their order makes no difference. A guest that has just arrived is frozen during a dozen commands.
+ * Orders QMP commands sent through libvirt, which may reorder concurrent calls. Each command waits for the earlier
+ * ones, unless their order is irrelevant. Speed matters: an arriving guest stays paused for a dozen commands.
  */
 
 export type Request = { execute: string; arguments?: Record<string, unknown> };
 
-/** libvirt serves five calls of a connection at a time, and would not read a ping behind them. */
+/** libvirt serves five calls per connection at a time. Keep one free for pings. */
 const AT_ONCE_MAX = 4;
 
 export class CommandOrder {
@@ -24,7 +24,7 @@ export class CommandOrder {
   }
 }
 
-/** Commands of the same kind may run in any order. Undefined for a command that has to keep its place. */
+/** Returns the command's kind. Commands of one kind may run in any order; undefined forbids reordering. */
 function kindOf({ execute, arguments: options }: Request): string | undefined {
   if (execute.startsWith("query-")) return "query";
   return execute === "blockdev-add" && isOnExport(options) ? "export" : undefined;

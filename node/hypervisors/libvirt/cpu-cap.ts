@@ -33,7 +33,7 @@ export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): 
   return new GuardedCap<LibvirtCapNote>(
     {
       note: LibvirtCapNote,
-      // libvirt gives each vCPU the same quota, so all count as being as busy as the busiest.
+      // libvirt gives each vCPU the same quota, so assume that every vCPU is as busy as the busiest.
       usedCores: async (id) => {
         const uuid = await uuidOf(id);
         const [before, sinceMs] = [await libvirt.vcpuTimesMs(uuid), performance.now()];
@@ -55,7 +55,7 @@ export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): 
         return (vcpus * quota.quotaUs) / quota.periodUs;
       },
       undo: async ({ uuid, quota: quotaUs = NO_QUOTA, period: periodUs = DEFAULT_PERIOD_US }) => {
-        // With these refusals there is no cap: the guest has ended, or libvirt has no cgroups.
+        // Ignore the errors that mean there is no cap: the guest has ended, or libvirt has no cgroups.
         await unlessRefused(
           libvirt.setVcpuQuota(uuid, { quotaUs, periodUs }),
           "noDomain",
@@ -72,9 +72,9 @@ export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): 
 }
 
 /**
- * Returns a running machine's XML as it was before any cap. `note` is that of a present cap. A lifted cap leaves the
- * default values behind, with which a host without the controller `cpu` would refuse the VM. They are removed unless
- * the VM's `definition` has them too.
+ * Removes our CPU cap from a running VM's XML. `note` describes the active cap, if any. A lifted cap leaves default
+ * values in the XML, and a host without the cgroup controller `cpu` would refuse them. So they are removed too, unless
+ * the VM's `definition` has them.
  */
 export function withoutCap(
   xml: string,

@@ -58,8 +58,8 @@ export class Definitions {
   }
 
   /**
-   * Writes the VM's UEFI variables and TPM state to this host's files. Returns the setting `xml` or `definition`, as
-   * `machine` chooses, in the form that this host's libvirt may get.
+   * Writes the VM's UEFI variables and TPM state to this host's files. Returns the XML that `machine` selects, checked
+   * and rewritten for this host's libvirt.
    */
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
@@ -72,8 +72,8 @@ export class Definitions {
   }
 
   /**
-   * `here` checks a machine's XML, and writes it anew with this host's own settings (host-parts.ts) and paths. `nvram`:
-   * its UEFI variables. `own`: its definition when it left this host.
+   * Returns what the VM gets on this host. `here` checks XML and rewrites it with this host's settings (host-parts.ts)
+   * and paths. `nvram`: the file for its UEFI variables. `own`: its definition when it last left this host.
    */
   async #placeOf(
     spec: DomainSpec,
@@ -114,7 +114,7 @@ export class Definitions {
       // libvirt refuses with "operationInvalid" if the VM runs without a definition.
       await unlessRefused(this.#libvirt.undefine(uuid), "noDomain", "operationInvalid");
     } catch (error) {
-      // Saved memory must not outlast the disks that it belongs to. A VM that has some has no guest to end.
+      // Rethrow if the VM has saved memory, which must not outlive its disks. Such a VM has no guest to end.
       if (!isRefusal(error) || (await unlessRefused(this.#libvirt.hasManagedSave(uuid)))) throw error;
       // Do not throw: the caller must still end the guest, and the hook keeps the VM from starting.
       this.#log?.warn("a VM that has left this host could not be undefined in libvirt", {

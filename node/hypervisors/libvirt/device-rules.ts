@@ -113,7 +113,7 @@ const CONTROLLER: Rule = device("type index model ports vectors", {
   },
 });
 
-/** By the card's type: its `<source>`. It keeps only the name that `migration.networksAllowed` is compared with. */
+/** The rule for `<source>`, by interface type. It keeps only the name that `migration.networksAllowed` checks. */
 const NETWORKS = new Map<string, Rule>([
   ["network", { attributes: { network: NAME, portgroup: NAME, ...each("bridge portid", HOSTS) } }],
   [
@@ -180,7 +180,7 @@ function cardRule(card: XmlTree): Rule {
   });
 }
 
-/** By the type of a serial port, a console or a channel: its `<source>`, which is its end on the host. */
+/** The rule for `<source>`, the host side of a serial port, console or channel, by the port's type. */
 const PORT_ENDS = new Map<string, Rule>([
   ["pty", HOSTS_ELEMENT],
   ["unix", HOSTS_ELEMENT],
@@ -201,7 +201,7 @@ function portRule(port: XmlTree): Rule {
       "use `<serial type='pty'>` instead",
     );
   const isSocket = type === "unix";
-  // libvirt chooses a socket's path only for a virtio channel. Other ports get a terminal, which the guest cannot tell apart.
+  // libvirt picks a socket path only for virtio channels. Other ports get a pty, which looks the same to the guest.
   const isChannel = port.name === "channel" && attributeAt(port, "type", "target") === "virtio";
   return device("", {
     attributes: { type: isSocket ? HOSTS : WORD, tty: HOSTS },
@@ -230,7 +230,7 @@ export function offlineKindOf(screen: XmlTree): string | undefined {
   return kinds.find((kind) => kind === "none" || kind === "socket");
 }
 
-/** A screen without an address listens where the host's qemu.conf says, which is loopback unless it was changed. */
+/** Returns the rule for a screen. Without an address, it listens where qemu.conf says: loopback by default. */
 function screenRule(screen: XmlTree): Rule {
   const { type = "", websocket, listen } = screen.attributes;
   const hasPort = ["vnc", "spice", "rdp"].includes(type) && offlineKindOf(screen) === undefined;
@@ -238,7 +238,7 @@ function screenRule(screen: XmlTree): Rule {
     autoport: "yes",
     // libvirt chooses a free port for -1.
     ...(websocket !== undefined && { websocket: "-1" }),
-    // A screen that its user has confined to loopback may have no password. So it stays there, whatever qemu.conf says.
+    // Keep a loopback address, whatever qemu.conf says: such a screen may have no password.
     ...((listen === "127.0.0.1" || listen === "::1") && { listen }),
   };
   return elements(

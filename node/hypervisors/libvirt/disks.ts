@@ -92,7 +92,7 @@ function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {
   }
 }
 
-/** The names of the disks that are qcow2 images, as the setting `qcow2` has them. */
+/** Builds the setting `qcow2`: the names of the disks that are qcow2 images. */
 export function qcow2Of(disks: readonly XmlDisk[]): { qcow2?: string[] } {
   const qcow2 = disks.filter(({ isQcow2 }) => isQcow2).map(({ name }) => name);
   return qcow2.length === 0 ? {} : { qcow2 };
@@ -107,7 +107,7 @@ export function refuseOtherFormats(disks: readonly XmlDisk[], qcow2: readonly st
   if (other !== undefined) throw badSpec("config", `its XML gives the disk ${other.name} another format`);
 }
 
-/** By disk name: those options of a qcow2 image that libvirt has set and that QEMU does not report. */
+/** Returns, by disk name, the qcow2 options that libvirt sets but QEMU does not report. */
 export function formatOptionsIn(xml: string): FormatOptions {
   return new Map(
     disksOf(parseXml(xml)).map(({ name, element }) => {

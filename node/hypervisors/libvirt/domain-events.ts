@@ -23,7 +23,7 @@ export type DomainListener = {
   onStopped?(): void;
 };
 
-/** Once this has resolved, no event is missed until the connection closes. Use each connection for one VM only. */
+/** Subscribes to a VM's events. Once resolved, it misses none until the connection closes. One VM per connection. */
 export async function listenToDomain(
   connection: RpcConnection,
   uuid: string,

@@ -121,7 +121,7 @@ const SMBIOS_TABLE = elements("", { children: { entry: elements("name", FREE_TEX
 const SYSINFO: Rule = elements("type", {
   children: {
     ...each("bios system baseBoard chassis oemStrings", SMBIOS_TABLE),
-    // An entry of fw_cfg. Its name looks like a path, such as `opt/com.coreos/config`, but is one only in the guest.
+    // A fw_cfg entry. Its name, such as `opt/com.coreos/config`, looks like a path but names no file on the host.
     entry: elements("", { attributes: { name: OPTION_VALUE }, text: ANY_TEXT }),
   },
 });
@@ -192,7 +192,7 @@ export const DOMAIN: Rule = {
   },
 };
 
-/** snapshots.ts checks each machine in a snapshot as a VM of its own. */
+/** A VM definition inside a snapshot. snapshots.ts checks it separately, like a VM's own XML. */
 const MACHINE: Rule = element("type id", { hasPrefixes: true, isOpaque: true });
 
 /** libvirt's record of an internal snapshot. */

@@ -52,12 +52,12 @@ export function answered(status: DomainStatus): DomainStatus {
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause: status.detail });
 }
 
-/** If libvirt has forgotten the running guest, returns that fact and its remedy. */
+/** Returns a reason and a remedy if libvirt has lost track of the running guest. */
 export function forgottenGuest({ detail }: DomainStatus): [reason: string, remedy: string] | undefined {
   return detail?.startsWith(FORGOTTEN) ? [FORGOTTEN, detail.slice(`${FORGOTTEN}; `.length)] : undefined;
 }
 
-/** `detail` has the words of `virsh domstate --reason`. */
+/** Translates libvirt's state into ours. `detail` uses the wording of `virsh domstate --reason`. */
 function statusOf({ state, reason }: { state: number; reason: number }): DomainStatus {
   if (state === STATE.paused) return { state: "suspended" };
   if (state === STATE.crashed)

@@ -48,7 +48,7 @@ const UNITS: Readonly<Record<string, number>> = {
   GiB: KIB ** 3,
   TiB: KIB ** 4,
 };
-/** A snapshot has the machine of the next start as `inactiveDomain`. */
+/** In a snapshot, `inactiveDomain` holds the definition for the next start. */
 const ROOTS = ["domain", "inactiveDomain"];
 
 /** Parses a VM's XML. Throws HYPERVISOR_IMMOVABLE for the first element that cannot move, or HYPERVISOR_BAD_SPEC. */
@@ -74,7 +74,7 @@ export function readDomain(xml: string): LibvirtDomain {
   };
 }
 
-/** Returns the XML with other paths for the disks, by their names. A disk may be a file on one host and a device on another. */
+/** Replaces the disk paths in the XML, by disk name. A disk may be a file on one host and a device on another. */
 export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDevice = isBlockDevice): string {
   const { disks, element: domain } = readDomain(xml);
   const moved = changedAt(domain, ["devices", "disk"], (element) => {
@@ -84,7 +84,7 @@ export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDev
     if (path === undefined)
       throw immovable({ element: disk.element, why: "Sojourn knows no disk of this name", remedy: TAKE_OUT });
     const [type, key] = isDevice(path) ? ["block", "dev"] : ["file", "file"];
-    // The files below an image are those of another host or another time. libvirt finds the layers by the image's header.
+    // Drop the backing chain: it is outdated or another host's. libvirt reads it from the image header instead.
     const kept = element.children.filter(
       ({ name, children }) => name !== "backingStore" || children.length === 0,
     );
@@ -114,7 +114,7 @@ function isBlockDevice(path: string): boolean {
   return statSync(path, { throwIfNoEntry: false })?.isBlockDevice() ?? false;
 }
 
-/** The checks of disks, firmware and sockets come before the allow-list, because they know a better remedy. */
+/** Finds what prevents a migration. Checks disks, firmware and sockets first: their remedies are more specific. */
 function* obstaclesOf(domain: XmlElement): Generator<Obstacle> {
   for (const os of elementsAt(domain, "os")) yield* firmwareObstacles(os);
   for (const device of elementsAt(domain, "devices").flatMap(({ children }) => children)) {
@@ -126,8 +126,8 @@ function* obstaclesOf(domain: XmlElement): Generator<Obstacle> {
 }
 
 /**
- * Finds sockets outside libvirt's folders. Another program of the host expects such a socket at its path, and would be
- * missing on the next host. Each host chooses the path of any other socket itself.
+ * Finds sockets outside libvirt's folders. Such a socket serves another program on this host, which the destination
+ * lacks. For all other sockets, each host chooses the path itself.
  */
 function* socketObstacles(device: XmlElement): Generator<Obstacle> {
   const isForeign = (path: string | undefined): boolean => path !== undefined && !isLibvirts(path);

@@ -30,7 +30,7 @@ export async function refuseExternalSnapshot(
     if (path === undefined || path === disk.path || !liesAbove(disk, path)) continue;
     const reason = `its disk ${disk.name} has an external snapshot: the guest writes to ${disk.path}, not to ${path}`;
     const anew = `${toType`sojourn release ${name}`}, then ${toType`sojourn create ${name} --from-libvirt ${called}`}`;
-    // A commit writes to the lower file, which would damage the disks of other VMs above it.
+    // A block commit writes to the backing file, which would corrupt other VMs that share it.
     const mayCommit = !isOff && !(await isBaseOfOthers(libvirt, textAt(domain, "uuid"), path));
     const commit = toType`virsh blockcommit ${called} ${disk.name} --active --base ${path} --pivot`;
     const remedy = mayCommit ? `${commit} ends the snapshot, and keeps the guest's writes` : anew;

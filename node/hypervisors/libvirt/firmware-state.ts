@@ -44,8 +44,8 @@ export class FirmwareStates {
   }
 
   /**
-   * The file for the UEFI variables of a VM that has arrived. It is named by UUID, so no other VM shares it. `before`: the
-   * firmware that the VM had on this host. If a user had chosen a folder for its file, the VM gets that file again.
+   * Returns the path for an arriving VM's UEFI variables. The file is named by UUID, so no other VM shares it. `before`
+   * is the VM's earlier firmware on this host. If that had its file in a custom folder, the file is reused.
    */
   nvramOf(uuid: string, before?: Firmware): string {
     const path = before?.nvram?.path;
@@ -182,7 +182,7 @@ async function writeState(path: string, bytes: Buffer): Promise<void> {
 /** Reads the file until two reads agree, because the guest may be writing to it. Undefined if there is no file. */
 async function settled(path: string): Promise<Buffer | undefined> {
   if (!existsSync(path)) return undefined;
-  // Follow only an administrator's link. The users of QEMU and swtpm could make one to any file of this host.
+  // Follow only an administrator's symlink. The QEMU and swtpm accounts could link to any file on this host.
   const facts = lstatSync(path);
   if (facts.isSymbolicLink() && facts.uid !== process.geteuid?.())
     throw immovable(`${path} is a link that root does not own`, "replace it by the file itself");

@@ -109,7 +109,7 @@ export function* tpmObstacles(tpm: XmlElement): Generator<Obstacle> {
   }
 }
 
-/** libvirt may find out by itself that a loader without a type is flash memory. */
+/** Whether the guest may be able to write to the loader. libvirt may treat a loader without a type as flash. */
 function mayBeWritten({ attributes: { type, readonly } }: XmlElement): boolean {
   return type === "pflash" ? readonly !== "yes" : type !== "rom" && readonly === "no";
 }

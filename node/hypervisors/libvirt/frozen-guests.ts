@@ -1,7 +1,7 @@
 /**
- * Watches guests that must not run, because another host may run their VM: a migration has frozen them at its source,
- * or they have been received and wait for the handover. libvirt has no hook for `virsh resume`, so such a guest is
- * ended as soon as its QEMU says that it runs.
+ * Watches paused guests that must not run, because another host may run the same VM. These are frozen guests at a
+ * migration's source, and received guests before the handover. libvirt has no hook that could block `virsh resume`, so
+ * such a guest is killed as soon as its QEMU reports that it runs.
  */
 
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
@@ -19,7 +19,7 @@ export type FrozenDeps = {
 export type WatchOptions = {
   /** Called if the guest ends, or libvirt cannot reach it. Without it, the watch waits for libvirt to return. */
   lost?(): void;
-  /** The caller has just seen the guest stop. QEMU is then not asked for its state: it is busy with the last memory. */
+  /** True if the caller has just seen the guest stop. Skips the state query: QEMU is busy sending the last memory. */
   isJustStopped?: boolean;
 };
 
@@ -39,7 +39,7 @@ export class FrozenGuests {
     this.#deps = deps;
   }
 
-  /** Watches the guests that were frozen when this process started. If libvirt is down, that begins when it is back. Never rejects. */
+  /** Watches the guests that were frozen when this process started. Waits for libvirt if it is down. Never rejects. */
   watchLeft(): Promise<void> {
     this.#left = new Set(this.#deps.elsewhere.all());
     return this.#watchPaused();

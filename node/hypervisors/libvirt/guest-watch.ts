@@ -16,7 +16,7 @@ export async function watchGuests(
   const libvirt = new Libvirt(socketFolder);
   signal.addEventListener("abort", () => libvirt.close());
   while (!signal.aborted) {
-    // Ignore the error: libvirt is down, and every command says so.
+    // Ignore the error: libvirt is down, which every command reports anyway.
     await listenUntilClosed(libvirt, changed).catch(() => undefined);
     await pause(RETRY_MS, undefined, { ref: false });
   }

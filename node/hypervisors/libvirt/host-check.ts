@@ -64,7 +64,7 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
   if (all.size > 0) throw badSpec("config", `this host lacks ${[...all].join("; ")}`);
 }
 
-/** Returns the machine with the emulator that this host chooses. libvirt runs whatever program it is asked about. */
+/** Returns the machine kind with this host's choice of emulator: libvirt executes any emulator named in a query. */
 function kindHere(
   { stays, root }: CheckedHost,
   { uuid, type, arch, machine, element }: LibvirtDomain,
@@ -114,7 +114,7 @@ async function lacksFor(host: CheckedHost, domain: LibvirtDomain, config: string
   return lacks;
 }
 
-/** Compares the VM with what libvirt says that this host's QEMU can build. */
+/** Returns what this host's QEMU lacks for the VM, according to libvirt's domain capabilities. */
 async function machineLacks(host: CheckedHost, domain: LibvirtDomain): Promise<string[]> {
   const { libvirt, root = "/" } = host;
   const kind = kindHere(host, domain);
@@ -146,7 +146,7 @@ async function machineLacks(host: CheckedHost, domain: LibvirtDomain): Promise<s
   return lacks;
 }
 
-/** libvirt refuses an unknown machine type and a missing KVM with the same number, so ask again without the machine type. */
+/** libvirt has one error number for an unknown machine type and for missing KVM. Retries without the type to tell. */
 async function whatIsMissing(libvirt: Libvirt, { machine, ...kind }: MachineKind): Promise<string> {
   if (await canBuild(libvirt, kind)) return `the machine type ${machine}`;
   return kind.type === "kvm" ? "KVM" : `a working ${kind.emulator ?? "QEMU"}`;
@@ -222,8 +222,8 @@ export async function differencesHere(
 }
 
 /**
- * These lacks prevent a migration, but not replication, so `tryHere` leaves them out: free huge pages come and go, and
- * replicas of pinned VMs exist on smaller hosts.
+ * Returns the missing CPU and memory resources. They block a migration but not replication, so `tryHere` skips them:
+ * the number of free huge pages varies, and a pinned VM may have its replica on a smaller host.
  */
 function resourceLacks({ resources }: Needs, root = "/"): Set<string> {
   if (resources === undefined) return new Set();
@@ -233,7 +233,7 @@ function resourceLacks({ resources }: Needs, root = "/"): Set<string> {
   return new Set([...running, ...processorLacks(next, root)]);
 }
 
-/** False if libvirt says that this host's processor cannot be the guest's. Throws if libvirt does not answer. */
+/** False if libvirt says that this host cannot provide the guest's CPU. Throws if libvirt does not answer. */
 async function hasCpu(libvirt: Libvirt, cpu: string, machine: MachineKind): Promise<boolean> {
   if (!cpu.includes("<model")) return true;
   try {
@@ -242,8 +242,8 @@ async function hasCpu(libvirt: Libvirt, cpu: string, machine: MachineKind): Prom
     if (!isRefusal(error)) throw error;
     // This libvirt or its QEMU cannot compare processors at all.
     if (isRefusal(error, "noSupport", "operationUnsupported")) return true;
-    // libvirt has several numbers for a CPU model or feature that it does not know. So blame the processor for any
-    // refusal, unless the machine itself is the cause, which `tryHere` reports.
+    // libvirt has several error numbers for an unknown CPU model or feature. So treat any refusal as a CPU mismatch,
+    // unless libvirt cannot build the machine at all. `tryHere` reports that case.
     return !(await canBuild(libvirt, machine));
   }
 }

@@ -45,8 +45,8 @@ export function forThisHost(xml: string, { own, root }: ThisHost): string {
 }
 
 /**
- * Returns both machines, so that the host-specific settings in `<cputune>` are restored only if the threads that they
- * name still exist.
+ * Prepares both trees for restoring this host's tuning. Drops the old `<cputune>` if the number of vCPUs or I/O threads
+ * has changed, because it may refer to threads that no longer exist.
  */
 function withFittingTuning(arriving: XmlTree, own: XmlTree): [XmlTree, XmlTree] {
   const hasSameThreads = ["vcpu", "iothreads"].every((name) => textAt(arriving, name) === textAt(own, name));
@@ -55,7 +55,7 @@ function withFittingTuning(arriving: XmlTree, own: XmlTree): [XmlTree, XmlTree] 
   return [withDropped(tuned, own, "cputune"), own];
 }
 
-/** Puts back an element that the other host's libvirt has dropped, because it had only settings of this host. */
+/** Restores an element that held only this host's settings, and that the other host's libvirt therefore dropped. */
 function withDropped(arriving: XmlTree, own: XmlTree, name: string): XmlTree {
   const isDropped = elementsAt(arriving, name).length < elementsAt(own, name).length;
   return isDropped
@@ -68,7 +68,7 @@ export function emulatorHere(domain: XmlTree, { own, root = "/" }: ThisHost): st
   const emulatorOf = (machine: XmlTree): string => textAt(machine, "devices", "emulator");
   const archOf = (machine: XmlTree): string => attributeAt(machine, "arch", "os", "type");
   const exists = (path: string): boolean => path !== "" && existsSync(join(root, path));
-  // A link, a wrapper or a custom build is this host's choice. Among installed emulators, the VM's present one wins.
+  // Keep a symlink, wrapper or custom build that the VM used here before. Otherwise prefer its current emulator.
   const before = own !== undefined && archOf(own) === archOf(domain) ? emulatorOf(own) : "";
   if (exists(before) && !INSTALLED_QEMU.test(before)) return before;
   const named = emulatorOf(domain);
@@ -76,8 +76,8 @@ export function emulatorHere(domain: XmlTree, { own, root = "/" }: ThisHost): st
 }
 
 /**
- * Prepares the XML of a VM or a snapshot of this host for another one. The first three releases pass it to libvirt as it is.
- * They refuse a link such as /usr/bin/kvm, and a label that libvirt has chosen fails on a host without AppArmor.
+ * Prepares the XML of a VM or snapshot for another host. Sojourn's first three releases pass it to libvirt unchanged.
+ * They refuse a symlink such as /usr/bin/kvm, and a label chosen by libvirt fails on a host without AppArmor.
  */
 export function forOtherHosts(xml: string, root = "/"): string {
   const top = parseXml(xml);
@@ -104,7 +104,7 @@ function isDefaultLabel(label: XmlTree): boolean {
   return label.attributes.type === "dynamic" && elementsAt(label, "baselabel").length === 0;
 }
 
-/** Settings that a user has made, and that stay behind on a VM's first visit to a host. */
+/** User settings that are not carried over when a VM first moves to a host. */
 const LEFT_BEHIND: readonly { isSet(domain: XmlTree): boolean; text: string }[] = [
   {
     isSet: (domain) =>
@@ -157,7 +157,7 @@ function hasChosenAddress(screen: XmlTree): boolean {
   return screen.attributes.autoport === "no" || elementsAt(screen, "listen").some(isElsewhere);
 }
 
-/** Tells a user at the source what the VM gets on this host in place of its own settings. */
+/** Describes which of the VM's settings this host will replace. The user at the source sees these texts. */
 export function changesHere(domain: XmlTree, host: ThisHost): string[] {
   const changes = host.own === undefined ? LEFT_BEHIND.filter(({ isSet }) => isSet(domain)) : [];
   const named = textAt(domain, "devices", "emulator");

@@ -9,7 +9,7 @@ import type { LibvirtDomain } from "./domain-xml.ts";
 import { attributeAt, elementsAt, textAt, type XmlTree } from "./xml.ts";
 
 const KIB = 1024;
-/** libvirt accepts this size among huge pages, and means ordinary pages. */
+/** libvirt accepts this as a huge page size, but then uses ordinary pages. */
 const SMALL_PAGE_BYTES = 4096;
 /** libvirt's own limit for the number of a processor or a node. */
 const NUMBER_MAX = 16_383;
@@ -21,8 +21,8 @@ const HugeMemory = z.object({ bytes: z.number(), pageBytes: z.number().optional(
 type HugeMemory = z.infer<typeof HugeMemory>;
 
 /**
- * What a machine takes of its host. `cpuSets` and `nodeSets` have libvirt's form, such as `0-3,^2`. `strictNodes`: the
- * only nodes that may give it memory.
+ * The host resources that a VM needs. `cpuSets` and `nodeSets` use libvirt's syntax, such as `0-3,^2`. `strictNodes`:
+ * the only NUMA nodes from which it may get memory.
  */
 export const Resources = z.object({
   cpuSets: z.array(z.string()),
@@ -52,7 +52,7 @@ function childrenOf({ children }: XmlTree): readonly XmlTree[] {
   return children;
 }
 
-/** A `<page>` applies to the guest's NUMA cells that it names; one that names none applies to the other cells. */
+/** A `<page>` applies to the guest NUMA cells that it lists. Without a list, it applies to all remaining cells. */
 function hugeMemoryOf(domain: XmlTree, memoryBytes: number): HugeMemory[] {
   const [hugepages] = elementsAt(domain, "memoryBacking", "hugepages");
   if (hugepages === undefined) return [];
@@ -78,7 +78,7 @@ function hugeMemoryOf(domain: XmlTree, memoryBytes: number): HugeMemory[] {
   );
 }
 
-/** Says which of the processors to which the VM is pinned this host lacks. */
+/** Reports pinned CPUs that do not exist on this host. */
 export function processorLacks({ cpuSets, needsNumad }: Resources, root = "/"): string[] {
   const online = textOf(root, PROCESSORS);
   const missing = missingFrom(online, cpuSets);

@@ -14,7 +14,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { needsTunnel, openTunnel } from "./migration-tunnel.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
 
-/** A restore whose stream has ended is destroyed if it has not ended by itself after this time. */
+/** How long a restore may continue after its stream has ended. Then it is destroyed. */
 const RESTORE_END_MS = 20_000;
 
 export type ReceivingDeps = {

@@ -1,4 +1,4 @@
-/** Notices what `virsh` has changed about a VM's disks since its migration began. The destination would not have that. */
+/** Detects disk changes made with `virsh` during a migration. The destination would miss them. */
 
 import { HypervisorError } from "../errors.ts";
 import { parseLibvirtConfig } from "./config.ts";

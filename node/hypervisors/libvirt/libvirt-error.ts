@@ -18,7 +18,7 @@ export const ERROR_NUMBER = {
 } as const;
 
 export class LibvirtError extends HypervisorError {
-  /** libvirt's error number; undefined if libvirt has not answered. The call may have had its effect then. */
+  /** libvirt's error number. Undefined if libvirt did not answer, in which case the call may still have succeeded. */
   readonly number: number | undefined;
   readonly text: string;
 
@@ -41,7 +41,7 @@ export function isNoDomain(error: unknown): boolean {
   return isRefusal(error, "noDomain");
 }
 
-/** Returns undefined if libvirt refuses the call as `isRefusal` describes. Rejects on any other failure. */
+/** Returns the call's result, or undefined if its error matches `isRefusal`. Rejects on any other failure. */
 export async function unlessRefused<T>(
   call: Promise<T>,
   ...names: readonly (keyof typeof ERROR_NUMBER)[]

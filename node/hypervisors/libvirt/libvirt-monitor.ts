@@ -82,7 +82,7 @@ export class LibvirtMonitor extends Duplex {
       await this.#connection!.call("DOMAIN_RESUME", domainArgument(this.#uuid));
       return { return: {} };
     } catch (error) {
-      // The VM is not paused: it runs already, sleeps, or is off. QEMU's own `cont` has the right answer for each.
+      // The VM is running, asleep or off, not paused. Fall back to QEMU's `cont`, which handles all three.
       if (isRefusal(error, "operationInvalid", "noDomain")) return this.#passOn(request);
       if (!isRefusal(error)) throw error;
       return { error: { class: "GenericError", desc: `libvirt says: ${(error as LibvirtError).text}` } };

@@ -50,7 +50,7 @@ export class Libvirt {
     this.#rpc = new RpcPool(socketFolder);
   }
 
-  /** Opens a connection of its own for the caller, who closes it. */
+  /** Opens a dedicated connection. The caller must close it. */
   connect(): Promise<RpcConnection> {
     return this.#rpc.connect();
   }
@@ -106,7 +106,7 @@ export class Libvirt {
     return withVolumePaths(this, reply.string().trimEnd());
   }
 
-  /** Returns the VM's definition in the form that `define` takes back. */
+  /** Returns the VM's definition in a form that can be passed to `define`. */
   async definitionAsItIs(uuid: string): Promise<string> {
     const flags = xdr.int(XML_FLAG.secure | XML_FLAG.inactive);
     return (await this.#rpc.call("DOMAIN_GET_XML_DESC", domainArgument(uuid), flags)).string();
@@ -201,7 +201,7 @@ export class Libvirt {
     });
   }
 
-  /** Limits the CPU time of each vCPU of the running guest, and not in its definition. A negative quota is no limit. */
+  /** Limits each vCPU's CPU time in the running guest. The definition is unchanged. A negative quota means no limit. */
   async setVcpuQuota(uuid: string, { quotaUs, periodUs }: CpuQuota): Promise<void> {
     const quota = [xdr.string("vcpu_quota"), xdr.int(PARAMETER_TYPE.signed), xdr.hyper(quotaUs)];
     const period = [xdr.string("vcpu_period"), xdr.int(PARAMETER_TYPE.unsigned), xdr.hyper(periodUs)];
@@ -277,7 +277,7 @@ export class Libvirt {
     await this.#rpc.call("DOMAIN_SNAPSHOT_CREATE_XML", domainArgument(uuid), xdr.string(xml), xdr.int(flags));
   }
 
-  // The next three methods take any refusal for "no": a host may lack libvirt's driver, or its modular daemon.
+  // The next three methods treat any refusal as "no": the host may lack the libvirt driver or its daemon.
 
   async isNetworkActive(name: string): Promise<boolean> {
     const found = await unlessRefused(this.#rpc.call("NETWORK_LOOKUP_BY_NAME", xdr.string(name)));

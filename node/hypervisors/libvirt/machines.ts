@@ -1,6 +1,6 @@
 /**
- * Reads the disks and settings of a libvirt VM for recovery points, backups and exports. Unlike a migration
- * (movable.ts), these go on when a part of the machine cannot move.
+ * Reads a libvirt VM's disks and settings for recovery points, backups and exports. Unlike a migration (movable.ts),
+ * these operations also work if a part of the VM cannot migrate.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -113,7 +113,7 @@ export class LibvirtMachines implements ManagedMachines {
     return withUnsavedDisks(JSON.stringify(config), unsaved);
   }
 
-  /** Returns the `present` machine if it passes the allow-list, and else the `last` one; either with `disks`. */
+  /** Returns the XML `present` if it passes the allow-list, otherwise `last`. Sets its disks to `disks`. */
   async #movable(present: string, last: string, disks: readonly XmlDisk[]): Promise<string> {
     const xml = await withoutLostCds(withDisks(forOtherHosts(present, this.#deps.root), disks));
     try {
@@ -140,7 +140,7 @@ function isRunning(domain: XmlTree): boolean {
   return domain.attributes.id !== undefined;
 }
 
-/** A copy or a commit may give the guest another file at any moment. */
+/** Throws during a block copy or commit, which may switch the guest to another file at any moment. */
 function refuseBlockJob(domain: XmlTree, { name, element }: XmlDisk): void {
   if (elementsAt(element, "mirror").length === 0) return;
   const reason = `a block job of libvirt copies its disk ${name}`;
@@ -185,7 +185,7 @@ function withFileOf({ path, isQcow2 }: XmlDisk, element: XmlTree): XmlTree {
   ]);
 }
 
-/** Empties the drives whose images are gone, and leaves out read-only disks that are gone. */
+/** Ejects CDs whose image files are missing, and removes read-only disks whose files are missing. */
 async function withoutLostCds(xml: string): Promise<string> {
   const domain = parseXml(xml);
   const lost = [];

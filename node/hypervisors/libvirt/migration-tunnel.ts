@@ -1,6 +1,6 @@
 /**
- * Gives libvirt a memory stream as another libvirt does in `virsh migrate --tunnelled`. The stream passes
- * through libvirt's daemon, so VMs take the shorter way of restore-pipe.ts where that works.
+ * Sends a memory stream to libvirt, as the source of `virsh migrate --tunnelled` would. The stream passes through
+ * libvirt's daemon, so the more direct restore-pipe.ts is preferred where it works.
  */
 
 import { randomUUID } from "node:crypto";
@@ -28,14 +28,14 @@ export type Tunnel = {
 type Machine = { uuid: string; name: string };
 
 /**
- * A restore changes a VM's `<genid>`. And libvirt 12.8 reads the pipe through a helper program, which holds the header
- * back until more follows, so the restore never begins. 11.3 is the newest version that is known to read it directly.
+ * True if a restore from a pipe will not do. A restore changes the VM's `<genid>`. Also, libvirt 12.8 reads the pipe
+ * through a helper that buffers the header, so the restore never begins. Versions up to 11.3 are known to work.
  */
 export function needsTunnel(xml: string, { major, minor }: Version): boolean {
   return hasGenid(xml) || major > 11 || (major === 11 && minor > 3);
 }
 
-/** libvirt ends a half-received guest by itself if this process dies. */
+/** Starts an incoming tunnelled migration. If this process dies, libvirt ends the partly received guest. */
 export async function openTunnel(libvirt: Libvirt, uuid: string, xml: string): Promise<Tunnel> {
   const machine: Machine = { uuid, name: textAt(parseXml(xml), "name") };
   const connection = await libvirt.connect();
@@ -58,14 +58,14 @@ export async function openTunnel(libvirt: Libvirt, uuid: string, xml: string): P
   return { pipe, restored };
 }
 
-/** Unless the guest `isLoaded`, libvirt ends its QEMU, and this throws libvirt's reason. */
+/** Finishes the migration. If `isLoaded` is false, libvirt ends the QEMU, and this throws libvirt's error. */
 function finish(connection: RpcConnection, machine: Machine, isLoaded: boolean): Promise<unknown> {
   const isCancelled = xdr.int(Number(!isLoaded));
   const values = [xdr.string(machine.name), cookieOf(machine), ABSENT, ABSENT, FLAGS, isCancelled];
   return connection.call("DOMAIN_MIGRATE_FINISH3", ...values);
 }
 
-/** Stands in for the identity of the source's libvirt. libvirt only checks that it is another host. */
+/** Builds a migration cookie with a made-up source host. libvirt only checks that it differs from this host. */
 function cookieOf(machine: Machine): Buffer {
   const hostuuid = randomUUID();
   const fields = Object.entries({ ...machine, hostname: `sojourn-${hostuuid}`, hostuuid });

@@ -73,7 +73,7 @@ export function isForbidden(error: unknown): boolean {
   return error instanceof Error && (errnoOf(error) === "EACCES" || isForbidden(error.cause));
 }
 
-/** Checks the disk's file. Its header tells what the XML of a VM that is off leaves out. */
+/** Checks the disk's file. Reads its header, because the XML of a stopped VM omits some details. */
 export function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk): void {
   const refuse = (why: string, remedy: string): never => {
     throw immovableAt({ element, why, remedy });

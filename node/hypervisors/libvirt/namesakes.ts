@@ -1,7 +1,7 @@
 /**
- * Keeps an arriving VM from replacing another VM of this host's libvirt. libvirt takes a definition with a known name and
- * UUID for an edit, and both VMs would share one TPM state. That happens if one XML file was defined on two hosts. So a
- * definition counts as the arriving VM's own only if it uses that VM's disks on this host.
+ * Keeps an arriving VM from replacing another VM in this host's libvirt. Two VMs have the same name and UUID if one XML
+ * file was defined on two hosts. libvirt would treat the arrival as an edit, and both would share one TPM state. So an
+ * existing definition counts as the arriving VM's only if it uses that VM's disks on this host.
  */
 
 import { toType } from "../../../protocol/command-text.ts";

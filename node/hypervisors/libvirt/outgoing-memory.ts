@@ -88,7 +88,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   async cancel(options = { mayRun: false }): Promise<void> {
     await this.#recording?.catch(() => undefined);
-    // The VM stays here unless its guest is frozen and may not run on: then the other host has the VM.
+    // The VM stays here, except if its guest must remain frozen. That means that the other host has taken over.
     const stays = !this.#isFrozen || options.mayRun;
     // Stop watching first: QEMU may resume the guest briefly on a cancel, and the watch would then end the guest.
     this.#deps.frozen.release(this.#deps.uuid);

@@ -8,9 +8,9 @@ import { changedAt, parseXml, textAt, writeXml, type XmlTree } from "./xml.ts";
 const MACHINES = ["domain", "inactiveDomain"];
 
 /**
- * `present`: the settings of the VM that is overwritten; it keeps its name and UUID in libvirt. Without them, the VM is
- * new. A successor gets the name and the UUID in the backup, so its guest sees the same machine. Any other new VM gets
- * `name` and a new UUID.
+ * Returns the settings of the restored VM. If it overwrites a VM, `present` has that VM's settings, and its name and
+ * UUID in libvirt are kept. A new VM that succeeds the backed-up one gets the backup's name and UUID, so its guest sees
+ * the same machine. Any other new VM gets `name` and a new UUID.
  */
 export function restoredLibvirtSettings(
   config: string,
@@ -35,7 +35,7 @@ export function restoredLibvirtSettings(
     ...(saved.snapshots && {
       snapshots: saved.snapshots.map((each) => ({ ...each, xml: renamed(each.xml) })),
     }),
-    // Use another mark: a host does not overwrite its UEFI variables and TPM state with a state that has its own.
+    // Use a new mark. A host does not write UEFI variables or TPM state that carry its own mark.
     ...(saved.state && { state: { ...saved.state, mark: randomBytes(8).toString("hex") } }),
   };
   return JSON.stringify(restored);

@@ -18,13 +18,13 @@ import * as xdr from "./xdr.ts";
 /** The system's libvirt. Per-user VMs (`qemu:///session`) are not supported. */
 const URI = "qemu:///system";
 const AUTHENTICATION = { none: 0, polkit: 2 };
-/** While a call waits, libvirt is asked this often whether it lives. Its event loop answers, however busy its workers are. */
+/** Ping interval while a call is pending. libvirt's event loop answers pings even if all its workers are busy. */
 export const PING_MS = 5_000;
 /** libvirt counts as hung after this much silence. */
 export const SILENCE_MS = 60_000;
-/** A libvirt that answers pings gets this long for a call. Its workers may be stuck, for example on a dead NFS server. */
+/** Time limit for a call while libvirt still answers pings. A worker may be stuck, say on a dead NFS server. */
 export const CALL_MS = 300_000;
-/** These calls last as long as a memory stream, a QEMU or a guest agent needs. Their callers set the limits. */
+/** Calls without a time limit here: they wait for a memory stream, QEMU or a guest agent. Callers set the limit. */
 const OPEN_ENDED: readonly Procedure[] = [
   "DOMAIN_RESTORE_FLAGS",
   "DOMAIN_MONITOR_COMMAND",
@@ -126,7 +126,7 @@ export class RpcConnection extends EventEmitter<Events> {
   }
 
   async #authenticate(): Promise<void> {
-    // Root needs this call too: where polkit is configured, libvirt admits root while it answers.
+    // Root needs this call too: with polkit, libvirt authorizes root while it handles AUTH_LIST.
     const methods = (await this.call("AUTH_LIST")).array((reader) => reader.int());
     if (methods.length === 0 || methods.includes(AUTHENTICATION.none)) return;
     if (!methods.includes(AUTHENTICATION.polkit))
@@ -136,7 +136,7 @@ export class RpcConnection extends EventEmitter<Events> {
     await this.call("AUTH_POLKIT");
   }
 
-  /** Counts pings instead of reading a clock, so that a pause of this process is not taken for libvirt's. */
+  /** Counts pings instead of reading a clock, so that a stall of this process does not look like a hung libvirt. */
   #ping(): void {
     if (this.#waiting.size === 0) return;
     const late = [...this.#waiting.values()].find(

@@ -13,14 +13,14 @@ import type { XdrReader } from "./xdr.ts";
 
 /** The modular daemon `virtqemud`, then the monolithic `libvirtd`: the order of libvirt's own client. */
 const SOCKETS = ["virtqemud-sock", "libvirt-sock"];
-/** A libvirt that has answered before gets this long to restart, for example in an upgrade. Its guests run on meanwhile. */
+/** How long to wait for a libvirt that was up to restart, as in an upgrade. Its guests keep running meanwhile. */
 const RESTART_MS = 30_000;
 const RETRY_MS = 250;
 /** An unused connection is closed after this time, so that a socket-activated libvirt can exit. */
 const IDLE_MS = 60_000;
 /**
- * `virtqemud` passes these calls on to other daemons. It connects to each once per client, and not again after that daemon
- * has restarted. So they get a new connection.
+ * These calls always get a new connection. `virtqemud` forwards them to other daemons. It connects to each daemon once
+ * per client, and does not reconnect if that daemon restarts.
  */
 const OF_OTHER_DAEMONS = /NETWORK|NWFILTER|SECRET|STORAGE/;
 
@@ -109,7 +109,7 @@ export class RpcPool {
   }
 }
 
-/** The error has no number, even if libvirt has refused the connection: callers take a number as the answer to their call. */
+/** Builds the error for a failed connection. It has no number, which callers would take for their call's result. */
 function connectionError(path: string, cause: unknown): LibvirtError {
   const { code } = cause as NodeJS.ErrnoException;
   let why = cause instanceof LibvirtError ? cause.text : code;

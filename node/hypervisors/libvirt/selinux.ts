@@ -1,6 +1,6 @@
 /**
- * Sojourn has no policy for SELinux. Where SELinux is enforced, libvirt's QEMU may be kept from Sojourn's sockets in
- * the middle of a migration, and libvirt's hook from its list of VMs. So no libvirt VM is taken over there.
+ * Refuses to take over libvirt VMs where SELinux is enforced, because Sojourn has no SELinux policy. SELinux could deny
+ * QEMU access to Sojourn's sockets during a migration, or deny libvirt's hook access to its list of VMs.
  */
 
 import { readFileSync } from "node:fs";

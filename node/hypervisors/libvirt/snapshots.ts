@@ -172,7 +172,7 @@ function textOf(xml: string, { start, end }: XmlElement): string {
   return xml.slice(start, end);
 }
 
-/** Checks all of a snapshot's record but its machines. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
+/** Checks a snapshot's XML, except the VM definitions in it. Throws HYPERVISOR_IMMOVABLE, HYPERVISOR_BAD_SPEC. */
 function readSnapshot(xml: string): XmlElement {
   const snapshot = parseXml(xml);
   if (snapshot.name !== "domainsnapshot")

@@ -1,6 +1,6 @@
 /**
- * Turns the XML of a VM into the XML for a test boot: the same machine under another name, which has none of the files,
- * ports and networks of the VM. Only elements that are known to name none of those are kept.
+ * Builds the XML for a test boot: the same machine under another name, without the VM's files, ports and networks. An
+ * element is kept only if it is known not to refer to any of these.
  */
 
 import { disksOf } from "./disks.ts";

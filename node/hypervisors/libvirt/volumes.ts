@@ -26,8 +26,8 @@ type Volumes = {
 };
 
 /**
- * Adds the paths of volumes to XML that this host's libvirt has printed. Each element stays in its line. A volume stays
- * as it is if libvirt knows no file or device of it.
+ * Adds each volume's path to XML from this host's libvirt. Line numbers do not change. Skips volumes for which libvirt
+ * knows no file or device.
  */
 export async function withVolumePaths(libvirt: Pick<Volumes, "volume">, xml: string): Promise<string> {
   if (!xml.includes("type='volume'")) return xml;
@@ -63,8 +63,8 @@ export function withoutVolumes(xml: string): string {
 }
 
 /**
- * Makes volumes again of the disks that were volumes, if this host's pools list their files. `own`: the VM's definition
- * when it left this host, if it has been here.
+ * Turns disks that were volumes back into volumes, if this host's pools list their files. `own`: the VM's definition
+ * when it last left this host, if any.
  */
 export async function withVolumes(libvirt: Volumes, xml: string, own?: XmlTree): Promise<string> {
   const domain = parseXml(xml);
@@ -73,7 +73,7 @@ export async function withVolumes(libvirt: Volumes, xml: string, own?: XmlTree):
     (disk) => wasVolume(disk) || (hadVolumes && formerVolumesOf(own).map(targetOf).includes(targetOf(disk))),
   );
   const names = new Map<XmlTree, { pool: string; volume: string }>();
-  // AppArmor's helper finds only paths in the XML, so QEMU could not open a volume, unless the operator has allowed it.
+  // AppArmor's helper grants access only to paths in the XML. So QEMU can open a volume only if the operator allows it.
   if (disks.length > 0 && (hadVolumes || !(await hasAppArmor(libvirt)))) {
     for (const disk of disks) {
       const path = attributeAt(disk, "file", "source") || attributeAt(disk, "dev", "source");

@@ -7,7 +7,7 @@
 import { type Obstacle, TAKE_OUT } from "./obstacle.ts";
 import { treeOf, type XmlElement, type XmlTree } from "./xml.ts";
 
-/** In place of an attribute's pattern: each host chooses this attribute itself. */
+/** Use this instead of a pattern for an attribute whose value each host chooses itself. */
 export const HOSTS = "host's";
 
 export type Rule = {
@@ -25,7 +25,7 @@ export type Rule = {
   isHosts?: boolean;
   /** The values of `HOSTS` attributes on a host that has not chosen any. */
   defaults?: Readonly<Record<string, string>>;
-  /** For an element that repeats: whether it takes the host-specific parts of `own`, which the VM had on this host. */
+  /** For repeated elements: whether `arriving` inherits the host-specific parts of `own`, the earlier element here. */
   takesFrom?(arriving: XmlTree, own: XmlTree): boolean;
   /** The element is refused, for this reason. */
   refusal?: { why: string; remedy?: string };
@@ -66,8 +66,8 @@ export function* ruleObstacles(element: XmlElement, rule: Rule): Generator<Obsta
 }
 
 /**
- * Returns the element without the parts that belong to another host. `arriving` must have passed `ruleObstacles`.
- * `own`: the same element as this host's libvirt had it; its host-specific parts are put in.
+ * Replaces the element's host-specific parts with those of `own`, the same element as this host last had it. `arriving`
+ * must have passed `ruleObstacles`.
  */
 export function withHostParts(arriving: XmlTree, rule: Rule, own?: { tree: XmlTree; rule: Rule }): XmlTree {
   if (rule.isOpaque) return arriving;
@@ -96,14 +96,14 @@ function ruleOf(child: XmlTree, parent: Rule): Rule {
   return typeof rules === "function" ? rules(child) : rules;
 }
 
-/** Looks a name up. The name may be `constructor`, which every object inherits. */
+/** Looks up an own property only: the name may be `constructor`, which every object inherits. */
 function entryOf<Entry>(table: Readonly<Record<string, Entry>> | undefined, name: string): Entry | undefined {
   return table !== undefined && Object.hasOwn(table, name) ? table[name] : undefined;
 }
 
-/** A number, a keyword or an id. It has no slash, so it is no path, and no comma, so it adds no option of QEMU. */
+/** A number, keyword or id. Slashes and commas are excluded, so it cannot be a path or inject a QEMU option. */
 export const WORD = /^[\w.:+-]*$/;
-/** A name that a user has chosen, such as that of a network. It is no path. */
+/** A user-chosen name, such as a network's. It cannot contain a slash. */
 export const NAME = /^[^/\p{Cc}]*$/u;
 /** A set of processors or NUMA nodes, such as `0-3,^2`. */
 export const CPU_SET = /^[\d,^ -]*$/;
@@ -115,7 +115,7 @@ export function oneOf(values: string): RegExp {
   return new RegExp(`^(?:${values.replaceAll(".", "\\.").replaceAll(" ", "|")})$`);
 }
 
-/** Gives each of the names, which have white space between them, the same entry. */
+/** Builds a record that maps each of the space-separated `names` to `entry`. */
 export function each<const Entry>(names: string, entry: Entry): Record<string, Entry> {
   return Object.fromEntries((names.match(/\S+/g) ?? []).map((name) => [name, entry]));
 }
@@ -125,7 +125,7 @@ export function element(words: string, more: Rule = {}): Rule {
   return { ...more, attributes: { ...each(words, WORD), ...more.attributes } };
 }
 
-/** Like `element`, for one that its parent may have several times. */
+/** Like `element`, but the element may repeat. */
 export function elements(words: string, more: Rule = {}): Rule {
   return { ...element(words, more), repeats: true };
 }

@@ -1,6 +1,6 @@
 /**
- * Reads and writes the XML with which libvirt describes a VM. Each element that was read has its line, for messages, and its
- * place in the text. Written text has only elements, attributes and text, so every parser reads the same tree from it.
+ * Reads and writes libvirt's domain XML. Parsed elements keep their line number, for messages, and their offsets. The
+ * output has only elements, attributes and text, so that every parser reads the same tree from it.
  */
 
 import {
@@ -18,7 +18,7 @@ export type XmlTree = {
   children: readonly XmlTree[];
   /** The element's own text, without its children. */
   text: string;
-  /** Only if the element has words beside its children: the text before each child, and after the last one. */
+  /** Only for mixed content: the text before each child, and after the last one. */
   between?: readonly string[];
 };
 
@@ -33,7 +33,7 @@ export type XmlElement = Omit<XmlTree, "children"> & {
 };
 
 const DEPTH_MAX = 32;
-/** The parser copies the text for each carriage return. libvirt prints one only where a description has it. */
+/** Limited because the parser copies the text at each carriage return. libvirt prints them only in descriptions. */
 const CARRIAGE_RETURNS_MAX = 2_000;
 const ESCAPES: Readonly<Record<string, string>> = {
   "&": "&amp;",
@@ -50,7 +50,7 @@ export function parseXml(text: string): XmlElement {
   const lines = text.split("\n");
   let [line, nextLineStart, words] = [0, 0, ""];
   const read = (node: XmlElementNode, depth: number): XmlElement => {
-    // Elements come in the order of the text, so the line only moves on.
+    // Elements come in document order, so the line number only increases.
     for (; nextLineStart <= node.start; line++) {
       nextLineStart += lines[line]!.length + 1;
       words = lines[line]!.trim();
@@ -80,7 +80,7 @@ function rootOf(text: string): XmlElementNode {
     const { root, children } = parseDocument(text, { includeOffsets: true, preserveDocumentType: true });
     if (root !== null && !children.some((node) => node instanceof XmlDocumentType)) return root;
   } catch (error) {
-    // The parser calls itself for each level, until the stack is full.
+    // The parser is recursive, so very deep nesting overflows the stack.
     if (error instanceof RangeError) throw badSpec("config", "its XML is nested too deeply");
     if (error instanceof XmlError) throw badSpec("config", `its XML is invalid in line ${error.line}`);
     throw error;

@@ -61,7 +61,7 @@ export async function checkAdoptable(client: QmpClient, { vbds, config }: Domain
   }
 }
 
-/** Returns a thread that lives as long as QEMU; undefined if it cannot be seen, as in another container. */
+/** Returns a QEMU thread by which to watch the process; undefined if it is invisible, as in another container. */
 export async function processBehind(client: QmpClient): Promise<ProcessFile | undefined> {
   const [cpu] = await client.execute("query-cpus-fast");
   if (cpu === undefined) return undefined;

@@ -21,14 +21,14 @@ const MEMORY_BYTES_MIN = 16 << 20;
 const MIB = 1 << 20;
 /** The number of free PCI slots on the first bus of a PC. Each disk and each network card takes one. */
 const PC_PLACES = 30;
-/** QEMU keeps the descriptors that it inherits in sets, which have these numbers. It opens a set like a file. */
+/** Ids of QEMU's fd sets, which hold inherited descriptors. QEMU opens an fd set like a file. */
 const CONSOLE_SET = 1;
 const KVM_SET = 2;
 const FIRST_LAYER_SET = 1000;
 
 export type LaunchMode = "boot" | "incoming";
 
-/** The numbers and paths by which a QEMU in a sandbox finds what was opened for it: see opened-parts.ts. */
+/** The descriptor numbers and paths of the resources opened for a sandboxed QEMU: see opened-parts.ts. */
 export type OpenedNames = {
   control: number;
   serial: number;
@@ -163,7 +163,7 @@ function bootArguments(
   ];
 }
 
-/** Returns the set in which a QEMU in a sandbox finds the descriptor of a disk's layer. */
+/** Returns the id of the fd set that passes a disk's layer to a sandboxed QEMU. */
 export function layerSet(disk: number, depth: number): number {
   return FIRST_LAYER_SET + disk * CHAIN_LENGTH_MAX + depth;
 }

@@ -17,13 +17,13 @@ import {
 } from "../settings.ts";
 
 /**
- * The processor of new VMs: the oldest one with all features for which distributions such as RHEL 9 are built
- * (x86-64-v2). Any host of the last ten years has these features, whether from Intel or AMD. The default of `cpuModel`
- * lacks some of them, but cannot change: existing VMs have that processor.
+ * The CPU model of new VMs: the oldest with x86-64-v2, which distributions such as RHEL 9 require. Every Intel or AMD
+ * host of the last ten years supports it. The default of `cpuModel` lacks some of its features, but cannot change,
+ * because existing VMs use it.
  */
 export const NEW_CPU_MODEL = "Nehalem";
 
-/** The machine of VMs whose settings name none. It cannot change: existing VMs have it. */
+/** The default machine type. It cannot change, because existing VMs use it. */
 export const DEFAULT_MACHINE = "pc-q35-9.0";
 
 const ARGUMENTS_MAX = 64;
@@ -121,7 +121,7 @@ export function isPc(machine: string): boolean {
   return /^(?:pc|q35)\b/.test(machine);
 }
 
-/** Completes the settings of a new VM with the processor that it gets on this host, unless they name one. */
+/** Adds this host's default CPU model to a new VM's settings, unless they specify one. */
 export function withProcessor(text: string, arch = process.arch): string {
   const { machine, qmp, arguments: args } = parseQemuConfig(text);
   const settings: object = text.trim() === "" ? {} : JSON.parse(text);

@@ -76,10 +76,7 @@ export function goOnWithSpace(client: QmpClient, folder: DomainFolder): void {
   void look().catch(() => undefined);
 }
 
-/**
- * True if another attempt to write may succeed. For a device, only the attempt itself can tell. The same holds for a
- * file if its owner has used up a quota.
- */
+/** True if retrying the write may succeed. A full device or an exceeded quota cannot be detected without trying. */
 function mayHaveSpace(path: string | undefined): boolean {
   return path === undefined || path.startsWith("/dev/") || statfsSync(path).bfree > 0;
 }

@@ -9,7 +9,7 @@ import type { QmpClient } from "../qmp/qmp-client.ts";
 const DEVICE = /^(?:driver=)?vmgenid(?:,|$)/;
 const GUID = /,guid=[^,]*/g;
 
-/** Writes an ID that the running QEMU has made up into the settings, so that the next host's QEMU keeps it. */
+/** Saves the ID that the running QEMU generated in the settings, so that the destination's QEMU keeps it. */
 export async function withPresentGuid(config: string, connect: () => Promise<QmpClient>): Promise<string> {
   const isMadeUp = argumentsOf(config).some((word) => DEVICE.test(word) && !/,guid=[\da-f-]{36}/i.test(word));
   if (!isMadeUp) return config;

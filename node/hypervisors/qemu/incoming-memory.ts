@@ -131,9 +131,8 @@ class QemuTaker implements StreamTaker {
 }
 
 /**
- * Makes QEMU allocate some MiB of memory for itself, which it keeps. Otherwise it would have to get them from the
- * system page by page while it loads the frozen guest's devices. The list of all commands is the largest answer that
- * QEMU gives without side effects.
+ * Makes QEMU grow its heap by some MiB in advance. Otherwise it would allocate that memory page by page while it loads
+ * the frozen guest's devices. Asks for the list of all commands, QEMU's largest reply without side effects.
  */
 function touchMemory(client: QmpClient): void {
   client.execute("query-qmp-schema").catch(() => undefined);

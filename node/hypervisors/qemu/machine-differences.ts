@@ -17,7 +17,7 @@ import {
 /** `what` completes the sentence "on the next host …"; `remedy` tells the user what to do. */
 export type Difference = { what: string; remedy: string };
 
-/** A device that the VM's settings name. If the other machine has another device for it, the message can say so. */
+/** A device listed in the VM's settings. Lets a message say that the destination has a different device for it. */
 export type NamedDevice = {
   name: string;
   /** The property that identifies the device in the running machine, such as its block node. */
@@ -180,8 +180,8 @@ function placeOf({ slots }: MachineDevice): string {
 }
 
 /**
- * Finds memory (RAM or ROMs) that the next machine lacks or has in another size. Another size is no difference if
- * QEMU can still enlarge that memory far enough.
+ * Finds RAM or ROM blocks that are missing or have a different size at the destination. A different size is fine if
+ * QEMU can enlarge the block enough.
  */
 function compareMemory(
   running: readonly MemoryBlock[],

@@ -13,8 +13,8 @@ import { QemuExtents } from "./stream-extents.ts";
 const PAGE_BYTES = 4096;
 const HEAD_BYTES = frameHead("data").length;
 /**
- * At most this many bytes are read at once. With the frame's header and an incomplete page held back from the last read,
- * they still fit into one chunk, the unit in which memory is sent to the other host.
+ * Maximum size of one read. A read, the frame header and a partial page from the previous read must together fit into
+ * one memory chunk sent to the other host.
  */
 const READ_BYTES = MEMORY_CHUNK_SIZE_MAX - HEAD_BYTES - PAGE_BYTES;
 /** At most this many frames are buffered: one that is being sent, and one that is ready when the reader returns. */
@@ -104,18 +104,18 @@ export class MemoryPieces implements Receiver {
     return this.#flow.isFast;
   }
 
-  /** No more has come for `GATHER_MS`. If the reader still has frames to take, the socket may only have been paused. */
+  /** Called after `GATHER_MS` without data. If frames are still queued, the socket may only have been paused. */
   #gathered(): void {
     if (this.#waiting.length === 0) this.#endFrame();
   }
 
-  /** Passes on what was read, but for the last `heldBytes`: an incomplete page, with which the next frame begins. */
+  /** Emits the current frame. Keeps the last `heldBytes`, an incomplete page, for the next frame. */
   #endFrame(heldBytes = this.#finder.begunPageBytes): void {
     const end = this.#length - heldBytes;
     if (end === HEAD_BYTES) return;
     const frame = this.#frame.subarray(0, end);
     frame.set(frameHead("data", end - HEAD_BYTES));
-    // Copy a frame that fills little of its buffer: the sender limits the bytes that it keeps, not the buffers.
+    // Copy a small frame out of its large buffer: the sender's memory limit counts frame bytes, not buffer sizes.
     this.#waiting.push(2 * end < this.#frame.length ? Buffer.from(frame) : frame);
     this.#frame = Buffer.concat([frameHead("data"), this.#frame.subarray(end, this.#length)]);
     this.#length = this.#frame.length;

@@ -27,13 +27,13 @@ export async function measureMemory(id: string, access: QemuAccess): Promise<Mem
   return { usedBytes, writtenBytesPerSecond };
 }
 
-/** This includes QEMU's own memory, and pages that the guest has filled with zeroes. */
+/** Returns the memory that the process uses. Includes QEMU's own, and pages that the guest filled with zeroes. */
 async function usedBytesOf(id: string, access: QemuAccess): Promise<number | undefined> {
   const { pid } = await vcpusOf(id, access);
   return USED_FIELDS.reduce((sum, field) => sum + (statusOf(pid, field)[0] ?? 0) * 1024, 0) || undefined;
 }
 
-/** Rejects while another program's measurement runs. QEMU sends no event at the end, so this polls. */
+/** Measures the dirty rate. Polls, because QEMU sends no event. Rejects while another program is measuring. */
 async function dirtyRateOf(client: QmpClient): Promise<number | undefined> {
   await client.execute("calc-dirty-rate", {
     "calc-time": MEASURE_SECONDS,

@@ -33,7 +33,7 @@ export async function machinesOf(executable: string, timeoutMs = QUICK_MS): Prom
     .filter((name) => VERSIONED.test(name));
 }
 
-/** True if a machine type must still be chosen. False if the settings name one, or the socket of a QEMU that runs already. */
+/** True if a machine type must still be chosen. False if the settings have one, or refer to a running QEMU. */
 export function isMachineOpen(text: string): boolean {
   const { qmp } = parseQemuConfig(text);
   return qmp === undefined && !("machine" in settingsIn(text));

@@ -19,7 +19,7 @@ import { KVM } from "./kvm-access.ts";
 import { openNetdev } from "./netdevs.ts";
 import type { Inherited } from "./qemu-process.ts";
 
-/** A flag of Linux: the descriptor of a folder then only serves to reach the files in it. */
+/** Linux's open flag for a descriptor that only serves to reach the files in a folder. */
 const O_PATH = 0o10_000_000;
 const READ_BY_ALL = 0o444;
 

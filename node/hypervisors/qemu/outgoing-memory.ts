@@ -86,7 +86,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   /** QEMU's sending rate while nothing limited it, in Mbit/s. */
   #mbps = 0;
   #givenBytes = 0;
-  /** How much of QEMU's present migration was given to `stream`, without our frames' headers. */
+  /** Bytes of QEMU's current migration given to `stream`, not counting our frame headers. */
   #readBytes = 0;
   #limit: PauseLimit | undefined;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
@@ -254,8 +254,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   }
 
   /**
-   * Handles a freeze that comes while a guest, which QEMU had stopped on its own, is being resumed: begins a new
-   * migration.
+   * QEMU paused the guest on its own, and `freeze` was called while we were resuming it. Waits for the resume, then
+   * begins a new migration.
    */
   async #beginAfter(undoing: Promise<void>): Promise<void> {
     await undoing;
@@ -265,8 +265,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
 
   /** Begins a new migration after `#goOn`; QEMU sends all memory again. */
   async #beginNext(): Promise<void> {
-    // Forget the result of the last pass only now. Until here it was still right, because it shows that the guest
-    // writes almost nothing.
+    // Keep the last pass's result until now. It was still valid: it shows that the guest writes almost nothing.
     this.#passes.forget();
     const further = this.#further;
     this.#further = Promise.withResolvers();
@@ -358,8 +357,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   }
 
   /**
-   * Called during a freeze. Lets QEMU stop the guest after the next pass if that pass leaves about as much memory as
-   * the last one did, but not more than may be sent within the downtime goal.
+   * During a freeze, raises the threshold of remaining memory at which QEMU pauses the guest. Aims a little above what
+   * the last pass left, capped by the downtime goal.
    */
   async #steer(remainingBytes: number): Promise<void> {
     this.#isPaced = true;
@@ -368,7 +367,9 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     await this.#allowTail(this.#allowedTailBytes(), { bandwidth: pacedBandwidth(remainingBytes) });
   }
 
-  /** Never lets QEMU stop the guest with more than fits into the pause. A slowed guest is stopped as soon as it fits. */
+  /**
+   * Returns how much memory may remain at the pause. Never exceeds the downtime limit; a slowed guest uses all of it.
+   */
   #allowedTailBytes(): number {
     const bytesMax = Math.min(TAIL_BYTES_MAX, this.#limit?.restBytesMax() ?? Number.POSITIVE_INFINITY);
     return Math.max(1, this.#limit?.isUrgent() ? bytesMax : Math.min(this.#tailBytes, bytesMax));
@@ -456,9 +457,8 @@ export class QemuOutgoingMemory implements OutgoingMemory {
 }
 
 /**
- * Returns a bandwidth limit for QEMU with which it makes about one pass over the remaining memory in a tenth of a
- * second, with some reserve. Shorter times are not possible, because QEMU applies its limit in steps of a tenth of a
- * second.
+ * Returns a bandwidth limit at which one pass over the remaining memory takes about 100 ms, with some margin. Shorter
+ * passes are not possible, because QEMU applies the limit in steps of 100 ms.
  */
 function pacedBandwidth(remainingBytes: number): number {
   return 10 * Math.max(PACED_BYTES_MIN, 2 * remainingBytes);
@@ -518,8 +518,8 @@ async function left(client: QmpClient): Promise<RunState> {
 }
 
 /**
- * Resolves when the machine of a guest that has ended has stopped. QEMU reports the guest's end a moment before. Waits at
- * most `HALT_MS_MAX`, because QEMU can be told to let a guest run on after a panic.
+ * Waits for QEMU to stop the machine, which happens shortly after it reports the guest's end. Waits at most
+ * `HALT_MS_MAX`, because QEMU can be configured to keep a guest running after a panic.
  */
 async function halted(client: QmpClient): Promise<void> {
   const deadline = performance.now() + HALT_MS_MAX;

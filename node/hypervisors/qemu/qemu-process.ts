@@ -66,7 +66,7 @@ export async function launchQemu(
     guarded?.opened.close();
     const lease = await Promise.race([connected(qmp, folder.controlPath, ended.promise), ended.promise]);
     if ("client" in lease) return { pid: child.pid!, lease };
-    // Pass on an error that says that this host lacks a resource: it is no fault of QEMU.
+    // Rethrow if the host has run out of a resource: that is not QEMU's fault.
     if (shortageOf(lease) !== undefined) throw lease;
     const words = lease instanceof Error ? lease.message : await folder.logTail();
     // `timeout` ends with 126 or 127 if it cannot run QEMU.
@@ -83,7 +83,7 @@ export async function launchQemu(
   }
 }
 
-/** Tries to connect until it works: QEMU creates its socket a little before it listens, and does not report when it does. */
+/** Retries until it connects. QEMU creates its socket shortly before it listens, and gives no signal when ready. */
 async function connected(qmp: QmpConnections, path: string, ended: Promise<unknown>): Promise<QmpLease> {
   let isOver = false;
   void ended.then(() => {

@@ -51,7 +51,7 @@ const found = new Map<string, Guarding>();
  * this host does not know the user that `qemu.user` names.
  */
 export async function guardingOf({ executable, user }: Options): Promise<Guarding> {
-  // Only root can run QEMU as another user. Any other daemon's QEMU has no privileges to lose.
+  // Only root can run QEMU as another user. Without root, QEMU has no privileges to drop anyway.
   if (process.geteuid?.() !== 0) return {};
   if (user === "root" || user === "0")
     return { lacks: "a user of its own: qemu.user is root", remedy: "remove qemu.user from config.json" };
@@ -135,9 +135,7 @@ async function idsOfUser(user: string): Promise<Guard["idsOf"]> {
   }
 }
 
-/**
- * Returns why this VM's QEMU has to run as root, although those of other VMs do not; undefined if it does not have to.
- */
+/** Returns why this particular VM's QEMU must run as root; undefined if it need not. */
 export function needForRoot(
   { arguments: args, nics }: Pick<QemuConfig, "arguments" | "nics">,
   { executable }: Pick<QemuHostOptions, "executable">,

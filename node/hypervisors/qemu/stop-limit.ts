@@ -1,4 +1,4 @@
-/** The limit that tells QEMU when to stop a guest that moves: when little enough of its memory is left to send. */
+/** Computes the migration parameters that make QEMU pause the guest once little enough memory is left. */
 
 import type { QmpVersion } from "../qmp/qmp-client.ts";
 import { isOlder } from "./version.ts";

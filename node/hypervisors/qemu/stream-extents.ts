@@ -16,7 +16,7 @@ const SECTION = { start: 1, part: 2, end: 3, command: 8, footer: 0x7e } as const
 const RAM = Buffer.from("\x03ram\0\0\0\0\0\0\0\x04", "latin1");
 const ID_BYTES = 4;
 const START_BYTES = 1 + ID_BYTES + RAM.length;
-/** A type and an id, or a command's type, number and length. A footer has as many bytes. */
+/** Size of a section header (type, id), a command header (type, number, length), or a footer. */
 const SECTION_HEAD_BYTES = 1 + ID_BYTES;
 const FLAG = { same: 0x02, page: 0x08, end: 0x10, sameBlock: 0x20, flush: 0x200 } as const;
 /** The lowest bits of a page's address are flags. */
@@ -76,7 +76,7 @@ export class QemuExtents implements ExtentFinder {
     return this.#reader.expect((page) => this.#page(page), PAGE_HEAD_BYTES, this.#skimPages);
   }
 
-  /** Reads pages of the same block as the last one. Nearly all of a stream is such pages: 262,144 for each GiB. */
+  /** Fast path for pages in the same block as the previous page. That is nearly all of them: 262,144 per GiB. */
   readonly #skimPages: RecordSkimmer = (data, from, { offset, extents }) => {
     const view = new DataView(data.buffer, data.byteOffset, data.length);
     let at = from;

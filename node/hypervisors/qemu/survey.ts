@@ -1,6 +1,4 @@
-/**
- * Checks, before disks are copied, whether the next host can build the same machine as a QEMU that another program started.
- */
+/** Checks that the destination can build the same machine as an adopted QEMU. Runs before the disks are copied. */
 
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";

@@ -16,7 +16,7 @@ import { refuseOldQemu } from "./version.ts";
 
 /** After this time QEMU is killed, in case this process has died meanwhile. */
 const LIFE_SECONDS = 60;
-/** A VM that QEMU has accepted is not tried again for this long: a host may get many VMs, and `plan` asks often. */
+/** How long a successful dry run is cached. A host may receive many VMs, and `plan` asks often. */
 const VALID_MS = 10 * 60_000;
 
 const NOBODY: DomainSpec = { id: "", name: "trial", memoryBytes: 0, config: "", vbds: [] };

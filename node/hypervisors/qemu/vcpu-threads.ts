@@ -7,7 +7,7 @@ import type { QmpClient } from "../qmp/qmp-client.ts";
 export type QemuAccess = { runDir: string; clientOf(id: string): Promise<QmpClient> };
 export type Vcpus = { pid: number; threads: number[] };
 
-/** Returns only threads of the VM's own process, whatever QEMU says. It names them as its own PID namespace does. */
+/** Returns the vCPU threads. QEMU reports ids from its own PID namespace; only threads of its process are accepted. */
 export async function vcpusOf(id: string, { runDir, clientOf }: QemuAccess): Promise<Vcpus> {
   const named = (await (await clientOf(id)).execute("query-cpus-fast")).map((cpu) => cpu["thread-id"]);
   const pid = (await new DomainFolder({ runDir, id }).process())?.pid ?? adoptedPidOf(named[0] ?? 0);
@@ -18,7 +18,7 @@ export async function vcpusOf(id: string, { runDir, clientOf }: QemuAccess): Pro
   return { pid, threads };
 }
 
-/** The process of a QEMU that another program has started is known only by its threads. */
+/** Returns the pid of an adopted QEMU from one of its thread ids, which are all that we know of it. */
 function adoptedPidOf(thread: number): number {
   const [pid] = statusOf(thread, "Tgid");
   if (pid !== undefined && /qemu|kvm/.test(readFileSync(`/proc/${pid}/comm`, "utf8"))) return pid;

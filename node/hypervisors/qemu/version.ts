@@ -8,7 +8,7 @@ import type { QmpClient, QmpVersion } from "../qmp/qmp-client.ts";
 
 export type Version = Pick<QmpVersion, "major" | "minor">;
 
-/** The first version that has all QMP commands without which no VM can move. */
+/** The first version with all the QMP commands that a migration needs. */
 export const QEMU_MIN: Version = { major: 6, minor: 2 };
 /** Without KVM, a QEMU older than this corrupts the memory of a guest that writes while it migrates. */
 export const QEMU_EMULATING_MIN: Version = { major: 9, minor: 0 };

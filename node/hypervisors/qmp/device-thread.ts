@@ -11,7 +11,7 @@ type QueueMapping = readonly { iothread: string; vqs?: readonly number[] }[];
 
 /** `device`: the disk's `qdev` in `query-block`. */
 export async function joinThreadOf(qmp: Qmp, device: string, node: string): Promise<void> {
-  // QEMU names a SCSI disk by its id, and a virtio disk by a path. The guest may be frozen, so ask nothing about those.
+  // Skip virtio disks, which have a path instead of a SCSI disk's id. A query could delay a frozen guest.
   if (device.startsWith("/")) return;
   const controller = dirname(String(await qmp.execute("qom-get", { path: device, property: "parent_bus" })));
   const iothread = basename(controller) === "virtio-backend" ? await threadOf(qmp, controller) : undefined;

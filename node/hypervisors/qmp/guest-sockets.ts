@@ -7,7 +7,7 @@ import { chmod, mkdir } from "node:fs/promises";
 import { basename, join } from "node:path";
 import type { NbdServer } from "../../../storage/nbd/server.ts";
 
-/** Each sandboxed QEMU inherits the descriptor of the folder with the sockets for guests under this number. */
+/** The descriptor number under which a sandboxed QEMU inherits the guest socket folder. */
 export const GUEST_SOCKETS_FD = 3;
 
 /**

@@ -21,7 +21,7 @@ export type NodeCounter = {
 /** `diskCount`: each attempt at a backup uses up one number for each disk. */
 export type BackupTargets = { counter: NodeCounter | undefined; diskCount: number };
 
-/** For each QEMU whose backups are refused now: the function that ends this. */
+/** For each QEMU whose backups are blocked: the function that unblocks them. */
 const refusals = new WeakMap<QmpClient, () => Promise<void>>();
 
 /** Refuses backups until `allowBackups`. Returns false if they were refused already. */

@@ -37,7 +37,7 @@ export type LibvirtDisk = {
   usedFile: string;
   /** For a qcow2 image: libvirt's node for the format, which the device uses. `node` is the one for the file. */
   format: NamedNode | undefined;
-  /** For a qcow2 image on a layer: the name of libvirt's node for that. */
+  /** For a qcow2 image with a backing layer: the name of libvirt's node for that layer. */
   backing: string | undefined;
 };
 
@@ -129,7 +129,7 @@ function writesTo({ inserted }: BlockInfo, node: NamedNode): boolean {
   return image?.filename === node.image.filename;
 }
 
-/** False for an image with another backing file than a layer, which would not move. */
+/** False if the image has a backing file that is not a layer. Such a file would not migrate. */
 function hasOnlyLayers(format: BlockNodeInfo, backing: string | undefined): boolean {
   const named = format.image["backing-filename"];
   return backing === undefined ? named === undefined : formatOfLayerName(named ?? "") !== undefined;
@@ -172,7 +172,7 @@ export async function backingNodeOf(
     (name) => !name.endsWith("storage") || !names.includes(name.replace(/storage$/, "format")),
   );
   if (uppers.length === 1) return uppers[0];
-  // Several disks lie on the same file. Only QEMU's graph tells which node belongs to this one.
+  // Several disks share this backing file. Only QEMU's block graph tells which node is this disk's.
   const graph = await qmp.execute("x-debug-query-block-graph");
   const ids = graph.nodes.filter(({ name }) => name === format["node-name"]).map(({ id }) => id);
   const edge = graph.edges.find(({ parent, name }) => ids.includes(parent) && name === "backing");

@@ -74,7 +74,7 @@ export async function reserveId(qmp: QmpClient, id: string): Promise<void> {
   }
 }
 
-/** Frees the chosen ids among those that we have taken, also in an earlier process. */
+/** Releases our reserved job ids that match `isChosen`, including those reserved by an earlier process. */
 export async function releaseJobIds(qmp: QmpClient, isChosen: (id: string) => boolean): Promise<void> {
   for (;;) {
     const jobs = (await qmp.execute("query-jobs")).filter((job) => isReservation(job) && isChosen(job.id));
@@ -89,7 +89,7 @@ async function blockJobs(qmp: QmpClient): Promise<JobInfo[]> {
   return (await qmp.execute("query-jobs")).filter(({ type }) => type in COMMANDS);
 }
 
-/** Whether we made this job to reserve its name. libvirt uses the names `create-…` too, so check the error of those. */
+/** Whether this job only reserves an id for us. libvirt also uses `create-…` ids; the job's error tells them apart. */
 function isReservation({ id, type, error = "" }: JobInfo): boolean {
   return type === "create" && (/^(backup|pull)-/.test(id) || error.includes(NO_NODE));
 }

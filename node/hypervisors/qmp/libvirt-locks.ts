@@ -20,8 +20,8 @@ const PREFIX = "sojourn-lock-";
 const CLUSTER_BITS = 9;
 
 /**
- * Locks the disks, as far as they are not locked yet. `folder`: where this VM's QEMU may open files. `targets` is left
- * out while an arriving guest is paused, to keep the pause short.
+ * Locks the disks that are not locked yet. `folder`: where this VM's QEMU may open files. Omit `targets` while an
+ * arriving guest is paused, to keep the pause short.
  */
 export async function lockDisks(
   qmp: QmpClient,
@@ -51,7 +51,7 @@ export async function lockDisks(
   }
 }
 
-/** Removes all locks, also those of an earlier process. The nodes go last, because they show that something is left. */
+/** Removes all locks, including an earlier process's. Deletes the nodes last: they mark an unfinished unlock. */
 export async function unlockDisks(qmp: QmpClient, nodes: readonly BlockNodeInfo[]): Promise<void> {
   // In this order, a backup either fails at its first step or works.
   await releaseJobIds(qmp, (id) => !id.startsWith("create-"));
@@ -94,7 +94,7 @@ function emptyImageIn(folder: string): string {
   return path;
 }
 
-/** A header of version 2 for a disk of no bytes, and an empty refcount table. QEMU needs no more to open it read-only. */
+/** Builds the smallest qcow2 image that QEMU opens read-only: a version 2 header, size 0, an empty refcount table. */
 function emptyImage(): Buffer {
   const clusterBytes = 1 << CLUSTER_BITS;
   const image = Buffer.alloc(2 * clusterBytes);

@@ -31,7 +31,7 @@ import { formatOptions } from "./qcow2-nodes.ts";
 import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "./vbd-nodes.ts";
 
-/** Returns the options of the node that stays with the device, above `child`. They keep the settings of its `<driver>`. */
+/** Returns the options for the device's upper node on top of `child`. They keep the disk's `<driver>` settings. */
 export function optionsAbove(disk: LibvirtDisk, child: string, formats: FormatOptions): BlockdevOptions {
   const { name, index, node, format, backing } = disk;
   const { cache, detect_zeroes: zeroes } = format ?? node;
@@ -52,7 +52,7 @@ function replacedNode({ format, filter, node }: LibvirtDisk): string {
   return (format === undefined ? (filter ?? node) : node)["node-name"];
 }
 
-/** Throws HYPERVISOR_IMMOVABLE if a raw disk has a filter that its device would not get back. */
+/** Throws HYPERVISOR_IMMOVABLE if a raw disk has a filter node that could not be restored after the switch. */
 export function refuseOtherFilters({ devices }: BlockGraph, disk: LibvirtDisk): void {
   if (disk.format !== undefined || disk.isOnUpper) return;
   if (devices.some(({ inserted }) => inserted?.["node-name"] === replacedNode(disk))) return;
@@ -87,7 +87,7 @@ export async function connectVbds(
   const disks = allDisksOf(graph);
   for (const disk of disks) refuseOtherFilters(graph, disk);
   await lockDisks(qmp, disks, { nodes: graph.nodes, folder: dirname(socketPath) });
-  // A command that has waited for the VM's start may have come just before the lock, and given a device another node.
+  // Query again: a command queued during the VM's start may have changed a device's node just before the lock.
   const devices = await qmp.execute("query-block");
   const used = (list: BlockGraph["devices"], { device }: LibvirtDisk): string | undefined =>
     list.find(({ qdev }) => qdev === device || qdev?.startsWith(`${device}/`))?.inserted?.["node-name"];
@@ -128,7 +128,7 @@ export async function restoreGraph(
 /** Deletes the nodes of detached disks, which closes their files. libvirt could not do that, because of our locks. */
 export async function closeDetached(qmp: QmpClient, { disks, nodes, devices }: BlockGraph): Promise<void> {
   await deleteUnused(qmp, ourNodes(nodes));
-  // libvirt's nodes of a raw disk look unused while its device is on our node. So each such device must be known.
+  // While a raw disk's device uses our node, libvirt's nodes look detached. So we must know every such device.
   const onOurs = ourNodes(devices.flatMap(({ inserted }) => inserted ?? []));
   if (onOurs.length > disks.filter(({ isOnUpper }) => isOnUpper).length) return;
   const attached = disks.flatMap(targetsOf).map((node) => node["node-name"]);

@@ -35,7 +35,7 @@ export function ownQcow2Nodes(index: number, hasLayers = false): Qcow2Nodes {
   };
 }
 
-/** Options of the node `name` for the layers below an image, of which there is at least one. QEMU only reads them. */
+/** Returns the options of the read-only node `name` for an image's backing chain. `layers` must not be empty. */
 export function layerOptions(name: string, layers: readonly LowerFile[]): BlockdevOptions {
   const nodeOf = ([layer, ...lower]: readonly LowerFile[]): BlockdevOptions => ({
     driver: layer!.format,
@@ -46,7 +46,7 @@ export function layerOptions(name: string, layers: readonly LowerFile[]): Blockd
   return { ...nodeOf(layers), "node-name": name };
 }
 
-/** Options of the format node above `child`. They always state `backing`, so QEMU opens no file that the image names. */
+/** Options of the format node above `child`. `backing` is always set, so QEMU ignores the name in the header. */
 export function formatOptions({ format, backing, options }: Qcow2Nodes, child: string): BlockdevOptions {
   return {
     ...options,

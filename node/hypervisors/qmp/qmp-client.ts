@@ -45,8 +45,8 @@ export type QmpConnectOptions = {
   lineSizeMax?: number;
   signal?: AbortSignal;
   /**
-   * Opens the connection, if QEMU's socket belongs to another program, which passes our commands on. Commands with a
-   * file descriptor are then not possible.
+   * Opens the connection through another program that owns QEMU's socket and forwards our commands. Such a connection
+   * cannot pass file descriptors.
    */
   open?(path: string): Duplex;
 };
@@ -316,7 +316,7 @@ function reasonOf(error: unknown): string {
   return messageOf(error);
 }
 
-/** For `catch`: ignores that QEMU has refused a command, but not that the connection has ended. */
+/** A `catch` handler that ignores a command refused by QEMU, but rethrows a lost connection. */
 export function ignoreRefusal(error: unknown): void {
   if (!(error instanceof QmpError) || error.code !== "QMP_ERROR") throw error;
 }

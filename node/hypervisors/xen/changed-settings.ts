@@ -44,7 +44,7 @@ function changedVdevs(config: XenConfig, { vbdsBefore, formerVbds }: SettingsCha
     name === undefined ? undefined : vdevOf(config, vbdsBefore.indexOf(name)),
   );
   const present = [...kept, ...(config.cdroms ?? []).map(({ vdev }) => vdev)];
-  // Linux gives `xvda` and `hda` one name, so a letter is used only once.
+  // Linux treats `xvda` and `hda` as the same name, so use each letter only once.
   const letters = new Set(present.flatMap((vdev) => (vdev === undefined ? [] : [letterOf(vdev)])));
   const vdevs = kept.map((vdev) => {
     if (vdev !== undefined) return vdev;

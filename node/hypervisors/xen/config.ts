@@ -145,7 +145,7 @@ export function vdevOf({ vdevs }: Pick<XenConfig, "vdevs">, index: number): stri
   return vdevs[index] ?? `xvd${String.fromCharCode(97 + index)}`;
 }
 
-/** Returns a card's network as `migration.networksAllowed` names it. To allow a bridge does not allow its VLANs. */
+/** Returns a card's network as `migration.networksAllowed` names it. Allowing a bridge does not allow its VLANs. */
 export function networkOf({ bridge, vlan }: { bridge: string; vlan?: string }): string {
   return vlan === undefined ? `bridge:${bridge}` : `bridge:${bridge}.${vlan}`;
 }

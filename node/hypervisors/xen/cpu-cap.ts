@@ -1,4 +1,4 @@
-/** Caps a Xen guest with the `cap` of the credit schedulers: whole per cent of one core, for all its vCPUs together. */
+/** Caps a Xen guest with the credit schedulers' `cap`: an integer percentage of one core, shared by all vCPUs. */
 
 import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
@@ -56,7 +56,7 @@ export function xenCpuCap({
         return cap / 100;
       },
       undo: async ({ uuid, scheduler, ownCap }) => {
-        // Do not use the noted number: a guest that has rebooted has a new one, and has kept its cap.
+        // Look up the domid again: a rebooted guest has a new domid, but keeps its cap.
         const domain = await xl.find(uuid);
         if (domain !== undefined && !domain.isDying)
           await xl.setCap(domain.domid, { scheduler, cap: ownCap });

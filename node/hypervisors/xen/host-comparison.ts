@@ -21,13 +21,13 @@ const FEATURES_SHOWN_MAX = 16;
  * could not find it out.
  */
 const Needs = z.object({
-  /** The version of the Xen whose stream the next host has to read, such as 4.17. */
+  /** The source's Xen version, such as 4.17. The destination must be able to read its stream. */
   xen: z
     .string()
     .regex(/^\d{1,4}\.\d{1,4}$/)
     .optional(),
   processor: z.record(z.string().max(20), z.string().regex(/^[\da-f]{8}$/)).optional(),
-  /** True if a lesser processor is refused. Missing with `--force-cpu`, and from version 0.4.0, which lacks that option. */
+  /** True to refuse a CPU with fewer features. Absent with `--force-cpu`, or if the source runs version 0.4.0. */
   isStrict: z.boolean().optional(),
   isOff: z.boolean().optional(),
 });
@@ -36,7 +36,7 @@ type HostXl = Pick<Xl, "info" | "cpuPolicy">;
 
 type Here = { xl: HostXl; networkFolder?: string };
 
-/** The needs of a VM that is off: its settings say everything. */
+/** A VM that is off needs nothing beyond its settings. */
 export const NEEDS_WHEN_OFF = JSON.stringify({ isOff: true });
 
 export async function needsOf(
@@ -53,7 +53,7 @@ export async function needsOf(
   return JSON.stringify(needs);
 }
 
-/** Returns all that a host can show to a guest of this type. */
+/** Returns all CPU features that a host can offer to a guest of this type. */
 function possibleIn(policies: string, type: XenConfig["type"]): CpuWords {
   return cpuWordsOf(policies, type === "pv" ? /^PV Max$/ : /^HVM Max$/);
 }
@@ -137,8 +137,8 @@ function bridgesMissing({ vifs }: XenConfig, folder: string): HostDifference[] {
 }
 
 /**
- * Finds a kernel, an initrd and CD-ROM images that neither this host has nor come as layers. These are only
- * warnings: the running guest does not need the files, but its next boot does.
+ * Finds kernels, initrds and CD images that are missing here and will not be sent as layers. These are only warnings:
+ * the guest needs the files only at its next boot.
  */
 function filesMissing(
   { kernel, initrd, cdroms = [], layers = [] }: XenConfig,

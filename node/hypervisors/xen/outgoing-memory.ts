@@ -30,15 +30,15 @@ export type OutgoingDeps = {
   /** Lets the suspended guest run again. */
   resume(): Promise<void>;
   /**
-   * Resolves when the suspended guest has no I/O in flight, with the time by `performance.now()` at which it was suspended,
-   * if that is known. Called only when the stream is complete: libxc ends a stream in order only if the guest is suspended.
+   * Waits until the suspended guest has no I/O in flight. Returns when it was suspended (`performance.now()`), if
+   * known. Called only after a complete stream, which libxc writes only once the guest is suspended.
    */
   settled(): Promise<number | undefined>;
   /** Present while the guest's vCPUs are capped. Lifts the cap for as long as `work` takes. */
   uncapping?(): ((work: () => Promise<unknown>) => Promise<unknown>) | undefined;
   /** Logs the stream's size and the time from `freeze` to its end. */
   whole(figures: { passes: number; bytes: number; sinceFreezeMs: number }): void;
-  /** The last lines of xl's log after this many bytes. */
+  /** Returns the last lines of xl's log, ignoring everything before the offset `from`. */
   lastWords(from: number): Promise<string>;
 };
 
@@ -65,7 +65,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
   #migrate: XlMigrate;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
   #limit: PauseLimit | undefined;
-  /** The last pass of the present xl that was reported during the freeze. */
+  /** The last pass number reported during the freeze, for the current xl process. */
   #reportedPass = 0;
   #givenBytes = 0;
   #freezingSinceMs = 0;
@@ -81,8 +81,8 @@ export class XenOutgoingMemory implements OutgoingMemory {
   /** Resolves when another stream has begun, as it does after a thaw, or when none will follow. */
   #further = Promise.withResolvers<void>();
   /**
-   * Resolves when `#beginAgain` has ended. No other xl may begin before that: Xen has one log of a guest's changed pages,
-   * which an xl turns off when it ends. The other one would then miss changes.
+   * Resolves when `#beginAgain` has ended. No other xl may start before that. Xen has only one dirty page log per
+   * guest, and an exiting xl turns it off, so the new xl would miss changes.
    */
   #replaced: Promise<unknown> = Promise.resolve();
 
@@ -289,7 +289,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
         const coming = pieces.next();
         const uncapped = progress.pass > 1 ? this.#deps.uncapping?.() : undefined;
         if (uncapped !== undefined && (await Promise.race([coming, pause(SILENCE_MS)])) === undefined)
-          // Ignore the error: the guest then stays slow, and xl's own failure is met below.
+          // Ignore the error: the guest just stays capped. A failure of xl itself is handled below.
           void uncapped(() => coming).catch(() => undefined);
         const next = await coming;
         if (next.done === true) return;

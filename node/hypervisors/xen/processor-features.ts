@@ -1,19 +1,19 @@
 /**
- * Compares the processor that a guest has seen with the one that a host can offer. Xen itself drops a missing feature in
- * silence, and the guest faults at its next use. `xen-cpuid --policy` prints both, as registers of CPUID and MSRs.
+ * Compares a guest's CPU features with those that a host offers. Xen silently drops a missing feature, and the guest
+ * faults when it next uses it. `xen-cpuid --policy` prints both sets, as CPUID and MSR registers.
  */
 
 /** Registers in hexadecimal, by leaf, subleaf and name: `00000007:ebx`, `00000007.1:eax`, `msr-0000010a:edx`. */
 export type CpuWords = Readonly<Record<string, string>>;
 
 const REGISTERS = ["eax", "ebx", "ecx", "edx"];
-/** These spell the vendor's name. */
+/** The registers that hold the CPU vendor's name. */
 const VENDOR = ["00000000:ebx", "00000000:edx", "00000000:ecx"];
-/** These hold the number of the highest leaf, subleaf of leaf 7, and extended leaf. */
+/** The registers that hold the highest leaf, the highest subleaf of leaf 7, and the highest extended leaf. */
 const HIGHEST_LEAVES = ["00000000:eax", "00000007:eax", "80000000:eax"];
 /**
- * The registers whose bits are features, each with the bits that are none. Those mirror the guest's own state or
- * topology, or describe a flaw, which a guest does not miss.
+ * The feature registers, each with a list of bits to ignore. Those bits are not features: they reflect the guest's own
+ * state or topology, or report a CPU flaw.
  */
 const FEATURES: Readonly<Record<string, readonly number[]>> = {
   // OSXSAVE
@@ -46,7 +46,7 @@ const FEATURES: Readonly<Record<string, readonly number[]>> = {
   "msr-0000010a:edx": [],
 };
 const COMPARED = [...VENDOR, ...HIGHEST_LEAVES, ...Object.keys(FEATURES)];
-/** The names of the best-known features, by register and bit. Messages give the others by their place. */
+/** Names of well-known features, by register and bit. Messages identify other features by register and bit. */
 const NAMES: Record<string, Record<number, string>> = {
   "00000001:ecx": {
     0: "sse3",
@@ -117,8 +117,8 @@ export function cpuWordsOf(output: string, policy: RegExp): CpuWords {
 }
 
 /**
- * Leaves out what a guest sees although its present host does not offer it. Xen's tools or the VM's settings have made
- * that up, and do so on any host. So a guest can always move to a host with the same processor.
+ * Returns only the guest's CPU features that its current host offers. Xen's tools or the VM's settings add the others
+ * on any host. Ignoring them ensures that a guest can always move to a host with the same CPU.
  */
 export function offeredPart(guest: CpuWords, host: CpuWords): CpuWords {
   if (Object.keys(host).length === 0) return guest;
@@ -138,7 +138,7 @@ export function vendorOf(words: CpuWords): string {
   return Buffer.concat(parts).toString("latin1").replace(/\W/g, "");
 }
 
-/** Returns what the guest has seen and a host could not give it, the best-known features first. */
+/** Returns the guest's CPU features that the host lacks, well-known ones first. */
 export function missingFeatures(guest: CpuWords, host: CpuWords): string[] {
   const named: string[] = [];
   const others: string[] = [];

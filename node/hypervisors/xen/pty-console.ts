@@ -1,6 +1,6 @@
 /**
- * Follows a Xen VM's console, which is a pseudo-terminal in dom0, and passes on what is typed into a unix socket. A
- * `cat` reads the terminal, because a read of this process would take one of its few threads for files.
+ * Reads a Xen VM's console, a pseudo-terminal in dom0, and forwards input from a unix socket to it. A `cat` process
+ * does the reading, because a blocking read would occupy one of Node's few file I/O threads.
  */
 
 import { type ChildProcess, spawn } from "node:child_process";

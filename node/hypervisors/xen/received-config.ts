@@ -162,7 +162,7 @@ function parse(text: string): Received {
   throw badStream(`its configuration is refused: ${explainIssues(parsed.error)}`);
 }
 
-/** The memory that the guest has now, and settings of xl.cfg with which the machine stays as it is. */
+/** Returns the guest's current memory size, and the xl.cfg settings that preserve its running machine. */
 function detailsOf(
   machine: Received["b_info"],
   { spec, config }: { spec: DomainSpec; config: XenConfig },
@@ -182,7 +182,7 @@ function detailsOf(
     maxmem: memoryBytes < maxBytes ? maxBytes / MIB : undefined,
     videoram: config.type === "hvm" && videoKib > 0 ? Math.ceil(videoKib / KIB) : undefined,
     msr_relaxed: arch_x86?.msr_relaxed,
-    // xl turns this off for a boot, and on for an arriving guest, unless it is told.
+    // Set this explicitly: xl's default is off for a boot, but on for an arriving guest.
     hvm_pirq: machine["type.hvm"]?.pirq,
   };
   const known = Object.entries(settings).filter((entry): entry is [string, number] => entry[1] !== undefined);

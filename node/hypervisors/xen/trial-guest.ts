@@ -1,6 +1,6 @@
 /**
- * The guest of a test boot on Xen (`sojourn try`). The usual adapter runs it under an id and a name of its own. This
- * adds what a test boot needs and an ordinary VM does not: its console as text, and a bridge that leads nowhere.
+ * Runs a test boot on Xen (`sojourn try`). The normal adapter runs the guest under a separate id and name. This file
+ * adds the console output as text, and an isolated bridge.
  */
 
 import { existsSync } from "node:fs";
@@ -12,7 +12,7 @@ import type { DomainSpec, DomainStatus, TrialGuest } from "../hypervisor.ts";
 import { parseXenConfig } from "./config.ts";
 import { PtyConsole } from "./pty-console.ts";
 
-/** This bridge is never set up, so it passes no frame: not to dom0, and not from one test boot to another. */
+/** This bridge stays down, so it forwards no frames, neither to dom0 nor between test boots. */
 export const NO_NETWORK = "sojourn-none";
 /** Each query of the guest's state starts an `xl`, so an answer is used for this long. */
 const STATUS_FOR_MS = 3_000;
@@ -85,7 +85,7 @@ async function makeDeadBridge(): Promise<void> {
   await output("ip", ["link", "set", NO_NETWORK, "down"]);
 }
 
-/** Xen's tools keep logs for each name, and each test boot has a new one. */
+/** Deletes the guest's Xen logs. They are kept by name, and each test boot has a new name. */
 export async function removeLogs(name: string): Promise<void> {
   for (const folder of LOG_FOLDERS) {
     for (const file of await readdir(folder).catch(() => []))

@@ -71,8 +71,8 @@ export type XenHypervisorOptions = {
   /** Shared with all other users of the VMs' QEMUs. */
   qmp: QmpConnections;
   /**
-   * NBD mode. `begin` moves a VM whose QEMU uses the disks directly to our exports, because that QEMU's record of the
-   * guest's writes is lost when it ends. After `end` the VM may leave our exports again while it runs. Neither rejects.
+   * Controls NBD mode. `begin` switches a VM from direct disk access to our exports, because its QEMU's dirty bitmaps
+   * are lost when QEMU exits. After `end`, the running VM may switch back. Neither rejects.
    */
   window?: { begin(domain: string): Promise<unknown>; end(domain: string): Promise<void> };
   /**
@@ -87,7 +87,7 @@ export type XenHypervisorOptions = {
 
 const SHUTDOWN_TIMEOUT_MS = 120_000;
 const SHUTDOWN_POLL_MS = 500;
-/** The handling of shutdowns is put off by this long, again and again, while a migration has a frozen guest. */
+/** While a migration has a frozen guest, shutdown handling is postponed in steps of this length. */
 const AFTER_FREEZE_MS = 2_000;
 const SUSPENDED_LOOK_MS = 150;
 /** A file in the VM's folder. It exists when the received state is complete. */
@@ -485,8 +485,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   /**
-   * Tells each migration that freezes its guest whether that guest was suspended. Asks xl only after a moment: most
-   * handovers are over by then, and xl would take CPU time from them.
+   * Tells each freezing migration whether its guest is suspended yet. Waits briefly before it asks xl: most handovers
+   * finish in that time, and xl would compete with them for the CPU.
    */
   #findSuspended(): void {
     const atMs = performance.now();

@@ -1,9 +1,9 @@
-/** Which settings need which version of Xen. An older xl ignores them in silence, and the guest would not be the same. */
+/** The Xen version that each setting needs. An older xl silently ignores the setting, which changes the guest. */
 
 import { readFileSync } from "node:fs";
 import type { XenConfig } from "./config.ts";
 
-/** The newest Xen against whose manual the lists of settings are tested. */
+/** The newest Xen version whose manual our lists of settings are tested against. */
 const NEWEST_KNOWN = "4.20";
 /** The first version that reads each setting. */
 const SINCE: ReadonlyMap<string, string> = new Map([
@@ -23,7 +23,7 @@ export function runningXen(): string | undefined {
   }
 }
 
-/** True if this Xen's xl certainly reads no setting that Sojourn does not know. */
+/** True if Sojourn knows every xl setting of this Xen version. */
 export function isKnownXen(xen: string | undefined): boolean {
   return xen !== undefined && !isOlder(NEWEST_KNOWN, xen);
 }
@@ -34,7 +34,7 @@ export function isTooNew(setting: string, xen: string | undefined): boolean {
   return xen !== undefined && since !== undefined && isOlder(xen, since);
 }
 
-/** Returns the VM's settings that not every Xen reads, each with the first version that does. */
+/** Returns the VM's settings that older Xen versions ignore, each with the minimum version. */
 export function newerSettings({ options, vifs }: XenConfig): [setting: string, since: string][] {
   const used = [options, ...vifs].flatMap((each) => Object.entries(each)).filter(([, value]) => value !== 0);
   return [...SINCE].filter(([setting]) => used.some(([key]) => key === setting));

@@ -1,4 +1,4 @@
-/** Checks an imported VM as each of its hosts will, and names the line of xl's file that has to be changed. */
+/** Runs the hosts' validation on an imported VM, and reports each problem with its line in xl's file. */
 
 import { toType } from "../../../protocol/command-text.ts";
 import { mistakes } from "../allowed-values.ts";
@@ -11,7 +11,7 @@ export type XlImportProblem = { line: number; reason: string; remedy: string };
 
 const MIB = 1 << 20;
 
-/** For each of our settings that xl calls differently: the names of xl's settings. */
+/** Maps our setting names to xl's, where they differ. */
 const XL_KEYS: Readonly<Record<string, readonly string[]>> = {
   cpus: ["vcpus"],
   initrd: ["ramdisk"],

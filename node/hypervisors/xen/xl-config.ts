@@ -74,7 +74,7 @@ function textOf(
 ): string {
   const { host, places, pathOf, running, more } = deps;
   const { on_crash: onCrash = "preserve", ...options } = fitPinning(config.options, host.processors);
-  // xl would write a new generation ID into the memory of an arriving guest, which takes that for a restore.
+  // xl would give an arriving guest a new generation ID, and the guest would think that it had been restored.
   if (running !== undefined) delete options.ms_vm_genid;
   const disks = [
     ...places.map((place, index) => diskOf(place, vdevOf(config, index), config)),

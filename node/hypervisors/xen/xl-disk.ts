@@ -1,7 +1,7 @@
 /**
- * Parses a disk of xl's configuration, as in xl-disk-configuration(5) and as xl itself does: fields by name in any order;
- * fields by position, each of which fills the first of target, format, vdev and access that is still missing; `target=`
- * last, with everything after it; and the old prefixes (`phy:`, `file:`).
+ * Parses a disk specification as xl does: see xl-disk-configuration(5). Named fields may come in any order. Each
+ * positional field fills the first unset one of target, format, vdev and access. `target=` comes last and takes the
+ * rest of the text. The old prefixes (`phy:`, `file:`) are accepted.
  */
 
 import { toType } from "../../../protocol/command-text.ts";
@@ -13,7 +13,7 @@ export type XlDisk = {
   isCdrom: boolean;
   isReadOnly: boolean;
   isQdisk: boolean;
-  /** True if the guest is told that it cannot free space. */
+  /** True if discard is disabled for the guest. */
   keepsSpace: boolean;
 };
 

@@ -38,7 +38,7 @@ export type XlImportOptions = {
   name?: string;
   /** The path of the file, for remedies. */
   file?: string;
-  /** The version of the Xen that has run the VM. Without it, a setting of an unknown name may have had an effect. */
+  /** The Xen version that ran the VM. If it is undefined, we cannot assume that xl ignored unknown settings. */
   xen?: string | undefined;
 };
 
@@ -75,8 +75,8 @@ type Draft = XlImport & {
 type Taker = (value: XlValue, draft: Draft) => void;
 
 /**
- * For each setting of xl: the function that takes its value over into the new VM. Most leave out a value that is the
- * default anyway, because hosts with an earlier version do not know all settings.
+ * The import function for each xl setting. Most omit default values, because hosts with an earlier version do not know
+ * all settings.
  */
 const TAKERS: Record<string, Taker> = {
   name: (value, draft) => {
@@ -267,7 +267,7 @@ function take({ key, value }: XlSetting, draft: Draft): void {
   throw new XlRefusal(`${key}: ${reason}`, remedy);
 }
 
-/** Adds a setting that travels under its own name. Returns false if the value is not one that may travel. */
+/** Copies an xl setting into the VM's `options` under the same name. Returns false if the value is not allowed. */
 function carry({ config }: Draft, key: keyof typeof XenOptions.shape, value: unknown): boolean {
   const option = XenOptions.shape[key];
   const only = Array.isArray(value) && value.length === 1 ? value[0] : value;
@@ -293,8 +293,8 @@ const AFTER_FAILURE = {
 } as const;
 
 /**
- * Returns what xl does with a VM that has failed. Sojourn knows only three such actions, so a similar one is returned
- * for the others, if necessary with a note for the user.
+ * Maps xl's action for a failed VM to one of the three that Sojourn supports. Picks the closest one, and adds a note
+ * for the user if needed.
  */
 function afterFailure(value: XlValue, key: string, { notes }: Draft): "destroy" | "restart" | "preserve" {
   const wanted = oneOf(value, Object.keys(AFTER_FAILURE) as (keyof typeof AFTER_FAILURE)[], key);

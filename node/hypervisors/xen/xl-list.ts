@@ -86,7 +86,7 @@ export function statusOf(
     if (reason === SHUTDOWN.crash) return { state: "crashed", detail: "the guest crashed" };
     if (reason === SHUTDOWN.watchdog)
       return { state: "crashed", detail: "the guest was stopped by its watchdog" };
-    // The VM must not count as ended for a reason that we do not know, because it could then be started twice.
+    // Report an unknown shutdown reason as suspended. If the VM counted as off, it could be started twice.
     return { state: "suspended", detail: `Xen has stopped it, with the reason ${reason ?? "unknown"}` };
   }
   if (name.endsWith(INCOMING_SUFFIX) && !isWhole) return { state: "incoming" };

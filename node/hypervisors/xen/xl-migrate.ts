@@ -63,7 +63,7 @@ export class XlMigrate {
     return this.#child.stdio[STREAM_FD] as Readable;
   }
 
-  /** Resolves when xl has written its configuration of the VM, with which the stream begins, or has ended. */
+  /** Resolves when xl has written the VM's configuration at the start of the stream, or has exited. */
   async begun(): Promise<void> {
     const { stream } = this;
     const { promise, resolve } = Promise.withResolvers<void>();

@@ -69,7 +69,7 @@ export const NEVER_READ: ReadonlySet<string> = new Set([
   ...["parallel", "cdrom", "vncconsole", "description", "on_xend_start", "on_xend_stop"],
 ]);
 
-/** Returns what to do with a setting that Sojourn does not take over. `unread`: no known xl has its name. */
+/** Classifies a setting that Sojourn does not import. `unread`: no known version of xl reads it. */
 export function treatmentOf(key: string): "refused" | "left-out" | "idle" | "unread" {
   if (Object.hasOwn(REFUSED, key)) return "refused";
   if (Object.hasOwn(LEFT_OUT, key)) return "left-out";

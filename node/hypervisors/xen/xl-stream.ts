@@ -48,9 +48,9 @@ const CONFIG_BYTES_MAX = 1 << 20;
 const RECORD_BYTES_MAX = 128 << 20;
 /** The low bits of a page's 64-bit word are its number; the higher ones have its type. */
 const PAGE_NUMBER_BITS = 52;
-/** The highest four bits of the word, if the page does not exist. */
+/** The value of a page word's top four bits if the page does not exist. */
 const NO_PAGE_TYPE = 0xf;
-/** Where libxc's headers have the kind of the VM, and the value for HVM and PVH VMs. */
+/** The offset of the guest type in libxc's headers, and its value for HVM and PVH guests. */
 const KIND = { at: 24, hvm: 2 } as const;
 
 type Expecting =

@@ -7,7 +7,7 @@ import { DEFAULT_BRIDGE, type XenConfig } from "./config.ts";
 import { isKnownXen, isTooNew } from "./xen-versions.ts";
 import { refuseMissingComma, XlRefusal } from "./xl-disk.ts";
 
-/** The defaults in `/etc/xen/xl.conf`, for what a network interface does not say itself. */
+/** The defaults for network interfaces, from `/etc/xen/xl.conf`. */
 export type XlDefaults = { bridge?: string; script?: string; backend?: string };
 const XL_CONF = "/etc/xen/xl.conf";
 

@@ -44,8 +44,8 @@ export class Xl {
   }
 
   /**
-   * Creates a VM from a configuration file; it runs at once unless `isPaused`. May take days: an xl that may take
-   * memory from dom0 (`autoballoon`) creates no VM while it receives another one, however long that takes.
+   * Creates a VM from a configuration file. It runs at once unless `isPaused`. This may take days: with `autoballoon`,
+   * xl first waits for any incoming migration to finish.
    */
   async create(path: string, { isPaused = false } = {}): Promise<void> {
     await this.#run(["create", "-q", ...(isPaused ? ["-p"] : []), path], { timeout: CREATE_TIMEOUT_MS });

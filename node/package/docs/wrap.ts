@@ -2,7 +2,7 @@
 
 export const COLUMNS_MAX = 100;
 
-/** A word. A code span counts as a part of one, so that a command stays on one line. */
+/** Matches one word. A code span is never split, so that a command stays on one line. */
 const WORD = /(?:`[^`]*`|\S)+/g;
 
 /** Returns `text` in lines of at most 100 columns. The first line begins with `marker`, the others with as many spaces. */
