@@ -72,10 +72,7 @@ export class BlockSender {
     return copy;
   }
 
-  /**
-   * Returns everything that decides what is sent next, without statistics. The model checker (a test) compares states
-   * by it.
-   */
+  /** Returns the state without statistics, so that the model checker (a test) can compare states. */
   snapshot(): unknown {
     const { toSend } = this;
     return [
@@ -177,10 +174,7 @@ export class BlockSender {
     return true;
   }
 
-  /**
-   * Returns the blocks of `dirty` that the guest rewrites so often that it is a waste to send them again before the
-   * guest is frozen.
-   */
+  /** Returns the blocks of `dirty` that are rewritten too often to be worth resending before the freeze. */
   hot(dirty: readonly BlockBitmap[]): readonly BlockBitmap[] {
     const often = this.#sentTimes[this.#sentTimes.length - 1]!;
     return dirty.map((bitmap, vbd) => {
@@ -267,10 +261,7 @@ export class BlockSender {
     return true;
   }
 
-  /**
-   * Call this when the link is lost. Blocks that were not acknowledged have to be sent again, as if they had never
-   * been sent.
-   */
+  /** Call this when the link is lost. Requeues all unacknowledged blocks, as if they had never been sent. */
   takeBack(): void {
     for (const { vbd, runs } of this.#inFlight.values()) {
       for (const { start, count } of runs) {

@@ -20,9 +20,7 @@ const GROUP_MASK = (1 << GROUP_SHIFT) - 1;
 const GROUPS = 32;
 /** A chunk with only a few bits counts as this much memory, because of the overhead of its objects. */
 const OBJECTS_BYTES = 512;
-/**
- * A chunk keeps at most this many edges (starts and ends of runs) as a list. With more, words are faster to search.
- */
+/** Maximum number of run boundaries (edges) kept as a list. Beyond that, bit words are faster to search. */
 const EDGES_MAX = 32;
 const NO_WORDS = new Uint32Array(0);
 
@@ -31,12 +29,9 @@ export class ChunkBits {
   population = 0;
   /** True once another bitmap may share these bits; they are read-only from then on. */
   isShared = false;
-  /**
-   * One bit for each group of 1024 bits. It is 1 if the bits of the group are stored in `#words`, or will be stored
-   * there when the list `#edges` is converted to words.
-   */
+  /** Bit mask of the 1024-bit groups that have words in `#words`, or will have once `#edges` is converted. */
   #groups: number;
-  /** The words of the groups that have any, in ascending order; empty while `#edges` holds the bits. */
+  /** The words of the allocated groups, in ascending order; empty while `#edges` holds the bits. */
   #words: Uint32Array<ArrayBuffer>;
   /** Start and end of each run of set bits, alternating; undefined once the bits are in `#words`. */
   #edges: readonly number[] | undefined;
@@ -51,10 +46,7 @@ export class ChunkBits {
     return new ChunkBits(0, NO_WORDS, []);
   }
 
-  /**
-   * Makes a chunk from the words of all its bits. It uses `words` itself, so the caller must not change them
-   * afterwards.
-   */
+  /** Makes a chunk from a full array of words. Takes ownership of `words`: do not change it afterwards. */
   static of(words: Uint32Array<ArrayBuffer>): ChunkBits {
     assert(words.length === GROUPS * GROUP_WORDS);
     return new ChunkBits(-1, words);
@@ -119,10 +111,7 @@ export class ChunkBits {
     return changed;
   }
 
-  /**
-   * Returns the first set bit at or after `from` (if `value` is false: the first clear one), or `end` if there is
-   * none before `end`.
-   */
+  /** Returns the first bit in [`from`, `end`) that equals `value`, or `end` if there is none. */
   next(from: number, end: number, value: boolean): number {
     if (this.#edges !== undefined) return nextAmong(this.#edges, { from, end, value });
     for (let at = from; at < end; ) {
@@ -235,8 +224,7 @@ export class ChunkBits {
     let last = -1;
     let carry = 0;
     this.eachWord((index, word) => {
-      // The last word ended within a run of set bits. The word after it was left out, because none of its bits is
-      // set, so the run ended with the last word.
+      // Close the open run at the end of the previous word: the word after it was skipped, so it is all zero.
       if (carry === 1 && index !== last + 1) {
         visit((last + 1) << 5);
         carry = 0;

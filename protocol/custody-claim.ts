@@ -9,17 +9,17 @@ import type { DomainId, HostId } from "./messages.ts";
 import { NOBODY } from "./recovery.ts";
 import type { Generation } from "./units.ts";
 
-/** Evidence that an adopter had a copy of the VM, although this host's records do not say so. */
+/** Evidence from outside this host's records that a host which adopted the VM had a copy of it. */
 export type Vouchers = {
   /** Hosts for which this host has voted in an election of the VM's failover. */
   readonly elected: readonly HostId[];
-  /** The VM's owner according to the journal of the host `by`. It counts only for an adoption that took the VM from `by`. */
+  /** Host `by` says that `owner` owns the VM. Counts only if the adoption took the VM from `by`. */
   readonly named: readonly { readonly by: HostId; readonly owner: HostId }[];
 };
 
 export type ClaimFacts = {
   readonly domain: DomainId;
-  /** The host that claims the VM, under a higher generation (the VM's time on one host) than `held`. */
+  /** The host that claims the VM, and the generation that it claims, which is higher than `held`. */
   readonly claim: { readonly owner: HostId; readonly generation: Generation };
   readonly self: HostId;
   /** The VM's generation according to this host's records: a number that each handover of the VM raises by one. */
@@ -57,8 +57,7 @@ export function doubtOf(
   const ours = new Set(known.map(({ certificate }) => certificateId(certificate, crypto)));
   const fork = chain.findLastIndex((certificate) => ours.has(certificateId(certificate, crypto)));
   const before = chain.slice(0, fork + 1);
-  // The certificates that are new to this host: those after the last one that it knows, or, if it knows none, those
-  // with a higher generation than `held`.
+  // The certificates that are new here: those after the last known one, or else those above generation `held`.
   const after = fork < 0 ? chain.filter(({ generation }) => generation > held) : chain.slice(fork + 1);
   if (fork < 0 && after.length === 0) return `it shows no certificate of a generation after ${held}`;
   const other = owner === self ? undefined : chain.find(({ generation }) => generation === held);
@@ -139,9 +138,7 @@ export function arrivalDoubtOf(
   return doubtOf(shown, facts, crypto);
 }
 
-/**
- * Whether the certificate of a handover has a signature of `host`. `verifyChain` checks that the signature is valid.
- */
+/** Whether the certificate has a signature by `host`. Only `verifyChain` checks that it is valid. */
 function isSignedBy({ certificate, fromSignature, toSignature }: SignedCertificate, host: HostId): boolean {
   const { from, to } = certificate;
   return (from === host && fromSignature !== undefined) || (to === host && toSignature !== undefined);

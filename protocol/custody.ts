@@ -35,15 +35,9 @@ export type Certificate = {
   readonly generation: Generation;
   readonly from: HostId;
   readonly to: HostId;
-  /**
-   * The id (see `certificateId`) of the certificate of the previous handover; "none" if the signing host knew of
-   * none.
-   */
+  /** The `certificateId` of the previous certificate; "none" if the signer knew of none. */
   readonly previous: string;
-  /**
-   * A digest (`bitmapsDigest`) of the set of blocks written in the generation that ends here; "unknown" if that set is
-   * not known.
-   */
+  /** `bitmapsDigest` of the blocks written in the generation that ends here, or "unknown". */
   readonly digest: string;
   readonly timeMs: number;
   /** For an adoption: the reason and the name of the operator who ordered it, or the votes of an election. */
@@ -113,10 +107,7 @@ export function encodeCertificate(certificate: Certificate): Uint8Array {
   return writer.finish();
 }
 
-/**
- * Returns the id of a certificate, which proves one handover of a VM. The id is the SHA-256 hash of the certificate
- * without its signatures, in 64 hexadecimal digits.
- */
+/** Returns the certificate's id: its SHA-256 hash without the signatures, as 64 hex digits. */
 export function certificateId(certificate: Certificate, crypto: Pick<CustodyCrypto, "hash">): string {
   return idOf(encodeCertificate(certificate), crypto);
 }
@@ -138,10 +129,7 @@ export function bitmapsDigest(
   return hex(hash(writer.finish()));
 }
 
-/**
- * Combines two copies of a handover's certificate, each of which may lack a signature, into one with the signatures
- * of both copies. Returns undefined if they are copies of different certificates.
- */
+/** Merges the signatures of two copies of one certificate. Undefined if the certificates differ. */
 export function joined(
   one: SignedCertificate,
   other: SignedCertificate,

@@ -231,8 +231,8 @@ function reported(
   { blocks }: Extract<DestinationEvent, { type: "missing" }>,
 ): DestinationStep {
   const isNothingMissing = blocks.every(({ population }) => population === 0);
-  // `reporting` means that this host still has to send `resumed`. Otherwise it was sent already, or the link is lost,
-  // so send nothing. If no block is missing, flush all the same, because an earlier flush may have failed.
+  // Send `resumed` only in `reporting`: otherwise it was sent already, or the link is lost. Still flush if no block is
+  // missing, because an earlier flush may have failed.
   if (state.link !== "reporting") return isNothingMissing ? flush(state, []) : [state, []];
   const effects = [
     send({ type: "resumed", missing: blocks }),

@@ -97,9 +97,7 @@ const FORGOTTEN: readonly DestinationEffect[] = [
   { type: "forget" },
 ];
 
-/**
- * Copies only these fields, because the caller's object also has a `phase`, which must not get into the next record.
- */
+/** Copies only the `Begun` fields, so that the caller's `phase` stays out of the next record. */
 function begunOf({ migration, generation, domain }: Begun): Begun {
   return { migration, generation, domain };
 }

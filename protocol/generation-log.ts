@@ -118,9 +118,8 @@ export class GenerationLog {
   }
 
   /**
-   * Shortens the log without changing what `since` returns for the generations in `replicas`, of which other hosts have
-   * copies. Drops the entries that every replica contains, and joins adjacent entries if no replica was made between
-   * them.
+   * Compacts the log. `replicas`: the generations at which other hosts have copies; `since` still returns the same for
+   * them. Drops entries that every replica contains, and joins adjacent entries with no replica between them.
    */
   merge(replicas: Iterable<Generation>): GenerationLog {
     const generations = new Set(replicas);

@@ -15,7 +15,7 @@ export type SchemaIssue = {
 };
 
 const ISSUES_MAX = 5;
-/** How Zod's own texts begin. Any other text is one that our schema has chosen. */
+/** Matches Zod's default messages. Any other message comes from our schemas. */
 const VALIDATORS_TEXT = /^(?:Invalid|Too|Unrecognized) /;
 const TYPES: Readonly<Record<string, string>> = {
   string: "a text",

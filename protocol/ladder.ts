@@ -22,15 +22,9 @@ export type LadderFacts = {
   readonly copy: CopyAtDestination;
   /** The VM's present generation, at the source. */
   readonly generation: Generation;
-  /**
-   * All blocks written since the destination's replica (a complete older copy) was made, up to now; undefined if the
-   * record of writes does not reach back that far.
-   */
+  /** Blocks written since the destination's replica was made; undefined if the log does not reach back that far. */
   readonly since: BlockBitmap | undefined;
-  /**
-   * Why the record of the blocks written since the source got the VM cannot be trusted, for example after a crash;
-   * undefined if the record can be trusted.
-   */
+  /** Why the dirty log of this generation cannot be trusted, as after a crash; undefined if it can. */
   readonly untrusted: string | undefined;
   /**
    * Set if the destination's copy equals a recovery point (a snapshot of the running VM, POINTS.md §22.4). Has the

@@ -17,12 +17,12 @@ export class SendingOrder {
   #next = 0;
   #streamAt = 0;
 
-  /** Returns the position of a frame that takes a lane. */
+  /** Assigns the next position to a frame that is sent on a parallel connection (a lane). */
   onLane(): number {
     return this.#next++;
   }
 
-  /** Returns the position that the stream must announce before its next frame, or its end; undefined if none. */
+  /** Returns the position that the main stream must announce before it sends or ends; undefined if it skipped none. */
   skip(): number | undefined {
     if (this.#streamAt === this.#next) return undefined;
     this.#streamAt = this.#next;
@@ -35,13 +35,13 @@ export class SendingOrder {
   }
 }
 
-/** Its methods throw a ProtocolError if the peer uses a position twice. */
+/** Puts received frames back in order. Throws ProtocolError if the peer uses a position twice. */
 export class ReceivingOrder<Frame> {
   readonly #early = new Map<number, Frame>();
   #next = 0;
   #streamAt = 0;
 
-  /** Whether the stream has passed the next frame. It need not be read further until that frame was taken. */
+  /** Whether the main stream is past the next frame to deliver. Reading it can pause until that frame is taken. */
   get isStreamAhead(): boolean {
     return this.#streamAt > this.#next;
   }

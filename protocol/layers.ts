@@ -13,7 +13,7 @@ export type Layer = { sha256: string; sizeBytes: number; format: LayerFormat };
 /** A base image of the disk `disk`. The settings list a disk's layers from the top of its chain to the bottom. */
 export type DiskLayer = Layer & { disk: string };
 
-/** The contents of a file that the VM's other settings name: a CD by its path, or a kernel by its name. */
+/** A layer that holds a CD or a kernel. `file` is the CD's path or the kernel's name in the VM's settings. */
 export type FileLayer = Layer & { file: string };
 
 export type UsedLayer = DiskLayer | FileLayer;
@@ -51,7 +51,7 @@ export function layersOf({ config }: { config: string }): readonly UsedLayer[] {
   }
 }
 
-/** Returns the base images of all disks, or of one disk. The first layer of a disk is the one that its header names. */
+/** Returns the base images of all disks, or of one disk. A disk's direct backing file comes first. */
 export function diskLayersOf(domain: { config: string }, disk?: string): DiskLayer[] {
   return layersOf(domain).filter(
     (layer): layer is DiskLayer => "disk" in layer && (disk === undefined || layer.disk === disk),
@@ -69,7 +69,7 @@ export function fileLayerOf(domain: { config: string }, file: string): FileLayer
   return layersOf(domain).find((layer): layer is FileLayer => "file" in layer && layer.file === file);
 }
 
-/** Says what the layer is to its VM, for messages. */
+/** Describes what the VM uses the layer for, for messages. */
 export function useOf(layer: UsedLayer): string {
   return "disk" in layer ? `a base image of ${layer.disk}` : layer.file;
 }
@@ -82,16 +82,16 @@ export function withLayers(config: string, layers: readonly UsedLayer[]): string
 }
 
 /**
- * Returns the VM as a host of an earlier version takes it, which needs its own copies of CDs and kernels. Base images
- * stay in the settings, so that such a host refuses them.
+ * Removes the CD and kernel layers from the VM's settings, for older hosts, which need their own copies of these files.
+ * Base images stay, so that an older host refuses a VM that has any.
  */
 export function withoutFileLayers<Domain extends { config: string }>(domain: Domain): Domain {
   return { ...domain, config: withLayers(domain.config, diskLayersOf(domain)) };
 }
 
 /**
- * Returns the beginning of a layer's SHA-256, filled up with zeroes. A host that knows the whole hash can give the layer
- * to a VM of its own. With this part, a host can only tell whether it has the layer itself.
+ * Returns a prefix of a layer's SHA-256, padded with zeroes. The prefix lets a host check whether it has the layer. The
+ * full hash would also let it attach the layer to its own VMs.
  */
 export function maskedHash(sha256: string): string {
   return sha256.slice(0, TOLD_DIGITS).padEnd(sha256.length, "0");

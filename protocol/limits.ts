@@ -20,7 +20,7 @@ export const MEMORY_PROTOCOL = "/sojourn/memory/1.0.0";
 /** The libp2p protocol id on which a VM's layers travel: its base images, CDs and kernels. */
 export const LAYERS_PROTOCOL = "/sojourn/layers/1.0.0";
 
-/** The libp2p protocol id on which a host fetches a layer, to mend its own. */
+/** The libp2p protocol id on which a host fetches a layer to repair its damaged copy. */
 export const LAYER_FETCH_PROTOCOL = "/sojourn/layer-fetch/1.0.0";
 
 /** The libp2p protocol id on which a host measures how fast it can send to another. */
@@ -60,7 +60,7 @@ export const BLOCKS_PER_MESSAGE_MAX = 256;
 /** One `memory` message has at most this many bytes of the hypervisor's memory stream. */
 export const MEMORY_CHUNK_SIZE_MAX = 256 << 10;
 
-/** The most bytes in a `memory` message to a destination with the ability `long-chunks`. Not for its shortened forms. */
+/** Size limit of a `memory` message if the destination supports `long-chunks`. Its variants keep the lower limit. */
 export const LONG_CHUNK_SIZE_MAX = 1 << 20;
 
 /** For the ability `page-changes`, each host can cache this many pages of a migrating VM's memory: one bank of 256 MiB. */

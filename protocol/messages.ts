@@ -224,8 +224,8 @@ export type SourceMessage =
     };
 
 /**
- * A page of 4 KiB that begins at `place` of a part of the memory stream, and goes into `slot` of the destination's cache.
- * `isChanges`: the message has the page's changes to what the slot holds (`page-changes.ts`).
+ * A 4 KiB page for the destination's cache. `place`: its offset in this part of the memory stream. `slot`: its cache
+ * slot. `isChanges`: it is sent as a delta against the slot's contents (`page-changes.ts`).
  */
 export type CachedPage = { place: number; slot: number; isChanges: boolean };
 
@@ -292,8 +292,8 @@ export type DestinationMessage =
    */
   | { type: "known-pages"; digests: Uint8Array }
   /**
-   * The destination does not find a page that the source has left out of the memory stream of `attempt`, or has sent
-   * as changes. The source sends the stream again from `offset` on, with whole pages.
+   * The destination lacks a page that the source omitted from the memory stream, or sent as a delta. The source resends
+   * the stream of `attempt` from `offset` on, with whole pages.
    */
   | { type: "lacking-pages"; attempt: number; offset: number }
   /**

@@ -8,7 +8,7 @@ import { isName } from "./wire/fields.ts";
 
 /** The characters of names that become parts of paths, tables and command lines. */
 export const PLAIN_NAME = /^[A-Za-z0-9][A-Za-z0-9._-]*$/;
-/** libp2p writes the ids of all hosts with this beginning. */
+/** The prefix of every host's libp2p peer id. */
 const ID_BEGINS = "12D3KooW";
 
 /** Whether a VM, a disk or a token may have this name. */

@@ -14,7 +14,7 @@ const WORD_BYTES = 4;
 const PAGE_WORDS = PAGE_BYTES / WORD_BYTES;
 const COUNT_BYTES = 2;
 const RUN_HEAD_BYTES = 4;
-/** A page with longer changes is sent whole: its own contents compress better than their XOR with other contents. */
+/** Largest delta for a page. Beyond it the page is sent whole, which compresses better than the XOR. */
 export const CHANGES_BYTES_MAX = PAGE_BYTES / 2;
 
 /** Holds the page that is being compared, because a page in a stream is not aligned to words. */
@@ -48,7 +48,7 @@ export function writeChanges(page: Uint8Array, older: Uint8Array, target: Uint8A
   return length;
 }
 
-/** Returns the word after a run of changed words. The run includes single unchanged words: a new run would cost as much. */
+/** Returns the end of a run of changed words. A single unchanged word does not end it: a new run costs as much. */
 function endOfRun(before: Int32Array, start: number): number {
   let end = start + 1;
   for (let at = end; at < PAGE_WORDS && at <= end + 1; at++) {

@@ -1,6 +1,6 @@
 /**
- * How long a guest may stand still for its migration, and how far it is slowed if the rest of its memory would take
- * longer. The migration and its forecast use the same rules.
+ * Limits a migration's downtime, and decides how much to throttle a guest that would exceed the limit. The migration
+ * and its forecast use the same rules.
  */
 
 /** What may be done with a guest that writes memory faster than the link carries it. `stay` allows nothing. */
@@ -15,11 +15,11 @@ export type PauseSettings = {
 };
 
 export type PauseRules = {
-  /** A guest whose predicted pause is longer counts as busy. */
+  /** The target downtime. A guest whose predicted downtime is longer counts as busy. */
   readonly goalMs: number;
-  /** The longest predicted pause with which a guest is frozen, once nothing else helps. */
+  /** The longest predicted downtime that is accepted as a last resort. */
   readonly acceptedMs: number;
-  /** A frozen guest runs on at the source after this time. */
+  /** The hard limit of the downtime. After it, the guest is resumed at the source. */
   readonly limitMs: number;
   /** True if the operator has chosen `limitMs` as the longest downtime. */
   readonly isLimitChosen: boolean;
@@ -28,13 +28,13 @@ export type PauseRules = {
 };
 
 const GOAL_MS = 1_000;
-/** A prediction may be wrong, so it has to stay this far below the limit. */
+/** The predicted downtime may use only this fraction of the limit, because predictions can be wrong. */
 const SHARE_OF_LIMIT = 0.8;
-/** A guest that has to be slowed anyway is slowed until its pause is well within the goal. */
+/** Once a guest is throttled, throttling aims for this fraction of the target downtime. */
 export const SLOWED_SHARE_OF_GOAL = 0.7;
-/** A pass makes no progress if it leaves more than this share of the memory that was unsent before it. */
+/** A memory pass counts as stuck if more than this fraction of the unsent memory remains after it. */
 export const STUCK_SHRINK = 0.9;
-/** Slowing ends after this many rounds that do not shrink although the guest has its lowest cap. */
+/** Throttling gives up after this many stuck rounds at the guest's lowest CPU cap. */
 export const STUCK_ROUNDS_MAX = 3;
 
 export function pauseRulesOf({
@@ -55,8 +55,8 @@ export function pauseRulesOf({
 }
 
 /**
- * Returns the factor for a slowed guest's CPU time, so that each round halves the unsent memory. `shrink`: the share that
- * the last round left. A round that does not shrink it does not show how fast the guest writes.
+ * Returns the factor to apply to the guest's CPU cap, so that each round halves the unsent memory. `shrink` = unsent
+ * after / unsent before the last round. A stuck round hides the guest's write rate, so it gets a fixed factor.
  */
 export function slowingFactor(shrink: number): number {
   if (shrink > STUCK_SHRINK) return 0.25;

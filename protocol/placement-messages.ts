@@ -120,10 +120,7 @@ export function* recordMessages(
   if (records.length > 0) yield { type: "records", records };
 }
 
-/**
- * Reduces the digests of all hosts to a pair of numbers. Equal digests give the same pair, in whatever order `hosts`
- * is.
- */
+/** Combines all hosts' digests into one pair of numbers, independent of their order. */
 export function summaryOf(hosts: readonly HostDigest[]): readonly [number, number] {
   let [high, low] = [hosts.length, 0];
   for (const { hash, seq } of hosts) {

@@ -49,10 +49,7 @@ import { GENERATION_JUMP_MAX } from "./placement-table.ts";
 import type { SourceRecord } from "./source-state.ts";
 import type { Generation } from "./units.ts";
 
-/**
- * Stands in place of the owner when a journal was repaired and no longer tells which host owns the VM. No real host has
- * this id.
- */
+/** Placeholder for an owner that is unknown after a journal repair. No real host has this id. */
 export const NOBODY: HostId = "nobody";
 
 export type GuestState = "running" | "suspended" | "incoming" | "none";
@@ -60,10 +57,7 @@ export type GuestState = "running" | "suspended" | "incoming" | "none";
 /** What a host reports about a VM, from its journal and its hypervisor. */
 export type Testimony = {
   readonly host: HostId;
-  /**
-   * The VM's owner, and the highest generation (the VM's time on one host) that this host knows, both according to its
-   * journal.
-   */
+  /** The VM's owner and its highest known generation, according to this host's journal. */
   readonly claim: { readonly owner: HostId; readonly generation: Generation } | undefined;
   readonly guest: GuestState;
   /** The guest is off because it was shut down on purpose. */
@@ -90,8 +84,8 @@ export type Testimony = {
   /** The last generation that is complete in this host's replica; undefined if this host has no complete replica. */
   readonly replica: Generation | undefined;
   /**
-   * Set if a certificate that this host signed shows that it had a later generation than its journal says. The journal
-   * then came from a backup. This field is never sent to another host.
+   * Set if the journal was restored from a backup: the later generation that this host once had, as its own signed
+   * certificate shows. Never sent to another host.
    */
   readonly had?: Generation;
 };
@@ -159,7 +153,7 @@ export type Decision =
       readonly do: "wait";
       readonly because: string;
       readonly adoption: Adoption;
-      /** The VM's host has an older state than it had before, and an operator has to choose a copy. */
+      /** The VM's host has reverted to an older state, so an operator has to choose a copy. */
       readonly isOlder?: true;
     };
 
@@ -232,15 +226,13 @@ export function adoptionOf({
 }
 
 /**
- * Returns the generation with which `--adopt` would outrank another host's claim to generation `said`, and the reason.
- * This host must own the VM by its own journal. Undefined if `said` is lower than this host's generation, because the
- * other claim is then outdated.
+ * Returns the adoption that would outrank another host's claim to generation `said`, and the reason. Undefined if that
+ * claim is outdated (below this host's generation). This host must own the VM by its own journal.
  */
 function outdoing(mine: Testimony, said: Generation): { adoption: Adoption; because: string } | undefined {
   const { generation } = mine.claim!;
   if (said < generation) return undefined;
-  // No VM is handed over often enough to reach such a generation, so the claim is false. Ignore it: if `--adopt`
-  // exceeded it, no higher numbers would soon be left.
+  // Ignore an implausibly high generation: it is false, and outbidding it could use up the generation numbers.
   const outdone = said > generation + GENERATION_JUMP_MAX ? generation : said;
   return {
     adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine), outdone + 1) },
@@ -260,10 +252,7 @@ export function isAbout(then: Testimony, now: Testimony): boolean {
   );
 }
 
-/**
- * Returns a generation that is higher than all that these hosts know, including those that they have promised to other
- * hosts.
- */
+/** Returns a generation above every one that these hosts know or have promised. */
 export function generationAbove(...testimonies: readonly Testimony[]): Generation {
   const known = testimonies.flatMap(({ claim, outgoing, incoming }) => [
     claim?.generation ?? 0,
@@ -277,10 +266,7 @@ function isOwner({ host, claim }: Testimony): boolean {
   return claim?.owner === host;
 }
 
-/**
- * Returns the claim with the higher generation, which is the later claim. If both are equal, returns the claim that
- * names an owner.
- */
+/** Returns the claim with the higher generation. On a tie, prefers the one that names an owner. */
 export function highest(a: Testimony, b: Testimony | undefined): Testimony["claim"] {
   const claims = [a.claim, b?.claim].filter((claim) => claim !== undefined);
   const rank = ({ owner }: { owner: HostId }): number => (owner === NOBODY ? 0 : 1);
@@ -439,7 +425,7 @@ function alone(mine: Testimony, heard: Generation): Decision {
     return claimed === undefined || mine.guest === "running" ? atOwner(mine) : { do: "wait", ...claimed };
   }
   const { outgoing, incoming, guest, replica, claim } = mine;
-  // This host may not run a VM that its own journal gives to another host, whether that host answers or not.
+  // Stop the guest if this host's own journal names another owner, even if that owner does not answer.
   if (guest === "running" && claim !== undefined && claim.owner !== NOBODY) {
     return { do: "fence", at: mine.host, ...claim };
   }

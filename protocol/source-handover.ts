@@ -27,8 +27,8 @@ export function freezing(state: Phase<"freezing">, event: SourceEvent): SourceSt
   switch (event.type) {
     case "domain-frozen":
       if (event.attempt !== attempt) return [state, []];
-      // The VM is frozen now, so the disks may refuse further writes (`fence`). If they did so earlier, the VM would
-      // wait for its writes, and could not be frozen while it waits.
+      // Block disk writes (`fence`) only now that the VM is frozen. Earlier, the VM would hang on its blocked writes,
+      // and could not be frozen.
       trip.roundsOpen += 1;
       return [state, [{ type: "fence", attempt }]];
     case "memory-ended":

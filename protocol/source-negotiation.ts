@@ -133,9 +133,8 @@ function climb(
 }
 
 /**
- * Returns a function that finds the blocks written since a replica (a complete older copy) was made, except those
- * written since this host got the VM. `generation` is the last one that the replica contains. The function returns
- * undefined if the log does not reach back that far. It remembers its results.
+ * Returns a memoised lookup: for a replica's last `generation`, the blocks written from then until this host got the
+ * VM. The lookup returns undefined if the log does not reach back that far.
  */
 function sinceReplicas(
   context: SourceContext,

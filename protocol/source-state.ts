@@ -40,10 +40,7 @@ export type SourceContext = {
   readonly firstBlocks?: readonly BlockBitmap[];
   readonly log: GenerationLog;
   readonly replicas: readonly ReplicaNote[];
-  /**
-   * At most this many blocks may be sent and not yet acknowledged. This bounds the memory that both hosts need for
-   * them.
-   */
+  /** Maximum number of unacknowledged blocks. Bounds the memory use of both hosts. */
   readonly inFlightBlocksMax: number;
   /**
    * One message has at most this many blocks. The number is small under a low bandwidth limit, because a large message
@@ -51,11 +48,11 @@ export type SourceContext = {
    */
   readonly messageBlocksMax?: number;
   readonly iterationsMax: number;
-  /** Freeze the guest once this many times the size of its disks was sent (Xen: 3). */
+  /** Freeze the guest once the data sent reaches this multiple of its disks' size (Xen: 3). */
   readonly totalSentFactorMax: number;
   /** Freeze the guest once no more blocks than this are left. They are sent after the handover. */
   readonly remainingBlocksToFreeze: number;
-  /** A block that was sent this often, and is then written again, is not sent again before the handover. */
+  /** After this many sends, a rewritten block is left for post-copy. */
   readonly hotSendsMax: number;
   /** How much of its write rate the VM may lose, so that copying comes to an end: see `PrecopyLimits`. */
   readonly writeSlowdownMax?: number;
@@ -209,10 +206,7 @@ export type SourceEffect =
   | { type: "forget" }
   /** The VM runs at the destination: end the frozen guest that is left here. */
   | { type: "destroy-remains" }
-  /**
-   * Keep this host's disks as a replica: a complete copy that has everything written up to the end of `generation` (the
-   * VM's time on one host).
-   */
+  /** Keep this host's disks as a replica, complete up to the end of `generation`. */
   | { type: "keep-replica"; generation: Generation }
   /** End this session with the destination. The next session continues the migration. */
   | { type: "drop-link"; reason: string };
@@ -340,7 +334,7 @@ export function fill(
     });
 }
 
-/** Returns effects that send at once, in pre-copy, those of `blocks` that are still waiting to be sent. */
+/** Returns effects that immediately send the unsent blocks among `blocks`, as pre-copy. */
 export function sendAmong(sender: BlockSender, blocks: readonly BlockBitmap[]): SourceEffect[] {
   return sender
     .takeAmong(blocks)

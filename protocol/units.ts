@@ -23,10 +23,7 @@ export function blockCountOf(sizeBytes: number): number {
   return Math.ceil(sizeBytes / BLOCK_SIZE_BYTES);
 }
 
-/**
- * Returns which bytes of a disk the blocks of `run` are. `sizeBytes` is the size of the disk, whose last block may be
- * short.
- */
+/** Returns the byte range of `run`, cut off at the disk's size `sizeBytes`. */
 export function byteRangeOf(run: BlockRun, sizeBytes: number): { offset: number; length: number } {
   const offset = run.start * BLOCK_SIZE_BYTES;
   return { offset, length: Math.min(run.count * BLOCK_SIZE_BYTES, sizeBytes - offset) };

@@ -18,7 +18,7 @@ export function withUnsavedDisks(config: string, names: readonly string[]): stri
   return JSON.stringify({ ...JSON.parse(config), xml: note + xml.replace(NOTE, "") });
 }
 
-/** Returns a warning for the reader of `what`, such as "point 1.4"; undefined if that has all disks. */
+/** Returns a warning that `what` (such as "point 1.4") lacks some disks; undefined if it has them all. */
 export function unsavedWarning(what: string, settings: { config: string }): string | undefined {
   const names = unsavedDisks(settings);
   return names.length === 0 ? undefined : `${what} lacks what the guest wrote to ${names.join(", ")}`;

@@ -40,9 +40,7 @@ export const CONTINUED = 0x0001;
 /** Frame flag: the checksum covers only samples of the body. Allowed only for blocks and memory (`MessageBody.isBulk`). */
 export const SPARSE = 0x0002;
 
-/**
- * Returns the CRC-32 of `bytes`, as zlib does. `seed` is the checksum of the bytes before them, or 0 if there are none.
- */
+/** Computes zlib's CRC-32. `seed` is the checksum of the preceding bytes, or 0. */
 export type Crc32 = (bytes: Uint8Array, seed: number) => number;
 
 /** A frame, as parts to be sent one after the other. The parts are views of the message, not copies. */
@@ -156,9 +154,7 @@ export class Decoder<M extends TypedMessage> {
   readonly #bodies: ReadonlyMap<number, readonly [type: string, MessageBody<M>]>;
   readonly #crc32: Crc32;
   #vbds: readonly VbdShape[] | undefined;
-  /**
-   * A set of bitmaps (one per disk) may have at most this many bytes. The limit is the same in memory and on the wire.
-   */
+  /** Size limit for one set of bitmaps (one per disk), in memory and on the wire. */
   #bitmapsSizeMax = 0;
   /** The frames that have arrived of a message that is not complete yet. */
   #pieces: Uint8Array[] = [];

@@ -45,7 +45,7 @@ export type StorageErrorDetail =
   | { code: "STORAGE_BUSY"; path: string; holder: string }
   /** The file's size differs from the disk's: it is not the disk's copy, or it was resized. */
   | { code: "STORAGE_SIZE_MISMATCH"; path: string; sizeBytes: number; expectedBytes: number }
-  /** Blocks that were read differ from their sums. `offset` is that of the first. */
+  /** Blocks failed their checksums when read. `offset` is the first damaged block's. */
   | { code: "STORAGE_DAMAGED"; what: string; offset: number; blocks: number }
   /** A durable record is damaged, foreign, or of another version. */
   | { code: "STORAGE_CORRUPT"; what: string; reason: string };
@@ -104,10 +104,7 @@ const FULL_CODES: readonly unknown[] = ["STORAGE_FULL", "METADATA_FULL", "ENOSPC
 /** How LevelDB reports a full disk: it passes on only the text of the system's error. */
 const FULL_TEXT = /: (No space left on device|Disk quota exceeded|File too large)$/;
 
-/**
- * Whether the error, or one of its causes, means that a disk is full. Trying again may then succeed once there is
- * space.
- */
+/** Whether the error or one of its causes means a full disk. A retry may succeed once there is space. */
 export function isDiskFull(error: unknown): boolean {
   if (typeof error !== "object" || error === null) return false;
   const { code, message, cause } = error as { code?: unknown; message?: unknown; cause?: unknown };

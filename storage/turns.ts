@@ -19,7 +19,7 @@ export class Turns {
   }
 }
 
-/** A lock for each key. It keeps nothing for a key without work. */
+/** One lock per key. Idle keys take no memory. */
 export class KeyedLock {
   readonly #queues = new Map<string, { turns: Turns; waiting: number }>();
 
@@ -70,10 +70,7 @@ export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal | undef
   });
 }
 
-/**
- * Waits until all operations have ended, even if one fails, and only then throws the first failure. So no operation
- * is still running when this function ends.
- */
+/** Waits for all operations to settle, and only then throws the first failure. */
 export async function allDone(operations: readonly Promise<unknown>[]): Promise<void> {
   const results = await Promise.allSettled(operations);
   for (const result of results) if (result.status === "rejected") throw result.reason;

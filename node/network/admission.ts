@@ -70,10 +70,7 @@ export class Admission {
     };
   }
 
-  /**
-   * Returns the reason why the peer may not have this connection, or may not open a channel of `protocol` on it;
-   * undefined if it may.
-   */
+  /** Returns why the connection, or a channel of `protocol` on it, is refused; undefined if it is allowed. */
   refusal(connection: Connected, protocol?: string): string | undefined {
     const { remotePeer } = connection;
     if (!this.#allows(remotePeer)) return "not on the list of allowed hosts";

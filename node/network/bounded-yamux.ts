@@ -80,7 +80,7 @@ function thrifty(muxer: StreamMuxer, windowSizeMin: () => number): StreamMuxer {
         const usedBytes = stream.recvWindow - stream.recvWindowCapacity;
         if (usedBytes < stream.recvWindow / 4) return;
         receivedBytes += usedBytes;
-        // The peer does not know this host's window. It only adds up what the updates allow, so the window can grow.
+        // Growing the window is safe: the peer never learns its size, and only adds up the window updates.
         if (receivedBytes >= stream.recvWindow)
           stream.recvWindow = Math.max(stream.recvWindow, windowSizeMin());
       }

@@ -27,10 +27,7 @@ export type Invitation = {
   readonly usesLeft: number;
 };
 
-/**
- * The state from which the data process makes its copy of the keys. It has only types that Node can send from
- * one process to another.
- */
+/** The state that the data process needs to copy the keys. Can be sent over IPC. */
 export type AdmissionSnapshot = {
   readonly members: readonly string[];
   /** The multiaddrs at which the members say that they can be reached. */
@@ -51,10 +48,7 @@ export class ClusterKeys implements KeyRing {
   #secrets = new SecretSet();
   /** Open invitations by key id. Any stranger may send ids, so the lookup must be cheap. */
   #invitations = new Map<string, Invitation>();
-  /**
-   * One object for each key in use. A key always keeps the same object, because each connection refers to the object
-   * of the key that admitted it.
-   */
+  /** Interns the keys in use. Each connection refers to the key that admitted it, so that object must stay the same. */
   readonly #known = new Map<string, Known>();
 
   constructor(clock: Clock, snapshot: AdmissionSnapshot) {

@@ -23,17 +23,14 @@ export type ClusterSecret = {
 };
 
 export const SECRET_SIZE = 32;
-/**
- * Maximum number of secrets that are kept; the oldest are dropped first. A dialling host cannot offer more than this
- * many.
- */
+/** Maximum number of secrets kept or offered in a dial. The oldest are dropped first. */
 export const SECRETS_MAX = 8;
 
 const VERSION = 1;
 const EPOCH_MAX = 2 ** 32;
 /**
- * Largest difference between the epoch (the number) of a new secret and that of the newest known one. No cluster
- * changes its secret more often than that while a host is away.
+ * A new secret's epoch (its number) may exceed the newest known epoch by at most this much. No cluster rotates its
+ * secret that often while a host is away.
  */
 const EPOCH_JUMP_MAX = 1 << 16;
 const TIME_MAX = 2 ** 48;

@@ -60,9 +60,9 @@ export function shareSocket(connection: { timeline: object }, below: { timeline:
 }
 
 export type CountedTcpOptions = TCPOptions & {
-  /** Whether the data is sent before that of other connections, where the system and the routers can do so. */
+  /** Whether this connection's packets get priority in the kernel and in routers that support it. */
   isUrgent?: boolean;
-  /** Whether a connection to this address has to have small segments, because large packets get lost on the way. */
+  /** Whether the path to this address drops large packets, so that connections need small TCP segments. */
   isNarrow?: (address: string) => boolean;
   /**
    * Called when the handshakes on a new connection have failed. Gets the original error, of which libp2p
@@ -87,7 +87,7 @@ export function countedTcp(options: CountedTcpOptions = {}): (components: TCPCom
     const createListener = transport.createListener.bind(transport);
     transport.dial = async (address, dialOptions) => {
       dialOptions.signal.throwIfAborted();
-      // A dial with a connected socket (`shared-port.ts`) needs no new one.
+      // Do not open a socket if the dial brings a connected one (`shared-port.ts`).
       const isSmall = !("connected" in dialOptions) && isNarrow?.(address.toString());
       const socket = isSmall ? smallSegments(address.toString()) : {};
       return dial(address, { ...dialOptions, ...socket, upgrader: counting(dialOptions.upgrader, how) });
@@ -98,7 +98,7 @@ export function countedTcp(options: CountedTcpOptions = {}): (components: TCPCom
   };
 }
 
-/** Returns the options with which Node uses a socket that has small segments. */
+/** Returns the connect options for a socket with small TCP segments. */
 function smallSegments(address: string): { fd?: number; manualStart?: true } {
   const family = familyOf(address);
   const fd = family === undefined ? undefined : openSmallSegments(family === "IPv4" ? 4 : 6);

@@ -28,12 +28,12 @@ const DIAL_BACK_TIMEOUT_MS = 15_000;
 const SAY_TIMEOUT_MS = 5_000;
 const ASK_WAY_EVERY_MS = 500;
 
-/** Returns the placeholder that stands for the address of a host that announces none. */
+/** Returns a placeholder address for a host that announces no address. */
 export function nowhere(host: HostId): string {
   return `/p2p/${host}`;
 }
 
-/** Returns the placeholder that stands for meeting the host at a relay. */
+/** Returns a placeholder address that means "reach this host through a relay". */
 export function atRelay(host: HostId): string {
   return `${AT_RELAY}${host}`;
 }
@@ -49,9 +49,9 @@ export type DialBackDeps = {
    * Asks `host` to dial this host and to present `nonce`, a random text, there. Rejects when the request is refused.
    */
   ask(host: HostId, nonce: string): Promise<void>;
-  /** Meets `host` at a relay. */
+  /** Connects to `host` with a relay's help: by hole punching, or relayed. */
   meet?(host: HostId, signal: AbortSignal | undefined): Promise<Connection>;
-  /** Returns a placeholder if the control connection with `host` shows that this host cannot dial it. */
+  /** Returns a placeholder address if the control connection shows that `host` cannot be dialled. */
   wayTo?(host: HostId): Promise<string | undefined>;
 };
 
@@ -61,9 +61,7 @@ export class DialBackNetwork implements Network {
   readonly #meet: DialBackDeps["meet"];
   readonly #wayTo: DialBackDeps["wayTo"];
   readonly #memory = new AddressMemory();
-  /**
-   * The dial-backs that this host waits for, by peer and nonce. Each value is the function to call with the connection.
-   */
+  /** Callbacks for the expected dial-back connections, by peer and nonce. */
   readonly #expected = new Map<string, (connection: Connection) => void>();
 
   constructor({ network, ask, meet, wayTo }: DialBackDeps) {
@@ -101,8 +99,8 @@ export class DialBackNetwork implements Network {
   }
 
   /**
-   * Connects to a host. `address` may be several addresses, separated by commas, best first. A meeting always comes
-   * last, even if the others have failed lately.
+   * Connects to a host. `address` may be several addresses, separated by commas, best first. A relay is always tried
+   * last, even if the direct addresses have failed lately.
    */
   async dial(address: string, signal?: AbortSignal): Promise<Connection> {
     const all = address.split(",");
@@ -115,7 +113,7 @@ export class DialBackNetwork implements Network {
       isPlaceholder(each) ? this.#dialOne(each, signal) : this.#dialDoubting(each, host, signal);
     return this.#memory.dialAny(others, dialOne, { signal }).catch((error: unknown) => {
       signal?.throwIfAborted();
-      // If the meeting fails, too, the first failure says more: the control connection shows that a dial should work.
+      // If the relay fails too, report the dial's error: by the control connection, the dial should have worked.
       return this.#met(host, signal).catch(() => Promise.reject(signal?.reason ?? error));
     });
   }
@@ -144,8 +142,8 @@ export class DialBackNetwork implements Network {
   }
 
   /**
-   * Dials an address that may be behind a router, where a dial only times out. A new control connection may show a better
-   * way meanwhile, for example just after the daemon's start. Then that way is tried, too.
+   * Dials an address that may be behind a NAT, where the dial would time out. If a new control connection reveals a
+   * better route meanwhile, as after the daemon's start, tries that route too.
    */
   async #dialDoubting(address: string, host: HostId, signal: AbortSignal | undefined): Promise<Connection> {
     const done = new AbortController();

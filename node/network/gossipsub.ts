@@ -52,9 +52,7 @@ export type GossipsubDeps = {
  * round trip of negotiation.
  */
 const PROTOCOL = "/meshsub/1.2.0";
-/**
- * Maximum number of unsent bytes for one peer. If more are waiting, the stream to the peer is reset and opened anew.
- */
+/** Maximum number of unsent bytes for one peer. Above it, the peer's stream is reset and reopened. */
 const OUTBOUND_BUFFER_SIZE_MAX = 4 << 20;
 const ATTACH_EVERY_MS = 3_000;
 const ATTACH_AFTER_MS = 50;
@@ -420,6 +418,6 @@ const TOPIC_SCORE = {
   meshFailurePenaltyWeight: 0,
   meshFailurePenaltyDecay: 0.5,
   invalidMessageDeliveriesWeight: -1,
-  // An invalid message counts less and less: after a minute, only half.
+  // The penalty for an invalid message halves every minute.
   invalidMessageDeliveriesDecay: 0.89,
 };

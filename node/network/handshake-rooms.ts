@@ -15,7 +15,7 @@ import { isIPv6, type Socket } from "node:net";
 import type { MultiaddrConnection } from "@libp2p/interface";
 import { multiaddr } from "@multiformats/multiaddr";
 
-/** Maximum number of connections in each room. */
+/** Maximum number of concurrent handshakes in each pool ("room"): one for members, one for strangers. */
 export const PLACES_MAX = 200;
 /**
  * A connection is slow if it takes longer than this to name a key, which needs two round trips. The limit for the
@@ -42,7 +42,7 @@ type Place = {
  */
 const places = new WeakMap<object, { keyNamed(): void }>();
 
-/** Call this when the peer has named a key that this host knows: the connection then moves to the members' room. */
+/** Moves the handshake into the pool reserved for members. Call this when the peer has sent a known key id. */
 export function keyWasNamed(raw: { timeline: object }): void {
   places.get(raw.timeline)?.keyNamed();
 }
@@ -101,7 +101,7 @@ export class HandshakeRooms {
 }
 
 class Room {
-  /** The places in use, the oldest first. */
+  /** The handshake slots in use, oldest first. */
   readonly #places = new Set<Place>();
 
   has(place: Place): boolean {
@@ -138,10 +138,7 @@ class Room {
   }
 }
 
-/**
- * Cuts the connection when it has sent more than a handshake needs. Otherwise these bytes would fill this host's
- * memory.
- */
+/** Aborts a connection that sends more bytes than a handshake needs, so that it cannot fill this host's memory. */
 function limitBytes(raw: MultiaddrConnection, socket: Socket): () => void {
   const connection = raw as MultiaddrConnection & { onData(data: Uint8Array): void };
   const { onData } = connection;
@@ -157,10 +154,7 @@ function limitBytes(raw: MultiaddrConnection, socket: Socket): () => void {
   };
 }
 
-/**
- * Returns the text by which connections from this IP address are counted. For IPv6 this is the /64 network: a host
- * has a whole such network, so all addresses in it count as one.
- */
+/** Returns the key by which connections are counted: the IPv4 address, or the IPv6 /64, which one host may own. */
 export function sourceOf(address: string): string {
   const plain = address.replace(/^::ffff:(?=\d+\.)/i, "").split("%")[0]!;
   if (!isIPv6(plain)) return plain;

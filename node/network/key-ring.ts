@@ -31,10 +31,7 @@ export interface KeyRing {
   offer(peer: HostId | undefined): readonly AdmissionKey[];
   /** Returns the key with the id that a dialling host has sent; undefined if the key is unknown or expired. */
   find(id: Uint8Array): AdmissionKey | undefined;
-  /**
-   * Returns the reason why a host with this proven identity is refused under `key`; undefined if the host is
-   * admitted.
-   */
+  /** Returns why this authenticated host is refused under `key`; undefined if it is admitted. */
   refusal(peer: HostId, key: AdmissionKey): string | undefined;
   /** Whether the member list has an address with this `source` (see `sourceOf` in `handshake-rooms.ts`). */
   isMemberAt?(source: string): boolean;
@@ -53,7 +50,7 @@ export interface KeyedNetwork extends Network {
   recheck(): void;
 }
 
-/** The id of the key with this secret. It identifies the key only to hosts that know the secret. */
+/** Derives a key's id from its secret. The id means nothing to a host without the secret. */
 export function keyIdOf(secret: Uint8Array): Uint8Array {
   assert(secret.byteLength >= SECRET_SIZE_MIN, "a short secret");
   return createHash("sha256").update("sojourn key id 1").update(secret).digest().subarray(0, KEY_ID_SIZE);

@@ -66,10 +66,7 @@ export class Libp2pConnection implements Connection {
     return this.#streams.direction;
   }
 
-  /**
-   * An object that this encrypted connection has in common with the TCP connection below it, so that the two
-   * can be matched.
-   */
+  /** The object that this connection shares with its underlying TCP connection. Used to match the two. */
   get timeline(): object {
     return this.#streams.timeline;
   }
@@ -162,7 +159,7 @@ export class Libp2pConnection implements Connection {
 
   pace(): Pace | undefined {
     const pace = this.#meter.read(tcpInfo(this.#socket));
-    // The kernel measures only the path to a relay, not the relay's limit.
+    // Cap the result at the relay's rate limit, which the kernel's measurement does not show.
     const { bytesPerSecondMax } = wayOf(this.#socket);
     if (bytesPerSecondMax === undefined || bytesPerSecondMax > (pace?.bytesPerSecond ?? Infinity))
       return pace;

@@ -52,10 +52,7 @@ export const STREAM_WINDOW_SIZE = 4 << 20;
 const FAR_WINDOW_SIZE = 16 << 20;
 const READ_BUFFER_SIZE_MAX = 2 * FAR_WINDOW_SIZE;
 
-/**
- * Maximum number of connections with "guests": hosts that are just joining by an invitation. If there is one more, the
- * oldest is cut.
- */
+/** Maximum number of connections from hosts that are joining by invitation. Beyond it, the oldest is cut. */
 export const GUESTS_MAX = 32;
 /** How long a host that joins by an invitation may stay connected: twice as long as it waits for the answer. */
 const GUEST_TIMEOUT_MS = 60_000;
@@ -169,7 +166,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     return this.#ownAddresses.all();
   }
 
-  /** Calls `listener` when this host can be dialled at other addresses than before. */
+  /** Calls `listener` when this host's dialable addresses change. */
   onAddresses(listener: (addresses: readonly string[]) => void): void {
     this.#onAddresses.add(listener);
   }
@@ -261,7 +258,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     return turns.run(() => this.#dialOnce(target, signal), signal);
   }
 
-  /** `met`: the socket from a meeting, which is connected already. */
+  /** Makes one dial attempt. `met`: an already connected socket, hole-punched or relayed. */
   async #dialOnce(target: Multiaddr, signal: AbortSignal | undefined, met?: Socket): Promise<Connection> {
     signal?.throwIfAborted();
     const node = this.#node;
@@ -269,7 +266,7 @@ export class Libp2pNetwork implements KeyedNetwork {
       throw new NetworkError({ code: "NETWORK_CLOSED", peer: this.self, what: "network" });
     }
     const address = target.toString();
-    // Skip the probe for large packets on a socket from a meeting, whose address cannot be dialled.
+    // Do not probe the MTU of a hole-punched or relayed socket: its address cannot be dialled.
     const ip = met === undefined ? ipOf(address) : undefined;
     const wasNarrow = this.#paths.isNarrow(ip);
     const timeout = AbortSignal.timeout(this.#dialTimeoutMs);
@@ -402,7 +399,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     return this.#admission.refusal(streams, GOSSIP_ADMISSION) === undefined;
   }
 
-  /** Whether the connection comes from a meeting, or from an address that no member announces, as from behind a NAT. */
+  /** Whether the connection passes a NAT or relay: it is punched, relayed, or from an address no member announces. */
   #passesRouter({ way, direction }: Libp2pConnection, { remoteAddress = "" }: Socket): boolean {
     if (way.kind !== "direct") return true;
     if (direction === "outbound" || /^(?:127\.|::1$)/.test(remoteAddress)) return false;

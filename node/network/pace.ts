@@ -12,23 +12,20 @@ type Measured = Pick<TcpInfo, "minRttUs" | "bytesAcked" | "deliveryRate" | "isRa
 const MEASURED_BYTES = 1 << 20;
 /** If the shortest round trip is longer than this, the other host counts as far away: it is probably at another site. */
 const LONG_WAY_US = 2_000;
-/**
- * The assumed speed to a host at another site, until it has been measured. Many such links are faster, but few are
- * slower.
- */
+/** The assumed speed to another site until it is measured. Few such links are slower. */
 const LONG_WAY_BYTES_PER_SECOND = 12_500_000;
 
-/** A link counts as being as fast as the best `share` of its last `count` measurements. A traffic shaper's bursts are rarer. */
+/** A link's usual speed is the upper quartile of its last 32 measurements. That ignores a traffic shaper's bursts. */
 const RECENT = { count: 32, share: 1 / 4 } as const;
-/** A measurement below this share of that speed is a dip. */
+/** A measurement below this fraction of the link's usual speed is ignored as a dip. */
 const DIP_SHARE = 1 / 2;
-/** A path is clogged if data has waited for it during this share of `ms`, and it has still carried less than this rate. */
+/** A path is clogged if, over `ms`, it had data pending for `share` of the time yet stayed below `bytesPerSecond`. */
 const CLOGGED = { ms: 1_000, share: 0.9, bytesPerSecond: 30e6 } as const;
 
 /**
- * Measures one connection, and tells a busy host from a slow link. Within one site, the kernel measures over less than a
- * millisecond, so the result dips whenever either host waits for a core. A slow link is slow in nearly all measurements.
- * A slow tunnel that begins nearby takes data in fast bursts, but it is clogged.
+ * Estimates a connection's speed, ignoring dips caused by a busy host. Within one site, a kernel sample covers under a
+ * millisecond, so it dips whenever either host waits for a CPU. A slow link is slow in nearly all samples. The
+ * exception is a slow tunnel that begins nearby: it accepts fast bursts, so `CLOGGED` detects it.
  */
 export class PaceMeter {
   readonly #rates: number[] = [];
@@ -59,7 +56,7 @@ export class PaceMeter {
     if (ms < CLOGGED.ms) return;
     this.#period = { atMs, busyMs, bytesAcked };
     const isSlow = ((bytesAcked - period.bytesAcked) * 1000) / ms < CLOGGED.bytesPerSecond;
-    // Compression relieves a clogged path. So keep the verdict until the path carries more.
+    // Stay "clogged" until throughput rises: the backlog may have gone only because compression was turned on.
     this.#isClogged = isSlow && (this.#isClogged || busyMs - period.busyMs >= ms * CLOGGED.share);
   }
 }

@@ -17,18 +17,18 @@ const LONG_QUEUE_MS = 1_000;
 /** A queueing delay this long endangers leases, whichever traffic causes it. */
 const LONGEST_QUEUE_MS = 3_000;
 const SHORT_QUEUE_MS = 250;
-/** No path is longer, not even over a satellite. A longer "shortest round trip" was measured behind a queue. */
+/** The longest plausible round trip, even by satellite. A higher minimum RTT includes queueing delay. */
 const PATH_MAX_MS = 700;
 /** A connection with fewer bytes in flight cannot be the one that fills the queue. */
 const IN_FLIGHT_BYTES_MIN = 32 << 10;
-/** Each rise of a limit adds this, besides its factor. So a slow connection catches up with a fast one on the same link. */
+/** Added at each increase of a rate limit, so that a slow connection catches up with a fast one on the same link. */
 const RISE_BYTES_PER_SECOND = 4 << 10;
 
 export type Limit = {
   bytesPerSecond: number;
   /** The rate at which the connection's data arrived when the queue was last too long. */
   linkBytesPerSecond: number;
-  /** The queue has been short since then. */
+  /** Whether the queue has been short since the rate limit was last lowered. */
   hasHelped: boolean;
 };
 
@@ -61,8 +61,8 @@ export function nextLimit(limit: Limit | undefined, measured: Measured): Limit |
   if (!deliveryRate) return limit;
   const queueMs = rttUs / 1000 - Math.min(minRttUs / 1000, PATH_MAX_MS);
   const arrivingShare = deliveryRate / rateOf(limit);
-  // Other traffic fills the queue if the limit has not helped, or if data arrives at the full rate of the limit.
-  // Yielding to that traffic would stop the transfer.
+  // If the limit has not helped, or data arrives at the full limit, then other traffic is filling the queue. Backing
+  // off for that traffic would stop the transfer.
   const isTooLong = queueMs > (limit?.hasHelped === false ? LONGEST_QUEUE_MS : LONG_QUEUE_MS);
   if (isTooLong && arrivingShare < 0.85 && inFlightBytes >= IN_FLIGHT_BYTES_MIN)
     return { bytesPerSecond: deliveryRate / 2, linkBytesPerSecond: deliveryRate, hasHelped: false };

@@ -98,10 +98,7 @@ export class RpcBudget {
   }
 }
 
-/**
- * Finds the beginning of each message in a stream, without storing the messages. Each one begins with its
- * length as a varint.
- */
+/** Finds message boundaries in a stream of varint-prefixed messages, without buffering them. */
 class PrefixedLengths {
   #length = 0;
   #scale = 1;

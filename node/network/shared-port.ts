@@ -1,6 +1,6 @@
 /**
- * Lets meetings use libp2p's TCP transport, in three ways: they arrive at its port, and their sockets are used for
- * dialling and for accepting. This file uses internals of @libp2p/tcp; `meetings.test.ts` fails if they change.
+ * Lets rendezvous connections ("meetings") share libp2p's TCP port, and lets libp2p dial and accept over their sockets.
+ * Uses internals of @libp2p/tcp; `meetings.test.ts` fails if they change.
  */
 
 import type { Server, Socket } from "node:net";
@@ -19,12 +19,12 @@ export class SharedPort {
   readonly #taken = new WeakSet<MultiaddrConnection>();
   #dialling: { transport: Transport; upgrader: Upgrader } | undefined;
 
-  /** `onHello` gets the connections that come for a meeting. It returns whether their ticket was valid. */
+  /** `onHello` is called for each incoming rendezvous connection, and returns whether its ticket is valid. */
   constructor(onHello: (socket: Socket, hello: Buffer) => boolean) {
     this.#onHello = onHello;
   }
 
-  /** Returns a function like `make` whose transport serves this class, too. */
+  /** Wraps the transport factory `make`, so that this class can use the transport too. */
   transport<Components>(make: (components: Components) => Transport) {
     return (components: Components & { upgrader: Upgrader }): Transport => {
       const transport = make(components);
@@ -55,8 +55,8 @@ export class SharedPort {
   }
 
   /**
-   * Looks at the first byte of a new connection. Until a meeting's hello is complete, the connection counts as one in
-   * its handshake, with the same limits (`handshake-rooms.ts`).
+   * Takes a new connection away from libp2p if its first byte marks a rendezvous. Until its hello is complete, the
+   * limits for handshakes apply (`handshake-rooms.ts`).
    */
   divert(raw: MultiaddrConnection, socket: Socket): void {
     const connection = raw as Receiving;
@@ -72,7 +72,7 @@ export class SharedPort {
     };
   }
 
-  /** Whether the connection has left libp2p for a meeting. Its handshake then fails, which is no refusal. */
+  /** Whether `divert` took the connection. libp2p's handshake then fails, but that does not count as a refusal. */
   isTaken(raw: MultiaddrConnection): boolean {
     return this.#taken.has(raw);
   }

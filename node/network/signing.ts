@@ -24,10 +24,7 @@ export function sha256(bytes: Uint8Array): Buffer {
   return createHash("sha256").update(bytes).digest();
 }
 
-/**
- * Returns whether `host` signed `bytes`. Also returns false if `host` is not the id of an Ed25519 key, written in its
- * only valid form.
- */
+/** Whether `host` signed `bytes`. Also false if `host` is not a canonical Ed25519 peer id. */
 export function verifyByHost(host: string, bytes: Uint8Array, signature: Uint8Array): boolean {
   const key = keyOf(host);
   return key !== undefined && verify(null, bytes, key, signature);

@@ -24,10 +24,7 @@ const TCP_NOTSENT_LOWAT = 25;
 const CLASS_CS3 = 24 << 2;
 /** Linux's queue `pfifo_fast` sends this priority before all others. Higher ones are for root only. */
 const PRIORITY_INTERACTIVE = 6;
-/**
- * Positions of fields in the kernel's `struct tcp_info`. They do not change, because new fields are only added at its
- * end.
- */
+/** Field offsets in the kernel's `struct tcp_info`. They are stable: new fields are only appended. */
 const TIMEOUTS_OFFSET = 2;
 const FLAGS_OFFSET = 7;
 const DELIVERY_RATE_APP_LIMITED = 1;
@@ -71,14 +68,14 @@ export type TcpInfo = {
   deliveryRate: number | undefined;
   /** True if there was too little to send when `deliveryRate` was measured. */
   isRateAtLeast: boolean;
-  /** For how long in all the socket has had unacknowledged data. Absent before Linux 4.10. */
+  /** Total time during which the socket had unacknowledged data. Absent before Linux 4.10. */
   busyMs?: number;
 };
 
 /** For relayed sockets: the round trip from the relay to the peer, in microseconds. */
 const beyondUs = new WeakMap<Socket, number>();
 
-/** Has `tcpInfo` add the rest of the path to its round trips. The kernel sees only the part up to the relay. */
+/** Sets the round trip from the relay to the peer. `tcpInfo` adds it, as the kernel measures only up to the relay. */
 export function setRoundTripBeyond(socket: Socket, roundTripMs: number): void {
   beyondUs.set(socket, roundTripMs * 1000);
 }
@@ -126,7 +123,7 @@ export function setInFlightMax(socket: Socket, bytes: number): void {
   setNumber(socket, { level: SOL_SOCKET, name: SO_SNDBUFFORCE, value: bytes });
 }
 
-/** Has the kernel send no faster than this, also what it has buffered already. Undefined removes the limit. */
+/** Limits the socket's send rate, including data that is already buffered. Undefined removes the limit. */
 export function setSendRateMax(socket: Socket, bytesPerSecond: number | undefined): void {
   const value = bytesPerSecond === undefined || bytesPerSecond >= 2 ** 31 ? -1 : Math.ceil(bytesPerSecond);
   setNumber(socket, { level: SOL_SOCKET, name: SO_MAX_PACING_RATE, value });

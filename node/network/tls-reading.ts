@@ -15,14 +15,14 @@ import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
 const RECORD_BYTES = 16 << 10;
 /** Room for the largest frame. A frame that lies in one slab need not be copied again. */
 const SLAB_BYTES = FRAME_BODY_SIZE_MAX + 2 * RECORD_BYTES;
-/** Slabs are used after this many full records. */
+/** After this many full TLS records, reading switches to large buffers (slabs). */
 const BULK_RECORDS = 16;
 
 type Inside = Record<symbol, unknown> & { _handle?: { useUserBuffer?(buffer: Uint8Array): void } | null };
 
 /**
- * Has the socket decrypt into the buffers that `room` returns, which is called again after each `received`. Returns
- * false if this version of Node does not allow it.
+ * Makes the socket decrypt into buffers from `room`. Calls `room` again after each `received`. Returns false if this
+ * version of Node does not allow it.
  */
 export function readInto(
   tls: TLSSocket,
@@ -47,7 +47,7 @@ export class TlsReading {
   readonly #onData: (bytes: Uint8Array) => void;
   #fullRecords = 0;
   #slab: Buffer | undefined;
-  /** The slab has data up to `#filled`, and that before `#passed` was passed on. */
+  /** Offsets in the slab: `#filled` is the end of the received data, `#passed` the end of the delivered data. */
   #filled = 0;
   #passed = 0;
   /** How much has arrived since the last short record. A short record ends each write of the peer. */
@@ -62,7 +62,7 @@ export class TlsReading {
     tls.on("data", (bytes: Buffer) => {
       onData(bytes);
       if (bytes.length < RECORD_BYTES || ++this.#fullRecords !== BULK_RECORDS) return;
-      // Node must not be in the middle of a read when its way of reading changes.
+      // Defer the switch to slabs: Node must not be in the middle of a read.
       setImmediate(() => this.#useSlabs());
     });
   }
@@ -80,7 +80,7 @@ export class TlsReading {
   #useSlabs(): void {
     const tls = this.#tls;
     if (tls.isPaused() || tls.readableLength > 0) {
-      // Slabs must not overtake the data that the stream still holds. Try again later.
+      // The stream still has buffered data, which must be delivered first. Switch to slabs later.
       this.#fullRecords = 0;
       return;
     }

@@ -3,7 +3,7 @@
 import type { Socket } from "node:net";
 import type { Way } from "./network.ts";
 
-/** `bytesPerSecondMax`: the relay's limit. */
+/** How a socket reaches its peer. `bytesPerSecondMax` is the relay's rate limit. */
 export type SocketWay = { way: Way; bytesPerSecondMax?: number | undefined };
 
 const DIRECT: SocketWay = { way: { kind: "direct" } };

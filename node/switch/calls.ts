@@ -23,8 +23,8 @@ export const write: (fd: number, source: Buffer, size: number) => number = libc.
 export type Watch = { close(): void };
 
 /**
- * Calls `listener` whenever the descriptor can be read, and with `isBroken` if it has failed. Keep the result: the
- * calls end when it is collected.
+ * Calls `listener` whenever the descriptor is readable or has failed (`isBroken`). Keep a reference to the result:
+ * polling stops when it is garbage-collected.
  */
 export function watchReadable(fd: number, listener: (isBroken: boolean) => void): Watch {
   // The first argument is libuv's status, although koffi's types say otherwise.

@@ -2,16 +2,16 @@
 
 import type { Claim } from "./orders.ts";
 
-/** The most claims that one host may have in a network. */
+/** Maximum number of MAC addresses that one host may claim in a network. */
 export const CLAIMS_MAX = 16_384;
 
 /**
- * A claim is valid unless the same VM has a claim of a higher generation on the same address. The generations of two
- * VMs cannot be compared, so two VMs with one address both have valid claims, and disturb each other as in any LAN.
+ * Tracks which host has claimed each MAC address. Among one VM's claims on an address, the highest generation wins. If
+ * two different VMs share an address, both claims stay valid, and the VMs conflict as they would in any LAN.
  */
 export class ClaimTable<Holder> {
   readonly #byHolder = new Map<Holder, Map<number, Claim>>();
-  /** The holders of the valid claims on each address. It is kept ready, because every frame needs it. */
+  /** For each MAC address, the hosts with a valid claim on it. Precomputed, because every frame needs it. */
   readonly #valid = new Map<number, Holder[]>();
 
   /** Returns the holders of the valid claims on the address; undefined if no host has claimed it. */

@@ -1,10 +1,10 @@
-/** Limits broadcast and multicast frames, and drops those that arrive by two ways. */
+/** Rate-limits broadcast and multicast frames, and drops duplicates that arrive over two paths. */
 
 import { VNET_BYTES } from "./records.ts";
 
 /** The most broadcast and multicast frames that a link passes each second, in each direction. */
 export const FLOODS_PER_SECOND = 1_000;
-/** The longest time between the two copies of a frame. */
+/** A duplicate of a frame is expected within this time. */
 const COPY_WITHIN_MS = 2_000;
 /**
  * Only the first bytes identify a frame. Later ones may differ between its copies: the LAN's network cards pad short
@@ -28,11 +28,11 @@ export class FloodLimit {
 }
 
 /**
- * If two hosts reach the LAN through different tied hosts, each gets the other's broadcasts twice: on their own link,
- * and through the LAN. This class pairs those copies. A frame that its sender repeats is not taken for a copy.
+ * Detects duplicate broadcasts. Two hosts with different uplinks to the LAN get each other's broadcasts twice: over
+ * their direct link, and through the LAN. A frame that its sender repeats is not a duplicate.
  */
 export class SecondCopies {
-  /** For each frame: the way by which its unpaired copies came, and when. */
+  /** Frames whose duplicate has not arrived yet, with their path and arrival times. */
   readonly #unpaired = new Map<string, { isFromLan: boolean; timesMs: number[] }>();
 
   isSecond(frame: Buffer, isFromLan: boolean, nowMs: number): boolean {

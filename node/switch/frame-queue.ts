@@ -3,9 +3,9 @@
  * only a loss tells a guest's TCP to send more slowly. It follows CoDel (RFC 8289).
  */
 
-/** Frames may wait this long all the time. One frame of 64 KiB needs 10 ms at 50 Mbit/s. */
+/** CoDel's target: the acceptable standing delay. One frame of 64 KiB needs 10 ms at 50 Mbit/s. */
 const TARGET_MS = 20;
-/** Frames may wait longer for this time, before the first one is dropped. */
+/** CoDel's interval: dropping begins when the delay has exceeded `TARGET_MS` for this long. */
 const INTERVAL_MS = 100;
 /** A frame that has waited this long is always dropped: its sender has sent it again by now. */
 const WAIT_MAX_MS = 1_000;
@@ -19,7 +19,7 @@ export class FrameQueue {
   #bytes = 0;
   /** When the next frame is dropped; undefined while frames wait less than `TARGET_MS`. */
   #dropAtMs: number | undefined;
-  /** How many frames were dropped since then. The more, the sooner the next one follows. */
+  /** Frames dropped since the delay exceeded `TARGET_MS`. Each drop brings the next one sooner. */
   #dropsInRow = 0;
 
   push(record: Buffer, nowMs: number): void {

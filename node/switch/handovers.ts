@@ -11,7 +11,7 @@ const TRIES_MAX = 1_000;
 
 export type ReceivedLink = { handover: Handover; tapFd: number; socket: Socket };
 
-/** `connection` must not have been read: Node would discard the descriptors. */
+/** Receives one link. Do not read from `connection` first: Node would discard the passed descriptors. */
 export async function receiveLink(connection: Socket): Promise<ReceivedLink> {
   const fds: number[] = [];
   try {

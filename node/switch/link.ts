@@ -17,20 +17,20 @@ import { Tap } from "./tap.ts";
 export const TICK_MS = 500;
 const PING_EVERY_TICKS = 2;
 const SILENT_TICKS = 6;
-/** A silent link is kept much longer: without the daemon, no new one can be made. */
+/** Ticks of silence before a link is closed. Generous, because a link cannot be replaced while the daemon is down. */
 const DEAD_TICKS = 120;
 const UNWANTED_TICKS = 120;
 /** Small frames are joined up to this size, which is that of one TLS record. */
 const WRITE_BYTES = 16 << 10;
-/** Records other than frames do not wait in the queue. A host that does not read them loses its link. */
+/** Control records bypass the frame queue. If the peer leaves this many bytes unread, the link is closed. */
 const UNSENT_BYTES_MAX = 8 << 20;
 const ROUND_TRIPS_KEPT = 8;
-/** A ping's body: whether its sender wants the link, and its sender's clock. The pong repeats it. */
+/** Size of a ping's body: a flag "I want this link", and the sender's clock. The pong echoes it. */
 const PING_BYTES = 9;
 
 export type NewLink = Handover & Secured & { tapFd: number };
 
-/** What a link asks of its network, and tells it. */
+/** Callbacks from a link to its network. */
 export type LinkEvents = {
   /** True if a frame from the bridge may be sent. */
   maySend(frame: Buffer): boolean;
@@ -39,7 +39,7 @@ export type LinkEvents = {
   isSecondCopy(link: Link, frame: Buffer): boolean;
   onClaim(link: Link, claim: Claim): void;
   onRelease(link: Link, mac: number): void;
-  /** The other host reaches the LAN through this link from now on. */
+  /** Called when the peer chooses this link as its uplink to the LAN. */
   onChosen(link: Link): void;
   onStateChange(): void;
   onClose(link: Link, reason: string): void;
@@ -89,7 +89,7 @@ export class Link {
     this.#ping(true);
   }
 
-  /** False while the link carries only claims. */
+  /** False on standby: MAC announcements pass, Ethernet frames do not. */
   get carries(): boolean {
     return this.#carries;
   }
@@ -98,7 +98,7 @@ export class Link {
     return this.#silentTicks >= SILENT_TICKS;
   }
 
-  /** The shortest of the latest round trips, which leaves out most of the time in queues. */
+  /** The minimum of the recent round trips, which excludes most queueing delay. */
   get roundTripMs(): number | undefined {
     return this.#roundTripsMs.length === 0 ? undefined : Math.min(...this.#roundTripsMs);
   }
@@ -110,7 +110,7 @@ export class Link {
     return { ...this.#handover, peer, isPeerTied, state, sinceMs: this.#sinceMs, roundTripMs, counts };
   }
 
-  /** Lets the link carry frames, until it is closed. */
+  /** Ends standby: the link forwards Ethernet frames until it is closed. */
   carry(): void {
     this.#carries = true;
     this.tap.raiseCarrier();
@@ -122,7 +122,7 @@ export class Link {
     if (this.#isClosed) return;
     this.#counts.sentBytes += urgent.length;
     this.#socket.write(urgent);
-    // Let the socket report this later: the caller may be in the middle of changing its claims.
+    // Fail through the socket's asynchronous error: the caller may be in the middle of updating MAC claims.
     if (this.#socket.writableLength > UNSENT_BYTES_MAX)
       this.#socket.destroy(new Error("the other host has stopped reading from the network link"));
   }
@@ -178,7 +178,7 @@ export class Link {
     this.#sendFrames();
   }
 
-  /** Has one write under way at a time, so that frames wait in the queue, where they can be dropped. */
+  /** Sends queued frames, one write at a time. So the backlog stays in the queue, where frames can be dropped. */
   #sendFrames(): void {
     if (this.#isWriting || this.#isClosed) return;
     const nowMs = performance.now();

@@ -32,10 +32,10 @@ export function claimRecord({ mac, generation, domain }: Claim): Buffer {
   return record(RECORD.claim, Buffer.concat([numbers, Buffer.from(domain)]));
 }
 
-/** Throws if the body is no claim. */
+/** Decodes a host's claim to a MAC address. Throws if it is malformed. */
 export function readClaim(body: Buffer): Claim {
   const domain = body.subarray(MAC_BYTES + GENERATION_BYTES);
-  // The lowest bit of the first byte marks a group address, which no card has.
+  // Refuse multicast addresses (lowest bit of the first byte): no network card has one.
   if (domain.length === 0 || domain.length > DOMAIN_BYTES_MAX || (body[0]! & 1) !== 0)
     throw new Error("the other host has sent an invalid claim of a MAC address");
   return {

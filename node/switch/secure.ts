@@ -9,10 +9,10 @@ const HANDSHAKE_MS = 15_000;
 /** Each host first sends one byte of flags. */
 const TIED_FLAG = 1;
 
-/** `socket` is paused. */
+/** The result of the TLS handshake. `socket` is paused. */
 export type Secured = { socket: TLSSocket; isPeerTied: boolean };
 
-/** Rejects unless the other end has the same key. The caller must then destroy `plain`. */
+/** Makes the TLS handshake. Rejects unless the peer has the same key; the caller must then destroy `plain`. */
 export function secure(
   plain: Socket,
   { key, isClient, isTied }: Pick<Handover, "key" | "isClient" | "isTied">,
@@ -22,7 +22,7 @@ export function secure(
   const timer = setTimeout(() => reject(new Error("the other host does not answer")), HANDSHAKE_MS);
   const greet = (socket: TLSSocket): void => {
     socket.on("error", reject);
-    // A server may ignore the key, and show any certificate instead. TLS 1.3 counts a used key as a resumed session.
+    // Check that the server used the pre-shared key, not a certificate. TLS 1.3 reports that as a resumed session.
     if (!socket.isSessionReused()) {
       reject(new Error("the other end does not have the link's key"));
       return;

@@ -1,6 +1,6 @@
 /**
- * The links of one network on this host. It applies the rules against loops, and the claims (docs/internals/links.md).
- * The kernel's bridge decides where each frame goes.
+ * The links of one network on this host. Prevents loops, and enforces which host may use which MAC address
+ * (docs/internals/links.md). The kernel's bridge decides where each frame goes.
  */
 
 import { ClaimTable } from "./claim-table.ts";
@@ -10,13 +10,13 @@ import { Link, type LinkEvents, type NewLink } from "./link.ts";
 import type { Claim, LinkEnd, LinkReport, NetworkOrder } from "./orders.ts";
 import { claimRecord, RECORD, record, releaseRecord } from "./records.ts";
 
-/** Stands for this host among the holders of claims. */
+/** Represents this host in the table of MAC claims. */
 const HERE = "here";
 type Holder = Link | typeof HERE;
 
 /** The bridge ignores a new port for a moment, so the addresses behind it are announced again after these delays. */
 const ANNOUNCE_AGAIN_MS = [50, 1_100];
-/** While an old copy of a VM runs here, the bridge is taught the VM's true place at this interval. */
+/** While a stale copy of a VM runs here, the bridge's entry for its MAC address is corrected at this interval. */
 const CORRECT_EVERY_MS = 10;
 
 export type NetworkEvents = { onChange(): void; onEnd(end: LinkEnd): void };
@@ -26,7 +26,7 @@ export class SwitchedNetwork implements LinkEvents {
   readonly #links = new Map<string, Link>();
   readonly #claims = new ClaimTable<Holder>();
   readonly #secondCopies = new SecondCopies();
-  /** This host's valid claims, which the other hosts have been sent. */
+  /** This host's valid MAC claims, as last sent to the other hosts. */
   readonly #published = new Map<number, Claim>();
   /** The addresses of this host's guests that another host has claimed with a higher generation. */
   readonly #outdated = new Set<number>();
@@ -62,7 +62,7 @@ export class SwitchedNetwork implements LinkEvents {
     return isTied && isPeerTied ? "both hosts are attached to the same LAN, so they need no link" : undefined;
   }
 
-  /** Adds a link for which `refusalOf` has no reason. It replaces an older link with the same host. */
+  /** Adds a link that has passed `refusalOf`. It replaces an older link with the same host. */
   add(added: NewLink): void {
     this.#links.get(added.peer)?.close("a new connection replaces it");
     const link = new Link(added, this);
@@ -86,7 +86,7 @@ export class SwitchedNetwork implements LinkEvents {
   /** Closes all links. */
   close(reason: string): void {
     const links = [...this.#links.values()];
-    // Empty the list first, or the end of the uplink would make another link carry frames.
+    // Clear the list first, or closing the uplink would activate a standby link.
     this.#links.clear();
     for (const link of links) link.close(reason);
   }
@@ -130,20 +130,20 @@ export class SwitchedNetwork implements LinkEvents {
     this.#events.onChange();
   }
 
-  /** The one link through which a host that is not tied exchanges frames with the LAN. */
+  /** The one link through which this host reaches the LAN, if it is not attached to the LAN itself. */
   get #uplink(): Link | undefined {
     for (const link of this.#links.values()) if (link.isPeerTied && link.carries) return link;
     return undefined;
   }
 
-  /** Returns the link that carries the frames of the holder's guests. A tied host's guests are in the LAN. */
+  /** Returns the link that leads to the holder's guests. If the holder is attached to the LAN, that is the uplink. */
   #linkTo(holder: Holder): Link | undefined {
     if (holder === HERE) return undefined;
     if (holder.carries) return holder;
     return holder.isPeerTied ? this.#uplink : undefined;
   }
 
-  /** Keeps the uplink until it falls silent, and then takes the nearest tied host that answers. */
+  /** Keeps the uplink until it falls silent. Then switches to the nearest responsive host attached to the LAN. */
   #chooseUplink(): void {
     const uplink = this.#uplink;
     if (uplink !== undefined && !uplink.isSilent) return;
@@ -200,8 +200,8 @@ export class SwitchedNetwork implements LinkEvents {
   }
 
   /**
-   * Each frame of an old copy teaches the bridge that the address is on this host. Only root could forbid that, so
-   * undo it. The bridge learns from a frame that is addressed to its own sender, and passes it on to no port.
+   * Corrects the bridge's MAC table, which frames from a stale copy of a VM point at this host. Only root could prevent
+   * that. The correction is a frame addressed to its own sender: the bridge learns from it, but does not forward it.
    */
   #correctBridge(): void {
     for (const mac of this.#outdated)

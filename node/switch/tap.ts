@@ -15,7 +15,7 @@ let slab = Buffer.allocUnsafeSlow(SLAB_BYTES);
 let slabUsed = 0;
 
 export type TapEvents = {
-  /** Gets the frames that the bridge has sent, each as a complete record of a link. */
+  /** Called with frames read from the bridge, each already encoded as a link record. */
   onRecords(records: readonly Buffer[]): void;
   /** Called when the tap has been deleted. */
   onLoss(): void;
@@ -58,7 +58,7 @@ export class Tap {
       }
       const size = read(this.#fd, slab.subarray(slabUsed + HEAD_BYTES), BODY_BYTES_MAX);
       if (size <= 0) break;
-      // The kernel returns the whole size of a frame that did not fit.
+      // Skip a truncated frame: the kernel returns its full size, even if it did not fit.
       if (size > BODY_BYTES_MAX) continue;
       writeHead(slab, slabUsed, { type: RECORD.frame, size });
       records.push(slab.subarray(slabUsed, slabUsed + HEAD_BYTES + size));

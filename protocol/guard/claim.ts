@@ -1,6 +1,4 @@
-/**
- * Claims and lease times of a VM with automatic failover: it restarts on another host if its own is lost (GUARD.md).
- */
+/** Ownership claims and lease durations for automatic failover (GUARD.md). */
 
 import type { HostId } from "../messages.ts";
 import type { Generation } from "../units.ts";
@@ -34,8 +32,8 @@ export type Claim = {
   /** The hosts that keep a replica of the VM, in the order in which they take over if the owner is lost. */
   readonly copies: readonly HostId[];
   /**
-   * A host may take over only with a replica of this generation or a later one. It is the generation that the last
-   * election began, or else the one in which the failover group began.
+   * The oldest replica generation that may take over: the one that the last election began, or else the one in which
+   * the failover group began.
    */
   readonly since: Generation;
   /**
@@ -49,11 +47,11 @@ export type Claim = {
 export type Times = {
   /** The owner asks for a lease this often. */
   readonly renewMs: number;
-  /** The guest is suspended this long after the owner sent its last lease request that a majority granted. */
+  /** The guest is suspended this long after the last granted lease request was sent. */
   readonly suspendMs: number;
   /** The fencing process kills a guest that still runs this long after the last granted lease request. */
   readonly endMs: number;
-  /** After a voter has granted a lease, or has started, it refuses for this long to vote for a new owner. */
+  /** A voter refuses to elect a new owner for this long after granting a lease, or after starting up. */
   readonly promiseMs: number;
   /** Each host with a replica asks for votes this much later than the one before it in `copies`. */
   readonly turnMs: number;

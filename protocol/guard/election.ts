@@ -28,7 +28,7 @@ export function mayTakeOver({ self, record: { claim } }: Guarded, { copy }: Pick
   );
 }
 
-/** Whether this host's last grant of a lease is so old (`suspendMs`) that the owner's guest would be suspended by now. */
+/** Whether this host has granted no lease for `suspendMs`, the time after which the owner suspends its guest. */
 export function isOwnerSilent(state: Guarded, nowMs: number): boolean {
   const { promiseMs, suspendMs } = timesIn(state);
   return nowMs >= state.boundUntilMs - promiseMs + suspendMs;
@@ -44,7 +44,7 @@ export function watch(state: Guarded, { nowMs, chance, facts }: Moment): Step {
   const { renewMs, promiseMs } = timesIn(state);
   if (!isOwnerSilent(state, nowMs)) return idle(state);
   const isEager = record.isBlank || mayTakeOver(state, facts);
-  // A host that cannot take over polls seldom. End that wait as soon as it can, e.g. once it has checked its replica.
+  // Cut the long polling pause short once this host can take over, e.g. after it has checked its replica.
   const isPauseOver = nowMs >= quietUntilMs || (isEager && quietUntilMs - nowMs > 2 * renewMs);
   if (!isPauseOver) return idle(state);
   const isAnswered = round !== undefined && isMajority(claim.guard, round.heard);
@@ -118,8 +118,8 @@ export function counted(
 }
 
 /**
- * Lets a voter that may have forgotten its votes (`isBlank`) vote again. Its poll must have been answered by at least
- * one member of every possible majority; it then adopts the highest term that they have promised.
+ * Restores the right to vote to a voter that may have lost its votes (`isBlank`). The hosts that answered its poll must
+ * overlap every possible majority. It then adopts the highest term that they have promised.
  */
 function remembering(state: Guarded, { request, heard, promised }: Round): Guarded {
   const { record, startedAtMs } = state;
@@ -130,7 +130,7 @@ function remembering(state: Guarded, { request, heard, promised }: Round): Guard
   return { ...state, record: { ...record, isBlank: false, promised: Math.max(record.promised, promised) } };
 }
 
-/** Makes a claim in the term that this host has won, and asks for a lease: the votes alone give none. */
+/** After winning an election, claims the VM in the new term and requests a lease. Votes alone grant no lease. */
 function won(
   state: Guarded,
   { request, round }: { request: Extract<Request, { type: "stand" }>; round: Round },

@@ -54,7 +54,7 @@ export type GuardEvent =
 
 export type Lease = { readonly suspendAtMs: number; readonly endAtMs: number };
 
-/** A daemon that starts does not know when it last granted a lease, so it assumes that it just did. */
+/** Returns the state at daemon startup. The time of the last lease grant is lost, so assume that it was just now. */
 export function start(
   self: HostId,
   record: GuardRecord | undefined,
@@ -164,10 +164,7 @@ export function isGuarded(state: GuardState): state is Guarded {
   return state.record !== undefined;
 }
 
-/**
- * Whether this host still has work to do for the failover group, as owner, voter or successor. If not, it needs no
- * `tick` events.
- */
+/** Whether this host still has a role in the failover group. If not, it needs no `tick` events. */
 export function isActive({ self, record: { claim, isReleased } }: Guarded): boolean {
   if (claim.wish === "ended") return claim.owner === self && isReleased !== true;
   return partiesOf(claim).includes(self);
@@ -202,7 +199,7 @@ export function leaseOf(state: GuardState): Lease | undefined {
   return { suspendAtMs: fromMs + suspendMs, endAtMs: fromMs + endMs };
 }
 
-/** Returns the election that this host has won, if it has its lease and has yet to adopt the VM; else undefined. */
+/** Returns the won election if this host now has the lease but has not adopted the VM yet; else undefined. */
 export function electionDue(state: Guarded, facts: Pick<Facts, "journal">): Election | undefined {
   const { claim, election } = state.record;
   const isAhead = claim.generation > (facts.journal?.generation ?? 0);

@@ -16,7 +16,7 @@ import {
   withClaim,
 } from "./state.ts";
 
-/** Whether the claim names this host as owner, and the journal agrees or will agree once this host acts on its election. */
+/** Whether this host owns the VM by both claim and journal. A won election counts before it is in the journal. */
 export function isHolder({ self, record }: Guarded, facts: Pick<Facts, "journal">): boolean {
   const { claim, election, isReleased } = record;
   const { owner, generation = 0 } = facts.journal ?? {};
@@ -55,8 +55,8 @@ function wishOf({ isStopped, wantsPause }: Facts): Claim["wish"] {
 }
 
 /**
- * Whether failover (`wish`) may change from `off` to `on`. The voters' promise not to elect another host must outlast
- * the last lease that this host gave itself, even if an earlier daemon process gave it.
+ * Whether failover may be turned back on. While it was paused, this host granted itself leases, perhaps before a daemon
+ * restart. The voters' promise not to elect another host must outlast the last of those leases.
  */
 function mayArm({ leaseFromMs, pausedAtMs = -Infinity }: Guarded): boolean {
   return leaseFromMs !== undefined && leaseFromMs >= pausedAtMs;
@@ -124,7 +124,7 @@ export function begun(
   return { ...withClaim(state, { claim, promised: 1, isBlank: false }), leaseFromMs: nowMs };
 }
 
-/** Proposes the end of the failover group. The VM needs its lease until a majority has granted that. */
+/** Proposes to end the failover group. The VM still needs its lease until a majority agrees. */
 export function ending(state: Guarded, next: Guard | undefined): Guarded {
   const { next: _next, ...record } = state.record;
   const claim: Claim = { ...record.claim, serial: record.claim.serial + 1, wish: "ended" };

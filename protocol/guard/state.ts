@@ -8,7 +8,7 @@ import { type Claim, compareClaims, compareGuards, type Guard, type Times, times
 export type Request = { readonly claim: Claim; readonly sentAtMs: number } & (
   | /** The owner or its migration's destination asks for a lease. */ { readonly type: "ask" }
   | /** Asks whether the voter would elect a new owner now. Not binding. */ { readonly type: "poll" }
-  /** Asks for a vote in `term`. With the claim's own `generation`, the sender is the owner, and only needs a later term. */
+  /** Asks for a vote in `term`. If `generation` equals the claim's, the sender is the owner and wants a new term. */
   | { readonly type: "stand"; readonly term: number; readonly generation: Generation }
 );
 
@@ -64,21 +64,18 @@ export type GuardState = {
   readonly boundUntilMs: number;
   /** The start of this host's lease: when it sent the last lease request that a majority has granted. */
   readonly leaseFromMs: number | undefined;
-  /**
-   * A majority has granted a claim of this host with failover `off`, and this host has not requested another mode
-   * since. So no host can be elected.
-   */
+  /** True if no host can be elected: a majority has confirmed failover `off`, and this host still requests `off`. */
   readonly isDisarmed: boolean;
   /** When this host last renewed its lease by itself, during a pause of the failover (GUARD.md §23.11). */
   readonly pausedAtMs: number | undefined;
-  /** For each host that has granted a lease for the present claim: when we sent the newest request that it granted. */
+  /** For each voter: the send time of the newest lease request that it granted for the present claim. */
   readonly grants: Readonly<Record<HostId, number>>;
   /** When this host last asked for a lease with the present claim. */
   readonly askedAtMs: number | undefined;
-  /** The highest later term that a voter has named when it refused this host a lease; 0 if no voter has. */
+  /** The highest term that a voter has cited in refusing this host a lease; 0 if none has. */
   readonly refusedFor: number;
   readonly round: Round | undefined;
-  /** Since when a majority of the voters has answered every poll of this host; undefined after a poll without one. */
+  /** Since when every poll has reached a majority of the voters; undefined if the last poll did not. */
   readonly reachedSinceMs: number | undefined;
   /** Before this time the host does not poll again, and an owner does not ask for a later term. */
   readonly quietUntilMs: number;
@@ -109,9 +106,7 @@ export type Facts = {
   readonly isFit: boolean;
   /** The generation of a complete replica that this host could start now. It is only needed while `isOwnerSilent`. */
   readonly copy: Generation | undefined;
-  /**
-   * The failover group in which this host has agreed to be a voter. It stored that agreement before the group began.
-   */
+  /** The failover group in which this host has agreed to vote. Stored before the group began. */
   readonly invited: Pick<Guard, "born" | "number"> | undefined;
 };
 

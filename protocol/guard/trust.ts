@@ -9,7 +9,7 @@ import { type Claim, compareClaims, compareGuards, type Guard, isMajority, parti
 import { isGuarded, isOver } from "./guard.ts";
 import type { Facts, GuardState } from "./state.ts";
 
-/** The VM's host, as that host has published it to the cluster. */
+/** The VM's placement, as its host has published it to the cluster. */
 export type Published = {
   readonly host: HostId;
   readonly replicas: readonly HostId[];
@@ -23,7 +23,7 @@ export type Knowledge = Pick<Facts, "journal" | "copies"> & {
   readonly invitation: { readonly guard: Pick<Guard, "born" | "number">; readonly by: HostId } | undefined;
 };
 
-/** Whether this host answers a request of `from` that carries `claim`, and accepts that claim if it is newer. */
+/** Whether `from` is trusted to send `claim`. If so, this host answers, and accepts the claim if it is newer. */
 export function mayTell(
   state: GuardState,
   { from, claim }: { from: HostId; claim: Claim },
@@ -34,8 +34,7 @@ export function mayTell(
   // Any host may learn that a failover group has ended. A claim that is not newer changes nothing here.
   if (known?.wish === "ended" && compareClaims(claim, known) <= 0) return true;
   if (isUnguardedOwner(state, knows)) return false;
-  // An election can still happen if no majority has granted the group's end, so keep trusting the parties of an ended
-  // group.
+  // Keep trusting the hosts of an ended group: an election is possible until a majority has confirmed the end.
   if (known !== undefined && compareGuards(claim.guard, known.guard) === 0 && partiesOf(known).includes(from))
     return true;
   const { invitation, published } = knows;
@@ -61,9 +60,9 @@ export function mayBeginGuard(state: GuardState, from: HostId, knows: Knowledge)
 }
 
 /**
- * Whether an owner that knows no failover group accepts `claim` nevertheless, because `hosts` have all sent it. This
- * puts an owner back under its lease if its data folder was restored from before failover was enabled. The senders must
- * be a majority of the voters, and one of them must keep a replica according to this host's own journal.
+ * Whether an owner with no record of a failover group should accept `claim` from `hosts`. This happens if its data
+ * folder was restored from before failover was enabled; accepting puts the VM back under its lease. `hosts` must be a
+ * majority of the voters, and include a replica host known to this host's journal.
  */
 export function isVouchedFor(
   state: GuardState,

@@ -52,7 +52,7 @@ export type Member = {
   readonly addresses: Addresses;
   /** The member that admitted this host. For the cluster's founder, the founder itself. */
   readonly admittedBy: HostId;
-  /** The number of the latest statement in which this host renewed its name and addresses; 0 if it never did. */
+  /** The sequence number of the member's latest `renew` statement; 0 if there is none. */
   readonly sequence: number;
 };
 
@@ -86,7 +86,7 @@ export class MemberList {
   readonly founder: HostId;
   readonly #crypto: StatementCrypto;
   readonly #genesis: SignedStatement & { statement: Genesis };
-  /** The statements that are kept, at most one for each author, kind of statement, and host that it is about. */
+  /** The stored statements: at most one per author, kind and subject host. */
   readonly #slots = new Map<string, SignedStatement>();
   readonly #byId = new Map<string, SignedStatement>();
   readonly #waiting = new Map<string, SignedStatement>();
@@ -163,8 +163,8 @@ export class MemberList {
   }
 
   /**
-   * From now on, the statements in `operator`, signed with an operator's key, decide who is a member. If it is
-   * undefined, the members decide. Call this again when `operator` has got new statements.
+   * Lets the operator's signed statements decide membership; with undefined, the members decide. Call this again when
+   * `operator` has new statements.
    */
   follow(operator: OperatorList | undefined): void {
     this.#operator = operator;
@@ -213,10 +213,7 @@ export class MemberList {
     return [...hosts].sort();
   }
 
-  /**
-   * Returns the ids of all statements that are kept, in ascending order, including the genesis (the statement that
-   * founded the cluster).
-   */
+  /** Returns the ids of all stored statements, including the founding one, in ascending order. */
   ids(): string[] {
     return [...this.#byId.keys()].sort();
   }
@@ -233,10 +230,7 @@ export class MemberList {
     return [...this.#slots.values()].map(({ bytes }) => bytes);
   }
 
-  /**
-   * Decodes a statement and checks its signature. Returns undefined if it is already known, and throws if it is
-   * invalid.
-   */
+  /** Decodes and verifies a statement. Returns undefined if it is already known; throws if it is invalid. */
   #open(bytes: Uint8Array): SignedStatement | undefined {
     const signed = openSigned(bytes, this.#crypto);
     const { statement, id } = signed;
@@ -396,8 +390,7 @@ function judged(
   const members = allowed.map((host) => {
     return [host, memberOf(host, { names, by: admittedBy.get(host) ?? host })] as const;
   });
-  // The hosts that count as revoked: those that members have revoked, unless the operator allows them, and those that
-  // the operator has revoked.
+  // A host is revoked if the operator revoked it, or if a member did and the operator does not allow it.
   const out = new Map([...revoked].filter(([host]) => !operator.allows(host)));
   for (const host of operator.revoked()) {
     if (out.has(host)) continue;

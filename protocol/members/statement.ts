@@ -55,10 +55,7 @@ export type Renew = {
 } & Described;
 export type Statement = Genesis | Admit | Revoke | Renew;
 
-/**
- * The cryptographic functions that this file needs. The caller passes them in, so that this file depends on no
- * library.
- */
+/** Cryptographic functions, injected so that this file depends on no library. */
 export type StatementCrypto = {
   /** Returns the SHA-256 hash of `bytes`. */
   hash(bytes: Uint8Array): Uint8Array;

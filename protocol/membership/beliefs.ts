@@ -197,10 +197,7 @@ function makeRoom(turn: Turn): void {
   if (longestGone !== undefined) entomb(turn, longestGone);
 }
 
-/**
- * Takes over a newer record that the member itself signed. It replaces everything that was believed of the member
- * before.
- */
+/** Applies a newer record signed by the member. It replaces all earlier state of that member. */
 function settle(turn: Turn, member: Member, update: Update, source: Source): void {
   const before = member.update.status;
   member.suspicion = undefined;
@@ -355,10 +352,7 @@ function bare(update: Update): Update {
   return update.accusations.length === 0 ? update : { record, status: record.state, accusations: [] };
 }
 
-/**
- * Whether `update` says that the member is suspect, with the same record as `record` and the same accusers as in
- * `accusations`.
- */
+/** Whether `update` is a suspicion with exactly this record and these accusers. */
 function says(update: Update, record: MemberRecord, accusations: readonly Accusation[]): boolean {
   if (!isSame(update.record, record)) return false;
   if (update.status !== "suspect" || update.accusations.length !== accusations.length) return false;
@@ -372,10 +366,7 @@ function lookOutOfTurn({ state, context }: Turn, host: HostId): void {
   if (!looks.includes(host)) looks.push(host);
 }
 
-/**
- * Whether two records are the same. The same contents always give the same signature, so it is enough to compare
- * signatures.
- */
+/** Whether two records are equal. Signatures are deterministic, so comparing them is enough. */
 function isSame(a: MemberRecord, b: MemberRecord): boolean {
   return a === b || compare(a.signature, b.signature) === 0;
 }

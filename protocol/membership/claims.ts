@@ -144,9 +144,7 @@ export function refuteTimer(turn: Turn): void {
   if (unrefuted !== undefined) refute(turn, unrefuted.accusations, unrefuted.peer);
 }
 
-/**
- * Sends `host` a digest of this host's state. If the state of `host` differs, the two hosts exchange their states.
- */
+/** Sends `host` a digest of this host's state. If their digests differ, they exchange full states. */
 export function compareWith({ state, effects }: Turn, host: HostId): void {
   effects.push({ type: "send", to: host, message: { type: "compare", digest: stateDigest(state) } });
 }

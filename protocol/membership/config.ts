@@ -31,20 +31,14 @@ export type MembershipConfig = {
    * this option is 0, it never does.
    */
   readonly awarenessMax: number;
-  /**
-   * The shortest time between suspecting a member and declaring it dead, in probe intervals: this number × max(1,
-   * log10 of the number of hosts).
-   */
+  /** Shortest suspicion timeout, in probe intervals: this × max(1, log10(number of hosts)). */
   readonly suspicionMult: number;
   /**
    * If no other host confirms a suspicion, it lasts this many times longer than the shortest time. With 1,
    * confirmations change nothing.
    */
   readonly suspicionMaxMult: number;
-  /**
-   * Whether a probe of a suspected member also tells the member about the suspicion, so that the member can refute
-   * the suspicion at once.
-   */
+  /** Whether a probe tells a suspected member of the suspicion, so that it can refute it at once. */
   readonly buddy: boolean;
   /**
    * When the hosts hear that a member is suspect, this many of them (on average) probe the member at once, out of
@@ -75,15 +69,10 @@ export type MembershipConfig = {
   readonly exchangeIntervalMs: number;
   /** Time between exchanges with a dead member (as Serf does). This heals partitions that outlast gossip. */
   readonly reconnectIntervalMs: number;
-  /**
-   * Seeds (the hosts given for joining) are asked again after this time, then after twice that, up to the maximum,
-   * until any host has sent its state.
-   */
+  /** First delay before asking the seed hosts again. It doubles, up to the maximum, until a host sends its state. */
   readonly joinRetryMs: number;
   readonly joinRetryMaxMs: number;
-  /**
-   * Shortest time between two answers to one peer that asks for our state. If it asks more often, it gets no answer.
-   */
+  /** Minimum time between two state replies to one peer. More frequent requests are ignored. */
   readonly answerIntervalMs: number;
 
   /** This host answers accusations at most once in this time, so that an accuser cannot make it flood the cluster. */
@@ -146,8 +135,7 @@ export const WAN: MembershipConfig = {
   ...LAN,
   probeIntervalMs: 5000,
   probeTimeoutMs: 3000,
-  // With these timeouts, other hosts are asked for help 3 s after a probe, and 2 s are left of its interval. A report
-  // after 1.5 s arrives in time.
+  // Indirect probes begin 3 s into the interval, with 2 s left. So a nack after 1.5 s arrives in time.
   nackAfterMs: 1500,
   suspicionMult: 6,
   gossipIntervalMs: 500,

@@ -128,7 +128,7 @@ export class MemberTable {
     if (update.status === "dead") this.#recentlyDead.push(member);
   }
 
-  /** Forgets a member. With `tombstoneUntilMs` the proof of its end is kept until then. */
+  /** Forgets a member. With `tombstoneUntilMs`, keeps a tombstone until then. */
   remove(member: Member, options: { tombstoneUntilMs?: number; tombstonesMax?: number } = {}): void {
     const { tombstoneUntilMs, tombstonesMax = 0 } = options;
     this.#members.delete(member.host);
@@ -239,10 +239,7 @@ export function digestOf({ record: { signature: s } }: Update): Digest {
 
 type Pick = { count: number; random: Random; accepts: (member: Member) => boolean };
 
-/**
- * Picks up to `count` different members at random, out of those for which `accepts` is true. Usually looks at only a
- * few members.
- */
+/** Picks up to `count` distinct random members that pass `accepts`. Usually examines only a few. */
 function pickFrom(size: number, at: (index: number) => Member, { count, random, accepts }: Pick): Member[] {
   const picked: Member[] = [];
   const swapped = new Map<number, number>();

@@ -39,8 +39,8 @@ export type MembershipContext = {
    */
   readonly incarnationMax?: number;
   /**
-   * The version number that this host's record would get if this host started now. It is used for the next record if
-   * the present number is above `incarnationMax`, because this host's clock was ahead and then set back.
+   * A version number based on the current time. The next record uses it if the present number exceeds `incarnationMax`,
+   * which happens when a fast clock has been set back.
    */
   readonly incarnationNow?: number;
 };
@@ -66,10 +66,7 @@ export type MembershipEvent =
    * once the cluster reports the earlier record.
    */
   | { type: "start"; incarnation: number; life: string; description: HostDescription }
-  /**
-   * What this host believed of the members before it was restarted. It counts only as far as the members' signatures
-   * prove it.
-   */
+  /** The member table saved before a restart. Only entries with valid signatures count. */
   | { type: "restore"; updates: readonly Update[] }
   /**
    * Hosts to ask for the cluster's state. They are asked at once, and repeatedly as long as this host knows no other
@@ -140,10 +137,7 @@ export type Probe = {
   readonly incarnation: number;
   readonly sentAtMs: number;
   readonly timeoutMs: number;
-  /**
-   * True once other hosts (`helpers`) were asked to probe the member too. In the map `helpers`, the value of a host
-   * becomes true when that host reports that it got no answer either.
-   */
+  /** True once `helpers` were asked to probe the member too. A helper's entry turns true when it sends a nack. */
   indirect: boolean;
   readonly helpers: Map<HostId, boolean>;
   answered: boolean;
@@ -175,10 +169,7 @@ export type MembershipState = {
   awareness: number;
   sequence: number;
   probe: Probe | undefined;
-  /**
-   * Members that this host probes next, before it goes on with the usual order: suspected ones, and those whose
-   * connection was lost.
-   */
+  /** Members to probe next, out of turn: suspects, and those whose connection was lost. */
   looks: HostId[];
   readonly relays: Map<number, Relay>;
   seeds: readonly HostId[];
@@ -186,9 +177,7 @@ export type MembershipState = {
   /** When this host will next compare its state with a random member's. */
   exchangeAtMs: number;
   refutedAtMs: number;
-  /**
-   * Accusations against this host's current record that are not answered yet, because the last answer was too recent.
-   */
+  /** Accusations against this host whose refutation is delayed by the rate limit. */
   unrefuted: { readonly accusations: readonly Accusation[]; readonly peer: HostId } | undefined;
   announcedAtMs: number;
   /** A description to announce once `announceIntervalMs` has passed. */

@@ -14,7 +14,7 @@
 export const TWINS_KEPT_MS = 3 * 60_000;
 
 export type Lives = {
-  /** The `life` in the host's newest record. `before` is the one that it replaced. */
+  /** The daemon's run id (`life`) in the host's newest record. `before` is the previous run id. */
   readonly now: string;
   readonly before: string | undefined;
   /** When it was last proven that two daemons use this host's key, by this daemon's clock. */

@@ -10,10 +10,7 @@ import { encodeUpdate } from "./wire.ts";
 type Entry = { readonly update: Update; transmits: number };
 
 export class UpdateQueue {
-  /**
-   * The waiting updates, grouped by how often they were sent: the first map has those never sent. Within a map, the
-   * oldest come first.
-   */
+  /** The waiting updates, indexed by how often they were sent. Each map has the oldest first. */
   readonly #tiers: Map<HostId, Entry>[] = [];
   readonly #entries = new Map<HostId, Entry>();
 

@@ -233,8 +233,7 @@ function updateOf(from: ByteReader): Update {
   const number = from.u8();
   const status = (["alive", "suspect", "dead", "left"] as const)[number];
   if (status === undefined) throw badField("update.status", `unknown value ${number}`);
-  // The status must agree with the member's own record: a member that says that it has left counts as `left`,
-  // whatever other hosts accuse it of, and no other member does.
+  // The status must be `left` if and only if the member's own record says so, whatever the accusations.
   const fits = status === "left" ? record.state === "left" : record.state === "alive";
   if (!fits)
     throw badField(

@@ -32,22 +32,22 @@ export type NetworkDefinition = {
 /** A host's own bridge to a LAN. `subnets` and the MAC address of the `router` tell two LANs apart. */
 export type Lan = { readonly bridge: string; readonly subnets: readonly string[]; readonly router?: string };
 
-/** `isOtherLan`: the host has a bridge or a libvirt network of this name, on which a VM would run in another LAN. */
+/** A problem and its remedy. `isOtherLan`: a local bridge or libvirt network of this name leads to another LAN. */
 export type Obstacle = { readonly reason: string; readonly remedy: string; readonly isOtherLan?: true };
 
-/** What one host says about its own part in one network. */
+/** One host's self-reported state in one network. */
 export type Part = {
   readonly id: string;
   readonly definition: NetworkDefinition;
-  /** The hosts that were let in after the creation. */
+  /** The hosts that were added after the network was created. */
   readonly added: readonly HostId[];
   /** A user of this host has created the network, or has attached the host to it. */
   readonly isAttached: boolean;
-  /** Present if a user has tied the host to the network's LAN. */
+  /** Present if a user has set this host to bridge the network to its LAN. */
   readonly lan?: Lan;
   /** Present while the host is the gateway. */
   readonly gatewaySinceMs?: number;
-  /** Why the host cannot be the gateway, or why its tie to the LAN does not work. */
+  /** Why the host cannot be the gateway, or why its bridge to the LAN does not work. */
   readonly noExit?: Obstacle;
   /** Why the host does not have the network's bridge. */
   readonly obstacle?: Obstacle;
@@ -130,7 +130,7 @@ export function networksOfHost(networks: readonly NetworkView[], self: HostId): 
   return [...byName.values()].slice(0, NETWORKS_MAX);
 }
 
-/** Returns what a VM's card must be connected to, to be on the network. `migration.networksAllowed` has this form. */
+/** Returns the attachments that put a VM's network card on this network, in the form of `migration.networksAllowed`. */
 export function cardsOn({ name, libvirt }: NetworkDefinition): string[] {
   return [`bridge:${name}`, ...(libvirt === undefined ? [] : [`network:${libvirt}`])];
 }

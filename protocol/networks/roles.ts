@@ -4,8 +4,8 @@ import type { HostId } from "../messages.ts";
 import type { HostPart, NetworkView, Part } from "./records.ts";
 
 /**
- * `isActive`: the host's daemon answers. `isThere`: that, or the link to the host is up. Frames go on while a daemon is
- * down, so such a host keeps its role.
+ * `isActive`: the host's daemon answers. `isThere`: the daemon answers or the link to the host is up. A host still
+ * forwards frames while its daemon is down, so it keeps its role.
  */
 export type Liveness = { isActive(host: HostId): boolean; isThere(host: HostId): boolean };
 
@@ -13,7 +13,7 @@ export function isTied({ lan, obstacle, noExit }: Part): boolean {
   return lan !== undefined && obstacle === undefined && noExit === undefined;
 }
 
-/** Whether guests reach the outside through the host: it is tied to the LAN, or it is the gateway. */
+/** Whether guests reach the outside through the host: it bridges to the LAN, or it is the gateway. */
 export function isExit(part: Part): boolean {
   return isTied(part) || part.gatewaySinceMs !== undefined;
 }
@@ -32,8 +32,8 @@ export function peersOf({ parts }: NetworkView, self: HostId): HostId[] {
 }
 
 /**
- * Returns the host that should be the gateway. The gateway stays while it is there, because a change ends the guests'
- * connections to the outside. Only a host with links takes over: another could not tell a dead host from a dead daemon.
+ * Chooses the gateway host. A reachable gateway stays, because a change breaks the guests' outside connections. Only a
+ * host with links may take over: without links, it could not tell a dead host from a dead daemon.
  */
 export function gatewayOf({ definition, parts }: NetworkView, liveness: Liveness): HostId | undefined {
   if (definition.subnet === undefined) return undefined;

@@ -31,8 +31,8 @@ export function isSamePoint(one: Point | undefined, other: Point | undefined): b
 }
 
 /**
- * Whether the sender of the point `next` has gone back in time, as after a restore from a backup. Point numbers only
- * rise within a generation, so a new point whose number is not above that of `held` shows this.
+ * Whether the sender has reverted to an older state, as after a restore from a backup. Point numbers only rise within a
+ * generation, so `next.number <= held.number` shows this.
  */
 export function isSetBack(held: Point | undefined, next: Point): boolean {
   return held?.generation === next.generation && held.number >= next.number && !isSamePoint(held, next);
@@ -44,8 +44,8 @@ export function isSameState(one: State, other: State): boolean {
 }
 
 /**
- * Returns which of the `older` states (the newest first) to keep: `keep` - 1 of them, because the replica's present
- * state counts too. A state with `ownEndUntilMs` is not counted, and is kept until that time.
+ * Returns the `older` states to keep, newest first. Keeps `keep` - 1, because the replica's present state counts too. A
+ * state with `ownEndUntilMs` is kept in addition, until that time.
  */
 export function wantedOf<S extends State>(
   older: readonly S[],

@@ -24,10 +24,7 @@ import {
  */
 const PULL_LIMITS = { runsMax: 131_072, blocksMax: 131_072 } as const;
 
-/**
- * In the message `lacking`, blocks are named by their places in an `offer`, from 0 to this number. These places are
- * written and read like the blocks of a small disk.
- */
+/** The `lacking` message lists indexes into an `offer`. They are encoded like the blocks of a disk of this shape. */
 const PLACES = { sizeBytes: 0, blockCount: BLOCKS_PER_MESSAGE_MAX };
 const PLACES_LIMITS = { runsMax: BLOCKS_PER_MESSAGE_MAX, blocksMax: BLOCKS_PER_MESSAGE_MAX };
 

@@ -1,7 +1,7 @@
 /**
- * How the message `memory-changes` is written and read. Each page's place and slot are written as the distance from those
- * of the page before it. These distances repeat, and so compress well. A slot's distance counts within a bank. The bank's
- * number shares a field with `isChanges`, so that a host which knows only bank 0 reads the same message.
+ * Encodes and decodes the message `memory-changes`. Each page's offset and cache slot are delta-encoded against the
+ * previous page, which compresses well. Slot deltas count within a cache bank. The bank number shares a field with
+ * `isChanges`, so the format is unchanged for hosts that know only bank 0.
  */
 
 import { assert } from "../errors.ts";

@@ -23,10 +23,7 @@ export type MessageBody<M extends TypedMessage> = {
   read(from: FieldReader): M;
 };
 
-/**
- * A table that says for each message type how it is written and read. The compiler reports a type that is not in the
- * table.
- */
+/** The encoder and decoder of each message type. A missing type is a compile error. */
 export type MessageBodies<M extends TypedMessage> = {
   readonly [Type in M["type"]]: MessageBody<Extract<M, { type: Type }>>;
 };

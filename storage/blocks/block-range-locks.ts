@@ -5,9 +5,7 @@
 
 import type { BlockIndex, BlockRun } from "../../protocol/units.ts";
 
-/**
- * A lock on the blocks from `start` to before `end`. `released` completes when the lock is released, and never fails.
- */
+/** A lock on the blocks [`start`, `end`). `released` resolves on release, and never rejects. */
 export type BlockRangeLock = { start: BlockIndex; end: BlockIndex; released: Promise<void> };
 
 export class BlockRangeLocks {

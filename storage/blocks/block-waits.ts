@@ -6,9 +6,7 @@ type Wait = { blocksLeft: number; resolve: () => void; reject: (error: Error) =>
 
 export class BlockWaits {
   readonly #pull: (runs: readonly BlockRun[]) => void;
-  /**
-   * Whether it makes sense to request the block: it is missing, and no operation in progress is about to store it.
-   */
+  /** Whether to request the block: it is missing, and no operation in progress is about to store it. */
   readonly #wanted: (block: BlockIndex) => boolean;
   readonly #waits = new Map<BlockIndex, Wait[]>();
   readonly #requested = new Set<BlockIndex>();

@@ -31,9 +31,8 @@ export const LONG_BYTES = 256 << 10;
  */
 const WINDOW_BYTES = 8 << 20;
 /**
- * For how many windows (8 MiB of the file each) the reader remembers which pages were cached. This is enough for all
- * concurrent reads of a virtual disk: four for digests, and those for one message. Each read needs its own window and
- * the next.
+ * How many 8 MiB windows of page-cache state the reader remembers. Enough for a disk's concurrent reads: four for
+ * digests, plus those of one message. Each read needs its own window and the next.
  */
 const WINDOWS_KEPT = 16;
 /** After this time without a long read, the pages that bulk reads have loaded are removed from the cache. */
@@ -139,7 +138,7 @@ export class BulkReader {
     return windows;
   }
 
-  /** Removes the pages that we loaded from the page cache, in windows that were read completely or were not used lately. */
+  /** Evicts the pages that bulk reads cached, in windows that were fully read or not used lately. */
   #leaveOld(): void {
     this.#idle ??= setTimeout(() => this.#leave(() => true), IDLE_MS).unref();
     this.#idle.refresh();
@@ -147,7 +146,7 @@ export class BulkReader {
     this.#leave(({ pages }) => newer-- > WINDOWS_KEPT || !pages.includes(ABSENT));
   }
 
-  /** Removes the pages that we loaded from the page cache, in each window that `isLeft` selects and no read is using. */
+  /** Evicts the pages that bulk reads cached, in each idle window that `isLeft` selects. */
   #leave(isLeft: (window: Window) => boolean): void {
     for (const [number, window] of this.#windows) {
       if (!isLeft(window) || window.reads > 0 || window.isLeaving) continue;

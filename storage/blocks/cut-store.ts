@@ -17,10 +17,7 @@ import { type Aside, Cut } from "./cut.ts";
 export class CutStore implements BlockStore {
   readonly #store: BlockStore;
   readonly #cuts = new Set<Cut>();
-  /**
-   * Guest writes that wait until a snapshot has saved the old contents of their blocks, or has freed its file on a full
-   * disk.
-   */
+  /** Guest writes that wait for a snapshot to save their old blocks, or to free space on a full disk. */
   readonly #waiting = new Set<Promise<void>>();
 
   /** Takes ownership of `store`: closing this object closes `store` too. */

@@ -222,10 +222,7 @@ export class Cut {
     this.#taking.addRange(start, count);
   }
 
-  /**
-   * Puts the saved old contents into `target`, for each block that the guest has overwritten since the snapshot was
-   * taken.
-   */
+  /** Overlays `target` with the saved contents of the blocks overwritten since the snapshot. */
   #readAside(run: BlockRun, offset: number, target: Uint8Array): void {
     this.#checkReadable();
     for (const part of runsIn(this.#copied, run)) {

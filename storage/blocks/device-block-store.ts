@@ -13,10 +13,7 @@ import { sizeOfDescriptor } from "../files/path-size.ts";
 import { checkRange, type Extent } from "./block-store.ts";
 import { FdBlockStore } from "./fd-block-store.ts";
 
-/**
- * Ranges for `fallocate` have to be multiples of this. It suits all devices, because it is a multiple of every
- * logical block size.
- */
+/** Alignment for `fallocate`. A multiple of every device's logical block size. */
 const ALLOCATION_UNIT_BYTES = 4096;
 
 export class DeviceBlockStore extends FdBlockStore {

@@ -22,10 +22,7 @@ import { type BlockStore, type Completion, checkRange } from "./block-store.ts";
 import { BulkReader, LONG_BYTES, onBulkThread, readFullyLater } from "./bulk-reader.ts";
 import { isForThread } from "./lane-buffers.ts";
 
-/**
- * Longest range that is filled with zeroes in one go. This takes about 0.1 ms, in which the event loop does nothing
- * else.
- */
+/** Most bytes zeroed in one call. This blocks the event loop for about 0.1 ms. */
 const ZEROES_AT_ONCE_BYTES = 1 << 20;
 const ZEROES = new Uint8Array(ZEROES_AT_ONCE_BYTES);
 const writeOnThread = promisify(write);
@@ -55,7 +52,7 @@ export abstract class FdBlockStore implements BlockStore {
   #triesUncached = true;
   #syncFailure: StorageError | undefined;
   readonly #sync = new SharedSync(() => this.#fdatasync());
-  /** One at a time: file systems lock the file for a cached write, and other threads would spin meanwhile. */
+  /** Serialises writes on threads: the file system locks the file for each, so other threads would only spin. */
   readonly #threadWrites = new Turns();
   #dropped: Promise<void> = Promise.resolve();
   /** Set at the first bulk read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
@@ -196,7 +193,7 @@ export abstract class FdBlockStore implements BlockStore {
     return fd;
   }
 
-  /** Returns false unless all bytes were moved. The caller then makes the usual call, which reports a real error. */
+  /** Tries to read or write without filling the page cache. On false, the caller falls back to normal I/O. */
   async #movedUncached(operation: "read" | "write", offset: number, bytes: Uint8Array): Promise<boolean> {
     const calls = this.#triesUncached ? linuxCalls() : undefined;
     const count =

@@ -11,9 +11,8 @@ export class FileBlockStore extends FdBlockStore {
   readonly path: string;
   #looked: Promise<unknown> = Promise.resolve();
   /**
-   * Remembers the last call of `extents`: where its range ended (`offset`), and where the data found there ends, which
-   * may be further on. The file system searches to the end of the data each time, so this saves repeated searches when a
-   * caller asks for consecutive ranges.
+   * Cache for consecutive calls of `extents`. `offset`: where the last range ended. `dataEnd`: where the data at that
+   * offset ends. Without it, the file system would search for the same end again at each call.
    */
   #ahead = { offset: 0, dataEnd: 0 };
 

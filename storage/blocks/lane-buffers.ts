@@ -17,20 +17,20 @@ const SPARES_MAX = 24;
 /** A shorter read or write takes less time than passing it to a thread. */
 const THREAD_BYTES_MIN = 64 << 10;
 
-/** `sums`: one for each block of the data, if it was received. */
+/** What a buffer holds. `sums`: a checksum per block, only for received data. */
 type Contents = { dataBytes: number; sums?: Uint32Array };
 
 const inUse = new WeakMap<ArrayBufferLike, Contents>();
 const spares: ArrayBuffer[] = [];
 
-/** Returns room for data that a lane will send. */
+/** Returns a buffer for data to send on a lane (a parallel connection). */
 export function takeBuffer(dataBytes: number): Buffer<ArrayBuffer> {
   const buffer = spares.pop() ?? new ArrayBuffer(BUFFER_BYTES);
   inUse.set(buffer, { dataBytes });
   return Buffer.from(buffer, DATA_AT, dataBytes);
 }
 
-/** Whether `data` begins where a result of `takeBuffer` does. */
+/** Whether `data` is the start of a buffer from `takeBuffer`. */
 export function isTaken(data: Uint8Array): data is Uint8Array<ArrayBuffer> {
   const contents = inUse.get(data.buffer);
   return contents !== undefined && contents.sums === undefined && data.byteOffset === DATA_AT;
@@ -44,7 +44,7 @@ export function isForThread(bytes: Uint8Array): boolean {
   return bytes.length >= THREAD_BYTES_MIN && inUse.has(bytes.buffer);
 }
 
-/** Returns the sums that a lane has computed of exactly these blocks; undefined if there are none. */
+/** Returns the checksums computed when exactly these blocks were received; undefined if there are none. */
 export function laneSumsOf({ buffer, byteOffset, length }: Uint8Array): Uint32Array | undefined {
   const contents = inUse.get(buffer);
   const first = (byteOffset - DATA_AT) / BLOCK_SIZE_BYTES;
@@ -54,7 +54,7 @@ export function laneSumsOf({ buffer, byteOffset, length }: Uint8Array): Uint32Ar
   return endsWithBlock ? contents.sums?.subarray(first, first + blockCountOf(length)) : undefined;
 }
 
-/** Makes the buffer of `bytes` an ordinary one, which is written on the event loop and never recycled. */
+/** Removes the buffer of `bytes` from the pool. It is then written on the event loop, and never recycled. */
 export function disown(bytes: Uint8Array): void {
   inUse.delete(bytes.buffer);
 }

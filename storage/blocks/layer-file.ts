@@ -17,15 +17,15 @@ import { otherFileOf } from "./qcow2-layout.ts";
 export const PIECE_BYTES = 1 << 20;
 /** Stretches of zeroes of this size become holes. */
 const HOLE_BYTES = 64 << 10;
-/** A layer that is written is synced after this much, so that little is lost with the power, and the last sync is short. */
+/** Sync a layer's file after this many bytes, so that a power failure loses little and the final sync is short. */
 const SYNC_EVERY_BYTES = 128 << 20;
 /** A cloud-init CD holds passwords, so no other user may read a layer. libvirt gives it to its QEMU's user. */
 const READ_ONLY = 0o400;
 
-/** A file that is a layer if `head`, where given, takes the place of its first bytes. */
+/** The file to read a layer from. `head`, if given, replaces the file's first bytes. */
 export type LayerSource = { path: string; head?: Buffer | undefined };
 
-/** The bytes that were written are not the layer. The temporary file has been deleted. */
+/** Thrown if the written bytes do not match the expected layer. The temporary file has been deleted. */
 export class WrongLayer extends Error {
   override readonly name = "WrongLayer";
 }
@@ -109,7 +109,7 @@ export async function storedSha256(
 
 /** Writes a layer from its first byte to its last. Only one writer may have a path at a time. */
 export class LayerWriter {
-  /** How many bytes the temporary file has. A new writer goes on after those of an earlier one. */
+  /** The size of the temporary file. A new writer resumes at this offset. */
   offset: number;
   readonly #path: string;
   readonly #layer: Layer;
@@ -125,7 +125,7 @@ export class LayerWriter {
     this.offset = part.offset;
   }
 
-  /** The caller calls `close`, whatever happens. */
+  /** Opens a writer for the layer. The caller must always `close` it. */
   static async open(path: string, layer: Layer): Promise<LayerWriter> {
     const part = partOf(path);
     if ((statSync(part, { throwIfNoEntry: false })?.size ?? 0) > layer.sizeBytes) await rm(part);
@@ -159,10 +159,7 @@ export class LayerWriter {
     await this.#file.datasync();
   }
 
-  /**
-   * Checks the file, and gives it the layer's name. `below`: the only file that a qcow2 layer may name. Throws
-   * `WrongLayer`.
-   */
+  /** Verifies the file and gives it its final name. `below`: the only backing file allowed. Throws `WrongLayer`. */
   async finish(below: string | undefined): Promise<void> {
     const { sha256, format } = this.#layer;
     if (this.#hash.digest("hex") !== sha256) await this.#discard("its SHA-256 does not match");
@@ -173,8 +170,8 @@ export class LayerWriter {
       await this.#discard(`it names a ${other} that is not among the VM's base images`);
     await this.#file.sync();
     await rename(partOf(this.#path), this.#path);
-    // Only now: after a crash, a daemon that is not root could not open a read-only temporary file again.
-    // Ignore the error: a backup's disk may have a file system without modes, and the mode is 0600 so far.
+    // Make the file read-only last, or a non-root daemon could not reopen it after a crash. Ignore errors: a backup's
+    // file system may have no modes, and the mode is 0600 already.
     await this.#file.chmod(READ_ONLY).catch(() => undefined);
     await syncPath(dirname(this.#path));
   }

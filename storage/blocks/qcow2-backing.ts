@@ -6,7 +6,7 @@
 
 import { formatOfLayerName } from "../../protocol/layers.ts";
 
-/** An image may name a layer only within this many bytes, so that one block of a disk decides what the image names. */
+/** A backing layer's name must lie within this many bytes, so that the disk's first block alone determines it. */
 export const BACKING_BYTES = 4096;
 
 const V2_HEADER_BYTES = 72;
@@ -17,7 +17,7 @@ export type Backing = { name: string; format: string | undefined };
 
 type Extension = { type: number; data: Buffer };
 
-/** Returns the backing file that these first bytes of an image name; undefined if they name none. */
+/** Parses the backing file from an image's first bytes; undefined if it has none. */
 export function backingIn(head: Buffer): Backing | undefined {
   const { start, end } = nameRange(head);
   if (start === 0) return undefined;
@@ -27,8 +27,8 @@ export function backingIn(head: Buffer): Backing | undefined {
 }
 
 /**
- * Returns the name of the layer that the image names; undefined if it names no file, or another one. The image must
- * state the layer's format, because QEMU and libvirt would otherwise guess it from the contents.
+ * Returns the name of the image's backing file if that is a layer; else undefined. The image must state the layer's
+ * format, because QEMU and libvirt would otherwise guess it from the contents.
  */
 export function layerIn(head: Buffer): string | undefined {
   const backing = nameRange(head).end <= BACKING_BYTES ? backingIn(head) : undefined;
@@ -37,8 +37,8 @@ export function layerIn(head: Buffer): string | undefined {
 }
 
 /**
- * Returns the first `BACKING_BYTES` of an image that names a backing file, changed so that they name `layer`. The result
- * depends on nothing but the arguments, so every host gets the same. Undefined if the name does not fit.
+ * Returns the image's first `BACKING_BYTES`, with its backing file changed to `layer`; undefined if the name does not
+ * fit. Deterministic, so every host gets the same bytes.
  */
 export function withLayerIn(head: Buffer, layer: string): Buffer | undefined {
   const { start, end } = nameRange(head);
@@ -68,7 +68,7 @@ function headerBytesOf(head: Buffer): number {
   return head.readUInt32BE(4) === 2 ? V2_HEADER_BYTES : head.readUInt32BE(100);
 }
 
-/** Returns the header's extensions. As for QEMU, they end at the backing file's name at the latest. */
+/** Returns the header's extensions. Like QEMU, stops at the backing file's name at the latest. */
 function extensionsIn(head: Buffer, nameStart: number): Extension[] {
   const extensions: Extension[] = [];
   const end = Math.min(nameStart, head.length);

@@ -47,10 +47,10 @@ export class Qcow2FileStore extends FileBlockStore {
   override write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
     if (offset < HEAD_BYTES) {
-      // The check and the write must be one step, so no thread may write the header.
+      // Write the header on the event loop, so that nothing runs between the check and the write.
       disown(data);
       const head = headOf(this.openFd("write"));
-      // An old copy may name an earlier layer until its first block is replaced.
+      // Tolerate an unchanged backing file: an old copy names its old layer until its first block is replaced.
       const earlier = layerIn(head);
       head.set(data.subarray(0, HEAD_BYTES - offset), offset);
       const other = otherFileIn(head, layerIn(head) === earlier ? earlier : this.#layer);
@@ -70,10 +70,7 @@ export class Qcow2FileStore extends FileBlockStore {
     return Number.POSITIVE_INFINITY;
   }
 
-  /**
-   * Returns how many bytes of the range lie within the file. Checks the size each time, because QEMU may extend the
-   * file.
-   */
+  /** Returns how many bytes of the range lie within the file. Not cached, because QEMU may extend the file. */
   #inFile(operation: string, offset: number, length: number): number {
     checkRange(offset, length, this.sizeBytes);
     return Math.max(0, Math.min(length, fstatSync(this.openFd(operation)).size - offset));

@@ -151,7 +151,7 @@ export function shorten(path: string, sizeBytes: number): void {
   });
 }
 
-/** Extends a copy of an image whose last zeroes were not written to the end of its last cluster, at most to `sizeBytes`. */
+/** Pads a copied image to the end of its last cluster, at most to `sizeBytes`. Copies may lack trailing zeroes. */
 export function coverClusters(path: string, sizeBytes: number): void {
   withFile(path, "r+", (fd) => {
     const layout = layoutOf(headOf(fd));

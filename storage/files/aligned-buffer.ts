@@ -1,4 +1,4 @@
-/** Buffers for reads past the page cache. */
+/** Buffers for direct I/O, which bypasses the page cache. */
 
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { linuxCalls } from "./linux.ts";

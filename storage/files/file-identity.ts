@@ -20,10 +20,7 @@ import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } fro
 import { diskIdOf } from "./disk-id.ts";
 import { linuxCalls } from "./linux.ts";
 
-/**
- * How many blocks are hashed besides the first and the last. If one block in a hundred changed, the chance to notice
- * is one in two.
- */
+/** Number of blocks sampled besides the first and last. Detects a change of 1 % of the blocks half of the time. */
 const SPOTS = 64;
 
 /** Stands in place of the number of written sectors, for a device that does not count them. */
@@ -210,7 +207,7 @@ async function hashSpots(file: FileHandle, sizeBytes: number, seed: string): Pro
       hashes.set(block, hash.digest("hex").slice(0, 32));
     }
   };
-  // Two readers share the blocks. More would take the threads that serve the guests.
+  // Use only two readers: more would occupy the threads that serve the guests.
   await allDone([read(), read()]);
   return spots.map((block) => hashes.get(block)!);
 }
@@ -263,7 +260,7 @@ async function loopDevicesOn(path: string): Promise<string[]> {
   return loops;
 }
 
-/** The search through /proc lets the guests' requests run after this many processes and descriptors. */
+/** The scan of /proc yields to the event loop after this many processes and descriptors. */
 const STEPS_PER_TURN = 64;
 
 /**

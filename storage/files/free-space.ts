@@ -12,8 +12,8 @@ import { dirname } from "node:path";
 const RESERVE_BYTES_MAX = 1 << 30;
 const RESERVE_SHARE = 1 / 20;
 /**
- * A `SpaceMeter` measures again after this much, or after this share of the spare space: other processes write there
- * too.
+ * A `SpaceMeter` rechecks the free space after this many bytes, or after a fraction of the spare space, because other
+ * processes write there too.
  */
 const UNMEASURED_BYTES_MAX = 64 << 20;
 const UNMEASURED_SHARE = 1 / 8;
@@ -70,7 +70,7 @@ export class SpaceMeter {
     this.#spareBytes = spareBytes;
   }
 
-  /** Whether `take` would measure. A writer with writes in flight waits for them first, so that they count. */
+  /** Whether `take` would query the free space. If so, finish pending writes first, so that they are counted. */
   wouldMeasure(bytes: number): boolean {
     return bytes > this.#unmeasuredBytes;
   }

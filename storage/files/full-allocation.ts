@@ -14,18 +14,13 @@ import { openFile } from "./byte-file.ts";
 import { FALLOC_TAKE, FALLOC_UNSHARE, type LinuxCalls, linuxCalls, SystemCallError } from "./linux.ts";
 import { spaceOfFile } from "./path-size.ts";
 
-/**
- * The file systems (by `f_type` of `statfs`) on which a write to allocated space never lacks space, each with the
- * mode of `fallocate` that allocates the space there.
- */
+/** The `fallocate` mode for each file system (by `f_type`) on which preallocation guarantees space for writes. */
 const MODES: ReadonlyMap<number, number> = new Map([
   [0xef53, FALLOC_TAKE], // ext4
   [0x01021994, FALLOC_TAKE], // tmpfs
   [0x58465342, FALLOC_UNSHARE], // XFS
 ]);
-/**
- * How much is allocated in one call. Between calls the free space is checked again, and the caller may stop the work.
- */
+/** Bytes allocated per call. Between calls, free space is rechecked and the caller may cancel. */
 const PIECE_BYTES = 256 << 20;
 const RESERVE_SHARE = 0.05;
 const RESERVE_BYTES_MAX = 1 << 30;

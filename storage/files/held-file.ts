@@ -7,7 +7,7 @@ import { closeSync, statSync } from "node:fs";
 import { openFile } from "./byte-file.ts";
 import { nodeOfPath } from "./file-identity.ts";
 
-/** A disk's path, and its file while that is held. */
+/** A disk's path, and a handle to its file if that is held open. */
 export type NamedFile = { path: string; held?: HeldFile };
 
 export class HeldFile {
@@ -37,7 +37,7 @@ export class HeldFile {
   }
 }
 
-/** Holds all files, or none if one cannot be opened. */
+/** Opens a handle to each file. If one fails, none stays open. */
 export function holdAll(files: readonly { path: string; via?: string }[]): HeldFile[] {
   const held: HeldFile[] = [];
   try {
@@ -49,12 +49,12 @@ export function holdAll(files: readonly { path: string; via?: string }[]): HeldF
   }
 }
 
-/** Returns a path that leads to the disk's file now: its own path, unless the file is displaced. */
+/** Returns a path that opens the disk's file, even if the file was deleted, renamed or replaced. */
 export function usedPath({ path, held }: NamedFile): string {
   return held?.isDisplaced ? held.link : path;
 }
 
-/** Throws if `used`, a result of `usedPath`, is out of date. Call this after another program has opened it. */
+/** Throws if the file was replaced since `usedPath` returned `used`. Call it after another program opens `used`. */
 export function refuseJustDisplaced(file: NamedFile, used: string): void {
   if (usedPath(file) !== used) throw new Error(`another program has just replaced ${file.path}`);
 }

@@ -179,7 +179,7 @@ function cacheCalls(
   const pageBytes = Number(libc.func("int getpagesize()")());
   /** An `iovec`: an address and a length. */
   const vector = new BigUint64Array(2);
-  /** Keeps the memory that threads are using from the garbage collector. */
+  /** Protects buffers from garbage collection while threads use them. */
   const inCalls = new Set<object>();
   return {
     pageBytes,

@@ -26,7 +26,7 @@ export function setSocketMode(path: string, mode: number): void {
   if (!changeOwn(path, isSocket, (handle) => chmodSync(handle, mode))) throw replaced(path);
 }
 
-/** Gives a file that this process has just written the owner and the mode of `model`. */
+/** Copies the owner and mode of `model` to a file that this process has just written. */
 export function setOwnerAndMode(path: string, model: Pick<Stats, "uid" | "gid" | "mode">): void {
   const isFile = (facts: Stats): boolean => facts.isFile() && facts.nlink === 1;
   const isChanged = changeOwn(path, isFile, (handle) => {
@@ -46,7 +46,7 @@ export function makeFolder(path: string, mode: number): void {
   if (!changeOwn(path, isFolder, (handle) => chmodSync(handle, mode))) throw replaced(path);
 }
 
-/** Changes the mode of a folder of this process's user, if it is `from`. Returns true if it has changed the mode. */
+/** Changes a folder's mode from `from` to `to`, if this process's user owns it. Returns whether it did. */
 export function changeFolderMode(path: string, { from, to }: { from: number; to: number }): boolean {
   const isSuch = (facts: Stats): boolean => facts.isDirectory() && (facts.mode & PERMISSIONS) === from;
   return existsSync(path) && changeOwn(path, isSuch, (handle) => chmodSync(handle, to));

@@ -15,7 +15,7 @@ export function linksOf(pid: number): string[] {
   }
 }
 
-/** Returns the links of all other processes. Slow on a host with many. */
+/** Returns the /proc links to the open files of all other processes. Slow if there are many processes. */
 export function linksOfAll(): string[] {
   const pids = readdirSync("/proc").map(Number);
   return pids.filter((pid) => Number.isInteger(pid) && pid !== process.pid).flatMap(linksOf);

@@ -45,9 +45,8 @@ export class ActiveRegions {
   }
 
   /**
-   * Returns the regions (4 MiB each) of `runs` that have to be marked as active before a guest may write to them. If
-   * there are more of them than may be active at a time, returns only the first ones, in the order of the runs, so
-   * that each run gets its turn.
+   * Returns the 4 MiB regions that must be activated before `runs` can be written. If they exceed the limit of active
+   * regions, returns only the first ones, in the order of `runs`, so that no run starves.
    */
   lackingFor(runs: Iterable<BlockRun>): Set<number> {
     const lacking = new Set<number>();
@@ -93,8 +92,8 @@ export class ActiveRegions {
       Math.max(count - this.#freeSlots.length, Math.floor(this.#countMax / 4)),
     );
     const leaving = [...this.#regions].slice(0, victims);
-    // Remove the regions before the flush. Otherwise a block in them could still be marked as written after the flush
-    // has begun, and this mark would not be on disk when the region is no longer active.
+    // Remove the regions before the flush. Otherwise a block in them could be marked during the flush, and its region
+    // would become inactive before that mark is on disk.
     for (const [region] of leaving) this.#regions.delete(region);
     await syncBits(Math.max(0, ...leaving.map(([, { lastSet }]) => lastSet)));
     for (const [, { slot }] of leaving) {

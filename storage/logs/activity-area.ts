@@ -77,10 +77,7 @@ export class ActivityArea {
     this.#slots.fill(0);
   }
 
-  /**
-   * Writes the list of active regions (the parts in which a guest writes new blocks) to the file. The caller must
-   * flush the file to have the list on disk.
-   */
+  /** Writes the list of active regions to the file. The caller must flush the file. */
   store(generation: number): void {
     const bytes = Buffer.alloc(ACTIVITY_AREA_BYTES);
     for (let sector = 0; sector < SECTORS; sector++) {

@@ -16,7 +16,7 @@ const PAGE_BLOCKS = PAGE_BYTES * 8;
  */
 export type Candidates = (from: BlockIndex) => BlockIndex | undefined;
 const EVERYWHERE: Candidates = (from) => from;
-/** For a file whose bitmap is still all zero: says that no bit can be set, so that nothing has to be read. */
+/** `Candidates` for an all-zero bitmap: nothing has to be read. */
 export const NOWHERE: Candidates = () => undefined;
 
 export class BitArea {

@@ -107,14 +107,12 @@ export class DirtyLog {
     setWhereActive: (run) => this.#setWhereActive(run),
     failed: (error) => this.#fail(error),
   });
-  /**
-   * `#setCount` counts how often blocks were marked as written; `#setCountDurable`, how many of these marks are on disk.
-   */
+  /** `#setCount` counts the marking operations; `#setCountDurable` counts those that are on disk. */
   #setCount = 0;
   #setCountDurable = 0;
   readonly #sync: SharedSync;
   #failure: StorageError | undefined;
-  /** True after the disk was full: the file may lack marks, and new writes wait until the log gives up its map. */
+  /** True after a full disk: the file may lack marks. New writes wait until the header says "all blocks written". */
   #isShort = false;
   #closing: Promise<void> | undefined;
 
@@ -229,7 +227,7 @@ export class DirtyLog {
     await this.flush();
     if (this.#all !== NOT_ALL || this.#closing !== undefined) return;
     this.#activity.setAll(false);
-    // No flush is needed: if a crash brings the mark for all regions back, more blocks count as written, no fewer.
+    // No flush is needed: if a crash undoes this write, too many blocks count as written, which is safe.
     this.#activity.store(this.#generation);
   }
 

@@ -53,10 +53,7 @@ export class DirtyMap {
   readonly #indexOffset: number;
   readonly #area: BitArea;
   readonly #blockCount: number;
-  /**
-   * How many blocks one bit of the index stands for: one page of the map, or several pages if the index has no room
-   * for a bit per page.
-   */
+  /** Blocks per index bit: those of one page of the map, or of several pages if the index is too small. */
   readonly #blocksPerBit: number;
   readonly #index: Uint32Array<ArrayBuffer>;
 

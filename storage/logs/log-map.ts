@@ -48,9 +48,7 @@ export class LogMap {
     return { blockCount: this.#blockCount, tailBlocks: this.#tailBlocks, hasIndex: this.#hasIndex };
   }
 
-  /**
-   * Whether the map was given up. The file then says that every block is written, and needs no space for new marks.
-   */
+  /** Whether the bitmap was abandoned. The file then says that every block is written, and needs no more space. */
   get isGivenUp(): boolean {
     return !this.#hasIndex;
   }

@@ -73,10 +73,7 @@ export class MissingBlockStore implements BlockStore {
   #flushesRunning = 0;
   #closing: Promise<void> | undefined;
 
-  /**
-   * Takes over the given store and the given presence log (the record of which blocks are still missing). Both are
-   * closed when this store is closed.
-   */
+  /** Takes ownership of the store and of the log of missing blocks: `close` closes both. */
   constructor(parts: MissingBlockStoreDeps) {
     const { store, presence } = parts;
     assert(presence.missing.blockCount === blockCountOf(store.sizeBytes), "a presence log of another size");

@@ -27,7 +27,7 @@ export type WayBack = {
   rollBacks(): number;
 };
 
-/** `sums` are those of the replica's blocks that are in no undo log. `errorFor` returns the error of a failed read. */
+/** `sums`: checksums for the replica's blocks that are in no undo log. `errorFor` makes a failed read's error. */
 export type PointCheck = { sums: SumFile; errorFor(block: BlockIndex): Error };
 
 export class PointView extends ReadOnlyStore {
@@ -95,7 +95,7 @@ export class PointView extends ReadOnlyStore {
   }
 }
 
-/** Returns the sums that the blocks had at the point to which the undo logs lead. */
+/** Returns the checksums that the blocks had at the recovery point. */
 export function sumsAtPoint(present: SumFile, segments: readonly UndoSegment[], run: BlockRun): Uint32Array {
   const sums = present.expected(run);
   for (const segment of segments.toReversed())

@@ -196,8 +196,8 @@ export class PresenceLog {
       if (flushed.population === 0) return;
       if (this.#header.state !== "open") return await this.#makeDurableMap();
       for (const run of flushed.runs()) {
-        // Only whole bytes can be written, and a byte has the bits of eight blocks. So the neighbours of the run are
-        // written too, and those that belong to this flush already count as present.
+        // Bits are written in whole bytes, so the run's neighbours are written too. Neighbours in this flush count as
+        // present.
         this.#durable.storeRun(run, false, (block) => this.#missing.has(block) || this.#unflushed.has(block));
       }
       await this.#file.fdatasync();

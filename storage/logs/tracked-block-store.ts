@@ -36,7 +36,7 @@ export class TrackedBlockStore implements BlockStore {
   #fenced = false;
   /** While `hold` is in force, new writes wait for this promise. */
   #held: PromiseWithResolvers<void> | undefined;
-  /** Like `#held`, during `writeIfUnwritten`. */
+  /** New writes wait for this promise while `writeIfUnwritten` runs. */
   #mending: Promise<void> | undefined;
   #closing: Promise<void> | undefined;
   /** Number of accepted writes that are still in flight. */
@@ -185,7 +185,7 @@ export class TrackedBlockStore implements BlockStore {
     const { promise, resolve } = Promise.withResolvers<void>();
     this.#mending = promise;
     try {
-      // A write that waits for the log is not in `written` yet.
+      // Wait for writes in flight: one that still waits for the log is not in `written` yet.
       await this.#drain();
       if (!this.written.has(offset / BLOCK_SIZE_BYTES))
         await this.#perform("mend", offset, data.length, () => this.#store.write(offset, data));

@@ -43,7 +43,7 @@ export class UndoIndex {
       );
   }
 
-  /** Like `read`, for the blocks' sums. */
+  /** Returns the saved checksums of the wanted blocks. */
   sums(file: ByteFile, wanted: BlockRun): Uint32Array {
     const sums = new Uint32Array(wanted.count).fill(SUM_ZERO);
     for (const { run, skipped, from, to } of this.#partsOf(wanted)) {
@@ -53,7 +53,7 @@ export class UndoIndex {
     return sums;
   }
 
-  /** `from` and `to` count from the first wanted block, and `skipped` from the first block of `run`. */
+  /** Yields the runs that overlap a range. `from` and `to` are relative to the range, `skipped` to `run`. */
   *#partsOf({
     start,
     count,

@@ -64,9 +64,9 @@ export interface UndoSegment {
    * disk.
    */
   readonly blocks: BlockBitmap;
-  /** Reads blocks that are all in `blocks`. */
+  /** Reads the blocks' old contents. The whole run must be in `blocks`. */
   read(run: BlockRun, target: Uint8Array): void;
-  /** Returns the sums that the replica had stored for blocks that are all in `blocks`. */
+  /** Returns the blocks' old checksums. The whole run must be in `blocks`. */
   sums(run: BlockRun): Uint32Array;
 }
 
@@ -325,7 +325,7 @@ export class UndoLog implements OldContents, UndoSegment {
     this.#seal();
   }
 
-  /** Call this only when all records are on disk. The seal itself needs no sync. */
+  /** Appends an end marker (the seal), which needs no sync. Call this only when all records are on disk. */
   #seal(): void {
     const sequence = this.#starts.length;
     if (sequence === 0) return;
@@ -359,7 +359,7 @@ export class UndoLog implements OldContents, UndoSegment {
     return sum;
   }
 
-  /** Returns whether a seal follows the records. */
+  /** Loads the records. Returns whether an end marker (the seal) follows them. */
   async #readRecords(): Promise<boolean> {
     let last: PlacedRecord | undefined;
     const note = (record: PlacedRecord): void => {
@@ -384,7 +384,7 @@ export class UndoLog implements OldContents, UndoSegment {
     return isSealed;
   }
 
-  /** Throws if valid records follow the first invalid one. That one was then damaged later, and not torn by a crash. */
+  /** Throws if valid records follow an invalid one. That means corruption, not a write torn by a crash. */
   #checkTail(): void {
     const fileBytes = this.#file.size();
     for (let at = this.#end + RECORD_UNIT_BYTES; at < fileBytes; at += RECORD_UNIT_BYTES) {
@@ -429,7 +429,7 @@ function openOrCreate(path: string): FdByteFile {
   }
 }
 
-/** Reads a replica without a check. A damaged block is saved as it is, with the sum that shows it. */
+/** Returns a reader that skips verification. A damaged block is saved with its old checksum, so it stays detectable. */
 function oldSourceOf(store: BlockStore): OldSource {
   if (!(store instanceof SummedStore)) return store;
   const { sizeBytes, file, sums }: SummedStore = store;
@@ -447,7 +447,7 @@ function storedSums(source: OldSource, blocks: BlockBitmap): Uint32Array {
   return sums;
 }
 
-/** Replaces the sums of what `restore` has written with those that the blocks had before, and marks any that differ. */
+/** Restores the saved checksums after `restore`. Marks restored blocks that do not match them as damaged. */
 function restoreSums({ data, sums: saved }: PlacedRecord, sums: SumFile): void {
   let at = 0;
   for (const run of runsIn(data, { start: 0, count: sums.blockCount })) {

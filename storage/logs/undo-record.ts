@@ -36,7 +36,7 @@ export type UndoRecord = {
   /** Blocks that were all zero, and have no contents in the file. */
   zeroes: BlockBitmap;
   contentsCrc32: number;
-  /** One for each block of `data`, or none. */
+  /** A checksum for each block of `data`; empty if none were saved. */
   sums: Uint32Array;
 };
 

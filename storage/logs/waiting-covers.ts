@@ -51,7 +51,7 @@ export class WaitingCovers {
    */
   async #activate(): Promise<void> {
     try {
-      // Wait until the code that runs now has ended, so that all writes that it makes share the first disk flush.
+      // Wait a microtask, so that all writes of this tick share the first disk flush.
       await null;
       while (this.#covers.length > 0) {
         await this.#steps.activate(this.#covers.map(({ run }) => run));

@@ -42,10 +42,7 @@ export class GenerationRepository {
     });
   }
 
-  /**
-   * Returns the writes of `replaceLog` as operations, so that the caller can write them in one batch with other
-   * records. Call this within `exclusive`.
-   */
+  /** Returns the operations of `replaceLog`, for use in a batch. Call this within `exclusive`. */
   async replaceOperations(domain: string, entries: readonly StoredLogEntry[]): Promise<WriteOperation[]> {
     refuseDisorder(domain, entries);
     // A frozen guest waits for this, so fetch all headers and all chunk keys in one query each, at the same time.

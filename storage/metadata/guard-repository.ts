@@ -118,10 +118,7 @@ export class GuardRepository {
     if (removals.length > 0) await this.#write([...removals, ...puts]);
   }
 
-  /**
-   * Whether the records have come from a backup or a copy, and `doubt` was not called since. Ask before the first
-   * write.
-   */
+  /** Whether the records come from a backup or copy, and still need `doubt`. Call this before the first write. */
   async areRestored(): Promise<boolean> {
     return (await this.#seal?.isBroken()) ?? false;
   }

@@ -1,6 +1,6 @@
 /**
- * Notes the size and checksum of LevelDB's write-ahead logs when the database is closed. LevelDB takes a log that ends
- * early, or in zeroes, for one that a crash has torn, and drops its last records without a word. A sealed log was complete.
+ * Records the size and checksum of LevelDB's write-ahead logs at a clean close (the "seal"). Without that, LevelDB
+ * would mistake a truncated or zeroed log for a crash, and silently drop its last records.
  */
 
 import { open, readdir, readFile, rm, writeFile } from "node:fs/promises";
@@ -10,7 +10,7 @@ import { crc32 } from "node:zlib";
 const SEAL = "SEAL";
 const LINE = /^(\d+\.log) (\d+) (\d+)\n/gm;
 
-/** Call this after the last write. Never rejects: a database without a seal opens as after a crash. */
+/** Records the logs' checksums after the last write. Never rejects: without them, the next open assumes a crash. */
 export async function sealLogs(folder: string): Promise<void> {
   try {
     let text = "";
@@ -30,7 +30,7 @@ export async function sealLogs(folder: string): Promise<void> {
   }
 }
 
-/** Returns how many bytes the sealed logs had that are damaged now. Call this before the database is opened. */
+/** Returns the original size of the logs damaged since the last close. Call this before opening the database. */
 export async function damagedLogBytes(folder: string): Promise<number> {
   const text = await readFile(join(folder, SEAL), "latin1").catch(() => "");
   let damaged = 0;

@@ -18,8 +18,8 @@ export const HeldState = z.strictObject({
   /** The guest's file systems were frozen when the recovery point was taken. */
   isFrozen: z.exactOptional(z.literal(true)),
   /**
-   * Until when the state is kept, even beyond the number `keep`. Set in two cases: this host owned the VM and wrote the
-   * state before another host adopted the VM; or `isLaterState` is set.
+   * The state is kept until this time, regardless of `keep`. Set if this host wrote the state as owner before another
+   * host adopted the VM, or if `isLaterState` is set.
    */
   ownEndUntilMs: z.exactOptional(z.number().min(0)),
   /**
@@ -72,9 +72,8 @@ export const KeptPointsRecord = z.strictObject({
 export type KeptPointsRecord = z.infer<typeof KeptPointsRecord>;
 
 /**
- * Which hosts get recovery points of a VM, and how often, as told by its owner in `generation`. The next owner
- * continues these schedules. On the owner itself, the ReplicationRecords say which hosts and how often; this record
- * adds the rest.
+ * A VM's replication schedules, as set by its owner in `generation`. The next owner continues them. On the owner
+ * itself, hosts and intervals come from the ReplicationRecords, and the other settings from this record.
  */
 export const TermsRecord = z.strictObject({
   domain: Id,
@@ -90,9 +89,7 @@ export const TermsRecord = z.strictObject({
     .max(SCHEDULES_MAX),
   /** The highest number that this host has given to a recovery point. Stored before the point is sent. */
   number: z.exactOptional(z.int().min(1)),
-  /**
-   * Set if this host adopted the VM from a replica that equalled `point` of the host `source`. That began `generation`.
-   */
+  /** Set if this host adopted the VM: `generation` began from the recovery point `point`, sent by `source`. */
   origin: z.exactOptional(z.strictObject({ generation: z.int().min(1), source: Id, point: PointName })),
   /**
    * The recovery points that other hosts got while the VM was off. They stay up to date, and no new point is needed, as

@@ -1,24 +1,24 @@
-/** The seals of the sum files of one VM's disks on this host. */
+/** Records which block checksums of a VM's disks are valid on this host: one seal per checksum file. */
 import { z } from "zod";
 import { SumSeal } from "../sums/sum-seal.ts";
 
 /**
- * A seal applies only while the disk's other records say the same. Code that knows nothing of sums, such as an earlier
- * release, changes those records before it writes to the disk, and so voids the seal.
+ * The disk's state when its checksums were sealed. The seal is valid only while the disk's other records match it. Code
+ * without checksum support, such as an older release, changes those records before it writes, voiding the seal.
  */
 export const SealedState = z.discriminatedUnion("kind", [
-  /** The copy is closed, and its stored identity has this seed. */
+  /** The disk is closed. `seed` must match the seed of its stored fingerprint. */
   z.object({ kind: z.literal("rest"), seed: z.string() }),
-  /** A point arrives, or is undone, under this PointRecord. The blocks in its undo log have no valid sums. */
+  /** A recovery point is being received or rolled back (see PointRecord). Blocks in its undo log have no valid sums. */
   z.object({ kind: z.literal("arriving"), state: z.string(), labelledAt: z.number() }),
-  /** This host owns the VM. The sums describe the start of the generation, so not the blocks in the dirty log. */
+  /** This host owns the VM. The checksums date from the generation's start, and do not cover the dirty log's blocks. */
   z.object({ kind: z.literal("live"), generation: z.int() }),
 ]);
 export type SealedState = z.infer<typeof SealedState>;
 
 export const SumsRecord = z.object({
   domain: z.string(),
-  /** Some sums come from another host, and no check has confirmed them here yet. */
+  /** Some checksums come from another host, and have not been verified against this disk yet. */
   isBorrowed: z.boolean(),
   disks: z.array(z.object({ name: z.string(), exportToken: z.string(), state: SealedState, seal: SumSeal })),
 });

@@ -14,10 +14,7 @@ export type ConnectionLimits = {
   /** One connection may hold at most this many bytes in buffers. It may exceed this by one request. */
   inFlightBytesMax: number;
   handshakeTimeoutMs: number;
-  /**
-   * Size of the fixed buffer into which a connection receives. With zero, the socket's plain "data" events are used
-   * instead.
-   */
+  /** Size of a connection's fixed receive buffer. 0: use the socket's "data" events instead. */
   receiveBufferSizeBytes: number;
 };
 
@@ -35,8 +32,8 @@ export type ConnectionDeps = {
 const HANDSHAKE_UNSENT_BYTES_MAX = 64 << 10;
 
 /**
- * The limit for the buffers of one connection may not be set lower than this: room for a batch of replies and a piece
- * of a write, and as much again. With less, a connection could wait for ever for memory that it holds itself.
+ * The lowest allowed buffer limit per connection: twice the room for a reply batch and a piece of a write. With less, a
+ * connection could deadlock on memory that it holds itself.
  */
 const IN_FLIGHT_BYTES_LEAST = 4 << 20;
 
@@ -48,10 +45,7 @@ export class NbdConnection implements Receiver {
   readonly #onClosed: (connection: NbdConnection) => void;
   readonly #deadline: NodeJS.Timeout;
   #handshake: HandshakeState = { phase: "client-flags" };
-  /**
-   * Bytes that the negotiation needs for its next step and that have arrived so far. Large only if a large option
-   * arrives in parts.
-   */
+  /** Partial input for the next negotiation step. Large only if a large option arrives in pieces. */
   #collected: Buffer = Buffer.alloc(0);
   #rest: Buffer | undefined;
   #requests: RequestLoop | undefined;

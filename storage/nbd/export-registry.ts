@@ -22,10 +22,7 @@ export type NbdExport = {
   store: BlockStore;
   readOnly: boolean;
   description: string;
-  /**
-   * Whether a flush on one connection also covers writes that were answered on others. This is so for every store of
-   * ours.
-   */
+  /** Whether a flush on one connection also covers the writes completed on others. True for all our stores. */
   canMultiConn: boolean;
   /** Returns further metadata contexts besides `base:allocation`. Called at each negotiation. */
   contexts?: () => readonly MetadataContext[];

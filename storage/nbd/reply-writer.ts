@@ -56,8 +56,8 @@ export class ReplyWriter {
   }
 
   /**
-   * Gives the current batch to the caller, because the store is still reading data into the room that was just
-   * reserved in it. Sends the replies in the batch that are complete. The caller must release the buffer.
+   * Sends the batch's complete replies, and hands its buffer to the caller, who must release it. Used when the store is
+   * still reading into the space that was just reserved.
    */
   detach(): PooledBuffer {
     const batch = this.#batch!;
@@ -117,8 +117,7 @@ export class ReplyWriter {
   }
 
   #oldestWritten(): void {
-    // The socket reports the end of each write, in the order of the writes, and also if a write fails. So the write
-    // that has just ended is that of the oldest buffer.
+    // Write callbacks come in order, even on failure. So this one belongs to the oldest buffer.
     const { buffer, length } = this.#sent.shift()!;
     this.#unsentBytes -= length;
     buffer.release();

@@ -8,9 +8,9 @@ import { crc32 as zlibCrc32 } from "node:zlib";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 
 export const SUM_UNKNOWN = 0;
-/** The sum of a block of zeroes, and of a hole. */
+/** The checksum of an all-zero block or a hole. */
 export const SUM_ZERO = 1;
-/** Stands for a computed 0 or 1. */
+/** The lowest ordinary checksum. 0 and 1 are reserved, so a CRC of 0 or 1 is stored as this. */
 export const SUM_MIN = 2;
 
 const ZEROES = Buffer.alloc(BLOCK_SIZE_BYTES);
@@ -20,7 +20,7 @@ type Crc32 = (bytes: Uint8Array, initial?: number) => number;
 
 let chosen: Crc32 | undefined;
 
-/** Gives zlib's values in a third of the time. Undefined if the native package does not load. */
+/** Loads a native CRC-32, equal to zlib's but three times as fast. Undefined if the package does not load. */
 export function nativeCrc32(): Crc32 | undefined {
   try {
     return (createRequire(import.meta.url)("@node-rs/crc32") as { crc32: Crc32 }).crc32;
@@ -34,14 +34,14 @@ export function crc32(bytes: Uint8Array, initial?: number): number {
   return chosen(bytes, initial);
 }
 
-/** A short block counts as padded with zeroes. */
+/** Returns a block's checksum. A short block is padded with zeroes. */
 export function sumOf(block: Uint8Array): number {
   const whole = block.length === BLOCK_SIZE_BYTES ? block : Buffer.concat([block], BLOCK_SIZE_BYTES);
   const crc = crc32(whole);
   return crc === CRC_OF_ZEROES && ZEROES.equals(whole) ? SUM_ZERO : Math.max(crc, SUM_MIN);
 }
 
-/** Returns a sum for each block of `data`, which begins at a block's start. */
+/** Returns a checksum for each block of `data`, which must begin at a block boundary. */
 export function sumsOf(data: Uint8Array): Uint32Array<ArrayBuffer> {
   const { buffer, byteOffset, length } = data;
   const sums = new Uint32Array(blockCountOf(length));

@@ -11,11 +11,11 @@ import { type FoundSums, SumReader } from "./sum-reader.ts";
 const FILLING_MS_MAX = 5_000;
 
 export type ScanOptions = {
-  /** By default the whole disk. */
+  /** The blocks to check; by default the whole disk. */
   run?: BlockRun;
-  /** Gives blocks without a sum the one that was read. Nothing may write to the file meanwhile. */
+  /** Stores a checksum for each block that has none. Nothing may write to the file meanwhile. */
   fillsUnknown?: boolean;
-  /** Once it has fired, no more blocks are marked, so others may write to the file. */
+  /** Aborts the scan. No block is marked as damaged after that, so the file may be written again. */
   signal?: AbortSignal;
   /** Called after each piece. May wait, to limit the rate, or throw, to end the scan. */
   onPiece?(found: FoundSums): void | Promise<void>;
@@ -29,7 +29,7 @@ export type Scanned = {
   readBytes: number;
 };
 
-/** Also brings `sums.damaged` up to date for the run. */
+/** Verifies the blocks against their checksums, and updates `sums.damaged` for the scanned range. */
 export async function scan(path: string, sums: SumFile, options: ScanOptions = {}): Promise<Scanned> {
   const { run = { start: 0, count: sums.blockCount }, fillsUnknown = false, onPiece } = options;
   const result = { damaged: new BlockBitmap(sums.blockCount), unknownBlocks: 0, readBytes: 0 };
@@ -50,8 +50,8 @@ export async function scan(path: string, sums: SumFile, options: ScanOptions = {
 }
 
 /**
- * Gives the blocks without a sum the one that is read now, for contents that no other host has sums of. Stops after
- * `limitMs`, because a takeover or a migration waits for it. Nothing may write to the file meanwhile.
+ * Computes the missing checksums from the file, when no other host can supply them. Stops after `limitMs`, because a
+ * takeover or a migration waits for it. Nothing may write to the file meanwhile.
  */
 export async function fillUnknownSums(path: string, sums: SumFile, limitMs = FILLING_MS_MAX): Promise<void> {
   const untilMs = performance.now() + limitMs;
@@ -82,7 +82,7 @@ async function markDamaged(
       suspects.add(block);
   for (const block of suspects) {
     const sum = piece.sums?.[block - piece.start] === SUM_UNKNOWN ? SUM_UNKNOWN : reader.sumNow(block);
-    // The second read decides, because a write may have overtaken the first.
+    // Trust only the second read: the first may have raced with a write.
     if (sums.mismatches(block, Uint32Array.of(sum)).length > 0) sums.damaged.add(block);
     else sums.damaged.delete(block);
     await setImmediate();

@@ -31,14 +31,14 @@ export class SumFile {
   readonly path: string;
   /** The blocks without a sum. Callers must not change the set. */
   readonly unknown: BlockBitmap;
-  /** The blocks that were found damaged; callers add to it. A block leaves it when its sum is set or forgotten. */
+  /** The blocks found damaged; callers add to this set. Setting or forgetting a block's checksum removes it. */
   readonly damaged: BlockBitmap;
-  /** How many sectors of this file were found invalid or missing. Their blocks have become unknown. */
+  /** How many sectors of this file were invalid or missing. The checksums in them are now unknown. */
   badSectors = 0;
   readonly #id: number;
   readonly #readOnly: boolean;
   readonly #stored: BlockBitmap;
-  /** By number, the oldest first. */
+  /** The cached pages by number, oldest first. */
   readonly #pages = new Map<number, Page>();
   readonly #syncs = new Turns();
   #sizeBytes: number;
@@ -57,7 +57,7 @@ export class SumFile {
     this.damaged = blocksOfSeal(seal, "damaged");
   }
 
-  /** Begins new sums: all unknown, or all zero. The first page that is written replaces a file at `path`. */
+  /** Creates checksums for a disk: all unknown, or all "zero block". The first write replaces any file at `path`. */
   static create(
     path: string,
     {
@@ -75,7 +75,7 @@ export class SumFile {
     );
   }
 
-  /** With `readOnly`, the file never changes: sums that are set become unknown when they leave the cache. */
+  /** Opens a checksum file. With `readOnly`, new checksums are only cached, and become unknown on eviction. */
   static open(path: string, seal: SumSeal, { readOnly = false } = {}): SumFile {
     const sums = new SumFile(path, seal, readOnly);
     const { O_RDONLY, O_RDWR, O_NOFOLLOW, O_NONBLOCK } = constants;
@@ -83,7 +83,7 @@ export class SumFile {
       if (seal.stored !== "")
         sums.#fd = openFile(path, (readOnly ? O_RDONLY : O_RDWR) | O_NOFOLLOW | O_NONBLOCK);
     } catch {
-      // Each sector counts as missing when it is read.
+      // Go on without the file: each sector counts as missing when it is read.
     }
     return sums;
   }
@@ -107,7 +107,7 @@ export class SumFile {
     return sums;
   }
 
-  /** Like `get`, for sums that are kept elsewhere. A damaged block without a sum gets one that it will not match. */
+  /** Returns checksums to store elsewhere. A damaged block without one gets a dummy, so that it still fails checks. */
   expected(run: BlockRun): Uint32Array {
     const sums = this.get(run);
     for (const { start, count } of runsIn(this.damaged, run))
@@ -128,7 +128,7 @@ export class SumFile {
     }
   }
 
-  /** Returns the blocks from `start` that differ from their sums, or have none and are marked as damaged. */
+  /** Returns the blocks whose checksum in `found` is wrong, and damaged blocks that have no stored checksum. */
   mismatches(start: BlockIndex, found: Uint32Array): BlockIndex[] {
     const sums = this.get({ start, count: found.length });
     const blocks: BlockIndex[] = [];
@@ -154,7 +154,7 @@ export class SumFile {
     this.damaged.deleteRange(start, sums.length);
   }
 
-  /** Like `set`, only for the blocks that have no sum and are not marked as damaged. Without `sums`, all are zero. */
+  /** Like `set`, but skips blocks that have a checksum or are damaged. Without `sums`, records them as zero blocks. */
   fillUnknown(run: BlockRun, sums: Uint32Array | undefined): void {
     for (const unknown of runsIn(this.unknown, run)) {
       const damaged = runsIn(this.damaged, unknown);
@@ -166,7 +166,7 @@ export class SumFile {
     }
   }
 
-  /** Notes that the blocks read as zero. A long run costs only as much as it had data. */
+  /** Records that the blocks are all zero. The cost depends on the data that the run had, not on its length. */
   setZero(run: BlockRun): void {
     for (const { start, count } of this.storedIn(run)) {
       const at = start % PAGE_SUMS;
@@ -177,7 +177,7 @@ export class SumFile {
     this.damaged.deleteRange(run.start, run.count);
   }
 
-  /** Makes sums unknown, without any I/O. A bitmap may be that of a smaller or larger disk. */
+  /** Marks the blocks' checksums as unknown, without I/O. A bitmap need not match the disk's size. */
   forget(blocks: BlockRun | BlockBitmap): void {
     if (!(blocks instanceof BlockBitmap)) {
       this.unknown.addRange(blocks.start, blocks.count);
@@ -200,7 +200,7 @@ export class SumFile {
     else this.forget({ start: firstChanged, count: this.blockCount - firstChanged });
   }
 
-  /** Puts the sums on disk, and returns their seal. Sync the disk's data first. */
+  /** Syncs the checksums, and returns the seal that says which are valid. Sync the disk's data first. */
   seal(): Promise<SumSeal> {
     return this.#syncs.run(async () => {
       for (const [number, page] of this.#pages) this.#write(number, page);
@@ -219,7 +219,7 @@ export class SumFile {
     });
   }
 
-  /** Does not sync: what has changed since the last `seal` is lost. Idempotent. */
+  /** Closes the file without a sync: changes since the last `seal` are lost. Idempotent. */
   async close(): Promise<void> {
     this.#isClosed = true;
     await this.#syncs.idle();
@@ -253,7 +253,7 @@ export class SumFile {
     if (cached !== undefined) return cached;
     const page = { sums: this.#freeSums(), isDirty: false };
     if (this.#stored.has(number)) this.#read(number, page);
-    // An older seal may call blocks known whose page was lost since, so the page itself says which are unknown.
+    // Record unknown checksums in the page itself: an older seal may still list a lost page's blocks as known.
     else page.sums.fill(SUM_ZERO).set(this.get(this.#blocksOf(number)));
     this.#pages.set(number, page);
     return page;
@@ -291,7 +291,7 @@ export class SumFile {
   #tryWrite(number: number): boolean {
     try {
       if (this.#fd === undefined) {
-        // An older file may have a second name, or a reader.
+        // Unlink the old file instead of overwriting it: it may have a hard link or a reader.
         rmSync(this.path, { force: true });
         this.#fd = openFile(this.path, "wx+");
         this.#isNameSynced = false;

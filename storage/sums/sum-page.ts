@@ -23,7 +23,7 @@ export function encodePage(sums: Uint32Array, place: Place, words: Uint32Array):
   }
 }
 
-/** Fills `sums`. Returns the number of invalid sectors, whose sums are unknown. */
+/** Decodes a page into `sums`. Returns the number of invalid sectors, whose checksums become unknown. */
 export function decodePage(words: Uint32Array, place: Place, sums: Uint32Array): number {
   let invalid = 0;
   for (let sector = 0; sector < SECTORS; sector++) {

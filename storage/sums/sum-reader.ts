@@ -40,13 +40,13 @@ export class SumReader {
     this.#sizeBytes = sizeBytes;
   }
 
-  /** Yields the run in order and without gaps. To limit the rate, wait between two pieces. */
+  /** Yields the run's checksums in pieces, in order and without gaps. To limit the rate, wait between pieces. */
   async *read(run: BlockRun): AsyncGenerator<FoundSums> {
     const ahead: Promise<FoundSums>[] = [];
     try {
       for await (const { isHole, ...piece } of this.#pieces(run)) {
         const found = isHole ? Promise.resolve({ ...piece, sums: undefined }) : this.#readPiece(piece);
-        // A failure is thrown when its piece has its turn.
+        // Avoid an unhandled rejection: the error is thrown later, when this piece is awaited.
         found.catch(() => {});
         ahead.push(found);
         if (ahead.length > READS_AHEAD) yield await ahead.shift()!;
@@ -57,7 +57,7 @@ export class SumReader {
     }
   }
 
-  /** Reads one block within the call, so that no write of this process comes between. */
+  /** Returns one block's checksum. Reads synchronously, so that no write of this process can interfere. */
   sumNow(block: BlockIndex): number {
     try {
       const bytes = readSync(this.#fd, this.#block, 0, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES);
@@ -124,7 +124,7 @@ export class SumReader {
     return sums;
   }
 
-  /** Returns how many bytes the file had. */
+  /** Reads into `target`, and returns the number of bytes read. */
   async #fill(offset: number, target: Uint8Array): Promise<number> {
     const { length } = target;
     const cache = this.#isDirect ? undefined : linuxCalls();
@@ -144,7 +144,7 @@ export class SumReader {
   }
 }
 
-/** Undefined if the file cannot be read with O_DIRECT. */
+/** Opens the file with O_DIRECT; undefined if it cannot be read that way. */
 function openDirect(path: string, block: Uint8Array): number | undefined {
   if (linuxCalls() === undefined) return undefined;
   let fd: number | undefined;

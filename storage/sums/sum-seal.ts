@@ -7,11 +7,11 @@ import { blockCountOf } from "../../protocol/units.ts";
 export const SumSeal = z.object({
   version: z.literal(1),
   function: z.literal("crc32"),
-  /** A random number that enters the CRC of each sector, so that another file's sectors are invalid. */
+  /** A random seed for each sector's CRC, so that sectors from another file fail the check. */
   id: z.uint32(),
   /** The size of the disk. */
   sizeBytes: z.int().min(0),
-  /** An encoded bitmap: the pages that the file has. The known blocks of all other pages are zero. */
+  /** An encoded bitmap of the pages stored in the file. Blocks of other pages are zero, unless in `unknown`. */
   stored: z.base64(),
   /** An encoded bitmap: the blocks that have no sum, whatever the file says. */
   unknown: z.base64(),

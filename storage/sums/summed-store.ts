@@ -1,6 +1,6 @@
 /**
- * A store that takes a sum of each block that is written, and checks each block that is read. A trim, a write to a part
- * of a block, and a failed write make sums unknown. `flush` and `close` leave the sums alone: their owner seals them.
+ * A store that records a checksum for each written block, and verifies each block that is read. Trims, partial-block
+ * writes and failed writes make checksums unknown. `flush` and `close` do not save them: the caller must seal them.
  */
 
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -23,13 +23,13 @@ import type { SumFile } from "./sum-file.ts";
 export type SummedOptions = {
   /** The disk's name or path, for errors. */
   what: string;
-  /** A read always adds damaged blocks to `sums.damaged`. Then it throws `STORAGE_DAMAGED`, unless this is "note". */
+  /** A read adds damaged blocks to `sums.damaged`. With "note", it does not also throw `STORAGE_DAMAGED`. */
   onDamage?: "fail" | "note";
-  /** Blocks without a sum get one when they are read. For a copy that is read only to compare it with the original. */
+  /** Reads store the checksums that are missing. Used while a copy is being compared with its original. */
   fillsUnknown?: boolean;
 };
 
-/** A write in flight. If another one overlaps it, their order is unknown, and so are their sums. */
+/** A write in flight. Overlapping writes may land in any order, so their checksums are unknown. */
 type Write = BlockRun & { isOverlapped: boolean };
 
 export class SummedStore<Store extends BlockStore = BlockStore> implements BlockStore {
@@ -39,7 +39,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
   readonly #writes = new Set<Write>();
   /** The blocks that reads have found damaged. */
   readonly #differing: BlockBitmap;
-  /** Counts the writes that have left blocks without sums. A read that overlaps one in time fills none. */
+  /** Counts the writes that left blocks without checksums. If it changes during a read, that read stores none. */
   #unsummedWrites = 0;
 
   constructor(file: Store, sums: SumFile, options: SummedOptions) {
@@ -96,7 +96,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     return this.file.flush();
   }
 
-  /** A hole where the sums expect data counts as data, so that the caller reads it and finds the damage. */
+  /** Reports a hole as data if its checksums expect data, so that the caller reads it and finds the damage. */
   async extents(offset: number, length: number): Promise<readonly Extent[] | undefined> {
     const fill = this.#filler();
     const extents = await this.file.extents(offset, length);
@@ -105,7 +105,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     return extents && withLostData(extents, this.sums);
   }
 
-  /** The new blocks are unknown, unless the caller has grown the sums before. */
+  /** Grows the store. The new blocks have no checksums, unless the caller has already grown `sums`. */
   async grow(sizeBytes: number): Promise<void> {
     assert(this.file.grow !== undefined, "a store that never grows");
     await this.file.grow(sizeBytes);
@@ -117,8 +117,8 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
   }
 
   /**
-   * Call this when a comparison has ended, and the copy equals the original. A block that differed from its sum and was
-   * not replaced had the wrong sum.
+   * Call this once a comparison has made the copy equal to the original. If a block failed its checksum but needed no
+   * replacement, the checksum was wrong, so this forgets it.
    */
   acceptCompared(): void {
     for (const run of this.#differing.runs())
@@ -126,7 +126,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     this.#differing.clear();
   }
 
-  /** Call this before a read. Returns the function that stores what the read has found. */
+  /** Returns a function that fills in missing checksums from a read's result. Call this before the read. */
   #filler(): (run: BlockRun, found?: Uint32Array) => void {
     const before = this.#unsummedWrites;
     return (run, found) => {
@@ -141,7 +141,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     this.sums.forget(write);
   }
 
-  /** Reads a block again, because a write may have overtaken the first read. */
+  /** Confirms a checksum mismatch by reading the block again: the first read may have raced with a write. */
   async #isDamaged(block: BlockIndex, target: Uint8Array): Promise<boolean> {
     for (;;) {
       const [before] = this.sums.get({ start: block, count: 1 });
@@ -155,7 +155,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     return true;
   }
 
-  /** `note` stores the sums of the blocks that were written completely. */
+  /** Performs a write with `issue`. Then calls `note` to store the checksums of the fully written blocks. */
   #change(
     offset: number,
     length: number,
@@ -192,7 +192,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
   }
 }
 
-/** Fills `target` by a `read` of whole blocks, because only those have sums. */
+/** Widens a read to whole blocks, because checksums cover whole blocks, and fills `target` from them. */
 export async function inWholeBlocks(
   { offset, target, sizeBytes }: { offset: number; target: Uint8Array; sizeBytes: number },
   read: (start: BlockIndex, blocks: Uint8Array) => Promise<void>,
@@ -206,7 +206,7 @@ export async function inWholeBlocks(
   target.set(blocks.subarray(offset - whole.offset, offset - whole.offset + target.length));
 }
 
-/** Returns the extents, with data in place of each hole that should have data by its sum. */
+/** Returns the extents, with holes marked as data wherever the checksums expect data. */
 export function withLostData(extents: readonly Extent[], sums: SumFile): readonly Extent[] {
   const lost = new BlockBitmap(sums.blockCount);
   for (const { offset, length, zero } of extents)
@@ -214,13 +214,13 @@ export function withLostData(extents: readonly Extent[], sums: SumFile): readonl
   return lost.population === 0 ? extents : withData(extents, [lost]);
 }
 
-/** Yields the blocks of the run that are damaged if they read as zero. */
+/** Yields the blocks of the run that should have data. A hole there means damage. */
 export function* dataIn(sums: SumFile, run: BlockRun): Generator<BlockIndex> {
   for (const { start, count } of sums.storedIn(run))
     yield* sums.mismatches(start, new Uint32Array(count).fill(SUM_ZERO));
 }
 
-/** `blocks` are in ascending order. */
+/** Makes the `STORAGE_DAMAGED` error. `blocks` must be in ascending order. */
 export function damageError(what: string, blocks: readonly BlockIndex[]): StorageError {
   return new StorageError({
     code: "STORAGE_DAMAGED",

@@ -1,4 +1,4 @@
-/** Meets a host at one relay after the other, until a meeting succeeds. */
+/** Connects to a host with a relay's help (a "meeting"). Tries one relay after the other until one works. */
 
 import { untilAborted } from "../../../storage/turns.ts";
 import type { HostId, Way } from "../network.ts";
@@ -6,18 +6,18 @@ import type { Seat } from "./attend.ts";
 
 const RELAYS_TRIED_MAX = 8;
 
-/** A meeting with `peer` that a relay has arranged. It has only types that Node can send to another process. */
+/** A rendezvous with `peer` that a relay has arranged. Can be sent over IPC. */
 export type Appointment = Seat & {
   peer: HostId;
   relay: HostId;
-  /** Whether the relay tells the hosts to punch. */
+  /** Whether the hosts should try NAT hole punching. */
   punches: boolean;
   bytesPerSecondMax?: number | undefined;
 };
 
 /**
- * How a meeting has ended. `no-hole`: the punch failed or its socket was useless, and nothing was relayed.
- * `failed`: the relay or the other host was not there.
+ * The result of a rendezvous at a relay. `no-hole`: hole punching gave no working socket, and nothing was relayed.
+ * `failed`: the relay or the other host did not answer.
  */
 export type Outcome = "punched" | "relayed" | "no-hole" | "failed";
 
@@ -31,11 +31,11 @@ export class MeetingFailure extends Error {
   }
 }
 
-/** A relay at which a meeting has failed. */
+/** A relay through which connecting has failed. */
 export type Tried = { relay: HostId; outcome: Outcome; reason: string };
 
 export type Arranger = {
-  /** Asks a relay that is not among `tried`. If none is left, rejects with the failures of all of them. */
+  /** Requests a rendezvous from a relay not in `tried`. If none is left, rejects with all their failures. */
   arrange(tried: readonly Tried[]): Promise<Appointment>;
   report(appointment: Appointment, outcome: Outcome): void | Promise<void>;
 };

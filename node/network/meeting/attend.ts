@@ -16,21 +16,21 @@ import {
   VERDICT,
 } from "./wire.ts";
 
-/** The last attempt lasts for two rounds. The kernel repeats an unanswered SYN after a second, so within this time. */
+/** Rounds of hole punching. The last attempt lasts two rounds, enough for the kernel's SYN retry after 1 s. */
 const ROUNDS = 6;
 const ROUND_MS = 200;
-/** After one endpoint has connected, the other gets this long. The hosts may see the two connect in opposite order. */
+/** How long to wait for the second endpoint once the first has connected. The peer may see the opposite order. */
 const GRACE_MS = 50;
 const WAIT_MAX_MS = 1_000;
 
-/** A host's place at a meeting: where to dial, and what to present there. */
+/** What a host needs for a rendezvous: the endpoints to dial, and the ticket to present. */
 export type Seat = { endpoints: readonly Endpoint[]; ticket: string };
 
 export type Attended = { socket: Socket; isPunched: boolean };
 
 type How = { isNarrow: IsNarrow; signal: AbortSignal };
 
-/** Returns undefined if there is no hole, and the relay does not carry the connection. */
+/** Gets a socket to the peer via a relay. Undefined if hole punching fails and the relay does not forward traffic. */
 export async function attend({ endpoints, ticket }: Seat, how: How): Promise<Attended | undefined> {
   const { signal } = how;
   const leg = await connectToAny(endpoints, how);
@@ -53,7 +53,7 @@ export async function attend({ endpoints, ticket }: Seat, how: How): Promise<Att
   }
 }
 
-/** Connects directly to a member, and shows the one-time ticket from which it knows this host. */
+/** Connects directly to a member, and identifies this host with a one-time ticket. */
 export async function knock({ endpoints, ticket }: Seat, how: How): Promise<Socket> {
   const socket = await connectToAny(endpoints, how);
   try {
@@ -66,7 +66,7 @@ export async function knock({ endpoints, ticket }: Seat, how: How): Promise<Sock
   }
 }
 
-/** Punches from each of this host's endpoints to the other host's endpoint with the same index. */
+/** Tries hole punching on each pair of endpoints: local endpoint n to the peer's endpoint n. */
 async function punchAll(
   { waitMs, endpoints }: Introduction,
   own: readonly (Endpoint | undefined)[],
@@ -88,8 +88,8 @@ async function punchAll(
 }
 
 /**
- * Both hosts connect at the same moments, which TCP takes as a simultaneous open. An attempt without an answer stays.
- * One that a router has reset is made again in the next round, not at once, so that the hosts stay in step.
+ * Punches a hole by TCP simultaneous open: both hosts connect at the same moments. An unanswered attempt stays open. If
+ * a router resets it, the retry waits for the next round, to keep the hosts in step.
  */
 async function punch(begin: () => Socket, signal: AbortSignal): Promise<Socket | undefined> {
   const connected = Promise.withResolvers<Socket>();

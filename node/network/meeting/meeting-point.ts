@@ -1,6 +1,6 @@
 /**
- * The meetings of one network: it attends them, holds them as a relay, and watches the connections that pass NAT routers
- * and relays. The control process arranges meetings (`control/reach/`).
+ * NAT traversal for one network. A "meeting" is a rendezvous of two hosts at a relay; `control/reach/` arranges it.
+ * This file plays the host's and the relay's part, and watches connections through NATs and relays for stalls.
  */
 
 import type { Socket } from "node:net";
@@ -21,11 +21,11 @@ import { canonicalIp } from "./targets.ts";
 import { type Arrival, TICKET_MS, Tickets } from "./tickets.ts";
 import { decodeHello } from "./wire.ts";
 
-/** A stalled control connection is replaced before it is cut, so a false alarm is cheap. A data connection is not. */
+/** TCP timeouts in a row that mean a stall. Lower for control connections, which are replaced before being cut. */
 const TIMEOUTS_MAX = { control: 3, data: 4 };
 /** A connection through a suspect relay has this long to show that it works. */
 const DOUBT_MS = 1_500;
-/** Less than this is no progress: the kernel of a hung relay still acknowledges a ping. */
+/** Minimum bytes that count as progress. A ping is too little: a hung relay's kernel still acknowledges it. */
 const PROGRESS_BYTES_MIN = 4096;
 /** If a connection stalls before this much has arrived, its path may lose large packets. */
 const LARGE_BYTES = 64 << 10;
@@ -51,7 +51,7 @@ export class MeetingPoint {
   readonly #tickets = new Tickets();
   readonly #paths = new PathWatch();
   readonly #stopped = new AbortController();
-  /** By member: the address from which it has last seen this host come, if a NAT router had translated it. */
+  /** This host's address after NAT, as each member last observed it. */
   readonly #outerIps = new Map<HostId, string>();
   #onStalled: (connection: Connection) => void = () => {};
   #onUnknownTicket: (arrival: Arrival) => boolean = () => false;
@@ -66,22 +66,22 @@ export class MeetingPoint {
     this.#onStalled = listener;
   }
 
-  /** `listener` returns whether it has taken the socket. */
+  /** Registers a handler for connections with an unknown ticket. It returns true if it takes the socket. */
   onUnknownTicket(listener: (arrival: Arrival) => boolean): void {
     this.#onUnknownTicket = listener;
   }
 
-  /** The addresses of the NAT routers behind which the members see this host. */
+  /** This host's addresses after NAT, as the members observe them. */
   outerIps(): string[] {
     return [...new Set(this.#outerIps.values())].sort();
   }
 
-  /** Prepares a meeting of two other hosts at this network's port. Returns a ticket for each. */
+  /** As a relay, prepares a rendezvous of two other hosts. Returns a ticket for each. */
   reserve(order: MeetingOrder): Promise<[string, string]> {
     return this.relay.reserve(order);
   }
 
-  /** Attends a meeting, and returns its plain socket. Throws MeetingFailure. */
+  /** Meets the peer at a relay, and returns an unencrypted socket to it. Throws MeetingFailure. */
   async meet(appointment: Appointment, signal?: AbortSignal): Promise<Met> {
     const { peer, relay, bytesPerSecondMax } = appointment;
     const startMs = performance.now();
@@ -99,7 +99,7 @@ export class MeetingPoint {
     return { socket, way };
   }
 
-  /** Attends a meeting that this host has asked for, and makes the handshake there. Throws MeetingFailure. */
+  /** Meets the peer at a relay, then makes the handshake as the dialler. Throws MeetingFailure. */
   async dial(appointment: Appointment, signal?: AbortSignal): Promise<Connection> {
     const { socket, way } = await this.meet(appointment, signal);
     try {
@@ -110,7 +110,7 @@ export class MeetingPoint {
     }
   }
 
-  /** Begins to attend a meeting that another host has asked for. That host then begins the handshake. */
+  /** Meets a peer at a relay, at the peer's request. The peer then begins the handshake. */
   join(appointment: Appointment): void {
     this.meet(appointment).then(
       ({ socket }) => this.#deps.accept(socket),
@@ -134,7 +134,7 @@ export class MeetingPoint {
     });
   }
 
-  /** Gives a member a ticket for a plain socket to this host itself. */
+  /** Issues a ticket with which a member can open one unencrypted socket to this host. */
   expect(member: HostId): { ticket: string; socket: Promise<Socket> } {
     const { ticket, arrival } = this.#tickets.issue(member);
     const socket = arrival.then(async (arrived) => {
@@ -150,7 +150,7 @@ export class MeetingPoint {
     return knock(seat, this.#how(signal));
   }
 
-  /** Takes a connection that has begun with a meeting's hello. Returns false, and resets it, if its ticket is unknown. */
+  /** Handles an incoming rendezvous connection. If its ticket is unknown, resets it and returns false. */
   arrived(socket: Socket, hello: Buffer): boolean {
     const arrival = { socket, hello: decodeHello(hello) };
     const isTaken = this.#tickets.redeem(arrival) || this.#onUnknownTicket(arrival);
@@ -164,11 +164,11 @@ export class MeetingPoint {
     this.#paths.watch(socket, { timeoutsMax, onStalled: () => this.#stalled(connection) });
   }
 
-  /** Call this with the multiaddr from which a member has seen this host come, on a connection that this host dialled. */
+  /** Records this host's address as a member has observed it on an outgoing connection. */
   seenAt(observed: string, connection: Libp2pConnection, socket: Socket): void {
     const [outer, own] = [canonicalIp(ipOf(observed)), canonicalIp(connection.localIp)];
     if (outer === undefined || own === undefined) return;
-    // A member that sees a loopback address is reached through a tunnel, which says nothing about this host's network.
+    // Ignore a loopback address: it comes from a tunnel, and says nothing about this host's network.
     if (outer === own || /^(?:127\.|::1$)/.test(outer)) return void this.#outerIps.delete(connection.peer);
     this.#outerIps.set(connection.peer, outer);
     this.watch(connection, socket);
@@ -189,7 +189,7 @@ export class MeetingPoint {
     await Promise.all(tests);
   }
 
-  /** Cuts what this host relays for hosts that are no members any more, and what those relay for this host. */
+  /** Cuts the relayed connections that involve a former member, as an endpoint or as the relay. */
   recheck(): void {
     const { isMember, connections } = this.#deps;
     this.relay.cut((host) => !isMember(host));

@@ -10,7 +10,7 @@ import { tcpInfo } from "../socket-options.ts";
 const POLL_EVERY_MS = 400;
 
 export type Watched = {
-  /** The kernel doubles its wait each time. With a round trip of 40 ms, 3 timeouts take 1.7 s and 4 take 3.6 s. */
+  /** TCP timeouts in a row that mean a stall. With a round trip of 40 ms, 3 take 1.7 s; with back-off, 4 take 3.6 s. */
   timeoutsMax: number;
   /** Called again and again while the stall lasts. */
   onStalled(): void;

@@ -1,4 +1,4 @@
-/** Counts the bytes that one process relays, and keeps them within the relay's rate and its bytes for the month. */
+/** Counts the bytes that one process relays, and enforces the relay's rate limit and monthly quota. */
 
 export type RelayLimits = {
   /** Shared by all relayed connections of this process, in both directions. */
@@ -8,13 +8,13 @@ export type RelayLimits = {
 };
 
 const ACCOUNT_AFTER_MS = 1_000;
-/** A timer may fire this late without a loss of rate. */
+/** The rate limit allows a burst of this length, so that a late timer costs no throughput. */
 const BURST_MS = 50;
 
 export class RelayMeter {
   #limits: RelayLimits = { account: async () => Number.POSITIVE_INFINITY };
   #unaccountedBytes = 0;
-  /** The result of the last `account`, minus the bytes that were being accounted or were relayed since. */
+  /** The remaining monthly quota: the last result of `account`, minus the relayed bytes that it did not include. */
   #leftBytes = Number.POSITIVE_INFINITY;
   #totalBytes = 0;
   /** The time from which more bytes may be relayed without exceeding the rate. */

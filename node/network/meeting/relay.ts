@@ -1,4 +1,4 @@
-/** The relay's part in a meeting (`wire.ts`): it introduces two hosts, and copies their bytes if they find no hole. */
+/** The relay's side of a rendezvous (`wire.ts`): introduces two hosts, and forwards bytes if hole punching fails. */
 
 import { isIPv6, type Socket } from "node:net";
 import { messageOf } from "../../../protocol/errors.ts";
@@ -19,7 +19,7 @@ const BUFFER_BYTES_MIN = 4 << 10;
 /** With a rate limit, a buffer holds at most this many seconds of data, because other connections wait behind it. */
 const BUFFER_SECONDS_MAX = 0.05;
 const UNSENT_BYTES_MAX = 128 << 10;
-/** A host that answers none of this many retransmissions is gone. Its peer cannot see that, so the relay tells it. */
+/** Unanswered retransmissions after which a host counts as gone. The relay tells its peer, which cannot see that. */
 const TIMEOUTS_MAX = { control: 5, data: 4 };
 /** Maximum number of meetings and relayed connections that one member may have asked for. */
 const MEETINGS_PER_HOST_MAX = 1024;
@@ -31,7 +31,7 @@ export type MeetingOrder = {
   /** The host that has asked for the meeting, and the other one. */
   between: readonly [HostId, HostId];
   punches: boolean;
-  /** Whether this host copies the bytes if there is no hole. */
+  /** Whether this relay forwards the traffic if hole punching fails. */
   carries: boolean;
 };
 
@@ -60,7 +60,7 @@ export class Relay {
     return [one.ticket, other.ticket];
   }
 
-  /** Holds a meeting for a joiner that has presented an invitation's ticket. Returns the ticket for the inviter. */
+  /** Prepares a rendezvous between a joining host and its inviter. Returns the inviter's ticket. */
   reserveForGuest(guest: Arrival, inviter: HostId): string {
     const { ticket, arrival } = this.#deps.tickets.issue(`guests of ${inviter}`);
     const order = { between: [inviter, inviter], punches: false, carries: true, isGuest: true } as const;
@@ -92,7 +92,7 @@ export class Relay {
     return meeting;
   }
 
-  /** Holds the meeting to its end. Never rejects. */
+  /** Runs one rendezvous from start to end. Never rejects. */
   async #hold(meeting: Meeting, coming: readonly [Promise<Arrival>, Promise<Arrival>]): Promise<void> {
     const { signal } = meeting.ended;
     try {
@@ -136,7 +136,7 @@ export class Relay {
   }
 }
 
-/** Tells each host where the other is. Returns the verdict for the hole that both have punched, if there is one. */
+/** Sends each host the other's endpoints. If hole punching succeeds, returns the verdict that names the endpoint. */
 async function introduce(
   both: readonly [Arrival, Arrival],
   { punches, ended }: Meeting,

@@ -5,10 +5,10 @@ import type { RelayMeter } from "./relay-meter.ts";
 import { renewed, reset } from "./sockets.ts";
 
 export type PairOptions = {
-  /** Each direction has one buffer of this size, and reads again when the other socket has taken it. */
+  /** Buffer size per direction. Reading resumes when the buffer has been written to the other socket. */
   bufferBytes: number;
   meter: RelayMeter;
-  /** Called when the month's bytes are used up. */
+  /** Called when the monthly quota is used up. */
   onUsedUp(): void;
 };
 
@@ -18,7 +18,7 @@ export class RelayedPair {
   readonly closed: Promise<unknown>;
   readonly #options: PairOptions;
 
-  /** Takes the connections out of the two sockets, which must have no unread bytes. Throws if one has ended. */
+  /** Takes over both sockets, which must have no unread bytes. Throws if one has ended. */
   constructor(one: Socket, other: Socket, options: PairOptions) {
     this.#options = options;
     if (one.destroyed || other.destroyed)
@@ -51,7 +51,7 @@ export class RelayedPair {
     return renewed(socket, { allowHalfOpen: true, onread: { buffer, callback } });
   }
 
-  /** Returns whether the socket may read on at once. Otherwise resumes it later. */
+  /** Forwards bytes to the other socket. Returns false if reading must pause; it is then resumed later. */
   #pass(index: 0 | 1, bytes: Buffer): boolean {
     const { meter, onUsedUp } = this.#options;
     const [from, to] = [this.sockets[index], this.sockets[1 - index]!];
@@ -64,7 +64,7 @@ export class RelayedPair {
       if (leftMs > 0) setTimeout(() => from.resume(), leftMs).unref();
       else from.resume();
     });
-    // Node calls the function above only after this one has returned, even if the kernel took all bytes at once.
+    // The write callback cannot have run yet: Node calls it asynchronously, even if the write completed at once.
     isPaused = waitMs > 0 || to.writableLength > 0;
     if (meter.isUsedUp) onUsedUp();
     return !isPaused;

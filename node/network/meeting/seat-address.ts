@@ -1,6 +1,6 @@
 /**
- * An inviter that cannot be dialled leaves a seat at its relays: a ticket that lasts as long as the invitation. The
- * ticket is a hash of the invitation's secret, so a relay cannot use the invitation.
+ * Addresses for reaching an inviter that cannot be dialled. It registers a ticket (a "seat") at its relays, valid as
+ * long as the invitation. The ticket is a hash of the invitation's secret, so a relay cannot use the invitation.
  */
 
 import { createHash } from "node:crypto";
@@ -25,7 +25,7 @@ export function seatAddress(
   return `${relay}/seat/${seatTicket(secret)}/p2p/${inviter}`;
 }
 
-/** Returns undefined if the address is not from `seatAddress`. */
+/** Parses a result of `seatAddress`; undefined for any other address. */
 export function parseSeatAddress(address: string): (Seat & { peer: HostId }) | undefined {
   const [, ticket, peer] = /\/seat\/([0-9a-f]{32})\/p2p\/(\w+)$/.exec(address) ?? [];
   const endpoint = endpointOf(address);

@@ -1,4 +1,4 @@
-/** Opens, renews and ends the plain TCP sockets of meetings. */
+/** Helpers for the unencrypted TCP sockets used in hole punching and relaying. */
 
 import { once } from "node:events";
 import {
@@ -93,5 +93,5 @@ export function reset(socket: Socket): void {
   else socket.resetAndDestroy();
 }
 
-/** Each error also closes the socket, and its users wait for that. */
+/** Socket errors need no handling: each also closes the socket, and callers wait for "close". */
 function ignore(): void {}

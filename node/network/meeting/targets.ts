@@ -40,7 +40,7 @@ export function mayPunch({ host, port }: Endpoint): boolean {
   return port >= PORT_MIN && isElsewhere(host);
 }
 
-/** The address from which this host punches over IPv6; undefined if it has no global one. */
+/** Returns this host's global IPv6 address for hole punching; undefined if it has none. */
 export function globalIpv6(): string | undefined {
   return ownIpv6Addresses().find((ip) => /^[23][0-9a-f]{3}:/.test(ip));
 }

@@ -21,7 +21,7 @@ type Open = { owner: string; arrive(arrival: Arrival): void; withdraw(): void };
 export class Tickets {
   readonly #open = new Map<string, Open>();
 
-  /** Throws if `owner` has too many unused tickets. */
+  /** Issues a one-time ticket. Throws if `owner` has too many unused ones. */
   issue(owner: string): Issued {
     const owned = [...this.#open.values()].filter((each) => each.owner === owner);
     if (owned.length >= OPEN_TICKETS_MAX)
@@ -47,7 +47,7 @@ export class Tickets {
     return { ticket, arrival };
   }
 
-  /** Passes the socket to the user of its ticket. Returns false if no such ticket is open. */
+  /** Passes the socket to the code that waits for its ticket. Returns false if no such ticket is open. */
   redeem(arrival: Arrival): boolean {
     const open = this.#open.get(arrival.hello.ticket);
     open?.arrive(arrival);

@@ -14,7 +14,7 @@
 
 import type { Socket } from "node:net";
 
-/** The first byte of a meeting. libp2p's connections begin with 0x13, so both can share a port. */
+/** The first byte of a rendezvous connection. libp2p's begin with 0x13, so both can share a port. */
 export const MEETING = 0x4d;
 export const TICKET_SIZE = 16;
 const ENDPOINT_SIZE = 48;
@@ -33,7 +33,7 @@ export type Introduction = {
   waitMs: number;
   /** The round trip between the relay and the other host. */
   beyondMs: number;
-  /** The other host as the relay sees it, and the IPv6 endpoint from its hello. */
+  /** The peer's endpoints: the one that the relay observes, and the IPv6 one that the peer reported. */
   endpoints: readonly [Endpoint | undefined, Endpoint | undefined];
 };
 

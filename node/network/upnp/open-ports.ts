@@ -17,17 +17,17 @@ export type OpenPortsOptions = {
   checkEveryMs?: number;
 };
 
-/** A port of the router that leads to this host, and when its lease was last renewed. */
+/** A router port that is forwarded to this host, and when its lease was last renewed. */
 type Opened = { outerPort: number; renewedAtMs: number };
 
 const ROLES: readonly Role[] = ["control", "data"];
 const CHECK_EVERY_MS = 10_000;
-/** A router closes the ports of a host that has died after this time. */
+/** Lifetime of a port mapping. If this host dies, the router closes its ports after this time. */
 const LEASE_SECONDS = 3600;
 const RENEW_AFTER_MS = (LEASE_SECONDS * 1000) / 3;
-/** So many outer ports are tried, because each host of a site needs its own. */
+/** How many external ports to try. Each host behind the router needs its own. */
 const PORTS_TRIED = 32;
-/** The daemon's start and its end wait for the router at most so long. */
+/** How long the daemon waits for the router at startup and at shutdown. */
 const START_MS = 5_000;
 const CLOSE_MS = 2_000;
 
@@ -61,7 +61,7 @@ export class OpenPorts {
     return this.#problem;
   }
 
-  /** Returns the multiaddr at which the router leads to this host; undefined if it does not. */
+  /** Returns the router's public multiaddr that is forwarded to this host; undefined if there is none. */
   outerAddress(role: Role): string | undefined {
     const opened = this.#opened.get(role);
     return opened && this.#outerIp && `/ip4/${this.#outerIp}/tcp/${opened.outerPort}`;

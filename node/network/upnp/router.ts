@@ -15,7 +15,7 @@ import { parseXml, XmlElement } from "@rgrove/parse-xml";
 const SSDP = { address: "239.255.255.250", port: 1900 };
 const DEVICES = [1, 2].map((version) => `urn:schemas-upnp-org:device:InternetGatewayDevice:${version}`);
 const SERVICE = /^urn:schemas-upnp-org:service:WAN(?:IP|PPP)Connection:\d$/;
-/** Routers answer within the second that a search allows them. This is time for three searches. */
+/** Time for three SSDP searches. Routers answer each within a second. */
 const SEARCH_MS = 3_000;
 const SEARCH_EVERY_MS = 1_000;
 const ANSWER_MS = 3_000;
@@ -116,7 +116,7 @@ async function addressTowards(ip: string): Promise<string> {
   }
 }
 
-/** Returns the address of the gateway's description. */
+/** Finds the gateway by SSDP, and returns the URL of its device description. */
 async function search(
   { gateway, innerIp }: { gateway: string; innerIp: string },
   signal: AbortSignal,
@@ -126,8 +126,8 @@ async function search(
   const ask = (): void => {
     for (const device of DEVICES) {
       const head = `M-SEARCH * HTTP/1.1\r\nHOST: ${SSDP.address}:${SSDP.port}\r\nMAN: "ssdp:discover"\r\n`;
-      // A firewall on this host passes the answer only if the search went to the gateway's own address. But
-      // version 1 need not answer such a search.
+      // Search by both multicast and unicast. This host's firewall may pass only the answer to a unicast search, but
+      // UPnP version 1 need not answer one.
       for (const to of [SSDP.address, gateway]) {
         socket.send(`${head}MX: 1\r\nST: ${device}\r\n\r\n`, SSDP.port, to, () => undefined);
       }
