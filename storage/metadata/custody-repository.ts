@@ -5,16 +5,12 @@
 import { CERTIFICATES_MAX } from "../../protocol/custody.ts";
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { keyOf, prefixOf } from "./keyspaces.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { CustodyRecord } from "./records.ts";
 
-export class CustodyRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<CustodyRecord>;
-
+export class CustodyRepository extends Repository<CustodyRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "custody", CustodyRecord);
+    super(store, "custody", CustodyRecord);
   }
 
   /**
@@ -22,7 +18,7 @@ export class CustodyRepository {
    * generation (the VM's time on one host). If a VM has more than CERTIFICATES_MAX, the oldest are dropped.
    */
   async put(records: readonly CustodyRecord[], durability: Durability): Promise<void> {
-    await this.#store.exclusive(async () => this.#store.write(await this.putOperations(records), durability));
+    await this.store.exclusive(async () => this.store.write(await this.putOperations(records), durability));
   }
 
   /**
@@ -34,9 +30,9 @@ export class CustodyRepository {
     const keys = new Map<string, Set<string>>();
     for (const record of records) {
       const { domain, generation } = record.certificate;
-      operations.push(this.#records.put([domain, generation], record));
+      operations.push(this.records.put([domain, generation], record));
       const known =
-        keys.get(domain) ?? new Set(await this.#store.keys({ prefix: prefixOf("custody", domain) }));
+        keys.get(domain) ?? new Set(await this.store.keys({ prefix: prefixOf("custody", domain) }));
       keys.set(domain, known.add(keyOf("custody", domain, generation)));
     }
     for (const known of keys.values()) {
@@ -47,7 +43,7 @@ export class CustodyRepository {
   }
 
   async get(domain: string, generation: number): Promise<CustodyRecord | undefined> {
-    return this.#records.get(domain, generation);
+    return this.records.get(domain, generation);
   }
 
   /**
@@ -55,10 +51,6 @@ export class CustodyRepository {
    * all chains, one after the other.
    */
   async list(domain?: string): Promise<CustodyRecord[]> {
-    return domain === undefined ? this.#records.list() : this.#records.list(domain);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    return domain === undefined ? this.records.list() : this.records.list(domain);
   }
 }

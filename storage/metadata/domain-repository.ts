@@ -3,12 +3,10 @@ import { NOBODY } from "../../protocol/recovery.ts";
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { keyOf, prefixOf } from "./keyspaces.ts";
 import { MetadataError } from "./metadata-errors.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { DomainRecord } from "./records.ts";
 
-export class DomainRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<DomainRecord>;
+export class DomainRepository extends Repository<DomainRecord> {
   /**
    * An index for `find`: for each VM id, the names that its record may have. A name is added before its record is
    * written, so the index may have extra names, but lacks none. Kept in memory only: earlier versions of Sojourn would
@@ -21,8 +19,7 @@ export class DomainRepository {
   #indexed = 0;
 
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "domain", DomainRecord);
+    super(store, "domain", DomainRecord);
   }
 
   /**
@@ -30,7 +27,7 @@ export class DomainRepository {
    * METADATA_GENERATION_LOWERED. Each generation has only one owner; otherwise this throws METADATA_OWNER_CHANGED.
    */
   async put(record: DomainRecord, durability: Durability): Promise<void> {
-    await this.#store.exclusive(async () => this.#store.write(await this.putOperations(record), durability));
+    await this.store.exclusive(async () => this.store.write(await this.putOperations(record), durability));
   }
 
   /**
@@ -38,8 +35,8 @@ export class DomainRepository {
    * Call this within `exclusive`. Throws as `put` does.
    */
   async putOperations(record: DomainRecord): Promise<WriteOperation[]> {
-    const operation = this.#records.put([record.id], record);
-    const stored = await this.#records.get(record.id);
+    const operation = this.records.put([record.id], record);
+    const stored = await this.records.get(record.id);
     if (stored !== undefined && record.generation < stored.generation) {
       throw new MetadataError({
         code: "METADATA_GENERATION_LOWERED",
@@ -82,7 +79,7 @@ export class DomainRepository {
   }
 
   async get(id: string): Promise<DomainRecord | undefined> {
-    return this.#records.get(id);
+    return this.records.get(id);
   }
 
   /**
@@ -109,29 +106,25 @@ export class DomainRepository {
   }
 
   async list(): Promise<DomainRecord[]> {
-    return this.#records.listAll();
+    return this.records.listAll();
   }
 
   /** Deletes all records of a VM except its placement and history, in one batch. Its disks' files stay. */
   async remove(id: string, durability: Durability): Promise<void> {
-    await this.#store.exclusive(async () => {
+    await this.store.exclusive(async () => {
       const prefixes = (
         ["vbd", "generation", "bitmap", "replica", "custody", "failure", "protection", "exported"] as const
       ).map((space) => prefixOf(space, id));
-      const keys = await Promise.all(prefixes.map((prefix) => this.#store.keys({ prefix })));
+      const keys = await Promise.all(prefixes.map((prefix) => this.store.keys({ prefix })));
       const single = (["point", "keptPoints", "sums", "trial", "terms"] as const).map((space) =>
         keyOf(space, id),
       );
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
       const indexed = this.#indexed;
-      await this.#store.write([this.#records.remove(id), ...rest], durability);
+      await this.store.write([this.records.remove(id), ...rest], durability);
       // Keep the names if any were added during the write: a commit that the journal prepared then may store the VM
       // again.
       if (this.#indexed === indexed) this.#names.delete(id);
     });
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
   }
 }

@@ -4,7 +4,7 @@
  */
 import { z } from "zod";
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 
 export const ExportRecord = z.strictObject({
   domain: z.string().min(1).max(256),
@@ -14,25 +14,17 @@ export const ExportRecord = z.strictObject({
 });
 export type ExportRecord = z.infer<typeof ExportRecord>;
 
-export class ExportRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<ExportRecord>;
-
+export class ExportRepository extends Repository<ExportRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "exported", ExportRecord);
+    super(store, "exported", ExportRecord);
   }
 
   async put(record: ExportRecord, durability: Durability): Promise<void> {
-    await this.#store.write([this.#records.put([record.domain, record.generation], record)], durability);
+    await this.store.write([this.records.put([record.domain, record.generation], record)], durability);
   }
 
   /** Returns the records of one VM, or of all. */
   async list(domain?: string): Promise<ExportRecord[]> {
-    return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    return domain === undefined ? this.records.listAll() : this.records.list(domain);
   }
 }

@@ -1,6 +1,6 @@
 /** Migrations away from this host that failed, to show to users. Keeps the newest ones of each VM. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { FailureRecord } from "./records.ts";
 
 /**
@@ -9,13 +9,9 @@ import { FailureRecord } from "./records.ts";
  */
 export const FAILURES_PER_DOMAIN_MAX = 32;
 
-export class FailureRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<FailureRecord>;
-
+export class FailureRepository extends Repository<FailureRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "failure", FailureRecord);
+    super(store, "failure", FailureRecord);
   }
 
   /**
@@ -24,22 +20,18 @@ export class FailureRepository {
    */
   async add(record: FailureRecord, durability: Durability): Promise<void> {
     const { domain, migration } = record;
-    await this.#store.exclusive(async () => {
+    await this.store.exclusive(async () => {
       const known = await this.list(domain);
       if (known.some((other) => other.migration === migration)) return;
       const surplus = known.slice(FAILURES_PER_DOMAIN_MAX - 1);
-      const removals = surplus.map((old) => this.#records.remove(domain, old.migration));
-      await this.#store.write([this.#records.put([domain, migration], record), ...removals], durability);
+      const removals = surplus.map((old) => this.records.remove(domain, old.migration));
+      await this.store.write([this.records.put([domain, migration], record), ...removals], durability);
     });
   }
 
   /** Returns the failed migrations of a VM, or of all, newest first. */
   async list(domain?: string): Promise<FailureRecord[]> {
-    const records = domain === undefined ? this.#records.list() : this.#records.list(domain);
+    const records = domain === undefined ? this.records.list() : this.records.list(domain);
     return (await records).sort((one, other) => other.endedAt - one.endedAt);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
   }
 }

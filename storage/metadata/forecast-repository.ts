@@ -6,7 +6,7 @@
 import { z } from "zod";
 import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { prefixOf } from "./keyspaces.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 
 /** At most this many records are kept. Each takes about 1 KiB. */
 export const FORECASTS_MAX = 1000;
@@ -101,13 +101,9 @@ export type LinkRecord = z.infer<typeof LinkRecord>;
 const ForecastRecord = z.discriminatedUnion("kind", [MoveRecord, LinkRecord]);
 export type ForecastRecord = z.infer<typeof ForecastRecord>;
 
-export class ForecastRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<ForecastRecord>;
-
+export class ForecastRepository extends Repository<ForecastRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "forecast", ForecastRecord);
+    super(store, "forecast", ForecastRecord);
   }
 
   /**
@@ -115,23 +111,19 @@ export class ForecastRepository {
    * records, drops the oldest.
    */
   async put(record: ForecastRecord): Promise<void> {
-    await this.#store.exclusive(async () => {
-      const operation = this.#records.put([Math.floor(record.atMs), record.id], record);
-      const keys = (await this.#store.keys({ prefix: prefixOf("forecast") })).filter(
+    await this.store.exclusive(async () => {
+      const operation = this.records.put([Math.floor(record.atMs), record.id], record);
+      const keys = (await this.store.keys({ prefix: prefixOf("forecast") })).filter(
         (key) => key !== operation.key,
       );
       const surplus = keys.slice(0, Math.max(0, keys.length + 1 - FORECASTS_MAX));
       const dropped = surplus.map((key): WriteOperation => ({ type: "del", key }));
-      await this.#store.write([operation, ...dropped], { sync: false });
+      await this.store.write([operation, ...dropped], { sync: false });
     });
   }
 
   /** Returns all records, the oldest first. */
   async list(): Promise<ForecastRecord[]> {
-    return this.#records.list();
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    return this.records.list();
   }
 }

@@ -88,33 +88,28 @@ export class StoredMetadata {
 
   /** Reads all records and returns those that cannot be read. */
   async verify(): Promise<InvalidRecord[]> {
-    const { domains, vbds, generations, replicas, placements, history, custody, journal } = this;
-    const all = [
-      domains,
-      vbds,
-      generations,
-      replicas,
-      placements,
-      history,
-      custody,
-      journal,
+    const repositories = [
+      this.domains,
+      this.vbds,
+      this.generations,
+      this.replicas,
+      this.placements,
+      this.history,
+      this.custody,
+      this.journal,
       this.keptPoints,
       this.sums,
       this.terms,
       this.guards,
       this.trials,
-    ];
-    const repositories = [
-      ...all,
       this.waiting,
       this.forecasts,
       this.failures,
       this.replications,
       this.points,
+      this.exports,
     ];
-    return (
-      await Promise.all([...repositories, this.exports].map((repository) => repository.invalid()))
-    ).flat();
+    return (await Promise.all(repositories.map((repository) => repository.invalid()))).flat();
   }
 
   /** Waits for calls in progress, then closes. Idempotent. Afterwards every other call throws METADATA_CLOSED. */

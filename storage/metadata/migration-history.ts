@@ -1,7 +1,7 @@
 /** The history of finished migrations, to show to users. Keeps the newest ones of each VM. */
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { partsOf, prefixOf } from "./keyspaces.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { HistoryRecord } from "./records.ts";
 
 /** At most this many records are kept per VM. This is about a year of migrations, and takes some 100 KiB. */
@@ -13,18 +13,14 @@ export type FencedDisk = { domain: string; path: string; generation: number };
 /** The `figures` of a record with the outcome `fenced`. `purged`: those of `files` that `sojourn purge` has handled. */
 type FencedFigures = { files?: string[]; purged?: string[]; point?: string };
 
-export class HistoryRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<HistoryRecord>;
-
+export class HistoryRepository extends Repository<HistoryRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "history", HistoryRecord);
+    super(store, "history", HistoryRecord);
   }
 
   /** Adds the record of a finished migration. Drops the oldest if the VM has more than HISTORY_PER_DOMAIN_MAX. */
   async add(record: HistoryRecord, durability: Durability): Promise<void> {
-    await this.#store.exclusive(async () => this.#store.write(await this.addOperations(record), durability));
+    await this.store.exclusive(async () => this.store.write(await this.addOperations(record), durability));
   }
 
   /**
@@ -33,7 +29,7 @@ export class HistoryRepository {
    */
   async addOperations(record: HistoryRecord): Promise<WriteOperation[]> {
     const prefix = prefixOf("history", record.domain);
-    const keys = await this.#store.keys({ prefix });
+    const keys = await this.store.keys({ prefix });
     const sequence = Number(keys.at(-1)?.slice(prefix.length) ?? 0) + 1;
     const oldest = keys.slice(0, Math.max(0, keys.length + 1 - HISTORY_PER_DOMAIN_MAX));
     // Keep the records that name disks which were set aside, or `purge` would not find those.
@@ -41,14 +37,14 @@ export class HistoryRepository {
     const needed = fenced.filter((each) => unpurgedOf(each.record).length > 0).map(({ key }) => key);
     const surplus = oldest.filter((key) => !needed.includes(key));
     return [
-      this.#records.put([record.domain, sequence], record),
+      this.records.put([record.domain, sequence], record),
       ...surplus.map((key): WriteOperation => ({ type: "del", key })),
     ];
   }
 
   /** Returns the finished migrations of a VM, or those of all VMs, one VM after the other; newest first. */
   async list(domain?: string): Promise<HistoryRecord[]> {
-    return (await (domain === undefined ? this.#records.list() : this.#records.list(domain))).reverse();
+    return (await (domain === undefined ? this.records.list() : this.records.list(domain))).reverse();
   }
 
   /** Returns the disks that were set aside and not purged, of one VM or of all. */
@@ -59,34 +55,30 @@ export class HistoryRepository {
   }
 
   async forgetFencedDisk({ domain, path }: FencedDisk): Promise<void> {
-    await this.#store.exclusive(async () => {
+    await this.store.exclusive(async () => {
       const naming = (await this.#fenced(domain)).filter(({ record }) => unpurgedOf(record).includes(path));
       const operations = naming.map(({ key, record }) => {
         const before = JSON.parse(record.figures) as FencedFigures;
         const figures = JSON.stringify({ ...before, purged: [...(before.purged ?? []), path] });
-        return this.#records.put(partsOf(key), { ...record, figures });
+        return this.records.put(partsOf(key), { ...record, figures });
       });
-      await this.#store.write(operations, { sync: true });
+      await this.store.write(operations, { sync: true });
     });
   }
 
   /** Searches the records' bytes first, because decoding the whole history of a host takes long. */
   async #fenced(domain?: string): Promise<{ key: string; record: HistoryRecord }[]> {
     const prefix = domain === undefined ? prefixOf("history") : prefixOf("history", domain);
-    return (await this.#store.entries({ prefix }))
+    return (await this.store.entries({ prefix }))
       .filter(({ value }) => Buffer.from(value).includes('"outcome":"fenced"'))
       .flatMap(({ key, value }) => {
         try {
-          return [{ key, record: this.#records.decode(key, value) }];
+          return [{ key, record: this.records.decode(key, value) }];
         } catch {
           // A damaged record must not fail a migration's commit. `invalid` reports it.
           return [];
         }
       });
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
   }
 }
 

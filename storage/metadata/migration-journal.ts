@@ -16,7 +16,7 @@ import type { PerDomainRepository } from "./per-domain-repository.ts";
 import type { PlacementRepository } from "./placement-repository.ts";
 import type { KeptPointsRecord, TermsRecord } from "./point-records.ts";
 import type { PointRepository } from "./point-repository.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import type {
   CustodyRecord,
   DomainRecord,
@@ -78,16 +78,13 @@ type Repositories = {
  */
 type Built = { changes: Commit; operations: readonly WriteOperation[]; writes: number };
 
-export class JournalRepository {
-  readonly #store: KeyValueStore;
+export class JournalRepository extends Repository<JournalEntry> {
   readonly #repositories: Repositories;
-  readonly #records: RecordSpace<JournalEntry>;
   readonly #built = new Map<string, Built>();
 
   constructor(store: KeyValueStore, repositories: Repositories) {
-    this.#store = store;
+    super(store, "journal", JournalEntry);
     this.#repositories = repositories;
-    this.#records = new RecordSpace(store, "journal", JournalEntry);
   }
 
   /** Stores a migration's entry, in place of its earlier one. Durable when it completes. */
@@ -96,11 +93,11 @@ export class JournalRepository {
   }
 
   async get(migration: string): Promise<JournalEntry | undefined> {
-    return this.#records.get(migration);
+    return this.records.get(migration);
   }
 
   async list(): Promise<JournalEntry[]> {
-    return this.#records.list();
+    return this.records.list();
   }
 
   /** Deletes a migration's entry. Durable when it completes. */
@@ -115,8 +112,8 @@ export class JournalRepository {
   async commit(changes: Commit): Promise<void> {
     const migration = changes.journal?.record.migration;
     if (migration !== undefined) this.#built.delete(migration);
-    await this.#store.exclusive(async () => {
-      await this.#store.write(await this.#operationsOf(changes), { sync: true });
+    await this.store.exclusive(async () => {
+      await this.store.write(await this.#operationsOf(changes), { sync: true });
     });
   }
 
@@ -132,17 +129,17 @@ export class JournalRepository {
    * Writes the commit that was last built for a migration. Builds it again first if anything was written since.
    */
   async commitBuilt(migration: string): Promise<void> {
-    await this.#store.exclusive(async () => {
+    await this.store.exclusive(async () => {
       let built = this.#built.get(migration);
       assert(built !== undefined, "a commit was prepared");
       this.#built.delete(migration);
-      if (built.writes !== this.#store.writes) built = await this.#build(built.changes);
-      await this.#store.write(built.operations, { sync: true });
+      if (built.writes !== this.store.writes) built = await this.#build(built.changes);
+      await this.store.write(built.operations, { sync: true });
     });
   }
 
   async #build(changes: Commit): Promise<Built> {
-    const { writes } = this.#store;
+    const { writes } = this.store;
     return { changes, operations: await this.#operationsOf(changes), writes };
   }
 
@@ -168,9 +165,9 @@ export class JournalRepository {
     ]);
     const operations: WriteOperation[] = reading.flat();
     for (const migration of [changes.journalRemoved ?? []].flat())
-      operations.push(this.#records.remove(migration));
+      operations.push(this.records.remove(migration));
     if (changes.journal !== undefined) {
-      operations.push(this.#records.put([changes.journal.record.migration], changes.journal));
+      operations.push(this.records.put([changes.journal.record.migration], changes.journal));
     }
     for (const vbd of changes.vbdsRemoved ?? []) operations.push(vbds.removeOperation(vbd));
     for (const vbd of changes.vbds ?? []) operations.push(vbds.putOperation(vbd));
@@ -183,9 +180,5 @@ export class JournalRepository {
     if (changes.terms !== undefined) operations.push(terms.putOperation(changes.terms));
     if (changes.trial !== undefined) operations.push(trials.putOperation(changes.trial));
     return operations;
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
   }
 }

@@ -1,39 +1,17 @@
 /** Stores the state of each replica on this host that gets recovery points of a running VM. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { PerDomainRepository } from "./per-domain-repository.ts";
 import { PointRecord } from "./records.ts";
 import type { ReplicaRepository } from "./replica-repository.ts";
 
-export class PointRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<PointRecord>;
-
+/** Has no `put`, because a record must be written in one batch with the replica's ReplicaRecord. */
+export class PointRepository extends PerDomainRepository<PointRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "point", PointRecord);
-  }
-
-  /**
-   * Returns the write of `record` as an operation, because it must be in one batch with the replica's ReplicaRecord.
-   */
-  putOperation(record: PointRecord) {
-    return this.#records.put([record.domain], record);
-  }
-
-  async get(domain: string): Promise<PointRecord | undefined> {
-    return this.#records.get(domain);
-  }
-
-  async list(): Promise<PointRecord[]> {
-    return this.#records.listAll();
+    super(store, "point", PointRecord);
   }
 
   async remove(domain: string, durability: Durability): Promise<void> {
-    await this.#store.write([this.#records.remove(domain)], durability);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    await this.store.write([this.records.remove(domain)], durability);
   }
 }
 

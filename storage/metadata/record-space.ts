@@ -108,6 +108,21 @@ export class RecordSpace<T> {
   }
 }
 
+/** The base of the repositories that keep their records in one keyspace. */
+export abstract class Repository<T> {
+  protected readonly store: KeyValueStore;
+  protected readonly records: RecordSpace<T>;
+
+  constructor(store: KeyValueStore, keyspace: Keyspace, schema: z.ZodType<T>) {
+    this.store = store;
+    this.records = new RecordSpace(store, keyspace, schema);
+  }
+
+  async invalid(): Promise<InvalidRecord[]> {
+    return this.records.invalid();
+  }
+}
+
 /** Turns a METADATA_RECORD_INVALID into the key and reason that it has. Throws any other error again. */
 export function invalidRecordOf(error: unknown): InvalidRecord {
   if (!(error instanceof MetadataError) || error.detail.code !== "METADATA_RECORD_INVALID") throw error;

@@ -223,6 +223,13 @@ export const FailureRecord = z.strictObject({
 });
 export type FailureRecord = z.infer<typeof FailureRecord>;
 
+const Bandwidth = z.array(
+  z.strictObject({
+    bytesPerSecond: z.number(),
+    hours: z.exactOptional(z.strictObject({ from: z.number(), to: z.number() })),
+  }),
+);
+
 /** A migration away from this host that waits for its turn. */
 export const WaitingRecord = z.strictObject({
   domain: Id,
@@ -238,14 +245,7 @@ export const WaitingRecord = z.strictObject({
    * The operator's limits for the rate of this migration, each with the hours in which it applies. They are used
    * instead of the host's limits.
    */
-  bandwidth: z.exactOptional(
-    z.array(
-      z.strictObject({
-        bytesPerSecond: z.number(),
-        hours: z.exactOptional(z.strictObject({ from: z.number(), to: z.number() })),
-      }),
-    ),
-  ),
+  bandwidth: z.exactOptional(Bandwidth),
   /** The VM was off when the migration was requested, so it may migrate while it is still off. */
   wasOff: z.exactOptional(z.boolean()),
 });
@@ -299,14 +299,7 @@ export const ReplicationRecord = z.strictObject({
   /** The time between two recovery points; absent if the host gets no more points. */
   everyMs: z.exactOptional(z.int().min(1)),
   /** The operator's limits for the replication bandwidth, each with the hours in which it applies. */
-  bandwidth: z.exactOptional(
-    z.array(
-      z.strictObject({
-        bytesPerSecond: z.number(),
-        hours: z.exactOptional(z.strictObject({ from: z.number(), to: z.number() })),
-      }),
-    ),
-  ),
+  bandwidth: z.exactOptional(Bandwidth),
   /** The last recovery point that has arrived completely on the replica's host. */
   point: z.exactOptional(PointName),
   /**

@@ -1,43 +1,35 @@
 /** Records of the copies of VMs' disks on all hosts, this one included. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { ReplicaRecord } from "./records.ts";
 
-export class ReplicaRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<ReplicaRecord>;
-
+export class ReplicaRepository extends Repository<ReplicaRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "replica", ReplicaRecord);
+    super(store, "replica", ReplicaRecord);
   }
 
   async put(record: ReplicaRecord, durability: Durability): Promise<void> {
-    await this.#store.write([this.putOperation(record)], durability);
+    await this.store.write([this.putOperation(record)], durability);
   }
 
   /**
    * Returns the write of `record` as an operation, so that the caller can write it in one batch with other records.
    */
   putOperation(record: ReplicaRecord) {
-    return this.#records.put([record.domain, record.host], record);
+    return this.records.put([record.domain, record.host], record);
   }
 
   async get(domain: string, host: string): Promise<ReplicaRecord | undefined> {
-    return this.#records.get(domain, host);
+    return this.records.get(domain, host);
   }
 
   /** Returns the records of one VM, or of all. */
   async list(domain?: string): Promise<ReplicaRecord[]> {
-    return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
+    return domain === undefined ? this.records.listAll() : this.records.list(domain);
   }
 
   async remove(domain: string, host: string, durability: Durability): Promise<void> {
-    await this.#store.write([this.#records.remove(domain, host)], durability);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    await this.store.write([this.records.remove(domain, host)], durability);
   }
 }
 

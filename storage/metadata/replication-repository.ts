@@ -1,27 +1,19 @@
 /** Lists which hosts get recovery points of this host's running VMs, and how often. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { ReplicationRecord } from "./records.ts";
 
-export class ReplicationRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<ReplicationRecord>;
-
+export class ReplicationRepository extends Repository<ReplicationRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "protection", ReplicationRecord);
+    super(store, "protection", ReplicationRecord);
   }
 
   async put(record: ReplicationRecord, durability: Durability): Promise<void> {
-    await this.#store.write([this.#records.put([record.domain, record.host], record)], durability);
+    await this.store.write([this.records.put([record.domain, record.host], record)], durability);
   }
 
   /** Returns the records of one VM, or of all. */
   async list(domain?: string): Promise<ReplicationRecord[]> {
-    return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    return domain === undefined ? this.records.listAll() : this.records.list(domain);
   }
 }

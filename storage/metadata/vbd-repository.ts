@@ -1,30 +1,26 @@
 /** The local files and devices of virtual disks, and the data to recognise them again. */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { type InvalidRecord, RecordSpace } from "./record-space.ts";
+import { Repository } from "./record-space.ts";
 import { VbdRecord } from "./records.ts";
 
-export class VbdRepository {
-  readonly #store: KeyValueStore;
-  readonly #records: RecordSpace<VbdRecord>;
-
+export class VbdRepository extends Repository<VbdRecord> {
   constructor(store: KeyValueStore) {
-    this.#store = store;
-    this.#records = new RecordSpace(store, "vbd", VbdRecord);
+    super(store, "vbd", VbdRecord);
   }
 
   async put(record: VbdRecord, durability: Durability): Promise<void> {
-    await this.#store.write([this.putOperation(record)], durability);
+    await this.store.write([this.putOperation(record)], durability);
   }
 
   /**
    * Returns the write of `record` as an operation, so that the caller can write it in one batch with other records.
    */
   putOperation(record: VbdRecord) {
-    return this.#records.put([record.domain, record.name], record);
+    return this.records.put([record.domain, record.name], record);
   }
 
   async get(domain: string, name: string): Promise<VbdRecord | undefined> {
-    return this.#records.get(domain, name);
+    return this.records.get(domain, name);
   }
 
   /**
@@ -32,18 +28,14 @@ export class VbdRepository {
    * VM's record).
    */
   async list(domain?: string): Promise<VbdRecord[]> {
-    return domain === undefined ? this.#records.listAll() : this.#records.list(domain);
+    return domain === undefined ? this.records.listAll() : this.records.list(domain);
   }
 
   async remove(domain: string, name: string, durability: Durability): Promise<void> {
-    await this.#store.write([this.removeOperation({ domain, name })], durability);
+    await this.store.write([this.removeOperation({ domain, name })], durability);
   }
 
   removeOperation({ domain, name }: Pick<VbdRecord, "domain" | "name">) {
-    return this.#records.remove(domain, name);
-  }
-
-  async invalid(): Promise<InvalidRecord[]> {
-    return this.#records.invalid();
+    return this.records.remove(domain, name);
   }
 }
