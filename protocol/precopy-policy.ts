@@ -30,7 +30,6 @@ export type IterationStatistics = {
    */
   readonly dirtiedBlocks: number;
   readonly sentBlocks: number;
-  readonly elapsedMs: number;
   /** Blocks that still have to be sent. Another iteration would send them. */
   readonly remainingBlocks: number;
   /** Blocks sent since the migration began, and the size of all its disks. */
@@ -103,27 +102,20 @@ export type StopReason =
   | "iteration-cap"
   | "total-sent-cap";
 
-/**
- * What to do after an iteration, and why. The rates are those of the iteration, for reports; undefined if it was too
- * short to measure them.
- */
-export type PrecopyVerdict = (
+/** What to do after an iteration, and why. */
+export type PrecopyVerdict =
   | { readonly decision: "iterate"; readonly reason: "converging" }
   /** Iterate, with the VM's writes limited to `share` of their normal rate. */
   | { readonly decision: "throttle"; readonly reason: "dirty-rate-too-high"; readonly share: number }
-  | { readonly decision: "stop-copying"; readonly reason: StopReason }
-) & { readonly dirtyBlocksPerSecond: number | undefined; readonly sentBlocksPerSecond: number | undefined };
+  | { readonly decision: "stop-copying"; readonly reason: StopReason };
 
 export function precopyPolicy(statistics: IterationStatistics, limits: PrecopyLimits): PrecopyVerdict {
   for (const [name, value] of Object.entries(statistics)) assert(value >= 0, `negative ${name}`);
-  const dirtyBlocksPerSecond = perSecond(statistics.dirtiedBlocks, statistics.elapsedMs);
-  const sentBlocksPerSecond = perSecond(statistics.sentBlocks, statistics.elapsedMs);
-  const rates = { dirtyBlocksPerSecond, sentBlocksPerSecond };
   const reason = reasonToStop(statistics, limits);
   const share = reason === "dirty-rate-too-high" ? shareToKeep(statistics, limits) : undefined;
-  if (share !== undefined) return { decision: "throttle", reason: "dirty-rate-too-high", share, ...rates };
-  if (reason !== undefined) return { decision: "stop-copying", reason, ...rates };
-  return { decision: "iterate", reason: "converging", ...rates };
+  if (share !== undefined) return { decision: "throttle", reason: "dirty-rate-too-high", share };
+  if (reason !== undefined) return { decision: "stop-copying", reason };
+  return { decision: "iterate", reason: "converging" };
 }
 
 function reasonToStop(
@@ -154,8 +146,4 @@ function shareToKeep(
     (writeShare * DIRTIED_TO_SENT_GOAL * sentBlocks) / dirtiedBlocks,
   );
   return share < writeShare ? share : undefined;
-}
-
-function perSecond(blocks: number, elapsedMs: number): number | undefined {
-  return elapsedMs > 0 ? (blocks * 1000) / elapsedMs : undefined;
 }

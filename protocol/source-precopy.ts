@@ -312,7 +312,6 @@ function endRound(
       iteration: trip.iteration,
       dirtiedBlocks,
       sentBlocks: doneBlocks - trip.doneBeforeRound,
-      elapsedMs: atMs - trip.roundStartedAtMs,
       remainingBlocks: sender.remainingBlocks,
       totalSentBlocks: sender.sentBlocks,
       diskBlocks: blockCountsOf(context).reduce((sum, count) => sum + count, 0),

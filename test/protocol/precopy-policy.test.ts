@@ -17,7 +17,6 @@ const converging: IterationStatistics = {
   iteration: 2,
   dirtiedBlocks: 500,
   sentBlocks: 1000,
-  elapsedMs: 2000,
   remainingBlocks: 500,
   totalSentBlocks: 11_000,
   diskBlocks: 10_000,
@@ -25,12 +24,10 @@ const converging: IterationStatistics = {
 };
 
 describe("pre-copy policy", () => {
-  it("pre-copy continues while it converges, and reports its rates", () => {
+  it("pre-copy continues while it converges", () => {
     expect(precopyPolicy(converging, limits)).toEqual({
       decision: "iterate",
       reason: "converging",
-      dirtyBlocksPerSecond: 250,
-      sentBlocksPerSecond: 500,
     });
   });
 
@@ -90,10 +87,6 @@ describe("pre-copy policy", () => {
   it("an iteration that sent nothing does not count as a slow link", () => {
     const idle = { ...converging, iteration: 1, sentBlocks: 0, totalSentBlocks: 0 };
     expect(precopyPolicy(idle, limits).decision).toBe("iterate");
-  });
-
-  it("an iteration that took no time has no rates", () => {
-    expect(precopyPolicy({ ...converging, elapsedMs: 0 }, limits).sentBlocksPerSecond).toBeUndefined();
   });
 
   it("if several limits are reached, the reason is little-remains", () => {
