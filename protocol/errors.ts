@@ -95,3 +95,12 @@ function isSchemaError(thrown: unknown): thrown is { issues: readonly SchemaIssu
 export function toError(thrown: unknown): Error {
   return thrown instanceof Error ? thrown : new Error(String(thrown));
 }
+
+/** Returns the result of `work`, or undefined if it throws. Only for synchronous work. */
+export function quietly<T>(work: () => T): T | undefined {
+  try {
+    return work();
+  } catch {
+    return undefined;
+  }
+}

@@ -153,7 +153,7 @@ export class PlacementTable {
     const { placement } = signed;
     const { domain, host } = placement;
     const known = this.#domains.get(domain)?.get(host);
-    if (known !== undefined && sameBytes(known.octets, signed.octets)) return { kind: "old" };
+    if (known !== undefined && compareBytes(known.octets, signed.octets) === 0) return { kind: "old" };
     if (this.#isOutdone(placement, known?.placement, nowMs)) return { kind: "old" };
     // Check the signature only after everything else, because it is expensive. Until the signature is known to be
     // valid, a wrong record is the fault of the host that relayed it, not of the host that it is about.
@@ -353,10 +353,6 @@ function sameRank(a: Placement, b: Placement): boolean {
 
 function word(octets: Uint8Array, at: number): number {
   return (octets[at]! << 24) | (octets[at + 1]! << 16) | (octets[at + 2]! << 8) | octets[at + 3]!;
-}
-
-function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
-  return a.length === b.length && compareBytes(a, b) === 0;
 }
 
 function compareBytes(a: Uint8Array, b: Uint8Array): number {

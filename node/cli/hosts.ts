@@ -1,29 +1,33 @@
 /** `sojourn hosts`: the cluster as this host sees it. */
 
 import type { Command } from "commander";
-import type { HostRow } from "../contract/api.ts";
+import type { HostRow, MemberRow } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatDuration, formatSeen } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 
+export const FREE_DISK: Column<HostRow | MemberRow> = {
+  title: "FREE DISK",
+  rank: 2,
+  align: "right",
+  cell: (row) => (row.freeBytes === undefined ? "-" : formatSize(row.freeBytes)),
+};
+
+export const ROUND_TRIP: Column<HostRow | MemberRow> = {
+  title: "ROUND TRIP",
+  rank: 1,
+  align: "right",
+  cell: (row) => (row.roundTripMs === undefined ? "-" : formatDuration(row.roundTripMs)),
+};
+
 const COLUMNS: readonly Column<HostRow>[] = [
   { title: "HOST", cell: (row) => `${row.hostName}${row.self ? " (this host)" : ""}` },
   { title: "STATE", cell: (row) => row.state },
   { title: "VMS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
-  {
-    title: "FREE DISK",
-    rank: 2,
-    align: "right",
-    cell: (row) => (row.freeBytes === undefined ? "-" : formatSize(row.freeBytes)),
-  },
-  {
-    title: "ROUND TRIP",
-    rank: 1,
-    align: "right",
-    cell: (row) => (row.roundTripMs === undefined ? "-" : formatDuration(row.roundTripMs)),
-  },
+  FREE_DISK,
+  ROUND_TRIP,
   { title: "SEEN BY", rank: 3, cell: formatSeen },
   { title: "ADDRESS", rank: 4, cell: (row) => row.addresses[0] ?? "-" },
 ];

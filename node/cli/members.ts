@@ -2,30 +2,19 @@
 
 import type { Command } from "commander";
 import type { MemberRow } from "../contract/api.ts";
-import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatDuration, formatSeen } from "./format.ts";
-import { sortedHosts } from "./hosts.ts";
+import { FREE_DISK, ROUND_TRIP, sortedHosts } from "./hosts.ts";
 import type { Column } from "./output.ts";
 
 const COLUMNS: readonly Column<MemberRow>[] = [
   { title: "HOST", cell: (row) => `${row.hostName}${row.self ? " (this host)" : ""}` },
   { title: "STATUS", cell: formatStatus },
   { title: "ADDRESS", rank: 4, cell: (row) => row.addresses[0]?.replace(/\/p2p\/.*$/, "") ?? "-" },
-  {
-    title: "ROUND TRIP",
-    rank: 1,
-    align: "right",
-    cell: (row) => (row.roundTripMs === undefined ? "-" : formatDuration(row.roundTripMs)),
-  },
+  ROUND_TRIP,
   { title: "VMS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
-  {
-    title: "FREE DISK",
-    rank: 2,
-    align: "right",
-    cell: (row) => (row.freeBytes === undefined ? "-" : formatSize(row.freeBytes)),
-  },
+  FREE_DISK,
   {
     title: "SEEN BY",
     rank: 3,

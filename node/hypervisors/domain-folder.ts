@@ -16,9 +16,13 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { mkdir, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
+import { quietly } from "../../protocol/errors.ts";
 import { startTimeOf } from "../system/process-start.ts";
 import { badSpec, HypervisorError } from "./errors.ts";
 import type { DomainSpec } from "./hypervisor.ts";
+
+/** A killed process is gone within milliseconds; this is the interval of the checks. */
+const DEATH_POLL_MS = 2;
 
 /** A unix socket's path may have 108 bytes, on some systems 104, including the final zero. */
 const SOCKET_PATH_BYTES_MAX = 103;
@@ -142,12 +146,15 @@ export class DomainFolder {
     return readJson(this.#processPath, ProcessFile);
   }
 
+  /** Resolves when the guest's process has ended, or at once if there is none. */
+  async awaitDeath(): Promise<void> {
+    const file = await this.process();
+    while (file && isAlive(file)) await new Promise((resolve) => setTimeout(resolve, DEATH_POLL_MS));
+  }
+
   isGuarded(): boolean {
-    try {
-      return ProcessFile.parse(JSON.parse(readFileSync(this.#processPath, "utf8"))).isGuarded === true;
-    } catch {
-      return false;
-    }
+    const file = quietly(() => ProcessFile.parse(JSON.parse(readFileSync(this.#processPath, "utf8"))));
+    return file?.isGuarded === true;
   }
 
   /** The end of the guest process's log, for messages. */
@@ -183,11 +190,8 @@ export class DomainFolder {
    * already.
    */
   writeExit(exit: ExitFile): void {
-    try {
-      writeFileSync(this.exitPath, JSON.stringify(exit));
-    } catch {
-      // The VM was destroyed meanwhile, so the file is not needed.
-    }
+    // The VM was destroyed meanwhile, so the file is not needed.
+    quietly(() => writeFileSync(this.exitPath, JSON.stringify(exit)));
   }
 }
 

@@ -3,11 +3,11 @@
  * waits while the reader has one window of unread bytes.
  */
 
-import { assert, toError } from "../../protocol/errors.ts";
+import { assert } from "../../protocol/errors.ts";
 import { Turns, untilAborted } from "../../storage/turns.ts";
 import { NetworkError } from "./errors.ts";
 import { MemoryLane } from "./memory-lane.ts";
-import type { Channel, FrameSource, HostId } from "./network.ts";
+import { type Channel, type FrameSource, type HostId, sendAll } from "./network.ts";
 
 const FRAME_SIZE_MAX = 2 << 20;
 const WINDOW_SIZE_BYTES = 4 << 20;
@@ -40,7 +40,7 @@ type Ends = { peer: HostId; protocol: string; out: MemoryLane; in: MemoryLane };
 export class MemoryChannel implements Channel {
   readonly peer: HostId;
   readonly protocol: string;
-  readonly sink = (source: FrameSource): Promise<void> => this.#sendAll(source);
+  readonly sink = (source: FrameSource): Promise<void> => sendAll(this, source);
   readonly #out: MemoryLane;
   readonly #in: MemoryLane;
   readonly #frameSizeMax: number;
@@ -106,16 +106,6 @@ export class MemoryChannel implements Channel {
     const error = this.#lost("the connection was cut");
     this.#in.fail({ reader: error, writer: error });
     this.#out.fail({ reader: error, writer: error });
-  }
-
-  async #sendAll(source: FrameSource): Promise<void> {
-    try {
-      for await (const frame of source) await this.send(frame);
-      await this.close();
-    } catch (error) {
-      this.abort(toError(error));
-      throw error;
-    }
   }
 
   #lost(reason: string): NetworkError {

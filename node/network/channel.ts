@@ -11,13 +11,13 @@
  */
 
 import type { Stream, StreamCloseEvent } from "@libp2p/interface";
-import { assert, toError } from "../../protocol/errors.ts";
+import { assert } from "../../protocol/errors.ts";
 import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
 import { Turns, untilAborted } from "../../storage/turns.ts";
 import { drained } from "./drained.ts";
 import { NetworkError } from "./errors.ts";
 import { encodeFrame, FRAME_HEADER_SIZE, FrameDecoder, sizeOf } from "./framing.ts";
-import type { Channel, FrameSource, HostId } from "./network.ts";
+import { type Channel, type FrameSource, type HostId, sendAll } from "./network.ts";
 
 /** The largest frame of the protocol: its body, and room for its header. */
 const FRAME_SIZE_MAX = FRAME_BODY_SIZE_MAX + 64;
@@ -34,7 +34,7 @@ export type StreamChannelOptions = {
 
 export class StreamChannel implements Channel {
   readonly peer: HostId;
-  readonly sink = (source: FrameSource): Promise<void> => this.#sendAll(source);
+  readonly sink = (source: FrameSource): Promise<void> => sendAll(this, source);
 
   readonly #stream: Stream;
   readonly #decoder = new FrameDecoder();
@@ -134,16 +134,6 @@ export class StreamChannel implements Channel {
     this.#decoder.clear();
     this.#stream.abort(error);
     this.#wake?.();
-  }
-
-  async #sendAll(source: FrameSource): Promise<void> {
-    try {
-      for await (const frame of source) await this.send(frame);
-      await this.close();
-    } catch (error) {
-      this.abort(toError(error));
-      throw error;
-    }
   }
 
   async #write(parts: readonly Uint8Array[], signal: AbortSignal | undefined): Promise<void> {

@@ -7,6 +7,7 @@
  */
 
 import type { Socket } from "node:net";
+import { toError } from "../../protocol/errors.ts";
 
 export type HostId = string;
 
@@ -143,4 +144,15 @@ export interface Network {
   start(): Promise<void>;
   /** Aborts all channels, closes every connection and stops listening. */
   stop(): Promise<void>;
+}
+
+/** Implements `Channel.sink`. */
+export async function sendAll(channel: Channel, source: FrameSource): Promise<void> {
+  try {
+    for await (const frame of source) await channel.send(frame);
+    await channel.close();
+  } catch (error) {
+    channel.abort(toError(error));
+    throw error;
+  }
 }

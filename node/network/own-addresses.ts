@@ -11,6 +11,7 @@ import { networkInterfaces } from "node:os";
 import { join } from "node:path";
 import type { Listener } from "@libp2p/interface";
 import { type Multiaddr, multiaddr } from "@multiformats/multiaddr";
+import { quietly } from "../../protocol/errors.ts";
 import { isNetworkInterface } from "../system/interfaces.ts";
 
 /** The names that Docker, Podman, libvirt, LXC, Kubernetes and Xen give to networks inside one host. */
@@ -193,12 +194,8 @@ function flagsOfIPv6(root: string): ReadonlyMap<string, number> {
 
 /** Reads a table in /proc/net as rows of words. Returns no rows if it cannot be read, for example without IPv6. */
 function rowsOf(root: string, name: string): string[][] {
-  try {
-    const text = readFileSync(join(root, "proc/net", name), "latin1");
-    return text.split("\n").map((line) => line.trim().split(/\s+/));
-  } catch {
-    return [];
-  }
+  const text = quietly(() => readFileSync(join(root, "proc/net", name), "latin1"));
+  return text?.split("\n").map((line) => line.trim().split(/\s+/)) ?? [];
 }
 
 /** Writes an IPv6 address as the kernel's tables do: 32 hexadecimal digits. */

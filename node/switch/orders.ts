@@ -5,6 +5,7 @@
 
 import type { Socket } from "node:net";
 import { createInterface } from "node:readline";
+import { quietly } from "../../protocol/errors.ts";
 import type { RpcPort } from "../system/rpc.ts";
 
 export const ORDERS_VERSION = 1;
@@ -111,9 +112,5 @@ export async function firstLine(socket: Socket): Promise<unknown> {
 
 /** Returns undefined for half a line, which a process leaves that is killed. */
 function parsed(line: string): unknown {
-  try {
-    return JSON.parse(line);
-  } catch {
-    return undefined;
-  }
+  return quietly(() => JSON.parse(line));
 }

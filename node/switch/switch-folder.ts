@@ -6,6 +6,7 @@ import { existsSync, readFileSync, rmSync } from "node:fs";
 import type { Socket } from "node:net";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
+import { quietly } from "../../protocol/errors.ts";
 import { connectUnix } from "../system/connect-unix.ts";
 import { withStandardStreamsOnly } from "../system/inherited-descriptors.ts";
 import { runFolder } from "../system/run-folder.ts";
@@ -64,9 +65,6 @@ export async function endSwitch(dataDir: string): Promise<void> {
 
 /** Call this only while a connection to the process is open. */
 export function killSwitch(folder: string): void {
-  try {
-    process.kill(Number.parseInt(readFileSync(join(folder, PID_FILE), "latin1"), 10), "SIGKILL");
-  } catch {
-    // It has just ended by itself, or it ends because its folder is gone.
-  }
+  // It has just ended by itself, or it ends because its folder is gone.
+  quietly(() => process.kill(Number.parseInt(readFileSync(join(folder, PID_FILE), "latin1"), 10), "SIGKILL"));
 }

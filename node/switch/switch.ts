@@ -11,7 +11,7 @@ import { close, fstatSync, openSync, rmSync, writeFileSync } from "node:fs";
 import { createServer, type Socket } from "node:net";
 import { setPriority } from "node:os";
 import { join } from "node:path";
-import { messageOf } from "../../protocol/errors.ts";
+import { messageOf, quietly } from "../../protocol/errors.ts";
 import { descriptorCalls } from "../system/descriptors.ts";
 import { Rpc } from "../system/rpc.ts";
 import { flock, prctl } from "./calls.ts";
@@ -129,11 +129,8 @@ function tick(): void {
 
 /** Every frame waits for this process, so it should not wait for busy guests. */
 function raisePriority(): void {
-  try {
-    setPriority(NICENESS);
-  } catch {
-    // A container may forbid this. The links work all the same.
-  }
+  // A container may forbid this. The links work all the same.
+  quietly(() => setPriority(NICENESS));
 }
 
 /** This process reads what other hosts send, and needs no right of root. */

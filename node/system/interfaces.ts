@@ -2,6 +2,7 @@
 
 import { existsSync, readdirSync, readFileSync, readlinkSync } from "node:fs";
 import { basename, join } from "node:path";
+import { quietly } from "../../protocol/errors.ts";
 import { addressText, subnetText } from "../../protocol/networks/subnets.ts";
 
 /** Sojourn begins the alias of every interface that it makes for a network with these words. */
@@ -49,11 +50,8 @@ export function interfaceCalled(name: string, root = "/"): Interface | undefined
 
 /** Whether Sojourn has made the interface for one of the cluster's networks. */
 export function isNetworkInterface(name: string, root = "/"): boolean {
-  try {
-    return readFileSync(join(root, "sys/class/net", name, "ifalias"), "utf8").startsWith(ALIAS_BEGINNING);
-  } catch {
-    return false;
-  }
+  const alias = quietly(() => readFileSync(join(root, "sys/class/net", name, "ifalias"), "utf8"));
+  return alias?.startsWith(ALIAS_BEGINNING) ?? false;
 }
 
 /** Returns how long spanning tree blocks a new port of the bridge; 0 if it is off, or there is no such bridge. */

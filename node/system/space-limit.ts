@@ -1,6 +1,7 @@
 /** Explains a write that failed as on a full disk, although the disk may have space: a quota or a size limit was reached. */
 
 import { readFileSync } from "node:fs";
+import { quietly } from "../../protocol/errors.ts";
 import type { SpaceLimit } from "../../storage/errors.ts";
 import { formatSize } from "./sizes.ts";
 
@@ -29,9 +30,5 @@ export function whyNoSpace(limit: SpaceLimit, limits = limitsOfThisProcess()): E
 }
 
 function limitsOfThisProcess(): string {
-  try {
-    return readFileSync("/proc/self/limits", "latin1");
-  } catch {
-    return "";
-  }
+  return quietly(() => readFileSync("/proc/self/limits", "latin1")) ?? "";
 }

@@ -9,7 +9,7 @@ import { closeSync, writeSync } from "node:fs";
 import { flushCompileCache } from "node:module";
 import { basename, dirname } from "node:path";
 import { z } from "zod";
-import { messageOf } from "../../protocol/errors.ts";
+import { messageOf, quietly } from "../../protocol/errors.ts";
 import { DomainFolder } from "../hypervisors/domain-folder.ts";
 import { HypervisorError } from "../hypervisors/errors.ts";
 import type { VbdAttachment } from "../hypervisors/hypervisor.ts";
@@ -95,11 +95,8 @@ async function handle(domain: GuestDomain, json: Json, { emit, closed }: Request
 }
 
 function ready(line: Json): void {
-  try {
-    writeSync(READY_FD, `${JSON.stringify(line)}\n`);
-  } catch {
-    // The daemon that started this process has ended; the next one finds the process through its folder.
-  }
+  // The daemon that started this process has ended; the next one finds the process through its folder.
+  quietly(() => writeSync(READY_FD, `${JSON.stringify(line)}\n`));
   closeSync(READY_FD);
 }
 

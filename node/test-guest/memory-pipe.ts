@@ -2,6 +2,7 @@
 
 import { unlinkSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";
+import { quietly } from "../../protocol/errors.ts";
 import { badStream } from "../hypervisors/errors.ts";
 import { listening } from "../system/listening.ts";
 import { MemoryDecoder } from "./memory-stream.ts";
@@ -125,11 +126,8 @@ async function listenForOne(path: string): Promise<One> {
 }
 
 function unlinkQuietly(path: string): void {
-  try {
-    unlinkSync(path);
-  } catch {
-    // Closing the server may have removed the file already.
-  }
+  // Closing the server may have removed the file already.
+  quietly(() => unlinkSync(path));
 }
 
 function gone(): Error {

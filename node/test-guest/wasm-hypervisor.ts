@@ -44,8 +44,6 @@ export type WasmHypervisorOptions = {
   onEnd?(domain: string): void;
 };
 
-/** A killed process is gone within microseconds; this is the interval of the checks. */
-const DEATH_POLL_MS = 2;
 /** A process that does not answer `destroy` within this time is killed from outside. */
 const DESTROY_ANSWER_MS = 1000;
 
@@ -133,7 +131,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
 
   async shutdown(id: string): Promise<void> {
     await this.#request(id, { op: "shutdown" });
-    await this.#awaitDeath(this.#folder(id));
+    await this.#folder(id).awaitDeath();
   }
 
   async destroy(id: string): Promise<void> {
@@ -237,12 +235,7 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
     const file = await folder.process();
     if (!file || !isAlive(file)) return;
     killQuietly(file.pid);
-    await this.#awaitDeath(folder);
-  }
-
-  async #awaitDeath(folder: DomainFolder): Promise<void> {
-    const file = await folder.process();
-    while (file && isAlive(file)) await new Promise((resolve) => setTimeout(resolve, DEATH_POLL_MS));
+    await folder.awaitDeath();
   }
 
   #folder(id: string): DomainFolder {

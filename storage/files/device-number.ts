@@ -5,6 +5,7 @@
 
 import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
 import { release } from "node:os";
+import { quietly } from "../../protocol/errors.ts";
 
 export type DeviceNumber = { major: number; minor: number };
 
@@ -23,20 +24,12 @@ export function sysfsOfNumber({ major, minor }: DeviceNumber): string {
 
 /** Returns the text of a file in sysfs. Undefined if it does not exist, or no longer. */
 export function readSysfs(path: string): string | undefined {
-  try {
-    return readFileSync(path, "utf8").trim();
-  } catch {
-    return undefined;
-  }
+  return quietly(() => readFileSync(path, "utf8").trim());
 }
 
 /** Returns the names in a folder of sysfs. There are none if the folder does not exist, or no longer. */
 export function listSysfs(folder: string): string[] {
-  try {
-    return readdirSync(folder);
-  } catch {
-    return [];
-  }
+  return quietly(() => readdirSync(folder)) ?? [];
 }
 
 /** Positions in a device's sysfs file `stat`: sectors written and sectors discarded. */

@@ -52,12 +52,10 @@ export abstract class NbdCommands {
   async writeZeroes(
     offset: number,
     length: number,
-    options: { fua?: boolean; noHole?: boolean; fastZero?: boolean } = {},
+    options: { fua?: boolean; noHole?: boolean } = {},
   ): Promise<void> {
     const flags =
-      (options.fua === true ? NBD_CMD_FLAG.FUA : 0) |
-      (options.noHole === true ? NBD_CMD_FLAG.NO_HOLE : 0) |
-      (options.fastZero === true ? NBD_CMD_FLAG.FAST_ZERO : 0);
+      (options.fua === true ? NBD_CMD_FLAG.FUA : 0) | (options.noHole === true ? NBD_CMD_FLAG.NO_HOLE : 0);
     await this.submit({ command: NBD_CMD.WRITE_ZEROES, flags, offset, length });
   }
 

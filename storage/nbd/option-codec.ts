@@ -10,6 +10,7 @@
  *   +---------------+-------+-------+-------+
  */
 
+import { quietly } from "../../protocol/errors.ts";
 import {
   BLOCK_SIZE_BYTES_MIN,
   BLOCK_SIZE_BYTES_PREFERRED,
@@ -37,11 +38,7 @@ export function optionReply(option: number, reply: number, data: Buffer = Buffer
 /** Decodes a name that a client sent; undefined if it is too long or not UTF-8. */
 export function decodeName(bytes: Buffer): string | undefined {
   if (bytes.length > STRING_SIZE_BYTES_MAX) return undefined;
-  try {
-    return utf8.decode(bytes);
-  } catch {
-    return undefined;
-  }
+  return quietly(() => utf8.decode(bytes));
 }
 
 export type GoRequest = { name: string; wanted: readonly number[] };

@@ -5,6 +5,7 @@
  */
 
 import { commandLine } from "../../../protocol/command-text.ts";
+import { quietly } from "../../../protocol/errors.ts";
 import { DrainedFile } from "../../config/drained-file.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import type {
@@ -112,12 +113,8 @@ async function atOtherHost<M extends FarMethod>(
 }
 
 function progressIn(event: unknown): ApiEvent<"migrate"> | undefined {
-  try {
-    return isShort(event) ? knownPart(METHODS.migrate.event, event) : undefined;
-  } catch {
-    // Ignore progress that cannot be read. The migration's result is more important.
-    return undefined;
-  }
+  // Ignore progress that cannot be read. The migration's result is more important.
+  return quietly(() => (isShort(event) ? knownPart(METHODS.migrate.event, event) : undefined));
 }
 
 async function drained(

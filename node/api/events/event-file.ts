@@ -1,7 +1,7 @@
 /** Stores the newest events in a file, one line of JSON each, so that they survive a restart of the daemon. */
 
 import { appendFile, readFile } from "node:fs/promises";
-import { messageOf } from "../../../protocol/errors.ts";
+import { messageOf, quietly } from "../../../protocol/errors.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Happening } from "../../contract/api.ts";
 import { Happening as EventSchema } from "../../contract/schemas/records.ts";
@@ -96,9 +96,5 @@ function textOf(event: Happening): string {
 }
 
 function readLine(text: string): Happening | undefined {
-  try {
-    return EventSchema.parse(JSON.parse(text));
-  } catch {
-    return undefined;
-  }
+  return quietly(() => EventSchema.parse(JSON.parse(text)));
 }

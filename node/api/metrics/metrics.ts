@@ -1,5 +1,6 @@
 /** Collects this host's metrics for a monitoring system, at the time when they are requested. */
 
+import { quietly } from "../../../protocol/errors.ts";
 import { PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { MemberRow, MetricFamily } from "../../contract/api.ts";
@@ -171,11 +172,7 @@ export class Metrics {
 }
 
 function occupied(path: string): number {
-  try {
-    return occupiedBytes(path);
-  } catch {
-    return 0;
-  }
+  return quietly(() => occupiedBytes(path)) ?? 0;
 }
 
 function relayFamilies({ totals, monthBytes }: ApiDeps["reach"]["usage"]): MetricFamily[] {

@@ -1,6 +1,7 @@
 /** Reads and writes the records of an export file: a sealed head, and the sealed data of its pieces. */
 
 import { createHash } from "node:crypto";
+import { quietly } from "../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import {
@@ -165,11 +166,7 @@ async function readRecord(file: PartedFile, seal: Seal, offset: number): Promise
 }
 
 function parsedHead(text: Buffer | undefined): Head | undefined {
-  try {
-    return text && Head.parse(JSON.parse(text.toString()));
-  } catch {
-    return undefined;
-  }
+  return quietly(() => text && Head.parse(JSON.parse(text.toString())));
 }
 
 /** A sector that the disk cannot read counts as damage. */

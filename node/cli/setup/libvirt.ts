@@ -2,6 +2,7 @@
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import {
   elsewhereFolder,
   folderLine,
@@ -49,11 +50,7 @@ function wouldOnlyHarm(dataDir: string, root: string): boolean {
 
 /** Returns the UUIDs of libvirt's VMs that have left this host, and that the hook keeps from starting here. */
 export function awayDomains(dataDir: string, root: string): string[] {
-  try {
-    return readdirSync(join(root, elsewhereFolder(dataDir)));
-  } catch {
-    return [];
-  }
+  return quietly(() => readdirSync(join(root, elsewhereFolder(dataDir)))) ?? [];
 }
 
 /** Returns the commands with which libvirt notices a new hook. VMs run on meanwhile. */

@@ -5,6 +5,7 @@
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import { MARK, withChecksum } from "../../system/marked-file.ts";
 import type { HostEntry } from "./host-entries.ts";
 import { DOMAINS_UNIT, UNIT_FOLDER } from "./systemd.ts";
@@ -46,10 +47,6 @@ function dropIn(unit: string, settings: string): HostEntry[] {
 
 function hasLimit(target: string, root: string): boolean {
   return TARGET_FOLDERS.some((folder) => {
-    try {
-      return /^JobTimeoutSec=/m.test(readFileSync(join(root, folder, target), "utf8"));
-    } catch {
-      return false;
-    }
+    return quietly(() => /^JobTimeoutSec=/m.test(readFileSync(join(root, folder, target), "utf8"))) ?? false;
   });
 }

@@ -5,6 +5,7 @@
 
 import { readdirSync } from "node:fs";
 import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import { DEVICES_FOLDER, guestDiskRules } from "../../hypervisors/kernel/udev-rules.ts";
 import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
 import { MARK, withChecksum } from "../../system/marked-file.ts";
@@ -53,9 +54,5 @@ export const FORMER_ENTRY: HostEntry = {
 
 /** Returns the ids of the VMs whose virtual disks are attached on this host now. */
 export function attachedDomains(root: string): string[] {
-  try {
-    return readdirSync(join(root, DEVICES_FOLDER));
-  } catch {
-    return [];
-  }
+  return quietly(() => readdirSync(join(root, DEVICES_FOLDER))) ?? [];
 }

@@ -10,6 +10,7 @@
 
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import type { AskedChange, AuditEntry } from "../../contract/api.ts";
 import type { ChangeEnding } from "../../contract/audited-calls.ts";
 import { callerKey } from "../../contract/caller-name.ts";
@@ -177,9 +178,5 @@ function unfinishedIn(text: string): AskedChange[] {
 }
 
 function parsed(text: string): unknown {
-  try {
-    return JSON.parse(text) ?? undefined;
-  } catch {
-    return undefined;
-  }
+  return quietly(() => JSON.parse(text) ?? undefined);
 }

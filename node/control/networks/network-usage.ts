@@ -1,5 +1,6 @@
 /** Counts the VMs of this host, and the replicas that it keeps, on each network. */
 
+import { quietly } from "../../../protocol/errors.ts";
 import { cardsOn, type NetworkDefinition, type Part } from "../../../protocol/networks/records.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -53,10 +54,6 @@ export class NetworkUsage {
 
 /** Returns what the VM's cards are connected to, such as `bridge:office`. Invalid settings name nothing. */
 export function cardNetworksOf(domain: Pick<DomainRecord, "hypervisor" | "config">): string[] {
-  try {
-    return cardsOf(domain).map(({ network }) => network);
-  } catch {
-    // Such a VM cannot start, and must not keep the other VMs' networks from being set up.
-    return [];
-  }
+  // Such a VM cannot start, and must not keep the other VMs' networks from being set up.
+  return quietly(() => cardsOf(domain).map(({ network }) => network)) ?? [];
 }

@@ -5,8 +5,8 @@
 
 import { z } from "zod";
 import type { Certificate } from "../../../protocol/custody.ts";
+import { quietly } from "../../../protocol/errors.ts";
 import type { Point } from "../../../protocol/messages.ts";
-import { jsonOf } from "./votes.ts";
 
 /** The fields of an adoption's `word` that name the replica's state. Versions before 0.4.0 do not write them. */
 const AdoptedReplica = z.object({
@@ -21,7 +21,7 @@ const AdoptedReplica = z.object({
 export function isLostIn(chain: readonly Certificate[], point: Point): boolean {
   return chain.some(({ kind, generation, word }) => {
     if (kind !== "adopted" || generation <= point.generation) return false;
-    const adopted = AdoptedReplica.safeParse(jsonOf(word)).data;
+    const adopted = AdoptedReplica.safeParse(quietly(() => JSON.parse(word))).data;
     if (adopted === undefined || adopted.isChosen) return false;
     // A point lies within its generation, so it has all writes of the one before.
     return (point.generation - 1 - adopted.replica || point.atMs - adopted.pointAtMs) > 0;

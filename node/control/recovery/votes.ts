@@ -4,6 +4,7 @@
 
 import { z } from "zod";
 import { type Certificate, hex } from "../../../protocol/custody.ts";
+import { quietly } from "../../../protocol/errors.ts";
 import type { Election, Vote } from "../../../protocol/guard/state.ts";
 import { Ordinal, StoredVotes } from "../../../storage/metadata/guard-repository.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
@@ -49,18 +50,9 @@ export function hasVoteOf(certificate: Certificate, host: string): boolean {
 }
 
 function electionOf({ kind, word }: Certificate): z.infer<typeof Elected>["election"] | undefined {
-  return kind === "adopted" ? Elected.safeParse(jsonOf(word)).data?.election : undefined;
+  return kind === "adopted" ? Elected.safeParse(quietly(() => JSON.parse(word))).data?.election : undefined;
 }
 
 function octetsOf({ domain, term, generation, from, to }: Ballot): Uint8Array {
   return Buffer.from(JSON.stringify([LABEL, domain, term, generation, from, to]));
-}
-
-/** Parses a certificate's `word`; undefined if that is no JSON. */
-export function jsonOf(word: string): unknown {
-  try {
-    return JSON.parse(word);
-  } catch {
-    return undefined;
-  }
 }

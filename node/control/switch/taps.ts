@@ -2,6 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { close, constants, openSync, writeFileSync } from "node:fs";
+import { quietly } from "../../../protocol/errors.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
 
@@ -65,11 +66,8 @@ function attach(fd: number, name: string): void {
 
 /** Keeps this host from sending frames of its own through the tap. */
 function withoutIpv6(name: string): void {
-  try {
-    writeFileSync(`/proc/sys/net/ipv6/conf/${name}/disable_ipv6`, "1");
-  } catch {
-    // The kernel has no IPv6, or a container may not change this. The few frames do no harm.
-  }
+  // The kernel has no IPv6, or a container may not change this. The few frames do no harm.
+  quietly(() => writeFileSync(`/proc/sys/net/ipv6/conf/${name}/disable_ipv6`, "1"));
 }
 
 /** No word of `line` has a blank, because the name of an interface cannot have one. */

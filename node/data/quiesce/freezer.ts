@@ -9,7 +9,7 @@ import { existsSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
-import { messageOf } from "../../../protocol/errors.ts";
+import { messageOf, quietly } from "../../../protocol/errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { Log } from "../../system/log.ts";
@@ -209,11 +209,8 @@ export class Freezer {
   #forget(domain: string): void {
     this.#frozen.get(domain)?.resolve();
     this.#frozen.delete(domain);
-    try {
-      rmSync(this.#noteOf(domain), { force: true });
-    } catch {
-      // Ignore the error: if the note stays, the next daemon only sends one needless thaw.
-    }
+    // Ignore the error: if the note stays, the next daemon only sends one needless thaw.
+    quietly(() => rmSync(this.#noteOf(domain), { force: true }));
   }
 
   #noteOf(domain: string): string {

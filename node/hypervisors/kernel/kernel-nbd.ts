@@ -7,6 +7,7 @@
 import { readdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { constants } from "node:os";
+import { quietly } from "../../../protocol/errors.ts";
 import { command } from "./commands.ts";
 import { DeviceError } from "./errors.ts";
 import {
@@ -55,11 +56,7 @@ export function disconnectDevice(index: number): void {
 
 /** The identifier that `connectDevice` gave the device; undefined if the device is not connected. */
 function identifierOf(index: number): string | undefined {
-  try {
-    return readFileSync(`/sys/block/nbd${index}/backend`, "utf8").trim();
-  } catch {
-    return undefined;
-  }
+  return quietly(() => readFileSync(`/sys/block/nbd${index}/backend`, "utf8").trim());
 }
 
 /** The numbers of all devices with this identifier. */

@@ -10,6 +10,7 @@ import { readFileSync, statSync } from "node:fs";
 import { mkdir, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
+import { quietly } from "../../../protocol/errors.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { parseXml, type XmlElement } from "./xml.ts";
 
@@ -60,12 +61,8 @@ export class EarlierStays {
   }
 
   #read(uuid: string): Stay | undefined {
-    try {
-      return Stay.parse(JSON.parse(readFileSync(join(this.#folder, uuid), "utf8")));
-    } catch {
-      // Without the file, the VM gets libvirt's defaults.
-      return undefined;
-    }
+    // Without the file, the VM gets libvirt's defaults.
+    return quietly(() => Stay.parse(JSON.parse(readFileSync(join(this.#folder, uuid), "utf8"))));
   }
 }
 

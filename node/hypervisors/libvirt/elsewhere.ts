@@ -11,6 +11,7 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { mkdir, open, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import { startTimeOf } from "../../system/process-start.ts";
 import { guardedLines } from "../libvirt-starts.ts";
 import { marksFolder } from "../marks.ts";
@@ -82,11 +83,7 @@ export class Elsewhere {
   }
 
   #textOf(uuid: string): string {
-    try {
-      return readFileSync(join(this.#folder, uuid), "utf8");
-    } catch {
-      return "";
-    }
+    return quietly(() => readFileSync(join(this.#folder, uuid), "utf8")) ?? "";
   }
 
   async #write(uuid: string, lines: readonly string[]): Promise<void> {

@@ -2,6 +2,7 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import { startTimeOf } from "../../system/process-start.ts";
 import type { ProcessFile } from "../domain-folder.ts";
 
@@ -17,6 +18,7 @@ export function statusPathOf(runFolder: string, uuid: string): string | undefine
 
 function findQemu(runFolder: string, uuid: string): { process: ProcessFile; pidPath: string } | undefined {
   const folder = join(runFolder, "qemu");
+  // Ignore errors: a process may end, or close a file, at any time.
   for (const name of quietly(() => readdirSync(folder)) ?? []) {
     if (!name.endsWith(".pid")) continue;
     const pidPath = join(folder, name);
@@ -31,13 +33,4 @@ function isQemuOf(pid: number, uuid: string): boolean {
   if (!readFileSync(`/proc/${pid}/cmdline`, "latin1").includes(`\0-uuid\0${uuid}\0`)) return false;
   // A script that wraps QEMU has the same arguments, but one thread and no disk.
   return readdirSync(`/proc/${pid}/task`).length > 1 && readdirSync(`/proc/${pid}/fd`).length > 0;
-}
-
-/** Ignores errors: a process may end, or close a file, at any time. */
-export function quietly<T>(read: () => T): T | undefined {
-  try {
-    return read();
-  } catch {
-    return undefined;
-  }
 }

@@ -3,6 +3,7 @@
 import { existsSync, readdirSync, readFileSync, readlinkSync } from "node:fs";
 import { basename, join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { quietly } from "../../../protocol/errors.ts";
 import { fileLayerOf, layerName } from "../../../protocol/layers.ts";
 import { nodeOfPath } from "../../../storage/files/file-identity.ts";
 import type { ListedChain } from "../backing-chain.ts";
@@ -13,7 +14,6 @@ import { parseLibvirtConfig } from "./config.ts";
 import { isAbsent, type LibvirtConnections } from "./connections.ts";
 import { disksOf } from "./disks.ts";
 import { fingerprintOf, isDrive } from "./drives.ts";
-import { quietly } from "./guest-process.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
 import { attributeAt, changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlTree } from "./xml.ts";

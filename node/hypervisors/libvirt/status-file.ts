@@ -6,8 +6,9 @@
 import { existsSync, readFileSync, watch } from "node:fs";
 import { basename, dirname } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { quietly } from "../../../protocol/errors.ts";
 import type { NodeCounter } from "../qmp/libvirt-backups.ts";
-import { quietly, statusPathOf } from "./guest-process.ts";
+import { statusPathOf } from "./guest-process.ts";
 
 const POLL_MS = 2;
 /** A backup may itself wait for a disk whose writes we hold back. */

@@ -6,6 +6,7 @@
 import { randomBytes } from "node:crypto";
 import { unlinkSync } from "node:fs";
 import { createServer } from "node:net";
+import { quietly } from "../../../protocol/errors.ts";
 import { listening } from "../../system/listening.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
@@ -43,7 +44,8 @@ export async function serveStream(path: string): Promise<OutgoingStream> {
   server.maxConnections = 1;
   server.once("close", () => {
     accepted.reject(gone("QEMU did not begin to send the VM's memory"));
-    unlinkQuietly(path);
+    // Closing the server may have removed the file already.
+    quietly(() => unlinkSync(path));
   });
   await listening(server, { path });
   const over = (): void => void server.close();
@@ -66,12 +68,4 @@ async function passStream(client: QmpClient): Promise<OutgoingStream> {
 
 export function gone(what: string): HypervisorError {
   return new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason: `QEMU: ${what}` });
-}
-
-function unlinkQuietly(path: string): void {
-  try {
-    unlinkSync(path);
-  } catch {
-    // Closing the server may have removed the file already.
-  }
 }

@@ -69,8 +69,6 @@ export type QemuHypervisorOptions = {
   onResume?(domain: string): void;
 };
 
-/** A killed process is gone within milliseconds; this is the interval of the checks. */
-const DEATH_POLL_MS = 2;
 const SHUTDOWN_TIMEOUT_MS = 120_000;
 const LAST_EVENTS = ["SHUTDOWN", "GUEST_PANICKED"];
 
@@ -503,7 +501,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   /** Asks QEMU to quit, so that it flushes its data, and waits until it has ended. */
   async #quit(folder: DomainFolder, client: QmpClient): Promise<void> {
     await client.execute("quit").catch(() => undefined);
-    await this.#awaitDeath(folder);
+    await folder.awaitDeath();
   }
 
   async #kill(folder: DomainFolder, id: string): Promise<void> {
@@ -518,16 +516,11 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     if (file && isAlive(file)) {
       killQuietly(file.pid);
     }
-    await this.#awaitDeath(folder);
+    await folder.awaitDeath();
     await lease?.then(
       ({ release }) => release(),
       () => undefined,
     );
-  }
-
-  async #awaitDeath(folder: DomainFolder): Promise<void> {
-    const file = await folder.process();
-    while (file && isAlive(file)) await new Promise((resolve) => setTimeout(resolve, DEATH_POLL_MS));
   }
 
   #folder(id: string): DomainFolder {

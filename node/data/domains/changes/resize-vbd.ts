@@ -21,10 +21,10 @@ export async function resizeVbd(
   known: DomainRecord,
   { vbd: name, sizeBytes }: Resize,
 ): Promise<VbdRecord> {
-  const before = find(await domains.vbds.vbdsOf(known), { domain: known.name, name });
+  const before = vbdNamed(await domains.vbds.vbdsOf(known), { domain: known.name, name });
   const record = await domains.fit(known);
   domains.vbds.guestFiles(record.id)?.refuseDisplaced();
-  const vbd = find(await domains.vbds.vbdsOf(record), { domain: known.name, name });
+  const vbd = vbdNamed(await domains.vbds.vbdsOf(record), { domain: known.name, name });
   if (qcow2Names(record).includes(name)) {
     const guestBytes = guestBytesOf(vbd);
     refuseSize(record.name, { ...vbd, sizeBytes: guestBytes }, sizeBytes);
@@ -37,7 +37,7 @@ export async function resizeVbd(
   if (sizeBytes === vbd.sizeBytes) return vbd;
   refuseSize(record.name, vbd, sizeBytes);
   await enlargeVbds(metadata, [{ vbd, sizeBytes }]);
-  return find(await domains.vbds.vbdsOf(await domains.fit(record)), { domain: known.name, name });
+  return vbdNamed(await domains.vbds.vbdsOf(await domains.fit(record)), { domain: known.name, name });
 }
 
 /** Throws USAGE or VBD_DEVICE_SMALL if the disk cannot get this size. */
@@ -89,7 +89,10 @@ export function enlarge(path: string, sizeBytes: number): void {
   }
 }
 
-function find(vbds: readonly VbdRecord[], { domain, name }: { domain: string; name: string }): VbdRecord {
+export function vbdNamed(
+  vbds: readonly VbdRecord[],
+  { domain, name }: { domain: string; name: string },
+): VbdRecord {
   const vbd = vbds.find((candidate) => candidate.name === name);
   if (vbd !== undefined) return vbd;
   throw usage(

@@ -9,7 +9,7 @@ import type { SetParams, VbdRequest } from "../../../contract/api.ts";
 import { usage } from "../../../errors/errors.ts";
 import { isVbdName } from "../copies/copies.ts";
 import { wholeBlocks } from "../disks/vbd-size.ts";
-import { refuseSize } from "./resize-vbd.ts";
+import { refuseSize, vbdNamed } from "./resize-vbd.ts";
 
 export type VbdChanges = {
   /** The disks that the VM keeps, in their order. `name`: what each is called afterwards. */
@@ -38,8 +38,11 @@ type Domain = {
 export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
   const { vbds: requests = [], renamedVbds = [], removedVbds = [] } = wish;
   const { vbds } = domain;
-  const removed = [...new Set(removedVbds)].map((name) => settled(domain, named(domain, name)));
-  for (const { from } of renamedVbds) settled(domain, named(domain, from));
+  const removed = [...new Set(removedVbds)].map((name) =>
+    settled(domain, vbdNamed(domain.vbds, { domain: domain.name, name })),
+  );
+  for (const { from } of renamedVbds)
+    settled(domain, vbdNamed(domain.vbds, { domain: domain.name, name: from }));
   const kept = vbds
     .filter((vbd) => !removed.includes(vbd))
     .map((vbd) => ({ vbd, name: renamedVbds.find(({ from }) => from === vbd.name)?.to ?? vbd.name }));
@@ -73,14 +76,6 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
   if (twice !== undefined) throw usage(`two disks would be called ${twice}`);
   if (names.length > VBDS_MAX) throw usage(`a VM has at most ${VBDS_MAX} disks`);
   return { kept, removed, grown, added };
-}
-
-function named({ name: domain, vbds }: Domain, name: string): VbdRecord {
-  const vbd = vbds.find((each) => each.name === name);
-  if (vbd !== undefined) return vbd;
-  throw usage(
-    `${domain} has no disk ${name}; its disks are: ${vbds.map((each) => each.name).join(", ") || "none"}`,
-  );
 }
 
 /** Throws USAGE if older copies are kept beside the disk: only its record lists them, so that record must stay. */

@@ -9,6 +9,7 @@ import { lstatSync, mkdirSync, readFileSync, realpathSync, rmSync, statSync, wri
 import { dirname } from "node:path";
 import { z } from "zod";
 import { toType } from "../../../../protocol/command-text.ts";
+import { quietly } from "../../../../protocol/errors.ts";
 import { currentBootId } from "../../../../storage/files/boot-id.ts";
 import { fileIdOf, type HeldFile, holdAll } from "../../../../storage/files/held-file.ts";
 import { linksOf, linksOfAll, linkTo, nameOfLink } from "../../../../storage/files/process-files.ts";
@@ -172,11 +173,8 @@ export function differsFromNote(notePath: string, path: string): boolean {
 }
 
 export function removeNote(notePath: string): void {
-  try {
-    rmSync(notePath);
-  } catch {
-    // There is no note, or the file system has become read-only.
-  }
+  // There is no note, or the file system has become read-only.
+  quietly(() => rmSync(notePath));
 }
 
 function isAsNoted(path: string, note: Note | undefined): boolean {

@@ -6,6 +6,7 @@
 import { existsSync } from "node:fs";
 import { dirname } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
+import { quietly } from "../../../../protocol/errors.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
@@ -53,9 +54,5 @@ export async function refuseGuestsLeftBehind({
 
 /** Returns the VM's folder. Undefined if its path is too long for sockets; starting the VM reports that. */
 function folderOf({ runDir }: Pick<HostPaths, "runDir">, id: string): DomainFolder | undefined {
-  try {
-    return new DomainFolder({ runDir, id });
-  } catch {
-    return undefined;
-  }
+  return quietly(() => new DomainFolder({ runDir, id }));
 }
