@@ -179,7 +179,6 @@ function copyDisk(
         iteration,
         dirtiedBlocks: writtenBytes / BLOCK_SIZE_BYTES,
         sentBlocks: toSendBytes / BLOCK_SIZE_BYTES,
-        elapsedMs,
         remainingBlocks: Math.max(0, writtenBytes - hotBytes) / BLOCK_SIZE_BYTES,
         totalSentBlocks: sentBytes / BLOCK_SIZE_BYTES,
         diskBlocks: vbdsBytes / BLOCK_SIZE_BYTES,
