@@ -63,7 +63,7 @@ export type OffenceKind =
   | "stranger"
   /** The fields of one record contradict each other. */
   | "contradiction"
-  /** The host signed two different records with the same number. Only a host that has both can notice. */
+  /** The host signed two different records with one sequence number. Only a receiver of both can detect this. */
   | "two-words"
   | "future-dated"
   | "generation-jump"
@@ -91,9 +91,7 @@ export type Verdict =
   | { readonly kind: "old" }
   | { readonly kind: "refused"; readonly offence: PlacementOffence };
 
-/**
- * Sums up all records about one host. If two hosts have the same records about that host, their digests are equal.
- */
+/** A digest of all records about one host. Equal sets of records have equal digests. */
 export type HostDigest = {
   readonly host: HostId;
   readonly seq: number;
@@ -121,10 +119,7 @@ export class PlacementTable {
     return this.#domains.size;
   }
 
-  /**
-   * Returns the records of all hosts that claim the VM, the one with the highest generation (the VM's time on one host)
-   * first. More than one claim is a conflict.
-   */
+  /** Returns all hosts' claims to the VM, highest generation first. More than one is a conflict. */
   claims(domain: string): readonly Placement[] {
     const claims: Placement[] = [];
     for (const { placement } of this.#domains.get(domain)?.values() ?? []) claims.push(placement);
@@ -275,8 +270,7 @@ export class PlacementTable {
     const others = this.claims(placement.domain).filter(({ host }) => host !== placement.host);
     const highest = Math.max(0, ...others.map(({ generation }) => generation));
     if (highest > placement.generation) {
-      // The last record of the same host disputes the newest claim. Accept its later record, which may withdraw the
-      // dispute.
+      // The author's previous record disputed the newest claim. Accept the new record: it may withdraw the dispute.
       if (known?.disputes !== undefined && known.generation === placement.generation) return false;
       return !others.some((claim) => isDisputed(placement, claim, nowMs));
     }

@@ -14,9 +14,8 @@ import { assert } from "./errors.ts";
 const DIRTIED_TO_SENT_GOAL = 0.5;
 
 /**
- * `isOutrun` compares the blocks that were rewritten after sending with all blocks sent, but with no fewer than this
- * fraction of the blocks to send. The first blocks alone are a poor sample: the guest may be writing just where copying
- * began.
+ * Minimum sample size for `isOutrun`, as a fraction of the blocks to send. The first blocks alone are a poor sample:
+ * the guest may be writing just where copying began.
  */
 const SENT_SHARE_TO_JUDGE = 0.5;
 
@@ -44,10 +43,7 @@ export type PrecopyLimits = {
   readonly iterationsMax: number;
   /** At most this many blocks are sent in total, as a multiple of the disks' size. */
   readonly totalSentFactorMax: number;
-  /**
-   * How much of its write rate, from 0 to 1, a VM may lose so that pre-copy comes to an end. Undefined or 0: never
-   * throttle.
-   */
+  /** The largest fraction by which pre-copy may throttle the VM's writes. Undefined or 0: never throttle. */
   readonly writeSlowdownMax?: number;
   /**
    * If the guest rewrites more than this fraction of the sent blocks, the rest of the disk is left for post-copy. 1: no
@@ -90,10 +86,7 @@ export function isOutrun(
   return sentInVain > Math.max(allowed, remainingBlocksToFreeze);
 }
 
-/**
- * Why the iterations over the disk end and the copy of the memory begins. The first reason in this list that applies is
- * the one reported.
- */
+/** Why disk pre-copy ends and the memory copy begins. The first reason that applies is reported. */
 export type StopReason =
   /** So few blocks are left that another round would gain nothing. */
   | "little-remains"

@@ -39,15 +39,14 @@ import {
 const CHECKS_PER_ROUND = 64;
 
 /**
- * The source moves to a part of the disk where the guest does not write, if the guest has rewritten more than this
- * share of the blocks sent since the last check.
+ * If the guest rewrites more than this fraction of the blocks sent since the last check, the source jumps to a quiet
+ * part of the disk.
  */
 const SENT_IN_VAIN_TO_MOVE = 0.1;
 
 /**
- * A round of pre-copy ends while its last blocks are still in flight, so that the link is not idle while the
- * destination starts its hypervisor. Up to `count` blocks may be in flight, or as many as the link carries in `ms` if
- * that is more; but never more than `share` of all blocks sent.
+ * How many blocks may still be in flight when a pre-copy round ends: min(max(`count`, blocks sent in `ms`), `share` ×
+ * all blocks sent). Ending early keeps the link busy while the destination starts its hypervisor.
  */
 const LAST_BLOCKS = { share: 1 / 16, count: 1024, ms: 250 } as const;
 
@@ -104,8 +103,7 @@ export function memoryCopy(
     const { decision, effects } = endRound(state, event, context);
     const isDone = decision === "stop-copying" || trip.isOutrun;
     if (isDone && memory.converged && isQuiet(state)) return freeze(state);
-    // Send the blocks that the guest has written meanwhile. While only the disk was copied, so few blocks might not
-    // have been worth another round. But the memory is still being copied, and the link has room for them.
+    // Send the newly written blocks, however few: the memory is still being copied, and the link has room for them.
     return [state, [...effects, ...fillIfUp(state, context)]];
   }
   if (event.type === "received") {
@@ -144,9 +142,8 @@ function copying(state: Copying, event: SourceEvent, context: SourceContext): So
       trip.sentAtCheck = Math.min(trip.sentAtCheck, trip.sender.sentBlocks);
       return [state, goOn(state, context)];
     case "fenced":
-      // A lost link has undone a freeze, and this is the late answer to the `fence` of that freeze. Send the blocks
-      // that it reports, or the guest's last writes to them would be lost. Ignore the answer only if the source has
-      // found out anew what to send since then.
+      // This is a late answer to the `fence` of a freeze that a lost link cancelled. Its blocks must still be sent, or
+      // the guest's last writes would be lost. Ignore it only if the set of blocks to send has been recomputed since.
       if (event.attempt < trip.attempt) return [state, []];
       trip.roundsOpen -= 1;
       trip.sender.add(event.dirty);
@@ -201,10 +198,7 @@ function memoryAgain(
   ];
 }
 
-/**
- * Sends more blocks. If the round is over, or much was sent since the source last asked, asks which blocks the guest
- * has written meanwhile.
- */
+/** Sends more blocks. Asks for the guest's new writes at the end of a round, or when a check is due. */
 function goOn(state: Copying, context: SourceContext): SourceEffect[] {
   const { trip } = state;
   const look = isCheckDue(state, context) ? collect(trip) : [];

@@ -50,7 +50,7 @@ export function addHosts(program: Command): void {
     );
 }
 
-/** Shows the ways only in a cluster in which some are not plain. */
+/** Formats the hosts. Adds the column `WAY` only if some host is not reached directly. */
 function formatHosts(rows: readonly HostRow[]): string {
   const hasNat = rows.some(({ way }) => way !== undefined && way.kind !== "direct");
   return formatFittingTable(hasNat ? COLUMNS.toSpliced(5, 0, WAY) : COLUMNS, rows);

@@ -37,10 +37,7 @@ export function fileNamed(text: string): string {
   return resolve(pathMeant(text));
 }
 
-/**
- * A size that is smaller than this and has no unit cannot mean bytes. Users who type such a number mean GiB, or MiB
- * as with qemu-img.
- */
+/** A disk size below this number needs a unit. The user probably means GiB or MiB, not bytes. */
 const VBD_BYTES_DOUBTED = 1 << 20;
 
 function vbdSize(text: string): number {
@@ -70,7 +67,7 @@ export function settingsText(config: string): string {
   return lastOnly === undefined && isJson(text) ? text : JSON.stringify(value);
 }
 
-/** Returns the content of the file that --config names; undefined if the text is no file's name, but JSON. */
+/** Returns the content of the file that --config names; undefined if the value is inline JSON. */
 function fileText(config: string): string | undefined {
   const path = fileNamed(config);
   try {

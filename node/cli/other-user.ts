@@ -9,7 +9,7 @@ import { userName } from "../system/accounts.ts";
 
 type Asked = {
   socketPath: string;
-  /** Whether the user, or a variable, has named the socket or the data folder. */
+  /** True if an option or an environment variable specifies the socket or the data folder. */
   isNamed: boolean;
   /** The words of the command, without the program's name. */
   words: readonly string[];
@@ -35,7 +35,7 @@ export async function withOwner(error: unknown, asked: Asked): Promise<unknown> 
   );
 }
 
-/** Returns the socket that this user may not use; undefined if that is not why the connection failed. */
+/** Returns the socket's path if the connection failed because this user may not access it; otherwise undefined. */
 function othersSocket(
   error: unknown,
   { socketPath, isNamed, systemDir }: Required<Asked>,

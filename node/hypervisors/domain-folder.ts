@@ -163,7 +163,7 @@ export class DomainFolder {
   }
 
   /**
-   * The last whole lines of that log, as one line: another host shows a line break as a question mark. `from`: the
+   * Returns the log's last complete lines, joined into one, because other hosts show line breaks as `?`. `from`: the
    * offset at which this process's output begins.
    */
   async lastWords(from = 0): Promise<string> {

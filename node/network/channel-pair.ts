@@ -15,7 +15,7 @@ const WINDOW_SIZE_BYTES = 4 << 20;
 /** One end of the channel. `onSent` gets the size that each of its frames would have on a connection. */
 export type ChannelEnd = { host: HostId; frameSizeMax?: number; onSent?: (sizeBytes: number) => void };
 
-/** Returns the channel as each of the two hosts has it. */
+/** Returns the two ends of a new in-memory channel. */
 export function channelPair(
   protocol: string,
   [first, second]: readonly [ChannelEnd, ChannelEnd],
@@ -101,7 +101,7 @@ export class MemoryChannel implements Channel {
     this.#out.fail({ reader: this.#lost("the other host aborted the transfer"), writer: error });
   }
 
-  /** Call this when the connection is lost. A direction that had ended before stays ended, without an error. */
+  /** Call this when the connection is lost. A direction that has already ended gets no error. */
   lose(): void {
     const error = this.#lost("the connection was cut");
     this.#in.fail({ reader: error, writer: error });

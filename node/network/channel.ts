@@ -79,9 +79,7 @@ export class StreamChannel implements Channel {
     return this.#stream.protocol;
   }
 
-  /**
-   * Resolves when the close that this host requested is done; undefined if none was requested. Never rejects.
-   */
+  /** Resolves when this host's `close` has finished; undefined before `close`. Never rejects. */
   get closing(): Promise<void> | undefined {
     return this.#closing?.catch(() => undefined);
   }
@@ -156,9 +154,7 @@ export class StreamChannel implements Channel {
     });
   }
 
-  /**
-   * Runs `work`, which fails unless this side of the channel is open, and turns its failure into a `NetworkError`.
-   */
+  /** Runs `work` if this side of the channel is open, else fails. Turns failures into `NetworkError`s. */
   async #guarded(signal: AbortSignal | undefined, work: () => Promise<void>): Promise<void> {
     if (this.#stream.writeStatus !== "writable") throw this.#notWritable();
     try {

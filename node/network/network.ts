@@ -61,11 +61,11 @@ export type Pace = {
  */
 export type Way = { kind: "direct" } | { kind: "punched" } | { kind: "relayed"; relay: HostId };
 
-/** Makes plain TCP sockets on the path of a connection. They are unencrypted, and prove nothing about their peer. */
+/** Opens extra TCP sockets to a connection's peer. They are neither encrypted nor authenticated. */
 export type SocketsBeside = {
-  /** For the host that has accepted the connection. The ticket admits one socket, for a few seconds. */
+  /** On the accepting host: issues a ticket that admits one socket, for a few seconds. */
   expect(): { ticket: string; socket: Promise<Socket> };
-  /** For the host that has dialled the connection: dials the same address again. */
+  /** On the dialling host: opens a socket to the same address, and presents the ticket. */
   dial(ticket: string, signal: AbortSignal): Promise<Socket>;
 };
 
@@ -77,7 +77,7 @@ export interface Connection {
   readonly remoteIp?: string | undefined;
   /** If this is absent, the connection is direct. If it is relayed, `remoteIp` is the relay's. */
   readonly way?: Way;
-  /** Only a direct TCP connection has this. */
+  /** Opens extra unencrypted sockets to the peer. Only on direct TCP connections. */
   readonly beside?: SocketsBeside | undefined;
   open(protocol: string, signal?: AbortSignal): Promise<Channel>;
   /**
@@ -97,8 +97,8 @@ export interface Connection {
    */
   sendSteadily(): void;
   /**
-   * For users that cannot go on over a new connection. A data connection through a router or a relay is otherwise cut
-   * after a few seconds without an answer (`meeting/path-watch.ts`).
+   * Keeps the connection open during a stall, for callers that cannot reconnect. By default, a data connection through
+   * a NAT or relay is cut after a few seconds without an answer (`meeting/path-watch.ts`).
    */
   outlastSilence?(): void;
   /**
@@ -106,10 +106,7 @@ export interface Connection {
    * connection on which little was sent does not count as slow.
    */
   pace(): Pace | undefined;
-  /**
-   * How many bytes were written to the socket, including handshake and framing. Can also be read after the connection
-   * has ended.
-   */
+  /** Bytes written to the socket, including handshake and framing. Still readable after the connection ends. */
   bytesSent(): number;
   bytesReceived(): number;
   /** How many of the sent bytes the peer's kernel has acknowledged; 0 if that cannot be known. */
@@ -128,15 +125,9 @@ export type ChannelHandler = (channel: Channel, connection: Connection) => void 
 
 export interface Network {
   readonly self: HostId;
-  /**
-   * The multiaddrs at which other hosts can dial this one, each with this host's id. Empty if this host is behind a
-   * NAT.
-   */
+  /** This host's dialable multiaddrs, each with its id. Empty behind a NAT. */
   addresses(): readonly string[];
-  /**
-   * Makes a new connection, even if there is one to that host already. Resolves when the peer has answered on the new
-   * one.
-   */
+  /** Always opens a new connection, even if one exists. Resolves when the peer has answered on it. */
   dial(address: string, signal?: AbortSignal): Promise<Connection>;
   /** All open connections, whichever host dialled. */
   connections(): readonly Connection[];

@@ -62,7 +62,7 @@ export class OwnAddresses {
   }
 }
 
-/** Returns the multiaddr at which the site's router leads to this host; undefined if there is none. */
+/** Returns the router's public multiaddr that is forwarded to this host; undefined if there is none. */
 export type OuterAddress = () => string | undefined;
 
 /** Adds the router's address as the second best: the hosts of the same site should not go through the router. */

@@ -42,7 +42,7 @@ export type Handover = {
   /** The bridge of which the tap is a port. */
   bridge: string;
   peer: string;
-  /** Whether this host is tied to the LAN. That holds for the whole life of the link. */
+  /** Whether this host bridges the network to its LAN. Fixed for the life of the link. */
   isTied: boolean;
   /** True on the host that begins the TLS handshake. */
   isClient: boolean;
@@ -77,15 +77,15 @@ export type LinkReport = {
   counts: LinkCounts;
 };
 
-/** The notice `ended`. */
+/** Payload of the `ended` notice, which the switch sends when a link closes. */
 export type LinkEnd = { network: string; peer: string; reason: string };
 
 /** The methods that the daemon calls on `ORDERS_SOCKET`. */
 export type SwitchSide = {
-  /** Must stay the same in all versions. */
+  /** Returns `ORDERS_VERSION`. This method's signature must never change. */
   version(): number;
   links(): LinkReport[];
-  /** Replaces all networks. On return, forbidden links are cut, and new claims are written to their connections. */
+  /** Replaces all network settings. Before returning, cuts forbidden links and sends new MAC claims to the peers. */
   set(networks: readonly NetworkOrder[]): void;
 };
 
@@ -110,7 +110,7 @@ export async function firstLine(socket: Socket): Promise<unknown> {
   throw new Error("the other process has ended");
 }
 
-/** Returns undefined for half a line, which a process leaves that is killed. */
+/** Parses a line of JSON. Undefined if it is truncated, as when its sender was killed. */
 function parsed(line: string): unknown {
   return quietly(() => JSON.parse(line));
 }

@@ -12,10 +12,10 @@ import { withStandardStreamsOnly } from "../system/inherited-descriptors.ts";
 import { runFolder } from "../system/run-folder.ts";
 import { ORDERS_SOCKET, PID_FILE } from "./orders.ts";
 
-/** A small area for new objects makes V8 free the buffers of decrypted records soon, as in the data process. */
+/** A small young generation makes V8 free decrypted buffers soon, as in the data process. */
 const NODE_FLAGS = ["--max-semi-space-size=1", "--disable-warning=ExperimentalWarning"];
 
-/** Returns the folder with the sockets of the switch process of the host with this data folder. */
+/** Returns the folder that holds the switch process's sockets. */
 export function switchFolder(dataDir: string): string {
   return runFolder("switch", dataDir);
 }
@@ -56,14 +56,14 @@ export async function endSwitch(dataDir: string): Promise<void> {
   const socket = await connectUnix(join(folder, ORDERS_SOCKET)).catch(() => undefined);
   if (socket !== undefined) {
     const closed = once(socket.resume(), "close").catch(() => undefined);
-    // The connection shows that the process still runs, so no other process can have its id.
+    // Killing by pid is safe: the open connection proves that the pid has not been reused.
     killSwitch(folder);
     await closed;
   }
   rmSync(folder, { recursive: true, force: true });
 }
 
-/** Call this only while a connection to the process is open. */
+/** Kills the switch process. Call this only while connected to it, or its pid may have been reused. */
 export function killSwitch(folder: string): void {
   // It has just ended by itself, or it ends because its folder is gone.
   quietly(() => process.kill(Number.parseInt(readFileSync(join(folder, PID_FILE), "latin1"), 10), "SIGKILL"));

@@ -82,7 +82,7 @@ function report(): void {
   notify("links", links());
 }
 
-/** Skips a daemon that does not read, such as one that is paused. */
+/** Sends a notice to the daemon, unless it has stopped reading, for example because it is paused. */
 function notify(name: string, value: unknown): void {
   for (const [socket, rpc] of daemons) if (!socket.writableNeedDrain) rpc.notify(name, value);
 }
@@ -105,7 +105,7 @@ async function addLink(connection: Socket): Promise<void> {
   const { handover, tapFd, socket: plain } = await receiveLink(connection);
   try {
     const link = { ...handover, ...(await secure(plain, handover)), tapFd };
-    // Check this after the handshake, because the orders may have changed meanwhile.
+    // Look the network up after the handshake, because the daemon may have changed it meanwhile.
     const network = networks.get(handover.network);
     const refusal = network?.refusalOf(link);
     if (network === undefined || refusal !== undefined)
@@ -133,7 +133,7 @@ function raisePriority(): void {
   quietly(() => setPriority(NICENESS));
 }
 
-/** This process reads what other hosts send, and needs no right of root. */
+/** Drops root privileges: this process parses data from other hosts, and does not need them. */
 function dropPrivileges(): void {
   prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
   if (process.getuid?.() !== 0) return;

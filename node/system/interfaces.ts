@@ -5,7 +5,7 @@ import { basename, join } from "node:path";
 import { quietly } from "../../protocol/errors.ts";
 import { addressText, subnetText } from "../../protocol/networks/subnets.ts";
 
-/** Sojourn begins the alias of every interface that it makes for a network with these words. */
+/** The alias prefix of every interface that Sojourn creates for a network. */
 export const ALIAS_BEGINNING = "sojourn network ";
 
 const IFF_UP = 1;
@@ -19,11 +19,11 @@ export type Interface = {
   isUp: boolean;
   /** The bridge of which this interface is a port. */
   master: string | undefined;
-  /** Undefined if the interface is no bridge. */
+  /** The bridge's ports; undefined if the interface is not a bridge. */
   ports: string[] | undefined;
 };
 
-/** `router` is absent if the subnet is on the interface itself. */
+/** `router` is absent if the subnet is directly connected. */
 export type Route = { interfaceName: string; subnet: string; router?: string };
 
 export const DEFAULT_ROUTE = "0.0.0.0/0";
@@ -59,7 +59,7 @@ export function blockingMs(bridge: string, root = "/"): number {
   const setting = (name: string): number =>
     Number(readFileSync(join(root, "sys/class/net", bridge, "bridge", name), "utf8"));
   try {
-    // The port listens for one delay, and learns for another. The unit is 10 ms.
+    // A port spends one forward delay listening and a second one learning. The delay's unit is 10 ms.
     return setting("stp_state") === 0 ? 0 : 2 * 10 * setting("forward_delay");
   } catch {
     return 0;
@@ -77,7 +77,7 @@ export function routes(): Route[] {
   );
 }
 
-/** Returns the MAC address of a neighbour; undefined if this host has not spoken with it lately. */
+/** Returns a neighbour's MAC address from the ARP cache; undefined if it has no entry. */
 export function neighbourMac(address: string, interfaceName: string): string | undefined {
   const row = rowsOf("/proc/net/arp").find((each) => each[0] === address && each[5] === interfaceName);
   return row === undefined || Number(row[2]) === 0 ? undefined : row[3];

@@ -1,6 +1,6 @@
-/** Tells objects from the other values of JSON. */
+/** A type guard for JSON objects. */
 
-/** Whether a value of JSON is an object, and no list. */
+/** Whether a JSON value is an object, and not an array. */
 export function isRecord(value: unknown): value is Record<string, unknown> {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }

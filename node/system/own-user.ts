@@ -3,7 +3,7 @@
 import { homedir, userInfo } from "node:os";
 import { quietly } from "../../protocol/errors.ts";
 
-/** Returns the user's name, or his number if the system's list of users does not have him. */
+/** Returns the user's name, or the uid if the user has no passwd entry. */
 export function ownName(): string {
   return quietly(() => userInfo().username) ?? `uid ${process.getuid?.()}`;
 }

@@ -1,4 +1,4 @@
-/** Tells a running process from one that has ended, and from a later one with the same id. */
+/** Identifies a process by its start time, to detect that it has exited or that its pid was reused. */
 
 import { readFileSync } from "node:fs";
 

@@ -1,4 +1,4 @@
-/** Explains a write that failed as on a full disk, although the disk may have space: a quota or a size limit was reached. */
+/** Explains a write that failed because of a quota or a file size limit, although the disk may have space. */
 
 import { readFileSync } from "node:fs";
 import { quietly } from "../../protocol/errors.ts";

@@ -263,7 +263,7 @@ export function changedGuestSettings(spec: DomainSpec, change: SettingsChange): 
   return { config: settingsText(settings, spec.config), notes: [] };
 }
 
-/** Slows a wasm guest by pauses between its steps. The guest's process ends them itself when the memory stream ends. */
+/** Slows a wasm guest by pausing between its steps. Its process lifts the cap when the memory stream ends. */
 function wasmCpuCap(request: (id: string, request: Json) => Promise<Json>): CpuCap {
   const capped = new Set<string>();
   const steppedMs = async (id: string): Promise<number> => {

@@ -21,10 +21,7 @@ export class CustodyRepository extends Repository<CustodyRecord> {
     await this.store.exclusive(async () => this.store.write(await this.putOperations(records), durability));
   }
 
-  /**
-   * Returns the writes of `records` as operations, so that the caller can write them in one batch with other records.
-   * Call this within `exclusive`.
-   */
+  /** Returns the write operations for `records`, for use in a batch. Call this within `exclusive`. */
   async putOperations(records: readonly CustodyRecord[]): Promise<WriteOperation[]> {
     const operations: WriteOperation[] = [];
     const keys = new Map<string, Set<string>>();

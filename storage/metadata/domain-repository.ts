@@ -30,10 +30,7 @@ export class DomainRepository extends Repository<DomainRecord> {
     await this.store.exclusive(async () => this.store.write(await this.putOperations(record), durability));
   }
 
-  /**
-   * Returns the write of `record` as operations, so that the caller can write it in one batch with other records.
-   * Call this within `exclusive`. Throws as `put` does.
-   */
+  /** Returns the operations of `put`, for use in a batch. Call this within `exclusive`. Throws as `put` does. */
   async putOperations(record: DomainRecord): Promise<WriteOperation[]> {
     const operation = this.records.put([record.id], record);
     const stored = await this.records.get(record.id);
@@ -122,8 +119,7 @@ export class DomainRepository extends Repository<DomainRecord> {
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
       const indexed = this.#indexed;
       await this.store.write([this.records.remove(id), ...rest], durability);
-      // Keep the names if any were added during the write: a commit that the journal prepared then may store the VM
-      // again.
+      // Keep the names if the index changed during the write: a commit prepared meanwhile may store the VM again.
       if (this.#indexed === indexed) this.#names.delete(id);
     });
   }

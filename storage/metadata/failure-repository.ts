@@ -3,10 +3,7 @@ import type { Durability, KeyValueStore } from "./key-value-store.ts";
 import { Repository } from "./record-space.ts";
 import { FailureRecord } from "./records.ts";
 
-/**
- * At most this many records are kept per VM, because a migration that is tried again every minute must not fill the
- * disk.
- */
+/** Limit per VM, so that a migration that is retried every minute cannot fill the disk. */
 export const FAILURES_PER_DOMAIN_MAX = 32;
 
 export class FailureRepository extends Repository<FailureRecord> {

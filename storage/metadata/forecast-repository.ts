@@ -57,7 +57,7 @@ export const MoveOutcome = z.object({
   firstPassBytes: Amount,
   /** For each pass over the memory, what the guest wrote. The time of a slowed guest is scaled to its full speed. */
   memoryWrites: z.array(Transfer).max(PASSES_MAX),
-  /** The guest was slowed, so the times do not show how long a migration takes besides copying. */
+  /** The guest was throttled, so these times are no guide to a migration's overhead. */
   wasSlowed: z.exactOptional(z.boolean()),
   /** The lowest fraction of its CPU time to which the guest could be slowed, if the migration got that far. */
   cpuShareMin: z.exactOptional(z.number().min(0).max(1)),

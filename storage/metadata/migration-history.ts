@@ -23,10 +23,7 @@ export class HistoryRepository extends Repository<HistoryRecord> {
     await this.store.exclusive(async () => this.store.write(await this.addOperations(record), durability));
   }
 
-  /**
-   * Returns the writes of `add` as operations, so that the caller can write them in one batch with other records.
-   * Call this within `exclusive`.
-   */
+  /** Returns the operations of `add`, for use in a batch. Call this within `exclusive`. */
   async addOperations(record: HistoryRecord): Promise<WriteOperation[]> {
     const prefix = prefixOf("history", record.domain);
     const keys = await this.store.keys({ prefix });
@@ -84,6 +81,6 @@ export class HistoryRepository extends Repository<HistoryRecord> {
 
 function unpurgedOf({ figures }: HistoryRecord): string[] {
   const { files = [], purged = [], point } = JSON.parse(figures) as FencedFigures;
-  // With a recovery point, the files have become a replica.
+  // Skip the files if they have a recovery point: they are a replica now.
   return point !== undefined ? [] : files.filter((path) => !purged.includes(path));
 }

@@ -162,8 +162,8 @@ export const ReplicaRecord = z.strictObject({
   generation: Generation,
   updatedAt: TimeMs,
   /**
-   * Since when a migration has been writing to the copy. With the state `whole`, that migration was aborted: the
-   * copy lacks only what was written after `generation`, but has some of those newer blocks already.
+   * When a migration began to write to the copy. If `state` is `whole`, that migration was aborted: the copy is at
+   * `generation`, with some newer blocks mixed in.
    */
   dirtySince: z.exactOptional(TimeMs),
   state: z.exactOptional(z.enum(REPLICA_STATES)),
@@ -180,10 +180,7 @@ export const PlacementRecord = z.strictObject({
   hostName: z.string().max(NAME_LENGTH_MAX),
   generation: Generation,
   state: z.string().min(1).max(32),
-  /**
-   * The number of the record. If a host makes several records about the same generation, the one with the highest
-   * number is the newest.
-   */
+  /** Sequence number. Among one host's records for one generation, the highest is the newest. */
   seq: z.int().min(0),
   updatedAt: TimeMs,
   /** The host that sent us the record. */
@@ -311,9 +308,8 @@ export const ReplicationRecord = z.strictObject({
 export type ReplicationRecord = z.infer<typeof ReplicationRecord>;
 
 /**
- * Describes this host's replica of a VM, if it gets recovery points. Valid only while its ReplicaRecord is the one
- * stored with this record (see `labelledAt`): earlier versions of Sojourn update only the ReplicaRecord when they
- * change the replica.
+ * Describes this host's replica of a VM, if it gets recovery points. Valid only while `labelledAt` matches the
+ * ReplicaRecord, because older versions update only that record when they change the replica.
  */
 export const PointRecord = z.strictObject({
   domain: Id,

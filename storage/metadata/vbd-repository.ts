@@ -12,9 +12,7 @@ export class VbdRepository extends Repository<VbdRecord> {
     await this.store.write([this.putOperation(record)], durability);
   }
 
-  /**
-   * Returns the write of `record` as an operation, so that the caller can write it in one batch with other records.
-   */
+  /** Returns the write operation for `record`, for use in a batch. */
   putOperation(record: VbdRecord) {
     return this.records.put([record.domain, record.name], record);
   }

@@ -24,8 +24,8 @@ export function hookEntry(dataDir: string): HostEntry {
 }
 
 /**
- * Returns the hook if this host has it already, for this data folder: `setup --service`, and so each update of the
- * package, renews it.
+ * Returns the hook's entry if the hook is already installed for this data folder. `setup --service` then updates the
+ * hook, as does every package upgrade.
  */
 export function installedHook(dataDir: string, root: string): HostEntry[] {
   if (!hasHook(root) || wouldOnlyHarm(dataDir, root)) return [];
@@ -33,27 +33,27 @@ export function installedHook(dataDir: string, root: string): HostEntry[] {
   return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir)] : [];
 }
 
-/** Returns the hook for `setup --libvirt`. Throws a UsageError where it would only keep other VMs from starting. */
+/** Returns the hook for `setup --libvirt`. Throws a UsageError if `wouldOnlyHarm` is true. */
 export function wantedHook(dataDir: string, root: string): HostEntry {
   if (wouldOnlyHarm(dataDir, root)) throw new UsageError(`${SELINUX_REASON}; ${SELINUX_REMEDY}`);
   return hookEntry(dataDir);
 }
 
 /**
- * SELinux may keep the hook from the data folder, and the hook then lets no VM start. That risk is acceptable only on a
- * host where the hook has had a VM to keep from running twice.
+ * SELinux may deny the hook access to the data folder, and the hook then blocks every VM start. Accept that risk only
+ * on a host where the hook has already had to protect a VM from running twice.
  */
 function wouldOnlyHarm(dataDir: string, root: string): boolean {
   const lists = [elsewhereFolder(dataDir), marksFolder(dataDir)];
   return enforcesSelinux(root) && !lists.some((folder) => existsSync(join(root, folder)));
 }
 
-/** Returns the UUIDs of libvirt's VMs that have left this host, and that the hook keeps from starting here. */
+/** Returns the UUIDs of the libvirt VMs that have left this host. The hook refuses to start them here. */
 export function awayDomains(dataDir: string, root: string): string[] {
   return quietly(() => readdirSync(join(root, elsewhereFolder(dataDir)))) ?? [];
 }
 
-/** Returns the commands with which libvirt notices a new hook. VMs run on meanwhile. */
+/** Returns the commands that make libvirt load a new hook. They do not disturb running VMs. */
 export function reloadLibvirt(): string[][] {
   if (!existsSync("/run/systemd/system")) return [];
   const isThere = (name: string): boolean =>

@@ -14,7 +14,7 @@ const TARGETS = ["reboot", "poweroff", "halt", "kexec", "soft-reboot"].map((name
 const TARGET_FOLDERS = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 /** This name sorts before an administrator's `override.conf`, so that file's settings win. */
 const DROP_IN = "10-sojourn.conf";
-/** The second limit is longer, so that the daemon can end in order after the VMs. */
+/** The shutdown limit is longer, so that the daemon has time to exit cleanly after the VMs. */
 const HOURS = { domains: 12, shutdown: 13 } as const;
 
 /**

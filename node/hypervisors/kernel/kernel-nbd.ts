@@ -122,8 +122,8 @@ function load(): NetlinkCalls {
         if (Number(send(fd, message, message.length, 0)) < 0)
           throw new DeviceError(`netlink: ${nameOf(koffi.errno())}`);
         const replies: NetlinkReply[] = [];
-        // True if the kernel has sent all replies to the request. The last reply is an acknowledgement. Only if we
-        // ask for the number of a netlink family, the kernel sends the answer without an acknowledgement.
+        // True if the kernel has sent all replies. The last reply is an acknowledgement, except for a lookup of a
+        // netlink family, which gets none.
         const isOver = (): boolean =>
           replies.some(({ type }) => type !== "answer") || (replies.length > 0 && isMethod(message));
         while (!isOver()) {

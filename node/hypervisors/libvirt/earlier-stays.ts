@@ -42,8 +42,8 @@ export class EarlierStays {
   }
 
   /**
-   * Returns the definition that the VM had here; undefined if it has not been here, or a disk has another file now. Without `vm`,
-   * returns what the VM will get if it returns to its old disks.
+   * Returns the definition that the VM had here; undefined if it was never here, or if a disk's file was replaced.
+   * Without `vm`, assumes that the VM returns to its old disks.
    */
   definitionOf(uuid: string, vm?: Vm): XmlElement | undefined {
     const stay = this.#read(uuid);

@@ -139,8 +139,8 @@ export function folderLine(dataDir: string): string {
 }
 
 /**
- * Returns the lines with which the hook refuses every VM while it cannot read its files, because any VM may be named
- * there. Missing files forbid no VM, unless they are on a file system that is not mounted.
+ * Returns the shell lines that make the hook refuse all VMs while its files are unreadable: any VM might be listed
+ * there. Missing files block no VM, unless their file system is not mounted.
  */
 function readableLines(dataDir: string): string {
   return `cannot_tell() {
@@ -160,8 +160,8 @@ done`;
 }
 
 /**
- * A shell function that succeeds if the VM's XML names a disk. The XML of a volume has no path, so the function finds the
- * pool of the disk's folder in the files that libvirt keeps of its active pools.
+ * A shell function that succeeds if the VM's XML uses the given disk. A volume has no path in the XML, so the function
+ * looks up the disk's folder in libvirt's state files for active pools.
  */
 const USES_DISK = `uses() {
   case $xml in *"'$1'"*) return 0 ;; *" volume='\${1##*/}'"*) ;; *) return 1 ;; esac

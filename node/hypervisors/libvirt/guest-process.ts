@@ -31,6 +31,6 @@ function findQemu(runFolder: string, uuid: string): { process: ProcessFile; pidP
 
 function isQemuOf(pid: number, uuid: string): boolean {
   if (!readFileSync(`/proc/${pid}/cmdline`, "latin1").includes(`\0-uuid\0${uuid}\0`)) return false;
-  // A script that wraps QEMU has the same arguments, but one thread and no disk.
+  // Tell QEMU from a wrapper script, which has the same arguments, but only one thread and no open disk.
   return readdirSync(`/proc/${pid}/task`).length > 1 && readdirSync(`/proc/${pid}/fd`).length > 0;
 }

@@ -93,9 +93,9 @@ export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
 }
 
 /**
- * Lets QEMU write another name for the same backing file into an open image. A stream job down to the backing file copies
- * nothing, and ends by writing the name. QEMU's `change-backing-file` would record a raw backing file as qcow2.
- * Returns false if QEMU does not have the image open.
+ * Makes QEMU rewrite the backing file's name in an open image. Returns false if QEMU does not have the image open. Uses
+ * a stream job with the backing file as its base, which copies nothing and then writes the name. QEMU's
+ * `change-backing-file` would record a raw backing file as qcow2.
  */
 async function writeBackingName(
   qmp: QmpClient,
@@ -118,7 +118,7 @@ async function writeBackingName(
   return true;
 }
 
-/** By disk name: the files that a VM's XML lists below the disk's image. */
+/** Returns each disk's backing chain from the VM's XML, by disk name. */
 export function listedChains(xml: string): Map<string, ListedChain> {
   return new Map(disksOf(parseXml(xml)).map(({ name, element }) => [name, listedChain(element)]));
 }
@@ -151,14 +151,14 @@ async function hasCd(config: string, path: string, root = "/"): Promise<boolean>
   return found !== undefined && found === parseLibvirtConfig(config).media?.[path];
 }
 
-/** True if the VM's CD neither comes as a layer nor is on this host. */
+/** True if the VM's CD is missing on this host and will not be sent as a layer. */
 export async function lacksCd(config: string, path: string, root = "/"): Promise<boolean> {
   return fileLayerOf({ config }, path) === undefined && !(await hasCd(config, path, root));
 }
 
 /**
- * Returns a function that puts the layers of a VM's CDs into the drives of a machine's XML. A path from another host stays
- * only if this host has that CD there.
+ * Returns a function that rewrites the CD paths in a VM's XML to point to their layers. It keeps the other host's path
+ * only if this host has the same CD at that path.
  */
 export async function cdsHere(
   config: string,

@@ -11,9 +11,9 @@ import type { NodeCounter } from "../qmp/libvirt-backups.ts";
 import { statusPathOf } from "./guest-process.ts";
 
 const POLL_MS = 2;
-/** A backup may itself wait for a disk whose writes we hold back. */
+/** The wait is limited, because the backup may itself be waiting for writes that we hold back. */
 const BACKUP_WAIT_MS_MAX = 5_000;
-/** A crashed libvirtd may have left its temporary file. */
+/** The wait is limited, because a crashed libvirtd may have left its temporary file behind. */
 const SAVE_WAIT_MS_MAX = 200;
 
 export class StatusFile implements NodeCounter {
@@ -40,7 +40,7 @@ export class StatusFile implements NodeCounter {
     return () => watcher?.close();
   }
 
-  /** Resolves when no backup is between its beginning and the start of its block jobs, or after 5 s. */
+  /** Waits until every backup that is starting has launched its block jobs, but at most 5 s. */
   async untilNoBackupBegins(): Promise<void> {
     const startMs = performance.now();
     for (let waitedMs = 0; waitedMs < BACKUP_WAIT_MS_MAX; waitedMs = performance.now() - startMs) {

@@ -53,8 +53,8 @@ export async function serveStream(path: string): Promise<OutgoingStream> {
 }
 
 /**
- * Passes a socket for the memory to a QEMU in a sandbox. QEMU closes it when the migration is over. So only after a
- * refused migration this process has to close it.
+ * Passes a socket for the memory stream to a sandboxed QEMU. QEMU closes it when the migration ends. This process must
+ * close it only if QEMU refuses the migration.
  */
 async function passStream(client: QmpClient): Promise<OutgoingStream> {
   const pieces = new MemoryPieces(await passSocket(client, STREAM_NAME));

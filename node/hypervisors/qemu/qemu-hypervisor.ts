@@ -133,7 +133,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   /** Checks nothing: `start` and `tryOut` check the settings when they build QEMU's command line. */
   check(): void {}
 
-  /** The settings name the machine and the processor, and `tryOut` starts a QEMU with them. */
+  /** There are no further needs: the settings specify the machine type and CPU, and `tryOut` tests them. */
   async needs(): Promise<undefined> {}
 
   async differences(): Promise<[]> {
