@@ -77,6 +77,8 @@ export class Model {
   readonly savedFolders: Map<string, { vm: Vm; state: State; left: State | undefined }> = new Map();
   /** A restored host may have forgotten its votes, which the manual lists as a limit of automatic failover. */
   wasFolderRestored = false;
+  /** Each size that `resize` has given a disk. */
+  readonly grownSizes = new Set<number>();
   /** Some schedule has had a bandwidth limit. `show` does not say which one has it after an adoption. */
   wasThrottled = false;
   /** The present command may read a damaged file, and refuse for that reason. */
@@ -143,10 +145,11 @@ export class Model {
 
   /**
    * Whether this message rightly refuses to write to a copy that is larger than the VM's disk, because a restored data
-   * folder has undone a resize. The `resize` that it names is typed as a remedy.
+   * folder or a takeover has undone a resize. The `resize` that it names is typed as a remedy.
    */
   meetsLargerCopy(message: string): boolean {
-    return this.wasFolderRestored && /`sojourn resize [^`]+` enlarges/.test(message);
+    const bytes = /`sojourn resize [^`]+ (\d+)` enlarges/.exec(message)?.[1];
+    return bytes !== undefined && (this.wasFolderRestored || this.grownSizes.has(Number(bytes)));
   }
 
   /**

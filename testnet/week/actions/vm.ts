@@ -88,7 +88,9 @@ const resize: Action = {
     const [disk = "", size = ""] = step.words.slice(3);
     const bytes = parseSize(size)!;
     const mustWork = model.isWellOwner(step.host) && bytes > (model.vm.disks.get(disk) ?? Infinity);
-    if (await operator.succeeds(step, { mustWork })) model.vm.disks.set(disk, bytes);
+    if (!(await operator.succeeds(step, { mustWork }))) return;
+    model.vm.disks.set(disk, bytes);
+    model.grownSizes.add(bytes);
   },
 };
 
