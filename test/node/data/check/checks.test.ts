@@ -285,6 +285,29 @@ describe("a check", () => {
     },
   );
 
+  test.each(["have no sums", "are damaged in a sampled block"])(
+    "finds damage in set-aside points that %s",
+    async (how) => {
+      await start({ keep: 2 });
+      await hosts.point();
+      if (how === "have no sums") await dropSums();
+      else {
+        const { spotHashes } = (await beta.metadata.vbds.get(ID, "root"))!.identity!;
+        await hosts.rot(beta, 0);
+        const vbd = (await beta.metadata.vbds.get(ID, "root"))!;
+        expect(vbd.identity!.spotHashes).not.toEqual(spotHashes);
+        await beta.metadata.journal.commit({
+          vbds: [{ ...vbd, identity: { ...vbd.identity!, spotHashes: spotHashes! } }],
+        });
+      }
+      await hosts.points.setAside(ID, signal);
+      const image = join((await hosts.points.shelves(ID))[0]!.folder, "root.raw");
+      flipBit(image, 3 * BLOCK);
+      expect((await hosts.check()).at(-1)).toMatchObject({ kind: "set-aside", verdict: "mended" });
+      expect(readFileSync(image).equals(alpha.disks()[0]!)).toBe(true);
+    },
+  );
+
   test("mends points that were set aside", async () => {
     await start({ keep: 2 });
     await hosts.point();
