@@ -91,7 +91,7 @@ export function* decodeChunks(bytes: Uint8Array, blockCount: number): Generator<
     const kind = head % 4;
     const skipped = Math.floor(head / 4);
     const index = next + skipped;
-    if (index >= chunkCount) throw badField(FIELD, "beyond the last block");
+    if (index >= chunkCount) throw badField(FIELD, "the bitmap reaches beyond the last block");
     if (kind === KIND.full) {
       if (previousFull && skipped === 0)
         throw badField(FIELD, "adjacent full chunks of the bitmap are not merged");
@@ -102,7 +102,7 @@ export function* decodeChunks(bytes: Uint8Array, blockCount: number): Generator<
       const sizeBlocks = chunkSizeOf(index, blockCount);
       if (kind === KIND.runs) yield { index, count: 1, chunk: decodeRuns(reader, sizeBlocks) };
       else if (kind === KIND.raw) yield { index, count: 1, chunk: decodeRaw(reader, sizeBlocks) };
-      else throw badField(FIELD, `unknown kind ${kind}`);
+      else throw badField(FIELD, `a chunk of the bitmap has the unknown kind ${kind}`);
       next = index + 1;
     }
     previousFull = kind === KIND.full;
@@ -177,7 +177,7 @@ function decodeRaw(reader: ByteReader, sizeBlocks: number): ChunkBits {
   }
   const population = countBits(words);
   if (nextSetBit(words, sizeBlocks, CHUNK_BLOCKS) < CHUNK_BLOCKS) {
-    throw badField(FIELD, "bits beyond the last block");
+    throw badField(FIELD, "the bitmap has bits beyond the last block");
   }
   if (population === 0 || population === sizeBlocks) {
     throw badField(FIELD, "an empty or full chunk of the bitmap is encoded as bits");

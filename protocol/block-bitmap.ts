@@ -496,7 +496,7 @@ function shared(bits: ChunkBits): ChunkBits {
 }
 
 function tooLarge(allocatedBytesMax: number): ProtocolError {
-  return badField("bitmap", `takes more than ${allocatedBytesMax} bytes`);
+  return badField("bitmap", `the bitmap takes more than ${allocatedBytesMax} bytes`);
 }
 
 export function populationOf(bitmaps: readonly BlockBitmap[]): number {

@@ -111,13 +111,13 @@ export class ByteReader {
     for (;;) {
       const byte = this.u8();
       value += (byte & 0x7f) * scale;
-      if (value > max) throw badField(field, `over ${max}`);
+      if (value > max) throw badField(field, `the value is over ${max}`);
       if ((byte & 0x80) === 0) {
-        if (byte === 0 && scale > 1) throw badField(field, "varint longer than needed");
+        if (byte === 0 && scale > 1) throw badField(field, "a number is encoded with more bytes than needed");
         return value;
       }
       scale *= 128;
-      if (scale > Number.MAX_SAFE_INTEGER) throw badField(field, "varint longer than any integer");
+      if (scale > Number.MAX_SAFE_INTEGER) throw badField(field, "an encoded number is too long");
     }
   }
 
@@ -130,7 +130,7 @@ export class ByteReader {
 
   /** Call this after the last field. Throws if bytes are left over. */
   end(field: string): void {
-    if (this.remaining > 0) throw badField(field, `${this.remaining} bytes too many`);
+    if (this.remaining > 0) throw badField(field, `the message has ${this.remaining} bytes too many`);
   }
 
   #need(length: number): void {

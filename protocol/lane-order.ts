@@ -55,7 +55,7 @@ export class ReceivingOrder<Frame> {
   }
 
   skipTo(position: number): void {
-    if (position <= this.#streamAt) throw badField("lanes.skip", "it goes back");
+    if (position <= this.#streamAt) throw badField("lanes.skip", "the position in the stream goes back");
     this.#streamAt = position;
   }
 
@@ -67,7 +67,8 @@ export class ReceivingOrder<Frame> {
   }
 
   #hold(position: number, frame: Frame): void {
-    if (position < this.#next || this.#early.has(position)) throw badField("lanes.position", "used twice");
+    if (position < this.#next || this.#early.has(position))
+      throw badField("lanes.position", "a position in the stream is used twice");
     this.#early.set(position, frame);
   }
 }

@@ -73,7 +73,8 @@ export function applyChanges(changes: Uint8Array, page: Uint8Array): number {
     need(from + RUN_HEAD_BYTES);
     to += view.getUint16(from) * WORD_BYTES;
     const end = to + view.getUint16(from + 2) * WORD_BYTES;
-    if (end > PAGE_BYTES) throw badField("memory-changes.data", "changes beyond the end of a page");
+    if (end > PAGE_BYTES)
+      throw badField("memory-changes.data", "the changes reach beyond the end of a memory page");
     from += RUN_HEAD_BYTES;
     need(from + end - to);
     for (; to < end; to++) page[to]! ^= changes[from++]!;

@@ -153,10 +153,10 @@ export class PlacementTable {
     // Check the signature only after everything else, because it is expensive. Until the signature is known to be
     // valid, a wrong record is the fault of the host that relayed it, not of the host that it is about.
     if (!this.#rules.isMember(host))
-      return refused(from, "stranger", `it relays a record of ${host}, which is not a member`);
+      return refused(from, "stranger", `that host relays a record of ${host}, which is not a member`);
     const { octets, signature } = signedPart(signed);
     if (!this.#rules.verify(host, octets, signature)) {
-      return refused(from, "forged", `it relays a record of ${host} that ${host} did not sign`);
+      return refused(from, "forged", `that host relays a record of ${host} that ${host} did not sign`);
     }
     const offence = this.#offenceOf(signed, { known, nowMs });
     if (offence !== undefined) return { kind: "refused", offence };
@@ -233,7 +233,7 @@ export class PlacementTable {
       return {
         by: host,
         kind: "future-dated",
-        reason: `its record is dated ${Math.max(timeMs, seq)}, but it is ${nowMs} now`,
+        reason: `that host's record is dated in the future: ${Math.max(timeMs, seq)} ms, and now is ${nowMs} ms`,
       };
     }
     const highest = Math.max(0, ...this.claims(domain).map((claim) => claim.generation));
@@ -241,7 +241,7 @@ export class PlacementTable {
       return {
         by: host,
         kind: "generation-jump",
-        reason: `a VM's generation jumps from ${highest} to ${generation}`,
+        reason: `that host raised a VM's generation (its count of moves) too far: from ${highest} to ${generation}`,
       };
     }
     const share = this.#hosts.get(host);
@@ -251,7 +251,7 @@ export class PlacementTable {
       return {
         by: host,
         kind: "flood",
-        reason: `it has records of ${count} VMs, ${after} bytes in all`,
+        reason: `that host has published too much: records of ${count} VMs, ${after} bytes in all`,
       };
     }
     return undefined;
@@ -337,7 +337,7 @@ function twoWords(host: HostId, { placement }: SignedPlacement): Extract<Verdict
   return refused(
     host,
     "two-words",
-    `it signed two different records of VM ${placement.domain} with seq ${placement.seq}`,
+    `that host signed two different records of VM ${placement.domain} with seq ${placement.seq}`,
   );
 }
 

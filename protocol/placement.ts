@@ -198,7 +198,7 @@ export function contradiction({
 function read(octets: Uint8Array): Placement {
   const from = new FieldReader("placement", octets, NO_VBDS);
   if (from.name("label", LABEL.length) !== LABEL)
-    throw badField("placement.label", "not a record of a VM's location");
+    throw badField("placement.label", "the data is not a record of a VM's location");
   const domain = from.name("domain", ID_LENGTH_MAX);
   // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the VM, and would blame the
   // hosts of earlier versions that relay such records.

@@ -199,7 +199,7 @@ export class Decoder<M extends TypedMessage> {
     }
     const [name, codec] = known;
     const knownFlags = codec.isBulk ? CONTINUED | SPARSE : CONTINUED;
-    if ((flags & ~knownFlags) !== 0) throw badField("flags", "unknown flags");
+    if ((flags & ~knownFlags) !== 0) throw badField("flags", "the frame has unknown flags");
     const isWhole = (flags & CONTINUED) === 0;
     this.#limit(name, codec, { sizeBytes: body.length, isWhole });
     if (!isWhole) {
@@ -248,7 +248,7 @@ export class Decoder<M extends TypedMessage> {
   ): void {
     if (!isWhole) {
       const maySplit = codec.bitmapSets !== undefined && this.#vbds !== undefined;
-      if (!maySplit) throw badField("flags", `${name} continued`);
+      if (!maySplit) throw badField("flags", `the message ${name} may not be split into frames here`);
       if (sizeBytes !== FRAME_BODY_SIZE_MAX)
         throw badField("flags", "a frame that is not the last of its message is too short");
     }

@@ -52,7 +52,7 @@ async function down(options: DownOptions): Promise<void> {
   if (options.ifUnneeded && needing.length > 0) throw new NodeError("DAEMON_NEEDED", { domains: needing });
   const [domain] = reports.flatMap(({ leased = [] }) => leased);
   if (options.ifUnneeded && domain !== undefined) {
-    const remedy = "`sojourn drain` moves it away first";
+    const remedy = "`sojourn drain` moves the VM away first";
     throw new NodeError("DOMAIN_GUARDED", {
       domain,
       reason: "its guest would be powered off once this daemon has left",

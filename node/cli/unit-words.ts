@@ -47,7 +47,7 @@ async function problemOf(words: readonly string[]): Promise<Error | undefined> {
     if (words[0] === "drain") await withClient(options, (client) => refuseOthers(client, host, options));
     // `undrain` needs no host name, and the daemon may not be up yet to check one. So refuse any name.
     else if (host !== undefined)
-      throw new UsageError(`it names the host ${host}, but it always applies to this host`);
+      throw new UsageError(`the setting names the host ${host}, but the command always applies to this host`);
     return undefined;
   } catch (cause) {
     const error = cause as Error & { code?: string };

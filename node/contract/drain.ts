@@ -110,7 +110,7 @@ export class HostDrain {
       if (this.#isCancelled) return;
       jobs = this.#addJobs(await this.#plan.call("list", {}), { hasArrived: true });
     }
-    for (const job of jobs) finish(job, failed("it has arrived during the drain, and runs on"));
+    for (const job of jobs) finish(job, failed("the VM arrived during the drain, and keeps running"));
   }
 
   /** Starts no further migration or shutdown, and cancels the migrations that can still be cancelled. */
@@ -239,7 +239,7 @@ export class HostDrain {
   async #untilLeft(job: Job): Promise<Result> {
     const settled = await this.#untilSettled(job.row);
     if (settled.host === this.#plan.from.host)
-      return failed("its migration was undone, and it is here again");
+      return failed("the VM's migration was undone, and the VM is here again");
     return { outcome: "moved", reasons: [this.#noteArrival(job, settled)] };
   }
 

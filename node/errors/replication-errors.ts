@@ -65,7 +65,7 @@ export const REPLICATION_ERRORS = {
     1,
     "The destination has no room to set aside the VM's older points, which a migration would destroy.",
     ({ domain, host, what, reason }) =>
-      `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot set that aside: ${reason}`}`,
+      `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot save a copy first: ${reason}`}`,
     ({ domain, host }) =>
       `make room on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} deletes those recovery points`,
   ),

@@ -69,7 +69,7 @@ export class DomainFolder {
   constructor({ runDir, id }: { runDir: string; id: string }) {
     // The id becomes part of a path, so it must not lead out of the folder.
     if (!/^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$/.test(id)) {
-      throw badSpec("id", "cannot be the name of a folder");
+      throw badSpec("id", "the id cannot be the name of a folder");
     }
     this.path = join(runDir, id);
     if (Buffer.byteLength(this.streamPath("00000000")) > SOCKET_PATH_BYTES_MAX) {

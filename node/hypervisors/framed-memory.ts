@@ -56,7 +56,7 @@ export class FramedIncomingMemory implements IncomingMemory {
   async loaded(memoryBytes: number): Promise<void> {
     while (this.#failure === undefined && this.#takenBytes < memoryBytes) await this.#changed.promise;
     if (this.#failure === undefined && this.#takenBytes > memoryBytes) {
-      await this.#fail(badStream("it is longer than announced"));
+      await this.#fail(badStream("the memory stream is longer than announced"));
     }
     if (this.#failure === undefined && !this.#isWhole)
       await this.#fail(badStream("the memory stream ends before it is complete"));

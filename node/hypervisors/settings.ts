@@ -75,7 +75,7 @@ export function parseSettings<T>(text: string, schema: z.ZodType<T>): T {
     value = text.trim() === "" ? {} : JSON.parse(text);
   } catch (cause) {
     throw new HypervisorError(
-      { code: "HYPERVISOR_BAD_SPEC", field: "config", reason: "not JSON" },
+      { code: "HYPERVISOR_BAD_SPEC", field: "config", reason: "the text is not JSON" },
       { cause },
     );
   }

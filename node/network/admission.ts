@@ -57,7 +57,9 @@ export class Admission {
 
   gater(isStopping: () => boolean): ConnectionGater {
     const denies = (peer: PeerId, raw: MultiaddrConnection): boolean => {
-      const reason = isStopping() ? "we stop" : this.refusal({ timeline: raw.timeline, remotePeer: peer });
+      const reason = isStopping()
+        ? "this host's daemon is stopping"
+        : this.refusal({ timeline: raw.timeline, remotePeer: peer });
       if (reason === undefined) return false;
       this.log({ peer: peer.toString(), address: raw.remoteAddr.toString(), reason });
       return true;

@@ -69,7 +69,7 @@ export class StreamChannel implements Channel {
     // the stream is not open any more.
     this.#peerEnded = stream.remoteWriteStatus === "closed" && stream.status === "open";
     this.#noteComplete();
-    if (stream.status !== "open") this.#failure = this.#lost(`stream is ${stream.status}`);
+    if (stream.status !== "open") this.#failure = this.#lost(`the network stream is ${stream.status}`);
     stream.addEventListener("message", (event) => this.#onMessage(event.data));
     stream.addEventListener("remoteCloseWrite", () => this.#onPeerEnded());
     stream.addEventListener("close", (event) => this.#onClose(event));
@@ -161,7 +161,7 @@ export class StreamChannel implements Channel {
       await work();
     } catch (error) {
       if (signal?.aborted) throw signal.reason;
-      throw this.#failure ?? this.#lost("while sending", error);
+      throw this.#failure ?? this.#lost("an error occurred while sending", error);
     }
   }
 
@@ -233,7 +233,7 @@ export class StreamChannel implements Channel {
     if (this.#closing !== undefined && this.#failure === undefined) {
       return new NetworkError({ code: "NETWORK_CLOSED", peer: this.peer, what: "channel" });
     }
-    return this.#failure ?? this.#lost(`stream is ${this.#stream.status}`);
+    return this.#failure ?? this.#lost(`the network stream is ${this.#stream.status}`);
   }
 
   #lost(reason: string, cause?: unknown): NetworkError {

@@ -14,7 +14,7 @@ import type { Stream, StreamCloseEvent } from "@libp2p/interface";
  */
 export function drained(stream: Stream, signal?: AbortSignal): Promise<void> {
   if (signal?.aborted) return Promise.reject(signal.reason);
-  if (stream.status !== "open") return Promise.reject(new Error(`stream is ${stream.status}`));
+  if (stream.status !== "open") return Promise.reject(new Error(`the network stream is ${stream.status}`));
   if (isEmpty(stream)) return Promise.resolve();
 
   return new Promise((resolve, reject) => {
@@ -27,7 +27,7 @@ export function drained(stream: Stream, signal?: AbortSignal): Promise<void> {
     };
     const onClose = (event: StreamCloseEvent): void => {
       forget();
-      reject(event.error ?? new Error("stream closed while waiting to send"));
+      reject(event.error ?? new Error("the network stream closed while waiting to send"));
     };
     const onAbort = (): void => {
       forget();

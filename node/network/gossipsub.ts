@@ -147,7 +147,7 @@ export class GossipsubGossip implements Gossip {
     for (const peer of pubsub.getPeers()) {
       const score = (pubsub as unknown as OpenPubsub).score.score(peer.toString());
       if (score >= GRAYLIST_SCORE) continue;
-      const reason = "it forwarded invalid cluster messages";
+      const reason = "that host forwarded invalid cluster messages";
       this.#options.onOffence(peer.toString(), "ignored", { reason });
     }
   }

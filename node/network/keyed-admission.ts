@@ -117,7 +117,7 @@ async function asListener(encoded: Octets, ring: KeyRing): Promise<AgreedKey> {
   const key = named.map((id) => ring.find(id)).find((found) => found !== undefined);
   if (key === undefined) {
     const text = named.map((id) => Buffer.from(id).toString("hex")).join(" ");
-    throw new AdmissionRefused(`unknown, expired or used-up key ${text}`);
+    throw new AdmissionRefused(`the other host offered an unknown, expired or used-up key ${text}`);
   }
   await encoded.write(key.id);
   return { key, binding: bindingOf(key, Buffer.concat([head, ids])) };

@@ -301,7 +301,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     try {
       await connection.answered(signal);
     } catch (error) {
-      connection.abort(new Error("not admitted"));
+      connection.abort(new Error("the connection was not admitted"));
       if (signal.aborted) throw signal.reason;
       const reason = NOT_ADMITTED;
       throw new NetworkError({ code: "NETWORK_REFUSED", address, reason }, { cause: error });
@@ -346,7 +346,8 @@ export class Libp2pNetwork implements KeyedNetwork {
       // Make the channel before any check: the stream's first bytes may arrive at once, and are lost if no code reads
       // them.
       const channel = connection.adopt(stream);
-      const reason = this.#stopping === undefined ? this.#admission.refusal(streams, protocol) : "we stop";
+      const reason =
+        this.#stopping === undefined ? this.#admission.refusal(streams, protocol) : "the daemon stops";
       if (reason !== undefined) {
         this.#cut(connection, reason);
         return;

@@ -142,7 +142,8 @@ class NativeTls implements ConnectionEncrypter {
       const streamMuxer = chosenMuxer(tls, muxers);
       if (agreed !== undefined) await this.#prove(tls, { agreed, role, remotePeer, signal });
       signal?.throwIfAborted();
-      if (tls.destroyed || raw.status !== "open") throw new Error("closed during the handshake");
+      if (tls.destroyed || raw.status !== "open")
+        throw new Error("the connection was closed during the handshake");
       const connection = new TlsConnection(raw, tls);
       shareSocket(connection, raw);
       // Resume the socket: it has been paused since the handshake, and attaching a listener does not resume

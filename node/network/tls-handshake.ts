@@ -39,7 +39,7 @@ export function handshake(socket: Socket, options: HandshakeOptions): Promise<TL
       reject(error);
     };
     const onAbort = (): void => fail(signal?.reason);
-    const onClose = (): void => fail(new Error("closed during the TLS handshake"));
+    const onClose = (): void => fail(new Error("the connection was closed during the TLS handshake"));
     const forget = (): void => {
       signal?.removeEventListener("abort", onAbort);
       socket.removeListener("close", onClose);

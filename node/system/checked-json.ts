@@ -11,6 +11,6 @@ export function checkedJson(value: object): string {
 export function parseCheckedJson(text: string): unknown {
   const { crc32: sum, ...value } = JSON.parse(text) as { crc32?: number };
   if (sum !== undefined && sum !== crc32(JSON.stringify(value)))
-    throw new Error("it differs from its checksum");
+    throw new Error("the content differs from its checksum");
   return value;
 }

@@ -69,7 +69,7 @@ export class GuestMachine {
       this.#set(record + L.V_FLAGS, config.imageVbds.includes(vbd.name) ? L.VBD_IMAGE : 0);
     }
     if (this.#guest.boot() === 0) {
-      throw badSpec("memoryBytes", "too small for this many disks");
+      throw badSpec("memoryBytes", "the memory is too small for this many disks");
     }
   }
 

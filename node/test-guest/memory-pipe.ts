@@ -82,7 +82,7 @@ export async function receiveMemory({
     loaded: async (memoryBytes) => {
       while (!failure && decoder.totalBytes < memoryBytes) await changed.promise;
       if (failure && !(decoder.isWhole && decoder.totalBytes === memoryBytes)) throw failure;
-      if (decoder.totalBytes > memoryBytes) throw badStream("it is longer than announced");
+      if (decoder.totalBytes > memoryBytes) throw badStream("the memory stream is longer than announced");
       if (!decoder.isWhole) throw badStream("the memory stream ends before it is complete");
     },
     get totalBytes() {

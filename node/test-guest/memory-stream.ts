@@ -227,9 +227,10 @@ export class MemoryDecoder {
   }
 
   #header(bytes: Buffer): void {
-    if (bytes.readUInt32BE(0) !== STREAM_MAGIC) reject("not a memory stream");
+    if (bytes.readUInt32BE(0) !== STREAM_MAGIC) reject("the data is not a memory stream");
     if (bytes.readUInt32BE(4) !== STREAM_VERSION) reject("the memory stream is of another version");
-    if (bytes.readBigUInt64BE(8) !== BigInt(this.#memory.length)) reject("a memory of another size");
+    if (bytes.readBigUInt64BE(8) !== BigInt(this.#memory.length))
+      reject("the stream is for a memory of another size");
     this.#headerSeen = true;
   }
 

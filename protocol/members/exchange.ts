@@ -139,7 +139,7 @@ export function* itemFrames(
 
 function readIds(from: ByteReader): string[] {
   const count = from.remaining / ITEM_ID_SIZE;
-  if (count > IDS_MAX) throw badField("exchange.ids", `over ${IDS_MAX}`);
+  if (count > IDS_MAX) throw badField("exchange.ids", `the list has over ${IDS_MAX} ids`);
   const ids: string[] = [];
   while (from.remaining > 0) ids.push(hexOf(from.octets(ITEM_ID_SIZE)));
   return ids;

@@ -106,7 +106,7 @@ export class MemberList {
     const signed = openSigned(genesis, crypto);
     const { statement } = signed;
     if (statement.kind !== "genesis")
-      throw badField("member-statement.kind", "not the founding record of a cluster");
+      throw badField("member-statement.kind", "the record is not the founding record of a cluster");
     this.#crypto = crypto;
     this.#genesis = { ...signed, statement };
     this.cluster = clusterIdOf(signed, crypto);
@@ -235,7 +235,8 @@ export class MemberList {
     const signed = openSigned(bytes, this.#crypto);
     const { statement, id } = signed;
     if (this.#byId.has(id) || this.#waiting.has(id)) return undefined;
-    if (statement.kind === "genesis") throw about(statement.by, "the founding record of another cluster");
+    if (statement.kind === "genesis")
+      throw about(statement.by, "this is the founding record of another cluster");
     if (statement.cluster !== this.cluster) throw about(statement.by, "it belongs to another cluster");
     return signed;
   }
@@ -262,7 +263,7 @@ export class MemberList {
     if (this.#waiting.size >= LIMITS.waiting)
       throw about(
         signed.statement.by,
-        "its author is unknown here, and too many membership records of unknown hosts are waiting",
+        "an unknown host signed the record, and too many membership records of unknown hosts are waiting",
       );
     this.#waiting.set(signed.id, signed);
   }

@@ -55,7 +55,8 @@ export function openOperatorStatement(
 ): OperatorStatement {
   const body = bytes.subarray(0, Math.max(0, bytes.length - SIGNATURE_SIZE));
   const from = new FieldReader("operator-statement", body, { vbds: undefined, bitmapBytesMax: 0 });
-  if (from.name("label", LABEL.length) !== LABEL) throw from.wrong("label", "another purpose");
+  if (from.name("label", LABEL.length) !== LABEL)
+    throw from.wrong("label", "the record is labelled for another purpose");
   const kind = from.member("kind", KIND);
   const cluster = from.name("cluster", CLUSTER_ID_LENGTH);
   const key = from.name("key", HOST_ID_LENGTH_MAX);
@@ -63,9 +64,10 @@ export function openOperatorStatement(
   const hosts = Array.from({ length: count }, () => from.name("host", HOST_ID_LENGTH_MAX));
   from.end();
   if (hosts.some((host, index) => index > 0 && host <= hosts[index - 1]!)) {
-    throw from.wrong("hosts", "not in ascending order");
+    throw from.wrong("hosts", "the hosts are not in ascending order");
   }
-  if (!verify(key, body, bytes.subarray(body.length))) throw from.wrong("signature", `not signed by ${key}`);
+  if (!verify(key, body, bytes.subarray(body.length)))
+    throw from.wrong("signature", `the record is not signed by ${key}`);
   return { kind, cluster, key, hosts };
 }
 
@@ -123,10 +125,12 @@ export class OperatorList {
     const id = hexOf(this.#crypto.hash(bytes.subarray(0, -SIGNATURE_SIZE)).subarray(0, ID_SIZE));
     if (this.#statements.has(id)) return false;
     const { kind, cluster, key, hosts } = openOperatorStatement(bytes, this.#crypto);
-    if (cluster !== this.cluster) throw badField("operator-statement.cluster", "another cluster's");
+    if (cluster !== this.cluster)
+      throw badField("operator-statement.cluster", "the record belongs to another cluster");
     if (key !== this.key)
-      throw badField("operator-statement.key", `signed with another operator's key, ${key}`);
-    if (this.#statements.size >= STATEMENTS_MAX) throw badField("operator-statement", "too many");
+      throw badField("operator-statement.key", `the record is signed with another operator's key, ${key}`);
+    if (this.#statements.size >= STATEMENTS_MAX)
+      throw badField("operator-statement", "the operator's key has signed too many records");
     for (const host of hosts) (kind === "allow" ? this.#allowed : this.#revoked).add(host);
     // Copy the bytes: `bytes` may be a view of a received frame.
     this.#statements.set(id, new Uint8Array(bytes));

@@ -126,7 +126,8 @@ export function encodeBody(statement: Statement): Uint8Array {
 /** Decodes a statement. Throws ProtocolError for bytes that `encodeBody` cannot have produced. */
 export function decodeBody(body: Uint8Array): Statement {
   const from = new FieldReader("member-statement", body, NO_VBDS);
-  if (from.name("label", LABEL.length) !== LABEL) throw from.wrong("label", "another purpose");
+  if (from.name("label", LABEL.length) !== LABEL)
+    throw from.wrong("label", "the record is labelled for another purpose");
   const kind = from.member("kind", KIND);
   const cluster = kind === "genesis" ? "" : hex(from, "cluster", CLUSTER_ID_LENGTH);
   const by = from.name("by", HOST_ID_LENGTH_MAX);
@@ -166,7 +167,7 @@ export function openSigned(bytes: Uint8Array, { hash, verify }: StatementCrypto)
   const body = bytes.subarray(0, bytes.length - SIGNATURE_SIZE);
   const statement = decodeBody(body);
   if (!verify(statement.by, body, bytes.subarray(body.length))) {
-    throw badField("member-statement.signature", `not signed by ${statement.by}`);
+    throw badField("member-statement.signature", `the record is not signed by ${statement.by}`);
   }
   // Copy the bytes: `bytes` may be a view of a received frame.
   return { statement, id: statementId(body, hash), bytes: bytes.slice() };
@@ -196,7 +197,7 @@ function readRest(
       return { kind, by, nonce: hex(from, "nonce", NONCE_LENGTH), ...readDescribed(from) };
     case "admit": {
       const host = from.name("host", HOST_ID_LENGTH_MAX);
-      if (host === by) throw from.wrong("host", "admits itself");
+      if (host === by) throw from.wrong("host", "a host admits itself");
       return { kind, cluster, by, host, nonce: hex(from, "nonce", NONCE_LENGTH), ...readDescribed(from) };
     }
     case "revoke": {
@@ -204,7 +205,8 @@ function readRest(
       const reason = from.name("reason", REASON_LENGTH_MAX);
       const keeps = readList(from, "keeps", { countMax: KEEPS_MAX, lengthMax: HOST_ID_LENGTH_MAX });
       for (const [index, kept] of keeps.entries()) {
-        if (index > 0 && kept <= keeps[index - 1]!) throw from.wrong("keeps", "not in ascending order");
+        if (index > 0 && kept <= keeps[index - 1]!)
+          throw from.wrong("keeps", "the hosts are not in ascending order");
         if (kept === host) throw from.wrong("keeps", "the same host is both revoked and kept");
       }
       return { kind, cluster, by, host, reason, keeps };
@@ -251,6 +253,7 @@ function readList(
 
 function hex(from: FieldReader, field: string, length: number): string {
   const text = from.name(field, length);
-  if (text.length !== length || !HEX.test(text)) throw from.wrong(field, `not ${length} hexadecimal digits`);
+  if (text.length !== length || !HEX.test(text))
+    throw from.wrong(field, `the value is not ${length} hexadecimal digits`);
   return text;
 }

@@ -271,7 +271,7 @@ function accusationsOf(from: ByteReader, status: Update["status"], { host }: Mem
     if (status === "dead" && kind !== "dead")
       throw badField("accusation.kind", "a host is marked as dead, but was only reported as suspect");
     const accuser = nameOf(from, "accusation.from");
-    if (accuser === host) throw badField("accusation.from", "accuses itself");
+    if (accuser === host) throw badField("accusation.from", "a host accuses itself");
     if (accusations.some((other) => other.from === accuser)) throw badField("accusation.from", "twice");
     accusations.push({ kind, from: accuser, signature: signatureOf(from) });
   }

@@ -29,7 +29,7 @@ const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
       const ticket = from.integer("ticket");
       const { index: vbd, shape } = from.vbd();
       const [run] = from.runs("run", shape, HOLE_LIMITS);
-      if (run === undefined) throw from.wrong("run", "no blocks");
+      if (run === undefined) throw from.wrong("run", "the message lists no blocks");
       return { type: "hole", ticket, vbd, run };
     },
   },

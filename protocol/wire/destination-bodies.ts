@@ -101,7 +101,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
       const count = digests.length / DIGEST_SIZE_BYTES;
       if (!Number.isInteger(count)) throw from.wrong("digests", "the length is not a whole number of hashes");
       if (start + count > digestCountOf(shape, level))
-        throw from.wrong("digests", "beyond the end of the disk");
+        throw from.wrong("digests", "the hashes reach beyond the end of the disk");
       return { type: "hashes", vbd, level, start, digests };
     },
   },

@@ -134,14 +134,14 @@ export class FieldReader {
 
   integer(field: string, { min, max }: Range = { min: 0, max: Number.MAX_SAFE_INTEGER }): number {
     const value = this.#octets.varint(`${this.#message}.${field}`, max);
-    if (value < min) throw this.wrong(field, `under ${min}`);
+    if (value < min) throw this.wrong(field, `the value is under ${min}`);
     return value;
   }
 
   name(field: string, lengthMax: number): string {
     const value = this.#string(field, lengthMax * CODE_UNIT_BYTES_MAX);
-    if (value.length > lengthMax) throw this.wrong(field, `over ${lengthMax} characters`);
-    if (!isName(value)) throw this.wrong(field, "empty, or with control characters");
+    if (value.length > lengthMax) throw this.wrong(field, `the text has over ${lengthMax} characters`);
+    if (!isName(value)) throw this.wrong(field, "the text is empty, or has control characters");
     return value;
   }
 
@@ -164,7 +164,8 @@ export class FieldReader {
   vbd(): { index: VbdIndex; shape: VbdShape } {
     const index = this.integer("vbd");
     const shape = this.vbds[index];
-    if (shape === undefined) throw this.wrong("vbd", `disk ${index} of ${this.vbds.length}`);
+    if (shape === undefined)
+      throw this.wrong("vbd", `no disk has the index ${index}: the VM has ${this.vbds.length}`);
     return { index, shape };
   }
 
@@ -177,8 +178,8 @@ export class FieldReader {
       const count = this.integer(field, { min: 0, max: BLOCK_COUNT_MAX }) + 1;
       end = start + count;
       blocks += count;
-      if (end > blockCount) throw this.wrong(field, "beyond the last block");
-      if (blocks > blocksMax) throw this.wrong(field, `over ${blocksMax} blocks`);
+      if (end > blockCount) throw this.wrong(field, "a range reaches beyond the last block");
+      if (blocks > blocksMax) throw this.wrong(field, `the message lists over ${blocksMax} blocks`);
       runs.push({ start, count });
     }
     return runs;
@@ -211,7 +212,7 @@ export class FieldReader {
       const detail = {
         code: "PROTOCOL_BAD_FIELD",
         field: `${this.#message}.${field}`,
-        reason: "not UTF-8",
+        reason: "the text is not UTF-8",
       } as const;
       throw new ProtocolError(detail, { cause });
     }

@@ -40,7 +40,8 @@ export const MEMORY_CHANGES_BODY: MessageBody<Extract<SourceMessage, { type: "me
     while (pages.length < count) {
       const place = end + from.integer("pages.place", { min: 0, max: MEMORY_CHUNK_SIZE_MAX });
       end = place + PAGE_BYTES;
-      if (end > MEMORY_CHUNK_SIZE_MAX) throw from.wrong("pages.place", "beyond the end of a chunk");
+      if (end > MEMORY_CHUNK_SIZE_MAX)
+        throw from.wrong("pages.place", "a memory page lies beyond the end of a chunk");
       slot = (slot + from.integer("pages.slot", { min: 0, max: BANK_PAGES - 1 })) % BANK_PAGES;
       const bankAndKind = from.integer("pages.bank", { min: 0, max: 2 * BANKS_MAX - 1 });
       pages.push({ place, slot: (bankAndKind >> 1) * BANK_PAGES + slot, isChanges: bankAndKind % 2 === 1 });

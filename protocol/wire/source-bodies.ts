@@ -110,7 +110,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       const start = from.integer("start");
       const count = from.integer("count", { min: 1, max: DIGESTS_PER_MESSAGE_MAX });
       if (start + count > digestCountOf(shape, level))
-        throw from.wrong("count", "beyond the end of the disk");
+        throw from.wrong("count", "the hashes reach beyond the end of the disk");
       return { type: "ask-hashes", vbd, level, start, count };
     },
   },
@@ -225,7 +225,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     read(from) {
       const { shape: _shape, ...head } = readBlocksHead(from);
       const length = blocksOf(head.runs) * DIGEST_SIZE_BYTES;
-      if (length === 0) throw from.wrong("runs", "no blocks");
+      if (length === 0) throw from.wrong("runs", "the message lists no blocks");
       return { type: "offer", ...head, digests: from.rest("digests", { min: length, max: length }) };
     },
   },
@@ -283,7 +283,8 @@ function readMemoryShort(from: FieldReader): Extract<SourceMessage, { type: "mem
   const max = digestsLength + MEMORY_CHUNK_SIZE_MAX - count * BLOCK_SIZE_BYTES;
   const rest = from.rest("data", { min: digestsLength, max });
   const data = rest.subarray(digestsLength);
-  if (end > data.length + count * BLOCK_SIZE_BYTES) throw from.wrong("places", "beyond the end");
+  if (end > data.length + count * BLOCK_SIZE_BYTES)
+    throw from.wrong("places", "a page lies beyond the end of the data");
   return { type: "memory-short", offset, places, digests: rest.subarray(0, digestsLength), data };
 }
 
@@ -319,7 +320,8 @@ function readDomain(from: FieldReader): DomainDescription {
       min: 0,
       max: VBD_SIZE_BYTES_MAX,
     });
-    if (vbds.some((vbd) => vbd.name === vbdName)) throw from.wrong("domain.vbds.name", "given twice");
+    if (vbds.some((vbd) => vbd.name === vbdName))
+      throw from.wrong("domain.vbds.name", "a disk name is given twice");
     vbds.push({ name: vbdName, sizeBytes });
   }
   // A repeated `begin` must have disks of the same sizes as the first one, because the session's bitmaps were made for
@@ -352,7 +354,8 @@ function readBlocksHead(from: FieldReader): BlocksHead & { shape: VbdShape } {
   const runs = from.runs("runs", shape, BLOCKS_LIMITS);
   const zeroes = from.runs("zeroes", shape, BLOCKS_LIMITS);
   const blocks = blocksOf(runs) + blocksOf(zeroes);
-  if (blocks === 0 || blocks > BLOCKS_PER_MESSAGE_MAX) throw from.wrong("runs", `${blocks} blocks`);
+  if (blocks === 0 || blocks > BLOCKS_PER_MESSAGE_MAX)
+    throw from.wrong("runs", `a message cannot have ${blocks} blocks`);
   if (overlap(runs, zeroes)) throw from.wrong("zeroes", "a block is sent both as data and as zeroes");
   return { ticket, purpose, vbd, runs, zeroes, shape };
 }
@@ -380,7 +383,8 @@ function readLog(from: FieldReader): Extract<SourceMessage, { type: "log" }> {
     const last = from.integer("entries.last", GENERATION);
     entries.push({ first, last, written: from.bitmaps("entries.written") });
   }
-  if (!isGenerationLog(entries)) throw from.wrong("entries", "generations that do not follow one another");
+  if (!isGenerationLog(entries))
+    throw from.wrong("entries", "the log of changed blocks has generations that do not follow one another");
   const replicas: { host: string; generation: number }[] = [];
   for (let left = from.integer("replicas", { min: 0, max: REPLICAS_MAX }); left > 0; left--) {
     replicas.push({

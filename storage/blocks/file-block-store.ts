@@ -53,7 +53,7 @@ export class FileBlockStore extends FdBlockStore {
     if (!stat.isFile() || stat.size < expectedBytes) {
       closeSync(fd);
       if (!stat.isFile())
-        throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "not a file" });
+        throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "the path is not a file" });
       throw new StorageError({ code: "STORAGE_SIZE_MISMATCH", path, sizeBytes: stat.size, expectedBytes });
     }
     return new FileBlockStore(path, { fd, sizeBytes: expectedBytes, readOnly });

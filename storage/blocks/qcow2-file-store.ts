@@ -31,7 +31,7 @@ export class Qcow2FileStore extends FileBlockStore {
     const fd = openFile(path, readOnly ? "r" : "r+");
     if (!fstatSync(fd).isFile()) {
       closeSync(fd);
-      throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "not a file" });
+      throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "the path is not a file" });
     }
     const store = new Qcow2FileStore(path, { fd, sizeBytes, readOnly });
     store.#layer = options.layer;

@@ -85,7 +85,7 @@ export class RecordSpace<T> {
       json = JSON.parse(Buffer.from(body.buffer, body.byteOffset, body.byteLength).toString("utf8"));
     } catch (cause) {
       throw new MetadataError(
-        { code: "METADATA_RECORD_INVALID", key: readableKey(key), reason: "not JSON" },
+        { code: "METADATA_RECORD_INVALID", key: readableKey(key), reason: "the record is not JSON" },
         { cause },
       );
     }

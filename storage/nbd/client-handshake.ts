@@ -154,14 +154,15 @@ async function readReplies(reader: ByteReader, option: number): Promise<OptionRe
   for (;;) {
     const header = await reader.take(20);
     if (header.readBigUInt64BE(0) !== NBD_OPT_REPLY_MAGIC)
-      throw protocolError("bad magic of an option reply");
-    if (header.readUInt32BE(8) !== option) throw protocolError("a reply to another option");
+      throw protocolError("an option reply has a wrong magic number");
+    if (header.readUInt32BE(8) !== option)
+      throw protocolError("the server answered an option that was not requested");
     const type = header.readUInt32BE(12);
     const length = header.readUInt32BE(16);
-    if (length > REPLY_SIZE_BYTES_MAX) throw protocolError("an option reply that is too large");
+    if (length > REPLY_SIZE_BYTES_MAX) throw protocolError("an option reply is too large");
     replies.push({ type, data: Buffer.from(await reader.take(length)) });
     if (type === NBD_REP.ACK || type >= NBD_REP.ERR_UNSUP - 1) return replies;
-    if (replies.length > REPLIES_MAX) throw protocolError("too many replies to one option");
+    if (replies.length > REPLIES_MAX) throw protocolError("the server sent too many replies to one option");
   }
 }
 

@@ -109,11 +109,11 @@ export class ReplyReader<Pending extends PendingReply> {
     this.#high = header.readUInt32BE(8);
     this.#low = header.readUInt32BE(12);
     const pending = this.#sink.find(this.#high, this.#low);
-    if (pending === undefined) throw protocolError("a reply to an unknown request");
+    if (pending === undefined) throw protocolError("the server sent a reply to an unknown request");
     this.#pending = pending;
     if (magic === NBD_STRUCTURED_REPLY_MAGIC && this.#structuredReplies) this.#chunkHeader(pending, header);
     else if (magic === NBD_SIMPLE_REPLY_MAGIC) this.#simpleReply(pending, header.readUInt32BE(4));
-    else throw protocolError("bad magic of a reply");
+    else throw protocolError("a reply has a wrong magic number");
   }
 
   #simpleReply(pending: Pending, errno: number): void {
@@ -137,11 +137,11 @@ export class ReplyReader<Pending extends PendingReply> {
       return;
     }
     if (type === NBD_REPLY_TYPE.OFFSET_DATA) {
-      if (pending.target === undefined || left <= 8) throw protocolError("data that was not asked for");
+      if (pending.target === undefined || left <= 8) throw protocolError("the server sent unrequested data");
       this.#payload = { kind: "data-offset", type, left: 8, at: left - 8, done };
       return;
     }
-    if (left === 0 || left > COLLECTED_SIZE_BYTES_MAX) throw protocolError("a chunk of a bad length");
+    if (left === 0 || left > COLLECTED_SIZE_BYTES_MAX) throw protocolError("a reply chunk has a bad length");
     this.#payload = { kind: "collected", type, left, at: 0, done };
   }
 
@@ -165,7 +165,7 @@ export class ReplyReader<Pending extends PendingReply> {
     } else if (type === NBD_REPLY_TYPE.BLOCK_STATUS && pending.command === NBD_CMD.BLOCK_STATUS) {
       blockStatus(pending, bytes);
     } else {
-      throw protocolError("a chunk of a type that was not asked for");
+      throw protocolError("the server sent a chunk of a type that was not asked for");
     }
     if (done) this.#finish();
   }
@@ -173,8 +173,9 @@ export class ReplyReader<Pending extends PendingReply> {
   #positionOf(pending: Pending, bytes: Buffer, length: number): number {
     const at = bytes.readUInt32BE(0) * TWO_POW_32 + bytes.readUInt32BE(4) - pending.offset;
     if (at < 0 || length === 0 || at + length > pending.length)
-      throw protocolError("data outside of the request");
-    if (pending.receivedBytes + length > pending.length) throw protocolError("more data than was asked for");
+      throw protocolError("the server sent data outside of the requested range");
+    if (pending.receivedBytes + length > pending.length)
+      throw protocolError("the server sent more data than was asked for");
     return at;
   }
 
@@ -205,13 +206,14 @@ export class ReplyReader<Pending extends PendingReply> {
 
 function blockStatus(pending: PendingReply, bytes: Buffer): void {
   if (bytes.length < 12 || (bytes.length - 4) % 8 !== 0)
-    throw protocolError("a block status of a bad length");
+    throw protocolError("the server's reply to a block status request has an invalid length");
   const id = bytes.readUInt32BE(0);
-  if (pending.extents.has(id)) throw protocolError("a metadata context is answered twice");
+  if (pending.extents.has(id))
+    throw protocolError("the server reported the block status of one metadata context twice");
   const extents: StatusExtent[] = [];
   for (let at = 4; at < bytes.length; at += 8) {
     const length = bytes.readUInt32BE(at);
-    if (length === 0) throw protocolError("an empty extent");
+    if (length === 0) throw protocolError("a block status reply has an empty extent");
     extents.push({ length, flags: bytes.readUInt32BE(at + 4) });
   }
   pending.extents.set(id, extents);

@@ -137,7 +137,7 @@ async function stop(
   if (!force && (await isRunning(deps, domain)))
     await domains.halt(domain).catch((error: unknown) => {
       if (nodeErrorOf(error).code === "MIGRATION_BUSY") throw error;
-      const reason = `it did not shut down: ${messageOf(error)}; its disks are unchanged`;
+      const reason = `the VM did not shut down: ${messageOf(error)}; its disks are unchanged`;
       throw new NodeError("RESTORE_REFUSED", { domain: name, reason, remedy: "--force powers it off" });
     });
   // Mark a crashed VM as stopped on purpose, or automatic failover would restart it.

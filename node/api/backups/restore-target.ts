@@ -60,7 +60,7 @@ export async function makeWayFor(deps: ApiDeps, name: string, state: RestoredSta
   const lost = (await knownVms(deps)).filter((vm) => vm.name === name || isSameLineage(vm.id, state.domain));
   const owner = lost.find(({ host }) => host !== undefined)?.host;
   if (owner !== undefined) {
-    const reason = `it has come back on ${hostNameOf(deps, owner)} meanwhile`;
+    const reason = `the VM has come back on ${hostNameOf(deps, owner)} meanwhile`;
     throw new NodeError("RESTORE_REFUSED", {
       domain: name,
       reason,

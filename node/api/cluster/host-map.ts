@@ -52,6 +52,6 @@ async function hostMap(deps: ApiDeps): Promise<readonly HostHears[]> {
 /** Rejects when `signal` aborts. */
 export function aborted(signal: AbortSignal): Promise<never> {
   return new Promise((_, reject) => {
-    signal.addEventListener("abort", () => reject(new Error("it does not answer")), { once: true });
+    signal.addEventListener("abort", () => reject(new Error("the host does not answer")), { once: true });
   });
 }

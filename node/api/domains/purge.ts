@@ -76,7 +76,7 @@ export async function release(deps: PurgeDeps, id: string): Promise<Released> {
   const record = await deps.metadata.domains.get(id);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
   if (deps.failover.look(id) !== undefined) {
-    const remedy = `${toType`sojourn protect ${record.name} --no-failover`} ends that; then release it`;
+    const remedy = `${toType`sojourn protect ${record.name} --no-failover`} turns failover off; then release the VM`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
       reason: "another host would start a second copy of it after the release",
@@ -94,7 +94,7 @@ export async function release(deps: PurgeDeps, id: string): Promise<Released> {
 async function refuseStray({ recovery }: PurgeDeps, { id, name: domain }: DomainRecord): Promise<void> {
   const stray = await recovery.unfenced(id);
   if (stray === undefined) return;
-  const reason = `it was adopted from ${stray}, which does not know that yet, and would run it again`;
+  const reason = `the VM was adopted from ${stray}, which does not know that yet, and would run it again`;
   const remedy = `bring ${stray} up, or take it out of the cluster with ${toType`sojourn revoke ${stray}`}`;
   throw new NodeError("PURGE_REFUSED", { domain, reason, remedy });
 }

@@ -53,7 +53,7 @@ export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Prom
   for (const id of failover.domains) {
     const record = await metadata.domains.get(id);
     if (record?.owner !== self || isOffState(record.state)) continue;
-    const remedy = "`sojourn drain` moves it away first";
+    const remedy = "`sojourn drain` moves the VM away first";
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
       reason: "its guest would be powered off once this daemon has left",

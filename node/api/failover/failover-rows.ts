@@ -121,7 +121,7 @@ function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): 
       }),
     };
   }
-  const remedy = `${toType`sojourn protect ${row.name} --failover`} chooses a host for one`;
+  const remedy = `${toType`sojourn protect ${row.name} --failover`} chooses a host for a replica`;
   return { state: "no-copy", says: "no host could take over, because the VM is not replicated", remedy };
 }
 

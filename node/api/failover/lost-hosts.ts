@@ -122,7 +122,7 @@ function whatIsLeft(domains: readonly DomainRow[]): string {
 /** Explains why the VM of a silent member is neither replaced nor given up. */
 export function revokeFirst(hostName: string): { reason: string; remedy: string } {
   return {
-    reason: `it is on ${hostName}, which does not answer, and may still run it or come back with it`,
+    reason: `the VM is on ${hostName}, which does not answer, and may still run it or come back with it`,
     remedy: `bring ${hostName} up. If it is off and lost for good, type ${toType`sojourn revoke ${hostName} --force`}, and run this again`,
   };
 }

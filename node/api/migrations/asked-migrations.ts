@@ -55,7 +55,7 @@ export class AskedMigrations {
       if (this.#deps.membership.statusOf(source) === "dead") throw new Error("the host is dead");
       const question = { method: "migrations", params: { migration: entry.id } } as const;
       const [told] = await this.#deps.reader.read(source, question, ANSWER_TIMEOUT_MS);
-      if (told !== undefined && !isShort(told)) throw new Error("its answer is too long");
+      if (told !== undefined && !isShort(told)) throw new Error("the host's answer is too long");
       if (told?.endedAt !== undefined) migrations.settled(entry.id, told);
       else if (told === undefined) this.#forgotten(entry);
       else this.#unknownSince.delete(entry.id);

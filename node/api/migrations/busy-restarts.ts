@@ -115,7 +115,7 @@ export class BusyRestarts {
       await this.#announce(note);
       await this.#notes.put(note);
     } catch (error) {
-      throw stays("it was not restarted", error);
+      throw stays("the VM was not restarted", error);
     }
     const sinceMs = performance.now();
     try {
@@ -126,7 +126,7 @@ export class BusyRestarts {
       else await this.#notes.remove(note);
       const start = toType`sojourn start ${domain.name}`;
       throw stays(
-        "its shutdown failed",
+        "the VM's shutdown failed",
         error,
         `the guest may still power off; ${start} then boots it again`,
       );
@@ -158,7 +158,7 @@ export class BusyRestarts {
     if ((await commands.taken(note.peer).catch((): string[] => [])).includes("start")) return;
     const allow = toType`sojourn allow ${hostName} --only start`;
     throw new Error(
-      `${peers.nameOf(note.peer)} runs an earlier version, and would not boot it: update it, or run ${allow} there`,
+      `${peers.nameOf(note.peer)} runs an earlier version, and would not boot the VM: update that host, or run ${allow} there`,
     );
   }
 
@@ -210,7 +210,7 @@ export class BusyRestarts {
       return (await this.#ask("boot", note)) ?? bootOf(commands.send(peer, start));
     }
     if (record?.owner !== self || record.generation !== generation)
-      return { outcome: "failed", reason: "it has been moved or removed meanwhile" };
+      return { outcome: "failed", reason: "the VM has been moved or removed meanwhile" };
     if (!isOffState(record.state))
       return { outcome: mayStillRun && Date.now() - note.atMs < SHUTDOWN_MS ? "later" : "done" };
     if ((await metadata.waiting.list()).some((waiting) => waiting.domain === domain))

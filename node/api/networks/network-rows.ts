@@ -68,13 +68,13 @@ export function absenceOf(deps: ApiDeps, { id, definition, hosts }: NetworkView,
     );
   if (isInNamesake)
     return {
-      reason: "it is in another network of that name",
-      remedy: "remove one of the two",
+      reason: "the host is in another network of that name",
+      remedy: "remove one of the two networks",
       isOtherLan: true,
     };
   return {
-    reason: "it has not answered since the network was created",
-    remedy: "it joins the network when it is back",
+    reason: "the host has not answered since the network was created",
+    remedy: "the host joins the network when it is back",
   };
 }
 

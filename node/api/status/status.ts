@@ -122,7 +122,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         isUrgent: true,
         domain: name,
         says: `${claims.join(" and ")} both claim ${name}; neither copy is changed`,
-        remedy: `${toType`sojourn recover ${name}`} says how to settle it`,
+        remedy: `${toType`sojourn recover ${name}`} says how to choose a copy`,
       };
     }),
   ({ members }) =>
@@ -362,7 +362,7 @@ function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
         domain: name,
         host: fromName,
         says: `The migration of ${name} waits for its link to ${toName} for ${roughly(waits)}`,
-        remedy: `it goes on by itself when ${toName} can be reached`,
+        remedy: `the migration goes on by itself when ${toName} can be reached`,
       },
     ];
   });

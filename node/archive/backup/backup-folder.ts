@@ -97,7 +97,7 @@ export class BackupFolder {
     }
     const unlock =
       (await lockFolder(path)) ??
-      refuse(path, "another backup or a restore uses it now", "wait until that has finished");
+      refuse(path, "another backup or a restore uses the folder now", "wait until that has finished");
     const folder = new BackupFolder(path, unlock);
     try {
       await folder.#load();
@@ -156,7 +156,7 @@ export class BackupFolder {
     if (ahead > 0 || (ahead === 0 && isLater))
       refuse(
         this.path,
-        `it has point ${list.point} of ${list.takenAt}, which is newer than point ${point} of ${takenAt}`,
+        `the folder has point ${list.point} of ${list.takenAt}, which is newer than point ${point} of ${takenAt}`,
         "name another folder; or --replace-newer replaces that backup. Nothing was changed",
       );
   }
@@ -363,7 +363,7 @@ export class BackupFolder {
       const own = join(dirname(this.path), `${name}-${domain.slice(0, 8)}`);
       refuse(
         this.path,
-        `it has the backup of another VM, ${list.name} (${list.domain})`,
+        `the folder has the backup of another VM, ${list.name} (${list.domain})`,
         `each VM needs its own folder, as in ${toType`sojourn backup ${name} --to ${own}`}; nothing was changed`,
       );
     }
@@ -396,7 +396,7 @@ export class BackupFolder {
     return (bytes) => {
       if (reserveBytes === 0 || meter.take(bytes)) return;
       throw new FolderFailure(
-        `it would fill the file system that this host's guests write to, where ${formatSize(reserveBytes)} must stay free`,
+        `the backup would fill the file system that this host's guests write to, where ${formatSize(reserveBytes)} must stay free`,
         "check that the backup's disk is mounted, or make room",
       );
     };

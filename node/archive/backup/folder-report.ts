@@ -48,7 +48,7 @@ export async function reportOn(
     const damage = damageTexts(check);
     if (damage.length > 0 && (await mayHaveChanged(folder, list)))
       refuse(
-        "a backup or a restore has used it meanwhile",
+        "a backup or a restore has used the folder meanwhile",
         `when that is over, ${toType`sojourn check --from ${folder}`}`,
       );
     const { point, takenAt } = list?.next ?? list ?? {};

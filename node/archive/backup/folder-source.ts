@@ -63,11 +63,11 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
   const { dataDir, isSalvage = false } = options;
   const nameIt = `name the folder that \`sojourn backup --to\` wrote, with ${LIST} in it`;
   if (!existsSync(folder))
-    refuse(folder, "it does not exist", "check the name, and that its disk is mounted");
+    refuse(folder, "the folder does not exist", "check the name, and that its disk is mounted");
   if (!statSync(folder).isDirectory()) refuse(folder, "it is not a folder", nameIt);
   const unlock =
     (await lockFolder(folder)) ??
-    refuse(folder, "a backup or another restore uses it now", "wait until that has finished");
+    refuse(folder, "a backup or another restore uses the folder now", "wait until that has finished");
   later({ close: unlock });
   const examined = await examineList(folder);
   const { list } = examined;
@@ -86,7 +86,7 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
     );
   const files = imagesIn(folder, list);
   for (const { file, path } of files)
-    if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy it there, or ${OTHER_BACKUP}`);
+    if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy the file there, or ${OTHER_BACKUP}`);
   const { checks, notes } = await (isSalvage
     ? salvage(folder, options)
     : precheck(folder, { ...examined, list }, options));
@@ -192,7 +192,7 @@ async function refuseDamaged(folder: string, pace: ReadPace): Promise<never> {
   if (damage.length === 0)
     refuse(
       folder,
-      "a read failed or gave wrong data, and a second one did not",
+      "a read from the backup failed or gave wrong data, but succeeded when it was repeated",
       "check the folder's disk, and try again",
     );
   refuse(

@@ -94,7 +94,7 @@ export class FileReader implements ImportSource {
         if (record?.head.type === "end" && record.head.chain === this.#chain) break;
         if (record !== undefined) this.#damaged("its parts are from different exports");
         else {
-          this.#damaged(`it is damaged at ${this.#records.file.placeOf(offset)}`);
+          this.#damaged(`the file is damaged at ${this.#records.file.placeOf(offset)}`);
           this.#offset = await this.#records.after(offset);
         }
       }
@@ -115,7 +115,7 @@ export class FileReader implements ImportSource {
       const piece = this.#pieces[index]!;
       const data = await this.#records.dataOf(piece);
       if (data === undefined)
-        this.#damaged(`it is damaged within 1 MiB after ${this.#records.file.placeOf(piece.at)}`);
+        this.#damaged(`the file is damaged within 1 MiB after ${this.#records.file.placeOf(piece.at)}`);
       return data;
     });
   }

@@ -104,12 +104,12 @@ export class FileWriter implements ExportTarget {
       const time = new Date(end.ending.atMs).toISOString();
       throw badFile(
         path,
-        `it has a complete export of ${end.contents.domain.name}, as it was at ${time}`,
+        `the file has a complete export of ${end.contents.domain.name}, as it was at ${time}`,
         ANEW,
       );
     }
     if (isEncrypted && !records.seal.isEncrypted)
-      throw badFile(path, "it is an unfinished export that was begun without a passphrase", ANEW);
+      throw badFile(path, "the file is an unfinished export that was begun without a passphrase", ANEW);
     this.#records = records;
     this.#chain = chained("", first.tag);
     this.#keptUntil = first.end;
@@ -122,17 +122,17 @@ export class FileWriter implements ExportTarget {
       const was = this.#records.contents;
       const { name, id, vbds } = was.domain;
       if (id !== contents.domain.id)
-        throw badFile(this.#path, `it is an export of another VM: ${name}, ${id}`, ANEW);
+        throw badFile(this.#path, `the file is an export of another VM: ${name}, ${id}`, ANEW);
       if (!isDeepStrictEqual(vbds, contents.domain.vbds))
         throw badFile(
           this.#path,
-          `it is an unfinished export from when ${name} had other disks or disk sizes`,
+          `the file is an unfinished export from when ${name} had other disks or disk sizes`,
           ANEW,
         );
       if (!isDeepStrictEqual(layersInFile(was.domain), layersInFile(contents.domain)))
         throw badFile(
           this.#path,
-          `it is an unfinished export from when ${name} had other base images or CDs`,
+          `the file is an unfinished export from when ${name} had other base images or CDs`,
           ANEW,
         );
       this.#file!.limitParts(this.#options.partBytesMax ?? Infinity);

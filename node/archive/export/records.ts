@@ -59,10 +59,10 @@ export class Records {
     const preamble = readPreamble(await file.read(0, PREAMBLE_BYTES));
     if (preamble.kind === "foreign") throw badFile(path, "it was not written by `sojourn export`", anew);
     if (preamble.kind === "newer") {
-      const reason = `it has version ${preamble.version} of the format, which this Sojourn does not know`;
+      const reason = `the file has version ${preamble.version} of the format, which this Sojourn does not know`;
       throw badFile(path, reason, "install the version of Sojourn that has exported it");
     }
-    const damaged = badFile(path, "its beginning is damaged or cut short", anew);
+    const damaged = badFile(path, "the file's beginning is damaged or cut short", anew);
     if (preamble.kind !== "ours") throw damaged;
     const seal = await preamble.unlock(preamble.isEncrypted ? await passphrase() : undefined);
     if (seal === undefined)

@@ -191,12 +191,14 @@ export class Cluster {
         state = { list, secrets, invitations: [], operator };
       } catch (cause) {
         if (!(cause instanceof ProtocolError)) throw cause;
-        throw refuse(`its answer is invalid: ${cause.message}`);
+        throw refuse(`that host's answer is invalid: ${cause.message}`);
       }
       const { list } = state;
-      if (list.cluster !== expected.cluster) throw refuse("it belongs to a different cluster than the token");
-      if (!list.members().has(expected.inviter)) throw refuse("it is not a member of that cluster itself");
-      if (!list.members().has(this.self)) throw refuse("it did not make this host a member");
+      if (list.cluster !== expected.cluster)
+        throw refuse("that host belongs to a different cluster than the token");
+      if (!list.members().has(expected.inviter))
+        throw refuse("that host is not a member of that cluster itself");
+      if (!list.members().has(this.self)) throw refuse("that host did not make this host a member");
       if (this.#state?.list.cluster === expected.cluster) {
         list.add(this.#state.list.statements());
         for (const secret of this.#state.secrets.all()) state.secrets.add(secret);

@@ -194,7 +194,7 @@ async function itemsUntilEnd(
     if (frame.type === "end") return items;
     if (frame.type !== "items") throw badField("join.answer", `unexpected ${frame.type}`);
     sizeBytes += value.byteLength;
-    if (sizeBytes > ANSWER_SIZE_MAX) throw badField("join.answer", "too large");
+    if (sizeBytes > ANSWER_SIZE_MAX) throw badField("join.answer", "the answer is too large");
     items.push(...frame.items);
   }
 }

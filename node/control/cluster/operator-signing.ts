@@ -47,7 +47,7 @@ export class OperatorKey {
       throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason }, { cause });
     }
     if (this.#key.asymmetricKeyType !== "ed25519") {
-      throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason: "it is not an Ed25519 key" });
+      throw new NodeError("OPERATOR_KEY_UNUSABLE", { file, reason: "the file is not an Ed25519 key" });
     }
     const { x } = createPublicKey(this.#key).export({ format: "jwk" });
     this.id = peerIdFromPublicKey(publicKeyFromRaw(Buffer.from(x!, "base64url"))).toString();

@@ -27,7 +27,7 @@ export async function readPrivate<T>(file: string, schema: z.ZodType<T>): Promis
       });
     }
     if (size > FILE_SIZE_MAX)
-      throw new NodeError("CLUSTER_FILE_CORRUPT", { file, reason: "it is too large" });
+      throw new NodeError("CLUSTER_FILE_CORRUPT", { file, reason: "the file is too large" });
     return parse(file, await handle.readFile("utf8"), schema);
   } finally {
     await handle.close();
@@ -42,7 +42,7 @@ function parse<T>(file: string, text: string, schema: z.ZodType<T>): T {
     const reason =
       error instanceof z.ZodError
         ? `the field ${error.issues[0]?.path.join(".")} is invalid`
-        : "it is not JSON";
+        : "the file is not JSON";
     throw new NodeError("CLUSTER_FILE_CORRUPT", { file, reason });
   }
 }

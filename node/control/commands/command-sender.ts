@@ -145,15 +145,15 @@ export class CommandSender {
       if (said.data.say !== "event") return said.data;
       onEvent?.(said.data.event);
     }
-    throw new Error("it gave no answer");
+    throw new Error("that host gave no answer");
   }
 
   #errorOf(host: string, said: Said): Error {
-    if (said.say === "forgotten") return this.#unanswered(host, "its daemon was restarted");
+    if (said.say === "forgotten") return this.#unanswered(host, "that host's daemon was restarted");
     if (said.say !== "error")
-      return new NodeError("PEER_MISBEHAVED", { reason: `it sent an unexpected answer: ${said.say}` });
+      return new NodeError("PEER_MISBEHAVED", { reason: `that host sent an unexpected answer: ${said.say}` });
     const error = new ApiError(said.error);
-    if (error.code === "CONTROL_STOPPING") return this.#unanswered(host, "its daemon stopped");
+    if (error.code === "CONTROL_STOPPING") return this.#unanswered(host, "that host's daemon stopped");
     return said.movedTo === undefined ? error : new MovedOn(error, said.movedTo);
   }
 
@@ -170,7 +170,7 @@ export function knownPart<T>(schema: z.ZodType<T>, answer: unknown): T {
   const added = parsed.error.issues.filter((issue) => issue.code === "unrecognized_keys");
   if (added.length < parsed.error.issues.length) {
     throw new NodeError("PEER_MISBEHAVED", {
-      reason: `its answer is not as expected: ${explainIssues(parsed.error)}`,
+      reason: `that host's answer is not as expected: ${explainIssues(parsed.error)}`,
     });
   }
   const known = structuredClone(answer);

@@ -65,7 +65,7 @@ export async function beginGuard(
     return isGuarded(state) && compareGuards(state.record.claim.guard, guard) === 0 && isConfirmed(state);
   };
   if (!(await domain.until(hasBegun, suspendMs)))
-    throw unanswered(record, "its new voters have not confirmed that yet");
+    throw unanswered(record, "its new voters have not confirmed the change yet");
 }
 
 /** Turns automatic failover off. Does nothing if it is not on for this VM. Throws DOMAIN_GUARDED. */
@@ -130,7 +130,7 @@ function refuseUnsettled(
       reason: `its voters have elected ${nameOf(owner)} to run it`,
     });
   if (!mayChange(state, { journal: record, movingTo }))
-    throw new NodeError("DOMAIN_GUARDED", { ...facts, reason: "a migration is just handing it over" });
+    throw new NodeError("DOMAIN_GUARDED", { ...facts, reason: "a migration is handing the VM over" });
   if (domain.isPaused || !feed.hasLease(record.id, TIMES.renewMs))
     throw unanswered(record, "this host cannot reach a majority of its voters");
 }

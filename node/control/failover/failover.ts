@@ -199,7 +199,7 @@ export class Failover {
     const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: name,
-      reason: "this host has no lease for it now; it starts as soon as a majority of its voters answers",
+      reason: "this host has no lease for the VM now; it starts as soon as a majority of its voters answers",
       remedy: `${toType`sojourn show ${name}`} names the voters that are silent; if they are certainly off for good, ${adopt} runs it here without them`,
     });
   }
@@ -382,7 +382,7 @@ export class Failover {
   #of(id: string): FailoverDomain {
     const known = this.#domains.get(id);
     if (known === undefined && this.#domains.size >= DOMAINS_MAX)
-      throw new Error(`it is a failover voter for ${DOMAINS_MAX} VMs already, which is the limit`);
+      throw new Error(`that host is a failover voter for ${DOMAINS_MAX} VMs already, which is the limit`);
     return known ?? this.#add(id, undefined);
   }
 
@@ -442,13 +442,13 @@ export class Failover {
     const isOwn = record?.owner === self;
     const isOthers = claimant !== undefined && claimant.host !== by && claimant.generation >= guard.born;
     if (isOwn || isOthers)
-      throw new Error(`according to its records, ${nameOf(isOwn ? self : claimant!.host)} has the VM`);
+      throw new Error(`that host's records say that ${nameOf(isOwn ? self : claimant!.host)} has the VM`);
     const [domain, invitation] = [this.#of(id), { domain: id, guard, by }];
     // The VM may have come to the inviting host a moment ago.
     const endMs = nowMs() + OBJECTION_MS + OUTLOOK_WITHIN_MS;
     while (!(await domain.mayInvite(by))) {
       if (!this.#isRunning || nowMs() >= endMs)
-        throw new Error(`it cannot confirm that ${nameOf(by)} has the VM`);
+        throw new Error(`that host cannot confirm that ${nameOf(by)} has the VM`);
       await pause(INVITER_CHECK_MS);
     }
     await metadata.guards.invite(invitation);

@@ -104,10 +104,10 @@ export class NetworkCommands {
     const edit = async (own: OwnRecord): Promise<OwnRecord> => {
       const { network, part } = this.#partCalled(name, own);
       if (hosts !== undefined && network.hosts === undefined)
-        throw hindered("every member is in it already", "leave --hosts out");
+        throw hindered("every member is in the network already", "leave --hosts out");
       if (bridge !== undefined && network.definition.subnet !== undefined)
         throw hindered(
-          "it has a gateway, whose DHCP server would answer in the LAN",
+          "the network has a gateway, whose DHCP server would answer in the LAN",
           `${toType`sojourn network create NAME --lan ${bridge}`} makes a network of that LAN`,
         );
       if (bridge !== undefined && part.lan !== undefined && part.lan.bridge !== bridge)
@@ -274,7 +274,7 @@ function chooseSubnet(networks: readonly NetworkView[]): string {
 function namedHosts(hosts: readonly string[]): string[] {
   const all = [...new Set(hosts)].sort();
   if (all.length > NAMED_HOSTS_MAX)
-    throw hindered(`--hosts may name at most ${NAMED_HOSTS_MAX} hosts`, "name fewer");
+    throw hindered(`--hosts may name at most ${NAMED_HOSTS_MAX} hosts`, "name fewer hosts");
   return all;
 }
 

@@ -73,7 +73,7 @@ export class HostDialBack {
       return peers.askToDial(request, [from], AbortSignal.timeout(ASK_TIMEOUT_MS));
     }
     const running = this.#running.get(to) ?? 0;
-    if (running >= DIALS_PER_HOST_MAX) throw new Error("it is already trying to connect");
+    if (running >= DIALS_PER_HOST_MAX) throw new Error("that host is already trying to connect");
     this.#running.set(to, running + 1);
     try {
       await (request.data === undefined ? this.#dialControl(to) : this.#dialBulk(peer, request.data.nonce));

@@ -261,10 +261,10 @@ export class Links {
   }
 
   async #arrival(host: string, signal: AbortSignal): Promise<Connection> {
-    if (this.#summon === undefined) throw new Error("no address is known for it");
+    if (this.#summon === undefined) throw new Error("no address is known for that host");
     const arrival = Promise.withResolvers<Connection>();
     const onAbort = (): void =>
-      arrival.reject(new Error("it announces no address, and has not connected to this host"));
+      arrival.reject(new Error("that host announces no address, and has not connected to this host"));
     signal.addEventListener("abort", onAbort, { once: true });
     this.#arrivals.set(host, arrival.resolve);
     this.#summon(host, signal).catch(arrival.reject);

@@ -79,7 +79,7 @@ export class PlacementNews {
       // with the next comparison between members.
       offences.note(author, "stranger", {
         broughtBy: from,
-        reason: "it is not a known member of the cluster",
+        reason: "that host is not a known member of the cluster",
       });
       return "ignore";
     }
@@ -94,7 +94,7 @@ export class PlacementNews {
       }
       if (verdict.kind === "old") continue;
       if (verdict.signed.placement.host !== author) {
-        const reason = `it published a record of ${verdict.signed.placement.host} as its own`;
+        const reason = `that host published a record of ${verdict.signed.placement.host} as its own`;
         offences.note(author, "replay", { broughtBy: from, reason });
         return "reject";
       }

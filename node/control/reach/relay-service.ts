@@ -47,7 +47,7 @@ export class RelayService {
       return { obstacle: "no-relay", reason: "relaying is turned off there (relay.carries is nothing)" };
     const connection = other === asker ? undefined : links.direct(other);
     if (connection === undefined) {
-      return { obstacle: "no-relay", reason: `it has no direct connection with ${nameOf(other)}` };
+      return { obstacle: "no-relay", reason: `the relay has no direct connection with ${nameOf(other)}` };
     }
     const isControl = lane === "control";
     const whyNot = isControl ? undefined : this.#whyNoData();

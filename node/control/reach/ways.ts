@@ -203,7 +203,7 @@ export class Ways implements Detours {
   async #failureOf(host: string, failedDial: Promise<unknown> | undefined, noWay: NoWay): Promise<unknown> {
     const cause = await failedDial?.catch((error: unknown) => error);
     if (isRefusal(cause)) return cause;
-    const reason = `${cause === undefined ? "it cannot be reached directly" : messageOf(cause)}; ${noWay.message}`;
+    const reason = `${cause === undefined ? "the other host cannot be reached directly" : messageOf(cause)}; ${noWay.message}`;
     return new NetworkError({ code: "NETWORK_UNREACHABLE", address: nowhere(host), reason }, { cause });
   }
 

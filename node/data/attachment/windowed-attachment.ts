@@ -165,7 +165,7 @@ export abstract class WindowedAttachment implements Attachment {
   resizeImage(vbd: number, sizeBytes: number): Promise<void> {
     return this.exclusive(async () => {
       const holder = await this.connect();
-      if (holder?.resizeImage === undefined) throw new Error("its QEMU does not answer");
+      if (holder?.resizeImage === undefined) throw new Error("the VM's QEMU does not answer");
       await holder.resizeImage(vbd, sizeBytes);
     });
   }

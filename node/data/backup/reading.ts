@@ -20,7 +20,7 @@ export class Reading<Outcome> {
 
   /** Throws if `end` was called. Long steps call this to stop early. */
   throwIfEnding(): void {
-    if (this.#isEnding) throw new Error("it was ended");
+    if (this.#isEnding) throw new Error("the read of the disks was ended");
   }
 
   /** Runs `work`, which acquires the resources. If it fails, releases those that it has acquired. */

@@ -129,7 +129,7 @@ export class Checks implements CheckSide {
   }
 
   async leave(id: string): Promise<void> {
-    this.#calls.get(id)?.left.abort(new Error("the caller has gone"));
+    this.#calls.get(id)?.left.abort(new Error("the command that asked for the check has exited"));
   }
 
   async resolve(domain: string, how: "put-back" | "accept"): Promise<ResolvedConflicts> {

@@ -90,7 +90,7 @@ async function resolveEach(
       const file = keptFileOf(answer.next.name);
       if (file === undefined || file.name <= (resolved ?? ""))
         throw new NodeError("PEER_MISBEHAVED", {
-          reason: "its list of the blocks that it kept aside is invalid",
+          reason: "its list of the blocks that a check has saved is invalid",
         });
       if (how === "accept") {
         await resend(deps, record, file.disk, file.blocks);

@@ -134,7 +134,7 @@ export class ReplicaCheck {
       );
     if (edits.hasLostEnd()) {
       await edits.mend(async () => undefined);
-      tally.findings.push(findingOf({ kind: "mended", disk, reason: "it was truncated" }));
+      tally.findings.push(findingOf({ kind: "mended", disk, reason: "the file was truncated" }));
     }
     if (isForeign) this.#foreign.set(disk, await lastChangeOf(path));
     return true;

@@ -152,7 +152,7 @@ export class SliceCheck {
     const kinds = Map.groupBy(kept, ({ isLiveDamaged }) => (isLiveDamaged ? "live-damaged" : "conflict"));
     for (const [kind, blocks] of kinds) {
       await keepBlocks(this.#deps, { domain, disk, kind }, blocks).catch((error: unknown) => {
-        const reason = "its blocks could not be kept aside, so the copy stays as it is";
+        const reason = "the differing blocks could not be saved, so this copy stays as it is";
         addFinding(
           this.#pass.tally.findings,
           { kind, disk, reason },

@@ -43,7 +43,7 @@ export class TakeoverChecks {
     if (last?.generation !== generation) {
       const unwanted = new AbortController();
       const idle = setTimeout(() => {
-        unwanted.abort(new Error("no takeover is waiting"));
+        unwanted.abort(new Error("no takeover is waiting for this check"));
         if (this.#begun.get(domain)?.idle === idle) this.#begun.delete(domain);
       }, IDLE_MS).unref();
       const pass = this.#passOf(domain, AbortSignal.any([this.#stopping, unwanted.signal]));

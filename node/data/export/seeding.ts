@@ -174,7 +174,7 @@ export class Seeding implements SeedingSide {
     };
     if (contents.cluster === undefined || contents.cluster !== request.cluster)
       refuse(
-        `it comes from ${sourceName}, and ${hostName} is not in the cluster that ${sourceName} was in`,
+        `the export comes from ${sourceName}, and ${hostName} is not in the cluster that ${sourceName} was in`,
         `\`sojourn invite\` on ${sourceName} and \`sojourn join\` here make this host a member; then import again`,
       );
     if (await this.#hasAlready(contents, ending, refuse)) return { ...facts, isWhole: true, writtenBytes: 0 };
@@ -206,7 +206,7 @@ export class Seeding implements SeedingSide {
     const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that replica lacks`;
     if (known !== undefined && known.generation > generation)
       refuse(
-        `it is outdated: it has generation ${generation} of the VM, and ${hostName} already knows generation ${known.generation}`,
+        `the export is outdated: it has generation ${generation} of the VM, and ${hostName} already knows generation ${known.generation}`,
         needless,
       );
     // Raw disks never shrink, so a smaller one shows that the export is outdated. Skip qcow2 files, which can shrink.
@@ -217,7 +217,7 @@ export class Seeding implements SeedingSide {
     );
     if (grown !== undefined)
       refuse(
-        `it was exported before the disk ${grown.name} was enlarged, and the replica on ${hostName} already has the new size`,
+        `the VM was exported before the disk ${grown.name} was enlarged, and the replica on ${hostName} already has the new size`,
         needless,
       );
     const record = await presentPoint(metadata, { domain: domain.id, self });

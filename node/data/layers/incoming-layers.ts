@@ -250,7 +250,7 @@ class LayerReception {
         await this.#answer({ type: "compare", sha256, offset: writer.offset, digests });
         const differs = Buffer.from(await this.#next());
         if (differs.length !== chunks.length)
-          throw badField("compare", "its length does not match the number of chunks");
+          throw badField("compare", "the answer's length does not match the number of chunks");
         for (const [index, chunk] of chunks.entries()) {
           const bytes = differs[index] === 0 ? await readChunk(file, chunk) : undefined;
           yield bytes === undefined ? decodePiece(await this.#next()) : { bytes, isHole: isZero(bytes) };

@@ -61,6 +61,6 @@ export function decodeJson<Message>(schema: z.ZodType<Message>, frame: Uint8Arra
   try {
     return schema.parse(JSON.parse(Buffer.from(frame).toString()));
   } catch {
-    throw badField("layers", "not a message of this protocol");
+    throw badField("layers", "the message is not part of the protocol for base images");
   }
 }

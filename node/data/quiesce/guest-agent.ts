@@ -27,7 +27,7 @@ export function agentOf(domain: AgentDomain, { runDir, libvirt }: AgentDeps): Gu
     });
   if (parseQemuConfig(config).agent !== true) {
     const set = toType`sojourn set ${name} --config ${'{"agent":true}'}`;
-    throw new AgentError("its machine has no channel to a guest agent", {
+    throw new AgentError("the VM has no channel to a guest agent", {
       hasNoChannel: true,
       remedy: `install qemu-guest-agent in the guest and stop the VM; ${set} then adds the channel`,
     });

@@ -68,7 +68,7 @@ export async function own(
   if (!isFrozen && diskLayersOf(next).length > 0) await domains.layers.place(withoutFileLayers(next), files);
   await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(deps, next);
-  const reason = "the VM runs on it";
+  const reason = "the VM runs on this copy";
   const sums = await domains.vbds.sums.editCopy(id);
   await metadata.journal.commit({
     sums: await sums.live(generation).finally(() => sums.close()),

@@ -48,7 +48,7 @@ export async function wholeCommit(
   // compare it.
   const reason = whole.point
     ? "it is a recovery point, not the state in which the VM left a host"
-    : "another program may have written to it";
+    : "another program may have written to the replica";
   const replica: ReplicaRecord = isAtEnd({ ...record, whole })
     ? { ...label, state: "whole" }
     : { ...label, state: "unknown", reason };

@@ -334,7 +334,7 @@ export class IncomingPoints {
     if (this.#jobs.list(ARRIVALS).length >= AT_ONCE_MAX)
       throw new NodeError("PEER_REFUSED", {
         host,
-        reason: `it is already receiving ${AT_ONCE_MAX} recovery points, which is the limit`,
+        reason: `that host is already receiving ${AT_ONCE_MAX} recovery points, which is the limit`,
       });
     return this.#jobs.begin({ id, host: peer }, isFromFile ? "import" : "reception");
   }

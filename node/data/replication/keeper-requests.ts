@@ -24,7 +24,7 @@ export async function greet(
 ): Promise<void> {
   const protection = { domain: domain.id, host };
   const late = new AbortController();
-  const timer = setTimeout(() => late.abort(new Error("it does not answer")), ANSWER_MS);
+  const timer = setTimeout(() => late.abort(new Error("that host does not answer")), ANSWER_MS);
   const ask = async ({ signal }: AbortController): Promise<readonly string[]> => {
     const taken = await asHostTakesIt(deps, domain, { host, signal });
     const limiter = new RateLimiter(deps.clock, []);
@@ -60,7 +60,7 @@ export async function tellSchedules(
     const connection = await network.dial(await addressOf(host), signal);
     try {
       const channel = await connection.open(POINTS_PROTOCOL, signal);
-      signal.addEventListener("abort", () => channel.abort(new Error("it does not answer")));
+      signal.addEventListener("abort", () => channel.abort(new Error("that host does not answer")));
       await say(channel, { type: "schedules", ...told });
       await channel.close();
       // The other host ends the session when it has stored them.

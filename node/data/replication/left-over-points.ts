@@ -82,7 +82,7 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
 export async function discardReplica(deps: LeftOverDeps, domain: string): Promise<string[]> {
   const { kept, self, clock } = deps;
   const label = { domain, host: self, generation: 0, updatedAt: clock.wallMs() };
-  await kept.commit(domain, { replicas: [{ ...label, state: "unknown", reason: "it was purged" }] });
+  await kept.commit(domain, { replicas: [{ ...label, state: "unknown", reason: "the replica was purged" }] });
   const files = await filesOf(deps, domain);
   for (const file of files) if (file.isOwn) await removeCopy([file.hypervisor], file);
   return files.flatMap(({ path, isOwn }) => (isOwn ? [] : [path]));

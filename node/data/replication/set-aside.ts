@@ -285,7 +285,7 @@ export class SetAsidePoints {
     if (plan.bytes <= spareBytes) return;
     throw this.#refusal(
       plan,
-      `that needs ${formatSize(plan.bytes)}, and only ${formatSize(spareBytes)} are available`,
+      `the copy needs ${formatSize(plan.bytes)} of disk space, and only ${formatSize(spareBytes)} are available`,
     );
   }
 
@@ -312,10 +312,10 @@ export class SetAsidePoints {
       signal,
       beforeCopy: (from) => {
         copiedBytes += occupiedBytes(from);
-        if (copiedBytes > copyBytesMax) throw new Error("a copy of its disks would take too long");
+        if (copiedBytes > copyBytesMax) throw new Error("a copy of the VM's disks would take too long");
       },
       take: (bytes) => {
-        if (!meter.take(bytes)) throw new Error("its disk has no spare space left");
+        if (!meter.take(bytes)) throw new Error("the host's disk has no spare space left");
       },
     };
     for (const { undo, logs } of skipped)

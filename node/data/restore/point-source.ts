@@ -133,7 +133,7 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         if (request.type !== "open")
           throw new Error("a restore requested data before it had opened a recovery point");
         if (!(await isOwner(deps, channel.peer, request)))
-          throw new Error("it has no replica of the VM that this host may read");
+          throw new Error("that host has no replica of the VM that this host may read");
         source = await openPoint(deps, request, later);
         compresses = request.compress === true;
         const state = await source.describe();

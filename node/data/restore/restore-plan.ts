@@ -307,7 +307,7 @@ function refuseOtherDisks(record: DomainRecord, state: RestoredState, remedy?: s
     record.name,
     hasSameNames
       ? `its disk ${rebased!.name} had other backing files at point ${state.point}`
-      : `it has the disks ${ours.join(", ")}, and point ${state.point} has ${theirs.join(", ")}`,
+      : `the VM has the disks ${ours.join(", ")}, and point ${state.point} has ${theirs.join(", ")}`,
     remedy ?? `type ${backUp} on the host with the point, and restore from that folder`,
   );
 }

@@ -197,7 +197,7 @@ function portRule(port: XmlTree): Rule {
   const source = PORT_ENDS.get(type);
   if (source === undefined)
     return refused(
-      "it uses a pipe, a device or a connection of this host",
+      "this element uses a pipe, a device or a connection of this host",
       "use `<serial type='pty'>` instead",
     );
   const isSocket = type === "unix";
@@ -319,7 +319,7 @@ function randomSourceRule({ attributes: { model }, text }: XmlTree): Rule {
   const isRandom = model === "random" && ["/dev/urandom", "/dev/random"].includes(text);
   return isRandom
     ? element("model", { text: ANY_TEXT })
-    : refused("it reads from a device of this host", "use /dev/urandom");
+    : refused("this element reads from a device of this host", "use /dev/urandom");
 }
 
 const VIRTIO_DRIVER = element(VIRTIO);
@@ -363,12 +363,12 @@ export const DEVICES: Rule = {
     parallel: ({ attributes: { type } }) =>
       type === "pty" || type === "null"
         ? device("type", { children: { source: HOSTS_ELEMENT, target: element("port") } })
-        : refused("it uses a file, a device or a connection of this host", "use `type='pty'`"),
+        : refused("this element uses a file, a device or a connection of this host", "use `type='pty'`"),
     smartcard: ({ attributes: { type } }) =>
       type === "spicevmc"
         ? device("type", { attributes: { mode: oneOf("passthrough") } })
         : refused(
-            "it uses a card reader, certificates or a connection of this host",
+            "this element uses a card reader, certificates or a connection of this host",
             "use `type='spicevmc'`",
           ),
     memory: memoryRule,
@@ -383,11 +383,11 @@ export const DEVICES: Rule = {
     input: ({ attributes: { type = "" } }) =>
       ["keyboard", "mouse", "tablet"].includes(type)
         ? device("type bus model", { children: { driver: VIRTIO_DRIVER } })
-        : refused("it reads from an input device of this host"),
+        : refused("this element reads from an input device of this host"),
     redirdev: ({ attributes: { type } }) =>
       type === "spicevmc"
         ? device("type bus", { children: { boot: BOOT } })
-        : refused("it uses a connection of this host", "use `type='spicevmc'`"),
+        : refused("this element uses a connection of this host", "use `type='spicevmc'`"),
     redirfilter: { children: { usbdev: elements("allow class vendor product version") } },
     sound: device("model multichannel streams", {
       children: { audio: element("id"), codec: elements("type"), driver: VIRTIO_DRIVER },

@@ -104,7 +104,8 @@ export function qcow2Of(disks: readonly XmlDisk[]): { qcow2?: string[] } {
  */
 export function refuseOtherFormats(disks: readonly XmlDisk[], qcow2: readonly string[] = []): void {
   const other = disks.find(({ name, isQcow2 }) => isQcow2 !== qcow2.includes(name));
-  if (other !== undefined) throw badSpec("config", `its XML gives the disk ${other.name} another format`);
+  if (other !== undefined)
+    throw badSpec("config", `the VM's XML gives the disk ${other.name} another format`);
 }
 
 /** Returns, by disk name, the qcow2 options that libvirt sets but QEMU does not report. */

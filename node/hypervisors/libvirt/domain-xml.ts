@@ -54,7 +54,7 @@ const ROOTS = ["domain", "inactiveDomain"];
 /** Parses a VM's XML. Throws HYPERVISOR_IMMOVABLE for the first element that cannot move, or HYPERVISOR_BAD_SPEC. */
 export function readDomain(xml: string): LibvirtDomain {
   const domain = parseXml(xml);
-  if (!ROOTS.includes(domain.name)) throw badSpec("config", "its XML describes no VM");
+  if (!ROOTS.includes(domain.name)) throw badSpec("config", "the libvirt XML describes no VM");
   const [obstacle] = obstaclesOf(domain);
   if (obstacle !== undefined) throw immovable(obstacle);
   const memory = elementsAt(domain, "memory")[0];
@@ -100,7 +100,7 @@ export function withPaths(xml: string, paths: ReadonlyMap<string, string>, isDev
 /** Checks a `<cpu>` element from another host, and returns the text for libvirt. Throws as `readDomain` does. */
 export function checkedCpu(xml: string): string {
   const cpu = parseXml(xml);
-  if (cpu.name !== "cpu") throw badSpec("config", "its XML describes no processor");
+  if (cpu.name !== "cpu") throw badSpec("config", "the libvirt XML describes no processor");
   for (const obstacle of ruleObstacles(cpu, CPU)) throw immovable(obstacle);
   return writeXml(cpu);
 }

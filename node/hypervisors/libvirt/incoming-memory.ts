@@ -71,7 +71,7 @@ export class LibvirtTaker implements StreamTaker {
       pipe.then((opened) => opened.write(data, (error) => resolve(error ?? undefined)), resolve);
     });
     const error = await Promise.race([taken, failure]);
-    if (error !== undefined) throw badStream(`libvirt rejected it: ${messageOf(error)}`);
+    if (error !== undefined) throw badStream(`libvirt rejected the memory stream: ${messageOf(error)}`);
   }
 
   async again(): Promise<void> {
@@ -86,7 +86,7 @@ export class LibvirtTaker implements StreamTaker {
     try {
       await attempt.restored;
     } catch (error) {
-      throw badStream(`libvirt rejected it: ${messageOf(error)}`);
+      throw badStream(`libvirt rejected the memory stream: ${messageOf(error)}`);
     } finally {
       close(attempt);
     }

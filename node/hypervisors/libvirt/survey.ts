@@ -33,11 +33,11 @@ export function checkHere(
     if (domain.uuid !== uuid) throw badSpec("config", "the UUID in its XML differs from the registered one");
     // Check only the running machine's memory size: the XML for the next start may have another one.
     if (text === xml && domain.memoryBytes !== memoryBytes)
-      throw badSpec("memoryBytes", `its XML gives a different size, ${domain.memoryBytes} bytes`);
+      throw badSpec("memoryBytes", `the VM's libvirt XML sets another size: ${domain.memoryBytes} bytes`);
     if (text === xml || text === definition) names.add(domain.name);
   }
   // Require one name in all of the VM's XML, because only one is checked against this host's other VMs.
-  if (names.size > 1) throw badSpec("config", "its XML gives it another name for its next start");
+  if (names.size > 1) throw badSpec("config", "the libvirt XML gives the VM another name for its next start");
   if (!hasHook(root))
     throw badSpec("config", `this host lacks libvirt's hook, without which a VM could run twice: ${SETUP}`);
 }

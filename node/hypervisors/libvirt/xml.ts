@@ -55,7 +55,7 @@ export function parseXml(text: string): XmlElement {
       nextLineStart += lines[line]!.length + 1;
       words = lines[line]!.trim();
     }
-    if (depth > DEPTH_MAX) throw badSpec("config", `its XML is nested too deeply in line ${line}`);
+    if (depth > DEPTH_MAX) throw badSpec("config", `the libvirt XML is nested too deeply in line ${line}`);
     const place = { line, words, start: node.start, end: Math.min(node.end, text.length) };
     const children: XmlElement[] = [];
     const between = [""];
@@ -75,17 +75,18 @@ export function parseXml(text: string): XmlElement {
 
 function rootOf(text: string): XmlElementNode {
   if (text.split("\r").length > CARRIAGE_RETURNS_MAX)
-    throw badSpec("config", `its XML has more than ${CARRIAGE_RETURNS_MAX} carriage returns`);
+    throw badSpec("config", `the libvirt XML has more than ${CARRIAGE_RETURNS_MAX} carriage returns`);
   try {
     const { root, children } = parseDocument(text, { includeOffsets: true, preserveDocumentType: true });
     if (root !== null && !children.some((node) => node instanceof XmlDocumentType)) return root;
   } catch (error) {
     // The parser is recursive, so very deep nesting overflows the stack.
-    if (error instanceof RangeError) throw badSpec("config", "its XML is nested too deeply");
-    if (error instanceof XmlError) throw badSpec("config", `its XML is invalid in line ${error.line}`);
+    if (error instanceof RangeError) throw badSpec("config", "the libvirt XML is nested too deeply");
+    if (error instanceof XmlError)
+      throw badSpec("config", `the libvirt XML is invalid in line ${error.line}`);
     throw error;
   }
-  throw badSpec("config", "its XML has a DOCTYPE, which libvirt never writes");
+  throw badSpec("config", "the libvirt XML has a DOCTYPE, which libvirt never writes");
 }
 
 /** Returns the tree as text, laid out as libvirt does it. */

@@ -82,7 +82,7 @@ class QemuTaker implements StreamTaker {
   async pass(data: Uint8Array): Promise<void> {
     const { socket } = this.#receiver;
     const error = await new Promise<Error | null | undefined>((resolve) => socket.write(data, resolve));
-    if (error) throw badStream(`QEMU rejected it: ${await this.#deps.lastWords()}`);
+    if (error) throw badStream(`QEMU rejected the memory stream: ${await this.#deps.lastWords()}`);
   }
 
   async again(): Promise<void> {
@@ -119,7 +119,7 @@ class QemuTaker implements StreamTaker {
   async finish(): Promise<void> {
     const status = await this.#load;
     if (status === "completed") return;
-    throw badStream(`QEMU rejected it (${status}): ${await this.#deps.lastWords()}`);
+    throw badStream(`QEMU rejected the memory stream (${status}): ${await this.#deps.lastWords()}`);
   }
 
   async discard(): Promise<void> {

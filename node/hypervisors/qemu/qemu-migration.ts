@@ -34,7 +34,7 @@ function refusalOf(error: unknown, { version: { major, minor } }: QmpClient): un
   if (!(error instanceof QmpError) || !error.message.includes("paused due to previous migration"))
     return error;
   const reason = `QEMU ${major}.${minor} cannot begin another migration of a paused VM`;
-  const remedy = "let it run for a moment (QMP's `cont`), and pause it again";
+  const remedy = "let the VM run for a moment (QMP's `cont`), and pause it again";
   return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy }, { cause: error });
 }
 

@@ -72,7 +72,7 @@ async function tried({ executable, user }: Options): Promise<Guarding> {
       throw processFailed(`qemu.user needs Sojourn's native library, which does not load here`);
     return {
       lacks: "a user of its own: Sojourn's native library does not load",
-      remedy: "a system with glibc",
+      remedy: "use a system with glibc",
     };
   }
   const ids = idsOf("");

@@ -104,7 +104,7 @@ export class QmpClient {
     const unreachable = (reason: string): void =>
       client.#lose(new QmpError({ code: "QMP_UNREACHABLE", path, reason, isAbsent: false }));
     const timer = setTimeout(
-      () => unreachable(`QEMU did not answer within ${timeoutMs} ms; another client may hold it`),
+      () => unreachable(`QEMU did not answer within ${timeoutMs} ms; another client may hold its QMP socket`),
       timeoutMs,
     );
     const aborted = (): void => unreachable("the attempt was given up");
@@ -249,7 +249,7 @@ export class QmpClient {
 
   #take(line: Uint8Array): void {
     const message: unknown = JSON.parse(Buffer.from(line).toString("utf8"));
-    if (!isRecord(message)) throw new Error("a line is not an object");
+    if (!isRecord(message)) throw new Error("a line from QEMU is not an object in JSON");
     if (isRecord(message.QMP)) this.#greeted.resolve(versionOf(message.QMP));
     else if (typeof message.event === "string") this.#emit(eventOf(message.event, message));
     else this.#settle(message);

@@ -75,7 +75,7 @@ class XlTaker implements StreamTaker {
 
   async #write(data: Uint8Array): Promise<void> {
     const error = await this.#receiver.write(data);
-    if (error) throw badStream(`xl rejected it: ${await this.#deps.lastWords()}`);
+    if (error) throw badStream(`xl rejected the memory stream: ${await this.#deps.lastWords()}`);
   }
 
   async again(): Promise<void> {
@@ -92,7 +92,7 @@ class XlTaker implements StreamTaker {
     try {
       await this.#receiver.received;
     } catch (cause) {
-      throw badStream(`xl rejected it: ${messageOf(cause)}: ${await this.#deps.lastWords()}`);
+      throw badStream(`xl rejected the memory stream: ${messageOf(cause)}: ${await this.#deps.lastWords()}`);
     }
     await this.#receiver.kill();
     await this.#deps.keep();

@@ -39,8 +39,8 @@ export function refusedByHosts(
   });
   if (memoryBytes === 0 || memoryBytes >= MEMORY_BYTES_MIN) return problems;
   const line = settings.find(({ key }) => key === "memory")?.line ?? 1;
-  const reason = `${memoryBytes / MIB} MiB of memory`;
-  return [...problems, { line, reason, remedy: `write ${MEMORY_BYTES_MIN / MIB} or more` }];
+  const reason = `${memoryBytes / MIB} MiB of memory is too little`;
+  return [...problems, { line, reason, remedy: `write ${MEMORY_BYTES_MIN / MIB} or more for "memory"` }];
 }
 
 /** Refuses a name that is unsafe in file names and command lines, although xl accepts it, and suggests another one. */

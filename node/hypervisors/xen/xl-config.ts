@@ -110,7 +110,7 @@ export function checkXenSpec({ id, name, memoryBytes, vbds }: DomainSpec): void 
   if (memoryBytes % MIB !== 0 || memoryBytes < MEMORY_BYTES_MIN) {
     throw badSpec("memoryBytes", `must be a whole number of MiB, at least ${MEMORY_BYTES_MIN / MIB}`);
   }
-  if (vbds.length > VBDS_MAX) throw badSpec("vbds", `${VBDS_MAX} at most`);
+  if (vbds.length > VBDS_MAX) throw badSpec("vbds", `a Xen VM can have ${VBDS_MAX} disks at most`);
 }
 
 export function isXenName(name: string): boolean {

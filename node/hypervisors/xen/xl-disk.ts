@@ -69,7 +69,7 @@ export function parseXlDisk(text: string): XlDisk {
   refuseBackEnd(rest);
   if (!VDEV.test(vdev))
     throw new XlRefusal(
-      `the disk "${text}" without a name such as xvda`,
+      `the disk "${text}" without a name such as xvda cannot be used`,
       "add vdev=xvda, or the name that the guest uses",
     );
   const disk = {
@@ -87,10 +87,10 @@ export function parseXlDisk(text: string): XlDisk {
       `${toType`qemu-img convert -O raw ${target} FILE`} converts it to a raw disk`,
     );
   if (!/^(?:|rw?|w|ro)$/.test(access))
-    throw new XlRefusal(`the access "${access}" of the disk ${vdev}`, "write rw or ro");
+    throw new XlRefusal(`the access "${access}" of the disk ${vdev} is not valid`, "write rw or ro");
   if (!target.startsWith("/"))
     throw new XlRefusal(
-      `the disk "${text}" without an absolute path`,
+      `the disk "${text}" without an absolute path cannot be used`,
       "give the absolute path of its file or device",
     );
   return disk;
@@ -98,17 +98,18 @@ export function parseXlDisk(text: string): XlDisk {
 
 function refuseBackEnd(rest: Fields["rest"]): void {
   if (!DOM0.has(rest.get("backend") ?? ""))
-    throw new XlRefusal("a disk of a driver domain", "give the VM a file or a device of dom0");
+    throw new XlRefusal("a disk of a driver domain is refused", "give the VM a file or a device of dom0");
   const script = rest.get("script");
   if (script !== undefined)
     throw new XlRefusal(
-      `the disk script ${script}`,
+      `the disk script ${script} is not supported`,
       "name the device itself as target, such as /dev/sdb: Sojourn has a script of its own",
     );
   if (rest.get("specification") === "virtio")
     throw new XlRefusal("a virtio disk", "remove `specification`: the guest then gets a Xen PV disk");
   const strange = [...rest.keys()].find((name) => !OF_NO_CONCERN.has(name));
-  if (strange !== undefined) throw new XlRefusal(`the disk's ${strange}`, "take it out of the disk's line");
+  if (strange !== undefined)
+    throw new XlRefusal(`the disk's ${strange} setting is not supported`, "take it out of the disk's line");
 }
 
 function fieldsOf(text: string): Fields {
@@ -159,5 +160,5 @@ function takePositional(fields: Fields, part: string, text: string): void {
     fields.vdev = vdev;
     if (type !== undefined) fields.isCdrom = type === "cdrom";
   } else if (fields.access === undefined) fields.access = part;
-  else throw new XlRefusal(`"${part}" in the disk "${text}"`, "take it out");
+  else throw new XlRefusal(`"${part}" in the disk "${text}" is not expected`, "take it out");
 }

@@ -158,7 +158,8 @@ const TAKERS: Record<string, Taker> = {
   },
   vfb: (value, draft) => {
     const [first, ...others] = listOf(value);
-    if (others.length > 0) throw new XlRefusal("more than one screen", "keep only the first entry of vfb");
+    if (others.length > 0)
+      throw new XlRefusal("more than one screen is not supported", "keep only the first entry of vfb");
     if (first !== undefined) takeScreen(textOf(first), draft);
   },
   disk: (value, draft) => {
@@ -404,7 +405,7 @@ function missing(
       remedy: "disk = [ '/dev/vg/web,raw,xvda,rw' ]",
     });
   if (maxmemBytes !== undefined && maxmemBytes < memoryBytes)
-    problems.push({ line: lineOf("maxmem"), reason: "maxmem is less than memory", remedy: "raise it" });
+    problems.push({ line: lineOf("maxmem"), reason: "maxmem is less than memory", remedy: "raise maxmem" });
   if (config.type !== "hvm" && !["kernel", "bootloader"].some(has)) {
     const remedy = 'kernel = "…", bootloader = "pygrub", or type = "hvm"';
     problems.push({ line: 1, reason: "it has no kernel or boot loader", remedy });
@@ -444,7 +445,7 @@ function takeKernel(draft: Draft): void {
 
 function textOf(value: XlValue): string {
   if (typeof value === "string") return value;
-  throw new XlRefusal(`${JSON.stringify(value)} is not a string`, "put it into quotes");
+  throw new XlRefusal(`${JSON.stringify(value)} is not a string`, "put the value into quotes");
 }
 
 function numberOf(value: XlValue): number {
@@ -461,7 +462,7 @@ function memoryOf(value: XlValue): number {
   const text = typeof value === "string" && /[a-z]/i.test(value) ? value.replace(/([kmgt])b$/i, "$1iB") : "";
   const sizeBytes = parseSize(text);
   if (sizeBytes !== undefined)
-    throw new XlRefusal(`"${value}" is not a number of MiB`, `write ${Math.ceil(sizeBytes / MIB)}`);
+    throw new XlRefusal(`"${value}" is not a number of MiB`, `write ${Math.ceil(sizeBytes / MIB)} instead`);
   const count = numberOf(value);
   if (count < MEMORY_MIB_MAX) return count * MIB;
   throw new XlRefusal(`${count} MiB are more than any host has`, "write the memory in MiB: 1024 is 1 GiB");
@@ -469,7 +470,7 @@ function memoryOf(value: XlValue): number {
 
 function listOf(value: XlValue): readonly XlValue[] {
   if (typeof value === "object") return value;
-  throw new XlRefusal(`${JSON.stringify(value)} is not a list`, "put it into brackets");
+  throw new XlRefusal(`${JSON.stringify(value)} is not a list`, "put the value into brackets");
 }
 
 function isOff(value: XlValue): boolean {

@@ -139,7 +139,7 @@ export class XlStreamReader {
     switch (this.#expecting) {
       case "xl-header": {
         if (bytes.toString("latin1", 0, XL_MAGIC.length) !== XL_MAGIC)
-          throw badStream("it is not a migration stream of xl");
+          throw badStream("the data is not a migration stream of xl");
         const length = bytes.readUInt32LE(44);
         if (length < 4 || length > CONFIG_BYTES_MAX)
           throw badStream(`its configuration has an invalid length of ${length} bytes`);

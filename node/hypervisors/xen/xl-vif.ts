@@ -124,7 +124,10 @@ function macOf(text: string | undefined, notes: string[]): string {
   if (text === undefined || text === "") return randomMac(notes);
   const bytes = text.toLowerCase().split(/[:-]/);
   if (bytes.length !== XEN_MAC.length * 2 || !bytes.every((byte) => /^[0-9a-f]{1,2}$/.test(byte)))
-    throw new XlRefusal(`the address "${text}" of a network interface`, "write it as 00:16:3e:12:34:56");
+    throw new XlRefusal(
+      `the address "${text}" of a network interface is invalid`,
+      "write it as 00:16:3e:12:34:56",
+    );
   return bytes.map((byte) => byte.padStart(2, "0")).join(":");
 }
 

@@ -127,7 +127,7 @@ export class MeetingPoint {
       if (signal?.aborted) throw signal.reason;
       throw unreachable(messageOf(error));
     });
-    if (attended === undefined) throw unreachable("it does not relay connections");
+    if (attended === undefined) throw unreachable("that host does not relay connections");
     return this.#deps.dialOver(attended.socket, seat.peer, signal).catch((error: unknown) => {
       attended.socket.destroy();
       throw error;
@@ -197,7 +197,7 @@ export class MeetingPoint {
     for (const connection of [...connections()]) {
       const { way } = connection;
       if (way.kind === "relayed" && !isMember(way.relay))
-        connection.abort(new Error("its relay was revoked"));
+        connection.abort(new Error("the host that relayed the connection was revoked"));
     }
   }
 

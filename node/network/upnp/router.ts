@@ -179,7 +179,7 @@ async function fetchXml(
     let text = "";
     for await (const chunk of response.setEncoding("utf8")) {
       text += chunk;
-      if (text.length > ANSWER_BYTES_MAX) throw new Error("too long");
+      if (text.length > ANSWER_BYTES_MAX) throw new Error("the router's answer is too long");
     }
     const { root } = parseXml(text.trim(), { ignoreUndefinedEntities: true });
     return { isOk: response.statusCode === 200, root: root! };

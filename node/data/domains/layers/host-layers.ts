@@ -115,8 +115,8 @@ export class HostLayers {
       for (const [index, placed] of [...chain.entries()].reverse()) {
         const { source } = lowers[index]!;
         if (await this.store.exclusive(placed.path, () => this.store.put(placed, source))) continue;
-        const remedy = "try again when no program writes to it any more";
-        throw new NodeError("FILE_UNUSABLE", { path: source.path, reason: "it has just changed", remedy });
+        const remedy = "try again when no program writes to the file any more";
+        throw new NodeError("FILE_UNUSABLE", { path: source.path, reason: "the file just changed", remedy });
       }
       const before = await this.#overlays.takeOver(image, lowers[0]!);
       await this.#overlays.noteBitmaps(image, lowers);
@@ -492,7 +492,7 @@ export class HostLayers {
         path: damaged.path,
         use: useOf(layers[0]!),
       });
-    const reason = `libvirt's XML lists it as a backing file of the disk ${disk.name}, and it or one of its own backing files has changed`;
+    const reason = `this backing file of the disk ${disk.name}, or one below it, has changed, and libvirt's XML still lists it`;
     const remedy = `take <backingStore> out with ${toType`virsh edit ${domain.name}`} and start the guest again: it then reads Sojourn's copies, which have the old contents`;
     throw new NodeError("FILE_UNUSABLE", { path: files[0]!.path, reason, remedy });
   }

@@ -75,8 +75,8 @@ export class LayerStore {
       if (known !== undefined && knownPath === path) return known.sha256;
       const sha256 = known?.sha256 ?? (await sha256Now(source));
       if (identityOf(path) !== identity) {
-        const remedy = "try again when no program writes to it any more";
-        throw new NodeError("FILE_UNUSABLE", { path, reason: "it changed while it was read", remedy });
+        const remedy = "try again when no program writes to the file any more";
+        throw new NodeError("FILE_UNUSABLE", { path, reason: "the file changed while it was read", remedy });
       }
       await this.#remember(path, { ...known, sha256, over });
       return sha256;
@@ -256,7 +256,7 @@ async function sha256Now(source: LayerSource): Promise<string> {
   try {
     return (await hashOf(source)).digest("hex");
   } catch (cause) {
-    const reason = `it cannot be read (${errnoOf(cause)})`;
+    const reason = `the file cannot be read (${errnoOf(cause)})`;
     const remedy = "the daemon's user must be able to read it";
     throw new NodeError("FILE_UNUSABLE", { path: source.path, reason, remedy }, { cause });
   }

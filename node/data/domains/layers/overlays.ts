@@ -51,7 +51,7 @@ export class Overlays {
       await refuseOpenElsewhere(lower.path, { vbd: `${lower.path}, a backing file of ${path},` });
       if (guest?.hasOpen?.(lower.path) !== false) continue;
       const reason =
-        "it has been replaced since the guest was started, and the guest still reads the old file";
+        "the file has been replaced since the guest was started, and the guest still reads the old file";
       const remedy = `put the old file back, or copy its contents into the disk with ${toType`virsh blockpull VM ${disk} --wait`}`;
       throw new NodeError("FILE_UNUSABLE", { path: lower.path, reason, remedy });
     }
@@ -174,7 +174,7 @@ function headFor(path: string, below: string): Buffer | undefined {
   const remedy = `${toType`qemu-img convert -O qcow2 ${path} FILE`} makes one file of it and its backing file`;
   throw new NodeError("FILE_UNUSABLE", {
     path,
-    reason: "its header has no room for the new name of its backing file",
+    reason: "the image's header has no room for the new name of its backing file",
     remedy,
   });
 }

@@ -65,7 +65,7 @@ export function destinationCommit(
  * copy. Generation 0 means "no replica".
  */
 function noReplica(domain: string, { self, nowMs }: DestinationFacts): ReplicaRecord {
-  const reason = "the VM runs on it";
+  const reason = "the VM runs on this copy";
   return { domain, host: self, generation: 0, updatedAt: nowMs, state: "unknown", reason };
 }
 

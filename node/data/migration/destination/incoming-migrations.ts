@@ -231,7 +231,7 @@ export class IncomingMigrations {
     if (this.#door.queueLength >= WAITING_MAX) {
       throw new NodeError("PEER_REFUSED", {
         host: hostName,
-        reason: `${WAITING_MAX} VMs are already waiting to migrate to it`,
+        reason: `${WAITING_MAX} VMs are already waiting to migrate to that host`,
       });
     }
     return this.#door.enter(async () => {

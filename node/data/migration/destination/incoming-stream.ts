@@ -139,7 +139,7 @@ export class IncomingStream {
 
   async #take(offset: number, data: Uint8Array): Promise<void> {
     if (offset > this.taken) {
-      const reason = `expected ${this.taken}, got ${offset}`;
+      const reason = `expected offset ${this.taken}, got ${offset}`;
       throw new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "memory.offset", reason });
     }
     const known = this.taken - offset;

@@ -167,12 +167,13 @@ export class OfferReception {
     for (const [place, block] of blocksIn(offer.runs).entries()) {
       const content = found[place] ?? arrived.get(block);
       if (found[place] === undefined && !arrived.has(block))
-        throw wrong("other blocks than the destination has requested");
+        throw wrong("the source sent other blocks than the destination has requested");
       if (content === undefined) zeroes.push(block);
       else filled.push(block);
       if (content !== undefined) data.push(content);
     }
-    if (arrived.size !== lacking) throw wrong("more blocks than the destination has requested");
+    if (arrived.size !== lacking)
+      throw wrong("the source sent more blocks than the destination has requested");
     const sorted = (blocks: readonly number[]): BlockRun[] => runsOf(blocks.toSorted((a, b) => a - b));
     const head = { type: "blocks", ticket, purpose, vbd } as const;
     return { ...head, runs: runsOf(filled), zeroes: sorted(zeroes), data: Buffer.concat(data) };

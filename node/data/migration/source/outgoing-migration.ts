@@ -259,7 +259,7 @@ export class OutgoingMigration {
     throw new NodeError("MIGRATION_FAILED", {
       domain: this.#domain.name,
       host: this.#deps.hostName,
-      reason: `the hook pre-migrate refused it: ${result.reason}`,
+      reason: `the hook pre-migrate refused the migration: ${result.reason}`,
     });
   }
 

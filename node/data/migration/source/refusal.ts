@@ -59,7 +59,7 @@ function hopelessFailure(
 ): { reason: string; refusal: Refusal | undefined } | undefined {
   const { code, message } = error as { code?: string; message: string };
   if (code === "NETWORK_NO_PROTOCOL" || code === "PROTOCOL_VERSION_MISMATCH") {
-    const reason = `it speaks another version of the migration protocol; this host has version ${PROTOCOL_VERSION} (${message})`;
+    const reason = `the destination speaks another version of the migration protocol; this host has version ${PROTOCOL_VERSION} (${message})`;
     return { reason, refusal: { cause: "PEER_VERSION", reason } };
   }
   if (error instanceof ProtocolError) return { reason: message, refusal: undefined };

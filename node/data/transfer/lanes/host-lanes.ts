@@ -108,7 +108,7 @@ export class HostLanes {
     const signal = AbortSignal.timeout(OPEN_TIMEOUT_MS);
     const request = await firstFrame(channel, signal);
     const ticketAt = KEY_BYTES + MARK_BYTES;
-    if (request.length < ticketAt) throw badField("lanes.request", "too short");
+    if (request.length < ticketAt) throw badField("lanes.request", "the request is too short");
     const receiver = this.#receivers.get(connection);
     if (!receiver?.isOpen || !this.#hasRoom(connection)) return channel.sink([Uint8Array.of(REFUSED)]);
     const lane = await this.#start({ role: "receiver", key: request.subarray(0, KEY_BYTES) }, async () => {
@@ -170,7 +170,8 @@ function socketBeside(
     return {
       ticket: Buffer.alloc(0),
       socket: (ticket) => {
-        if (ticket.length !== TICKET_SIZE) throw badField("lanes.ticket", `${ticket.length} bytes`);
+        if (ticket.length !== TICKET_SIZE)
+          throw badField("lanes.ticket", `the ticket has a wrong length of ${ticket.length} bytes`);
         return beside.dial(ticket.toString("hex"), signal);
       },
     };
@@ -185,7 +186,7 @@ function socketBeside(
 
 async function firstFrame(channel: Channel, signal: AbortSignal): Promise<Buffer> {
   for await (const frame of channel.frames(signal)) return Buffer.from(frame);
-  throw badField("lanes", "the channel has ended without a frame");
+  throw badField("lanes", "the other host closed the channel without sending a message");
 }
 
 async function handshake(lane: Lane, signal: AbortSignal): Promise<void> {

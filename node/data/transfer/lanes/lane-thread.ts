@@ -147,13 +147,13 @@ class Receiver {
     if (frame !== undefined) this.#passOn(frame);
     else if (this.#header[0] === KIND.frame) this.#expect(readHeader(this.#header));
     else if (this.#header[0] === KIND.end) leave({ type: "ended" });
-    else if (this.#header[0] !== KIND.beat) fail("a header of an unknown kind");
+    else if (this.#header[0] !== KIND.beat) fail("the other host sent a header of an unknown kind");
   }
 
   #expect(announced: Omit<LaneFrame, "buffer">): void {
     const { headBytes, dataBytes } = announced;
     if (headBytes > HEAD_BYTES_MAX || dataBytes === 0 || dataBytes > DATA_BYTES_MAX) {
-      fail(`a frame of ${headBytes} and ${dataBytes} bytes`);
+      fail(`a frame of ${headBytes} and ${dataBytes} bytes has an invalid size`);
       return;
     }
     // Give a short frame a short buffer: consumers limit their memory by frame length, not by buffer size.
@@ -186,14 +186,14 @@ class Receiver {
 
 function watch(tls: TLSSocket): void {
   tls.on("error", (error: Error) => fail(error.message));
-  tls.on("end", () => fail("it was closed"));
-  tls.on("close", () => fail("it was closed"));
+  tls.on("end", () => fail("the connection was closed"));
+  tls.on("close", () => fail("the connection was closed"));
 }
 
 /** In TLS 1.3, a session counts as reused if the handshake has used the pre-shared key. */
 function ifKeyed(tls: TLSSocket, begin: () => void): void {
   if (tls.isSessionReused()) begin();
-  else fail("the peer has not used the key");
+  else fail("the peer has not used the pre-shared TLS key");
 }
 
 function beginSending(socket: Socket): void {
@@ -215,5 +215,5 @@ function beginReceiving(socket: Socket): void {
 }
 
 tell({ type: "started" });
-port.on("message", (message: ToThread) => message.type === "stop" && fail("it was stopped"));
+port.on("message", (message: ToThread) => message.type === "stop" && fail("the connection was stopped"));
 (role === "sender" ? beginSending : beginReceiving)(new Socket({ fd }));

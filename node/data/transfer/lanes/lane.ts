@@ -74,7 +74,7 @@ export class Lane {
 
   async #follow(fd: number, ready: PromiseWithResolvers<void>): Promise<string | undefined> {
     let hasStarted = false;
-    let reason: string | undefined = "its thread has ended";
+    let reason: string | undefined = "the connection's thread has ended";
     this.#thread.on("message", (message: FromThread) => {
       if (message.type === "started") hasStarted = true;
       else if (message.type === "ready") ready.resolve();

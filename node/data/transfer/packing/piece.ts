@@ -22,7 +22,8 @@ export async function encodePiece(bytes: Buffer, level: number | undefined): Pro
 export async function decodePiece(frame: Uint8Array): Promise<{ bytes: Uint8Array; isHole: boolean }> {
   const whole = Buffer.from(frame.buffer, frame.byteOffset, frame.length);
   const sizeBytes = whole.length < PIECE_HEADER_BYTES ? 0 : whole.readUInt32BE(1);
-  if (sizeBytes === 0 || sizeBytes > PIECE_BYTES_MAX) throw badField("piece.length", `${sizeBytes} bytes`);
+  if (sizeBytes === 0 || sizeBytes > PIECE_BYTES_MAX)
+    throw badField("piece.length", `${sizeBytes} bytes is not a valid length`);
   const data = whole.subarray(PIECE_HEADER_BYTES);
   if (whole[0] === KIND.zeroes) return { bytes: Buffer.alloc(sizeBytes), isHole: true };
   if (whole[0] === KIND.zstd)

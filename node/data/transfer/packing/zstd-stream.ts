@@ -115,7 +115,7 @@ export class UnpackingStream {
       throw badField("packed-next.data", toError(error).message);
     });
     if (frame.length === sizeBytes) return frame;
-    throw badField("packed-next.sizeBytes", `${frame.length} bytes, not ${sizeBytes}`);
+    throw badField("packed-next.sizeBytes", `the data unpacks to ${frame.length} bytes, not ${sizeBytes}`);
   }
 
   close(): void {

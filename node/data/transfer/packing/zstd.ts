@@ -73,7 +73,7 @@ export async function unpack({
     throw badField("packed.data", error.message);
   });
   if (frame.length !== sizeBytes)
-    throw badField("packed.sizeBytes", `${frame.length} bytes, not ${sizeBytes}`);
+    throw badField("packed.sizeBytes", `the data unpacks to ${frame.length} bytes, not ${sizeBytes}`);
   return frame;
 }
 
