@@ -33,7 +33,7 @@ describe("with `sojourn init`", () => {
   test("`init` warns that no domain can start in a data folder whose path is too long", async () => {
     const { code, stderr } = await runSojourn(["init", "--data-dir", join(folder, "d".repeat(60))]);
     expect(code).toBe(0);
-    expect(stderr).toMatch(/is \d+ bytes long.*may have 51.*remedy: name a shorter folder/s);
+    expect(stderr).toMatch(/is \d+ bytes long.*may have at most 51.*remedy: name a shorter folder/s);
   });
 
   test("`init` writes the settings of the command line, and a key that only its owner can read", async () => {

@@ -65,7 +65,7 @@ it("a relay that carries only control messages leaves data to another one, or sa
   expect((await alpha.dialData(beta)).way).toEqual({ kind: "relayed", relay: hub.id });
   await hub.stop();
   await expect(alpha.dialData(beta)).rejects.toThrow(
-    "hole punching failed, and no relay carries data (metered: relay.carries is control there)",
+    "hole punching failed, and no relay carries data (metered: its setting relay.carries is control)",
   );
 });
 

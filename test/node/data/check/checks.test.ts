@@ -99,7 +99,7 @@ describe("a check", () => {
     await hosts.check();
     await hosts.point();
     expect((await listed(beta)).findings).toMatchObject([
-      { reason: expect.stringContaining("live disk lacks") },
+      { reason: expect.stringContaining("live disk is damaged there too") },
     ]);
     expect(hosts.isLikeAlpha(beta)).toBe(true);
   });

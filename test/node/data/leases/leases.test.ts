@@ -132,7 +132,7 @@ describe.each(KINDS)("a guarded guest of %s", (each) => {
     expect(await isSuspended()).toBe(true);
     await hypervisor.resume(ID);
     expect(await isSuspended()).toBe(true);
-    await expect(hypervisor.migrateOut(ID)).rejects.toThrow("no lease");
+    await expect(hypervisor.migrateOut(ID)).rejects.toThrow("no failover lease");
     await bare.resume(ID);
     await sees("a guest that was resumed by hand is suspended again", isSuspended);
 
@@ -170,7 +170,7 @@ describe.each(KINDS)("a guarded guest of %s", (each) => {
     await leases.renew([lease(0)]);
     await sees("the migration is cancelled", () => cancels > 3);
     expect(deadline()?.isStill).toBe(false);
-    await expect(memory.thaw()).rejects.toThrow("no lease");
+    await expect(memory.thaw()).rejects.toThrow("no failover lease");
     await memory.cancel({ mayRun: true });
     await hypervisor.resume(ID);
     await sees("the fencing process knows of the suspension", () => deadline()?.isStill);

@@ -164,7 +164,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
       [
         "another model of network card",
         { devices: [`e1000e,netdev=net0,mac=${MAC}`] },
-        /is virtio-net-pci.* here e1000e/,
+        /would be virtio-net-pci.* is e1000e/,
         { nics: [nic] },
       ],
       [
