@@ -215,7 +215,7 @@ describe("when an xl configuration is imported", () => {
     ["bootloader = '/srv/own-loader'", "12: the boot loader own-loader"],
     ["vif = [ 'bridge=br0,script=vif-route' ]", "12: the network script vif-route"],
     ["vif = [ 'backend=net' ]", "12: the network driver domain net"],
-    ["vif = [ 'mac=00:16:3e' ]", '12: the address "00:16:3e" of a network interface'],
+    ["vif = [ 'mac=00:16:3e' ]", '12: the address "00:16:3e" of a network interface is invalid'],
     ["disk += [ '/dev/x,raw,xvda1,rw' ]", "12: two disks are called xvda1"],
     ["memory = 'much'", '12: "much" is not a number'],
     ["memory = '1GiB'", '12: "1GiB" is not a number of MiB'],
