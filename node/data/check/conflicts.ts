@@ -9,13 +9,13 @@ import type { ResolvedConflicts } from "../../contract/schemas/checks.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refuseUnlessOff } from "../domains/copies/purge.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
-import { showsWrite } from "../domains/disks/vbd-identity.ts";
+import { isUnwritten, showsWrite } from "../domains/disks/vbd-identity.ts";
 import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
 import { LinkLost } from "../transfer/connection.ts";
 import { type CheckLinks, HasNoChecks } from "./check-links.ts";
 import { blocksIn, type KeepingDeps, type KeptBlock, keptFileOf } from "./kept-blocks.ts";
 import { type LiveDeps, LiveWrites } from "./live-writes.ts";
-import { isUnwritten, renewedIdentity, writeTo } from "./own-writes.ts";
+import { renewedIdentity, writeTo } from "./own-writes.ts";
 import { replaceBlocks } from "./slice-check.ts";
 
 type Deps = LiveDeps & KeepingDeps & { nameOf(host: string): Promise<string> };

@@ -2,21 +2,13 @@
 
 import { open } from "node:fs/promises";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { compareIdentity, type FileIdentity, fingerprint } from "../../../storage/files/file-identity.ts";
+import { fingerprint } from "../../../storage/files/file-identity.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import { type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
 import { enlarge } from "../domains/changes/resize-vbd.ts";
 
 type Identity = NonNullable<VbdRecord["identity"]>;
-
-/** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */
-export async function isUnwritten({ path, identity }: VbdRecord): Promise<boolean> {
-  if (identity === undefined) return false;
-  const before = identity as unknown as FileIdentity;
-  const now = await fingerprint(path, { seed: before.seed });
-  return compareIdentity(before, { ...now, spotHashes: before.spotHashes }) === undefined;
-}
 
 /**
  * Returns the file's present identity. It keeps its seed, so the seal of the sums still applies. Unless `isCertain`, it

@@ -9,11 +9,11 @@ import { untilAborted } from "../../../storage/turns.ts";
 import type { DataDeps } from "../deps.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
-import { showsWrite } from "../domains/disks/vbd-identity.ts";
+import { isUnwritten, showsWrite } from "../domains/disks/vbd-identity.ts";
 import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { PinnedPoint } from "../replication/point-pins.ts";
-import { hasLostEnd, isUnwritten, renewedIdentity, writeTo } from "./own-writes.ts";
+import { hasLostEnd, renewedIdentity, writeTo } from "./own-writes.ts";
 
 type Deps = DataDeps<"self" | "metadata"> & { domains: HostDomains };
 

@@ -5,7 +5,7 @@ import { nameOfState } from "../../../protocol/points/kept.ts";
 import type { HeldState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isUntouched, seemsUnchanged, wasWritten } from "../domains/disks/vbd-identity.ts";
+import { isUnwritten, seemsUnchanged, wasWritten } from "../domains/disks/vbd-identity.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 
 /**
@@ -48,7 +48,7 @@ async function changedFile(
     if (identity === undefined || (await seemsUnchanged({ ...vbd, identity }))) continue;
     // Leave damage to the sums, which name its blocks. A changed state would lose its sums, and be read unchecked.
     const sums = (await domains.vbds.sums.summary(domain)).find(({ name }) => name === vbd.name);
-    if (sums?.unknownBlocks === 0 && (await isUntouched({ ...vbd, identity }))) continue;
+    if (sums?.unknownBlocks === 0 && (await isUnwritten({ ...vbd, identity }))) continue;
     if (await wasWritten({ ...vbd, identity })) return { path, isWritten: true };
     found ??= { path, isWritten: false };
   }

@@ -36,7 +36,10 @@ test("a daemon starts with a doubtful setting and a misnamed hook, and its log, 
   expect(log.filter((line) => line.includes("a setting is probably a mistake"))).toHaveLength(1);
 
   const socketPath = join(dataDir, "api.sock");
-  const [setting, hook] = ["bandwidthMaxBytesPerSecond has no unit", "premigrate does not have the name of a hook"];
+  const [setting, hook] = [
+    "bandwidthMaxBytesPerSecond has no unit",
+    "premigrate does not have the name of a hook",
+  ];
   const { code, stdout } = await runSojourn(["status"], { socketPath });
   expect({ code, stdout }).toEqual({
     code: 1,

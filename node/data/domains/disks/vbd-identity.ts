@@ -81,14 +81,12 @@ export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
 }
 
-/** True for a file whose inode shows no change at all. If its sampled blocks differ, they are damaged. */
-export async function isUntouched({ path, identity }: VbdRecord): Promise<boolean> {
-  const stats = await stat(path, { bigint: true });
-  return (
-    stats.isFile() &&
-    String(stats.ctimeNs) === identity?.ctimeNs &&
-    String(stats.size) === String(identity.sizeBytes)
-  );
+/** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */
+export async function isUnwritten({ path, identity }: VbdRecord): Promise<boolean> {
+  if (identity === undefined) return false;
+  const before = identity as unknown as FileIdentity;
+  const now = await fingerprint(path, { seed: before.seed });
+  return compareIdentity(before, { ...now, spotHashes: before.spotHashes }) === undefined;
 }
 
 /** Like `wasWritten`, but ignores the sampled blocks, which damage changes too. Reads nothing of a file. */
