@@ -76,6 +76,7 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
   ],
   "reboot vm": [["reboot WEB", "web"]],
   "cancel vm": [["cancel wbe", "web"]],
+  "check vm": [["check wbe", "web"]],
   "resize vm": [["resize wbe root 1GiB", "web"]],
   "resize disk": [["resize web rooot 1GiB", "root"]],
   "status vm": [
