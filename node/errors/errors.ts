@@ -134,7 +134,7 @@ const DOMAINS_AND_HOSTS = {
     "The VM is on another host, and only that host can do this.",
     ({ domain, host, command, isLost }) => {
       if (isLost) return `${domain} is on ${host}, which is down or no longer a member`;
-      return `${domain} is on ${host}${command === undefined ? "" : ", whose version accepts no commands from other hosts"}`;
+      return `${domain} is on ${host}${command === undefined ? "" : ", whose version takes no commands from other hosts"}`;
     },
     ({ domain, host, command, isLost }) => {
       if (isLost) return `${toType`sojourn recover ${domain}`} says how to run it again`;

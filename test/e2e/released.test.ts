@@ -179,7 +179,7 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       "a command for a domain on a released host is refused, and the error says where to type it",
       async () => {
         const error = await refusal(alpha, ["migrate", "visitor", "alpha"], "DOMAIN_ELSEWHERE");
-        expect(error.message).toBe("visitor is on beta, whose version accepts no commands from other hosts");
+        expect(error.message).toBe("visitor is on beta, whose version takes no commands from other hosts");
         expect(error.remedy).toBe("run `sojourn migrate visitor alpha` on beta");
         expect(await alpha.call("taken-commands", { host: "beta" })).toMatchObject({ commands: [] });
         // `allow` creates a file in alpha's data folder. Create it now, because a later test runs the released version in
