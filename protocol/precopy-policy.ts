@@ -95,7 +95,7 @@ export type StopReason =
   | "iteration-cap"
   | "total-sent-cap";
 
-/** What to do after an iteration, and why. */
+/** The decision after an iteration, with its reason. */
 export type PrecopyVerdict =
   | { readonly decision: "iterate"; readonly reason: "converging" }
   /** Iterate, with the VM's writes limited to `share` of their normal rate. */

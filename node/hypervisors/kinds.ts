@@ -9,7 +9,7 @@ import { withNewGenid } from "./libvirt/generation-id.ts";
 import { withGuid } from "./qemu/generation-id.ts";
 
 export type KindTraits = {
-  /** What `create` does. `test`: makes a test guest. `disks`: makes a VM from disks. `takeover`: registers a VM. */
+  /** The mode of `create`. `test`: makes a test guest. `disks`: makes a VM from disks. `takeover`: registers a VM. */
   creation: "test" | "disks" | "takeover";
   /** The section of `config.json` whose `kernelFolder` holds the kernels that VMs boot directly. */
   kernelSettings: "qemu" | "xen" | undefined;

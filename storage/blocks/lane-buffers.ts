@@ -17,7 +17,7 @@ const SPARES_MAX = 24;
 /** A shorter read or write takes less time than passing it to a thread. */
 const THREAD_BYTES_MIN = 64 << 10;
 
-/** What a buffer holds. `sums`: a checksum per block, only for received data. */
+/** A buffer's contents. `sums`: a checksum per block, only for received data. */
 type Contents = { dataBytes: number; sums?: Uint32Array };
 
 const inUse = new WeakMap<ArrayBufferLike, Contents>();

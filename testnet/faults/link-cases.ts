@@ -202,7 +202,7 @@ function checkBytes(report: HopReport, before: GuestFigures, after: GuestFigures
   }
 }
 
-/** What happens to one lane. A `pause` ends before the hosts give the lane up. */
+/** The fault of one lane. A `pause` ends before the hosts give the lane up. */
 const LANE_ACTIONS = { cut: "throw", pause: "stall:1000", stall: "stall:600000" } as const;
 
 /** Cases in which one lane breaks, while the others and the migration's own connections go on. */

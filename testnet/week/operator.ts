@@ -63,7 +63,7 @@ export class Operator {
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
     const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);
-    // Damage that changes a file's size or a sampled block looks like another program's write.
+    // Damage that changes a file's size, or a sampled block of a disk that lacks sums, looks like another program's write.
     const meetsDamage = this.model.mayMeetDamage && /damaged|another program/i.test(text);
     if (codes.includes(code) || meetsCopy || meetsDamage || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;

@@ -7,7 +7,7 @@ import { CopyCheck, Finding, NOTES_MAX } from "../../contract/schemas/checks.ts"
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 
-/** What a check has found so far. */
+/** A check's results so far. */
 const Tally = z.object({
   readBytes: z.int(),
   comparedBytes: z.int().exactOptional(),

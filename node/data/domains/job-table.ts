@@ -2,7 +2,7 @@
 
 import { NodeError } from "../../errors/errors.ts";
 
-/** What jobs compete for: a local VM's `disks`, this host's `replica`, or the sending of recovery `points`. */
+/** Jobs compete for a local VM's `disks`, this host's `replica`, or the sending of recovery `points`. */
 type Resource = "disks" | "replica" | "points";
 
 export type Row<Kind = JobKind> = {

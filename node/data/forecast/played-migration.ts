@@ -16,7 +16,7 @@ import type { Forecast } from "../../contract/api.ts";
 import { rewrittenShare, type Writes, writtenIn } from "./writes.ts";
 
 type BusyGuest = {
-  /** What is left of the memory when passes at the present speed no longer shrink it. */
+  /** The memory that is left when passes at the present speed no longer shrink it. */
   restBytes: number;
   /** The fraction of its CPU time that the guest has now, and the lowest to which it can be slowed. */
   cpuShare: number;

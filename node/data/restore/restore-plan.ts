@@ -60,7 +60,7 @@ export type Plan = RestorePlan & {
 };
 
 /**
- * What to restore, and where to. `isPoint`: from a recovery point, whose settings are not restored, because a replica
+ * A restore's source and target. `isPoint`: from a recovery point, whose settings are not restored, because a replica
  * has only the newest ones.
  */
 type Wish = { state: RestoredState; target: RestoreTarget; isPoint: boolean };

@@ -23,7 +23,7 @@ const ROUND_MS = 200;
 const GRACE_MS = 50;
 const WAIT_MAX_MS = 1_000;
 
-/** What a host needs for a rendezvous: the endpoints to dial, and the ticket to present. */
+/** The endpoints that a host dials for a rendezvous, and the ticket that it presents. */
 export type Seat = { endpoints: readonly Endpoint[]; ticket: string };
 
 export type Attended = { socket: Socket; isPunched: boolean };

@@ -54,7 +54,7 @@ async function twoHosts(near: LanePolicy, far: LanePolicy | null = near, stallTi
     const ends: [Channel, Connection][] = [[await dialled.open("/bulk/1"), dialled], await accepted.promise];
     if (receiverDials) ends.reverse();
     const [channel, connection] = ends[0]!;
-    // What the kernel measures depends on this machine's load.
+    // The kernel's measurement depends on this machine's load.
     connection.pace = () => ({ bytesPerSecond: linkBytesPerSecond });
     const receiver = b.lanes?.receiving(...ends[1]!) ?? ends[1]![0];
     const sender = a.lanes!.sending(channel, connection, transfer);
