@@ -12,7 +12,7 @@ import { tellingWhatGoesOn } from "./interrupted.ts";
 import { type Column, formatTable, printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
 
-type Options = FolderOptions & { putBack?: boolean; accept?: boolean };
+type Options = FolderOptions & { putBack?: boolean; unverified?: boolean; accept?: boolean };
 
 const COLUMNS: readonly Column<CopyCheck>[] = [
   { title: "HOST", cell: ({ hostName }) => hostName },
@@ -29,10 +29,12 @@ export function addCheck(program: Command): void {
   })
     .argument("[vm]", "name or id; not with --from")
     .option("--put-back", "after a conflict: write the blocks that were kept aside to the stopped VM's disks")
+    .option("--unverified", "with --put-back: also write blocks that no checksum shows to be sound")
     .addOption(
       new Option("--accept", "after a conflict: accept the VM's disks as they are").conflicts("putBack"),
     );
   addFolderOptions(command).action((domain: string | undefined, options: Options) => {
+    if (options.unverified && !options.putBack) throw new UsageError("--unverified needs --put-back");
     const resolves = options.putBack || options.accept;
     if (options.from !== undefined && (domain !== undefined || resolves))
       throw new UsageError("--from checks only a folder: leave out the VM, --put-back and --accept");
@@ -68,9 +70,12 @@ export function runCheck(
 
 async function resolve(client: ControlClient, domain: string, options: Options): Promise<void> {
   const how = options.putBack ? "put-back" : "accept";
-  const result = await client.call("resolve-conflicts", { domain, how });
+  const result = await client.call("resolve-conflicts", {
+    domain,
+    how: options.unverified ? "put-back-unverified" : how,
+  });
   printResult(options, result, () => formatResolved(result, how));
-  if (result.unheard.length > 0) process.exitCode = 1;
+  if (result.unheard.length > 0 || result.unverifiedBytes > 0) process.exitCode = 1;
 }
 
 export function formatReport({ name, copies }: CheckReport): string {
@@ -95,7 +100,7 @@ function detailsOf(copy: CopyCheck): string[] {
 }
 
 function formatResolved(result: ResolvedConflicts, how: "put-back" | "accept"): string {
-  const { name, resolvedBytes, overwrittenBytes, unheard } = result;
+  const { name, resolvedBytes, overwrittenBytes, unverifiedBytes, unheard } = result;
   const size = formatSize(resolvedBytes);
   const lines = [
     how === "accept" ? `accepted ${size} as ${name} has it` : `put ${size} back into the disks of ${name}`,
@@ -105,6 +110,10 @@ function formatResolved(result: ResolvedConflicts, how: "put-back" | "accept"): 
   ];
   if (overwrittenBytes > 0)
     lines.push(`${formatSize(overwrittenBytes)} was overwritten since the check, and stays`);
+  if (unverifiedBytes > 0)
+    lines.push(
+      `${formatSize(unverifiedBytes)} may be damaged in the copy, and was not put back; ${toType`sojourn check ${name} --accept`} keeps the VM's side, and --unverified takes the copy's`,
+    );
   return textOf(lines);
 }
 

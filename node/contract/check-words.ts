@@ -28,7 +28,7 @@ export function isFine(copy: CopyCheck): boolean {
 
 export function sentenceOf(copy: CopyCheck, finding: Finding): string {
   const { name, hostName } = copy;
-  const { kind, point, reason } = finding;
+  const { kind, point, reason = doubtOf(finding) } = finding;
   const whole = `${nameOfCopy(copy)} of ${name} on ${hostName}`;
   const subject = point === undefined ? `The ${whole}` : `Point ${point} in the ${whole}`;
   const says: Record<Finding["kind"], string> = {
@@ -41,14 +41,24 @@ export function sentenceOf(copy: CopyCheck, finding: Finding): string {
   return `${says[kind]}${placeOf(finding)}${reason === undefined ? "" : `: ${reason}`}`;
 }
 
+/** Returns the possible causes of a conflict. */
+function doubtOf({ kind, isUnverified }: Finding): string | undefined {
+  if (kind !== "conflict") return undefined;
+  return isUnverified
+    ? "the copy was never checked there, and may itself be damaged; Sojourn cannot tell which side is right"
+    : "the copy matches its checksums, so the live disk is damaged or was written unnoticed; Sojourn cannot tell which";
+}
+
 /** Returns advice on how to fix the finding; undefined if the operator need not act. */
 export function remedyOf(
   { name, hostName, kind: copy }: CopyCheck,
-  { kind, point, reason }: Finding,
+  { kind, point, reason, isUnverified }: Finding,
 ): string | undefined {
   if (kind === "mended" || kind === "sums-renewed") return undefined;
   const again = toType`sojourn check ${name}`;
   const accept = `${toType`sojourn check ${name} --accept`} accepts the disk as it is`;
+  if (isUnverified)
+    return `check the guest's files; on the VM's host, ${accept}; only if they are damaged, stop the VM and type ${toType`sojourn check ${name} --put-back --unverified`}`;
   if (copy === "live" && kind === "damaged")
     return `bring up a host that has a sound copy and type ${again}, or restore a backup; on the VM's host, ${accept}`;
   // On a live disk, `reason` is set only if no correct bytes were saved for `--put-back`.

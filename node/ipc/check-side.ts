@@ -1,6 +1,6 @@
 /** The calls by which the control process checks stored copies. `domain` is always a VM's id. */
 
-import type { CheckProgress, CopyCheck, ResolvedConflicts } from "../contract/schemas/checks.ts";
+import type { CheckProgress, CopyCheck, Resolution, ResolvedConflicts } from "../contract/schemas/checks.ts";
 
 /** The hosts that have a VM or a copy of it, as far as this host knows. `hosts` includes the owner. */
 export type Holders = { owner?: string | undefined; hosts: readonly string[] };
@@ -14,5 +14,5 @@ export type CheckSide = {
   /** Stops waiting for the check. The hosts continue it in the background, rate-limited. */
   leave(id: string): Promise<void>;
   /** Resolves the conflicts that a check found. `put-back` throws DOMAIN_STATE unless the VM is off. */
-  resolve(domain: string, how: "put-back" | "accept"): Promise<ResolvedConflicts>;
+  resolve(domain: string, how: Resolution): Promise<ResolvedConflicts>;
 };

@@ -18,8 +18,6 @@ export type SealedState = z.infer<typeof SealedState>;
 
 export const SumsRecord = z.object({
   domain: z.string(),
-  /** Some checksums come from another host, and have not been verified against this disk yet. */
-  isBorrowed: z.boolean(),
   disks: z.array(z.object({ name: z.string(), exportToken: z.string(), state: SealedState, seal: SumSeal })),
 });
 export type SumsRecord = z.infer<typeof SumsRecord>;

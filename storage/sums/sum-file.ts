@@ -33,6 +33,8 @@ export class SumFile {
   readonly unknown: BlockBitmap;
   /** The blocks found damaged; callers add to this set. Setting or forgetting a block's checksum removes it. */
   readonly damaged: BlockBitmap;
+  /** The blocks whose checksums come from another host; callers add to this set. Blocks leave it as they leave `damaged`. */
+  readonly borrowed: BlockBitmap;
   /** How many sectors of this file were invalid or missing. The checksums in them are now unknown. */
   badSectors = 0;
   readonly #id: number;
@@ -55,6 +57,7 @@ export class SumFile {
     this.#stored = bitmapOfText(seal.stored, pageCountOf(seal.sizeBytes));
     this.unknown = blocksOfSeal(seal, "unknown");
     this.damaged = blocksOfSeal(seal, "damaged");
+    this.borrowed = blocksOfSeal(seal, "borrowed");
   }
 
   /** Creates checksums for a disk: all unknown, or all "zero block". The first write replaces any file at `path`. */
@@ -151,7 +154,7 @@ export class SumFile {
       this.#noteUnknown(block, part);
       done += part.length;
     }
-    this.damaged.deleteRange(start, sums.length);
+    this.#unmark({ start, count: sums.length });
   }
 
   /** Like `set`, but skips blocks that have a checksum or are damaged. Without `sums`, records them as zero blocks. */
@@ -174,17 +177,18 @@ export class SumFile {
       else this.#drop(start / PAGE_SUMS);
     }
     this.unknown.deleteRange(run.start, run.count);
-    this.damaged.deleteRange(run.start, run.count);
+    this.#unmark(run);
   }
 
   /** Marks the blocks' checksums as unknown, without I/O. A bitmap need not match the disk's size. */
   forget(blocks: BlockRun | BlockBitmap): void {
     if (!(blocks instanceof BlockBitmap)) {
       this.unknown.addRange(blocks.start, blocks.count);
-      this.damaged.deleteRange(blocks.start, blocks.count);
+      this.#unmark(blocks);
     } else if (blocks.blockCount === this.blockCount) {
       this.unknown.union(blocks);
       this.damaged.subtract(blocks);
+      this.borrowed.subtract(blocks);
     } else for (const run of runsIn(blocks, { start: 0, count: this.blockCount })) this.forget(run);
   }
 
@@ -195,7 +199,8 @@ export class SumFile {
     const firstChanged = blockCountOf(this.#sizeBytes + 1) - 1;
     this.#sizeBytes = sizeBytes;
     this.#stored.grow(pageCountOf(sizeBytes), { isSet: false });
-    for (const set of [this.unknown, this.damaged]) set.grow(blockCountOf(sizeBytes), { isSet: false });
+    for (const set of [this.unknown, this.damaged, this.borrowed])
+      set.grow(blockCountOf(sizeBytes), { isSet: false });
     if (isZero) this.setZero({ start: before, count: this.blockCount - before });
     else this.forget({ start: firstChanged, count: this.blockCount - firstChanged });
   }
@@ -236,7 +241,13 @@ export class SumFile {
       stored: textOfBitmap(this.#stored),
       unknown: textOfBitmap(this.unknown),
       damaged: textOfBitmap(this.damaged),
+      ...(this.borrowed.population > 0 && { borrowed: textOfBitmap(this.borrowed) }),
     };
+  }
+
+  #unmark({ start, count }: BlockRun): void {
+    this.damaged.deleteRange(start, count);
+    this.borrowed.deleteRange(start, count);
   }
 
   /** Returns the sums of the block's page, for the caller to change. */

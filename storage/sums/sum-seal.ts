@@ -17,11 +17,13 @@ export const SumSeal = z.object({
   unknown: z.base64(),
   /** An encoded bitmap: the blocks that were found damaged, and have not been written since. */
   damaged: z.base64(),
+  /** An encoded bitmap: the blocks whose sums come from another host, and were never seen to match. Absent if empty. */
+  borrowed: z.base64().exactOptional(),
 });
 export type SumSeal = z.infer<typeof SumSeal>;
 
-export function blocksOfSeal(seal: SumSeal, which: "unknown" | "damaged"): BlockBitmap {
-  return bitmapOfText(seal[which], blockCountOf(seal.sizeBytes));
+export function blocksOfSeal(seal: SumSeal, which: "unknown" | "damaged" | "borrowed"): BlockBitmap {
+  return bitmapOfText(seal[which] ?? "", blockCountOf(seal.sizeBytes));
 }
 
 export function bitmapOfText(text: string, count: number): BlockBitmap {

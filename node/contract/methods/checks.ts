@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { domainParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
-import { CheckProgress, CheckReport, CopyCheck, ResolvedConflicts } from "../schemas/checks.ts";
+import { CheckProgress, CheckReport, CopyCheck, Resolution, ResolvedConflicts } from "../schemas/checks.ts";
 
 export const checkMethods = {
   /** Checks and repairs the VM's copies on all hosts. If the caller disconnects, the checks continue, rate-limited. */
@@ -33,9 +33,7 @@ export const checkMethods = {
   "resolve-conflicts": method({
     params: z.strictObject({
       domain: reference,
-      how: z
-        .enum(["put-back", "accept"])
-        .describe("write the blocks that were kept aside to the VM's disks, or accept the disks as they are"),
+      how: Resolution,
     }),
     result: ResolvedConflicts,
     audited: ["how"],

@@ -24,6 +24,10 @@ export const Finding = z.strictObject({
     .max(RANGES_MAX)
     .readonly()
     .describe("the first affected ranges, in bytes of the disk's file"),
+  isUnverified: z
+    .literal(true)
+    .describe("for a conflict: no checksum shows that the copy's side is sound")
+    .exactOptional(),
   reason: Text.exactOptional(),
 });
 export type Finding = z.infer<typeof Finding>;
@@ -63,11 +67,19 @@ export type CheckReport = z.infer<typeof CheckReport>;
 export const CheckProgress = z.strictObject({ doneBytes: Bytes, totalBytes: Bytes });
 export type CheckProgress = z.infer<typeof CheckProgress>;
 
+export const Resolution = z
+  .enum(["put-back", "put-back-unverified", "accept"])
+  .describe(
+    "`put-back`: write the blocks that were kept aside to the VM's disks; `put-back-unverified`: also those that may be damaged; `accept`: accept the disks as they are",
+  );
+export type Resolution = z.infer<typeof Resolution>;
+
 export const ResolvedConflicts = z.strictObject({
   domain: z.string(),
   name: z.string(),
   resolvedBytes: Bytes.describe("what was put back, or accepted as the VM has it"),
   overwrittenBytes: Bytes.describe("what the guest has overwritten since the check, and stays as it is"),
+  unverifiedBytes: Bytes.describe("what was not put back because it may be damaged, and stays in conflict"),
   unheard: z.array(z.string()).readonly().describe("the hosts that did not answer, and keep their conflicts"),
 });
 export type ResolvedConflicts = z.infer<typeof ResolvedConflicts>;

@@ -158,7 +158,6 @@ async function checkImage(deps: AsideDeps, pass: Pass, image: Image): Promise<vo
   }
   const slices = new SliceCheck(deps, pass, {
     ...image,
-    isBorrowed: false,
     isForeign: false,
     overwritten: () => [],
     mend: (work) => writeTo(image, work),

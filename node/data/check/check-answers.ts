@@ -72,7 +72,7 @@ export function checkAnswers(deps: Deps): Answers {
       const found = mayRead ? await matchingHere(deps, record, params) : [];
       return { found: [...found].map(([block, contents]) => [block, contents.toString("base64")]) };
     },
-    conflict: async ({ domain, resolved, how, generation }, host) => {
+    conflict: async ({ domain, resolved, stays = false, how, generation }, host) => {
       const record = await metadata.domains.get(domain);
       const isLive = (result: { domain: string; kind: string }): boolean =>
         result.domain === domain && result.kind === "live";
@@ -82,7 +82,7 @@ export function checkAnswers(deps: Deps): Answers {
       if (!(await isOwner(deps, record, host, { generation })))
         throw new Error("this host knows another owner of the VM");
       if (how === "accept") await results.drop(isLive);
-      const name = await nextConflict(paths, domain, resolved);
+      const name = await nextConflict(paths, domain, resolved, { stays });
       if (name === undefined) return {};
       return {
         next: {

@@ -3,7 +3,12 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
-import type { CheckProgress, CopyCheck, ResolvedConflicts } from "../../contract/schemas/checks.ts";
+import type {
+  CheckProgress,
+  CopyCheck,
+  Resolution,
+  ResolvedConflicts,
+} from "../../contract/schemas/checks.ts";
 import type { CheckSide, Holders } from "../../ipc/check-side.ts";
 import type { Network } from "../../network/network.ts";
 import type { DataDeps } from "../deps.ts";
@@ -132,7 +137,7 @@ export class Checks implements CheckSide {
     this.#calls.get(id)?.left.abort(new Error("the command that asked for the check has exited"));
   }
 
-  async resolve(domain: string, how: "put-back" | "accept"): Promise<ResolvedConflicts> {
+  async resolve(domain: string, how: Resolution): Promise<ResolvedConflicts> {
     const record = await this.#deps.domains.mine(domain);
     const { links, holders } = this.#reach(domain, this.#stopping.signal);
     const { hosts } = await holders();

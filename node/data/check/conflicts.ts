@@ -5,7 +5,7 @@ import { BLOCK_SIZE_BYTES, type BlockIndex, blockCountOf } from "../../../protoc
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
 import { SumReader } from "../../../storage/sums/sum-reader.ts";
-import type { ResolvedConflicts } from "../../contract/schemas/checks.ts";
+import type { Resolution, ResolvedConflicts } from "../../contract/schemas/checks.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refuseUnlessOff } from "../domains/copies/purge.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
@@ -19,7 +19,7 @@ import { renewedIdentity, writeTo } from "./own-writes.ts";
 import { replaceBlocks } from "./slice-check.ts";
 
 type Deps = LiveDeps & KeepingDeps & { nameOf(host: string): Promise<string> };
-type Decision = { how: "put-back" | "accept"; hosts: readonly string[]; links: CheckLinks };
+type Decision = { how: Resolution; hosts: readonly string[]; links: CheckLinks };
 
 /** Counts blocks of one of this host's VMs as written. Ignores a disk that the VM no longer has. */
 export function resend(
@@ -73,13 +73,27 @@ async function resolveEach(
   { how, hosts, links }: Decision,
 ): Promise<ResolvedConflicts> {
   const { id: domain, name, generation } = record;
-  const result = { domain, name, resolvedBytes: 0, overwrittenBytes: 0, unheard: [] as string[] };
+  const result = {
+    domain,
+    name,
+    resolvedBytes: 0,
+    overwrittenBytes: 0,
+    unverifiedBytes: 0,
+    unheard: [] as string[],
+  };
   for (const host of hosts) {
     const stays = async (reason: string, remedy: string): Promise<NodeError> =>
       new NodeError("CONFLICT_STAYS", { domain: name, host: await deps.nameOf(host), reason, remedy });
+    let isSkipped = false;
     for (let resolved: string | undefined; ; ) {
       const answer = await links
-        .ask(host, "conflict", { domain, generation, how, resolved })
+        .ask(host, "conflict", {
+          domain,
+          generation,
+          how: how === "accept" ? how : "put-back",
+          resolved,
+          stays: isSkipped,
+        })
         .catch(async (error: Error) => {
           if (!(error instanceof LinkLost))
             throw await stays(error.message, "remove the cause, and type the command again");
@@ -92,7 +106,9 @@ async function resolveEach(
         throw new NodeError("PEER_MISBEHAVED", {
           reason: "its list of the blocks that a check has saved is invalid",
         });
-      if (how === "accept") {
+      isSkipped = how === "put-back" && file.kind === "unverified";
+      if (isSkipped) result.unverifiedBytes += file.blocks.length * BLOCK_SIZE_BYTES;
+      else if (how === "accept") {
         await resend(deps, record, file.disk, file.blocks);
         result.resolvedBytes += file.blocks.length * BLOCK_SIZE_BYTES;
       } else {

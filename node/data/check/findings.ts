@@ -10,9 +10,14 @@ export const UNMENDED = "no reachable host has an intact copy of these blocks";
 
 /** Adds blocks, in ascending order, to the finding about the same subject. Makes that finding if it is the first. */
 export function addFinding(findings: Finding[], subject: Subject, blocks: Iterable<BlockIndex>): void {
-  const { kind, disk, point, reason } = subject;
+  const { kind, disk, point, reason, isUnverified } = subject;
   const index = findings.findIndex(
-    (each) => each.kind === kind && each.disk === disk && each.point === point && each.reason === reason,
+    (each) =>
+      each.kind === kind &&
+      each.disk === disk &&
+      each.point === point &&
+      each.reason === reason &&
+      each.isUnverified === isUnverified,
   );
   let bytes = findings[index]?.bytes ?? 0;
   const ranges = (findings[index]?.ranges ?? []).map((range) => ({ ...range }));

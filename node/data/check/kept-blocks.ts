@@ -22,15 +22,18 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { addFinding } from "./findings.ts";
 import { CONTENTS_MAX } from "./requests.ts";
 
+/** `unverified`: a conflict in which no checksum shows that the copy's side is sound. */
+export type ConflictKind = "conflict" | "live-damaged" | "unverified";
 /** Why blocks were saved. `replaced` blocks need no decision by the operator, and `sojourn purge` deletes them. */
-type Kind = "replaced" | "conflict" | "live-damaged";
+type Kind = "replaced" | ConflictKind;
 
 export type KeptBlock = { block: BlockIndex; contents: Uint8Array; liveSum?: number };
 export type KeptFile = { name: string; disk: string; kind: Kind; blocks: BlockIndex[]; crc: number };
 export type KeepingDeps = { paths: HostPaths; room: Pick<ReceptionRoom, "meter"> };
 type PurgingDeps = DataDeps<"paths" | "metadata">;
 
-const NAME = /^([\w.-]+)\.(\d{10})\.([0-9a-f]{1,32})\.([0-9a-f]{1,8})\.(replaced|conflict|live-damaged)$/;
+const NAME =
+  /^([\w.-]+)\.(\d{10})\.([0-9a-f]{1,32})\.([0-9a-f]{1,8})\.(replaced|conflict|live-damaged|unverified)$/;
 
 /** Stores the blocks durably. Keeping the same ones again changes nothing. Throws if there is no spare space. */
 export async function keepBlocks(
@@ -89,19 +92,24 @@ export async function conflictsOf(paths: HostPaths, domain: string): Promise<Fin
     const files = names.map((name) => keptFileOf(name)!);
     const { kind, disk } = files[0]!;
     const blocks = [...new Set(files.flatMap((file) => file.blocks))].sort((a, b) => a - b);
-    if (kind !== "replaced") addFinding(findings, { kind, disk }, blocks);
+    if (kind !== "replaced") addFinding(findings, { ...subjectOf(kind), disk }, blocks);
   }
   return findings;
 }
 
-/** Marks the conflict file `resolved` as resolved, keeping its data. Returns the next conflict file's name. */
+export function subjectOf(kind: ConflictKind): Pick<Finding, "kind" | "isUnverified"> {
+  return kind === "unverified" ? { kind: "conflict", isUnverified: true } : { kind };
+}
+
+/** Returns the name of the conflict file after `resolved`. Ends that one's conflict unless it `stays`, keeping its data. */
 export async function nextConflict(
   paths: HostPaths,
   domain: string,
   resolved: string | undefined,
+  { stays = false } = {},
 ): Promise<string | undefined> {
   const names = await conflictNames(paths, domain);
-  if (resolved !== undefined && names.includes(resolved)) {
+  if (resolved !== undefined && !stays && names.includes(resolved)) {
     const path = join(folderOf(paths, domain), resolved);
     await rename(path, path.replace(/[^.]+$/, "replaced"));
     syncDirectoryOf(path);

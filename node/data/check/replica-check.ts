@@ -55,18 +55,13 @@ export class ReplicaCheck {
   }
 
   async run(): Promise<void> {
-    const { from, tally } = this.#pass;
-    const { id, vbds } = this.#record;
+    const { from } = this.#pass;
+    const { vbds } = this.#record;
     const first = vbds.findIndex(({ name }) => name === from?.disk);
     for (const { name, sizeBytes } of vbds.slice(Math.max(0, first))) {
       const start = name === from?.disk ? from.block : 0;
       await this.#checkDisk(name, { start, count: blockCountOf(sizeBytes) - start });
     }
-    const borrowed = (await this.#deps.domains.vbds.sums.summary(id)).find(({ isBorrowed }) => isBorrowed);
-    if (borrowed !== undefined && tally.findings.every(({ kind }) => kind !== "damaged"))
-      await this.#pinning(borrowed.name, ({ edits }) =>
-        edits.editSums((sums) => Object.assign(sums, { isBorrowed: false })),
-      );
     await this.#checkLogs();
   }
 
@@ -166,8 +161,6 @@ export class ReplicaCheck {
       path,
       sums,
       isForeign,
-      isBorrowed:
-        !isForeign && (await this.#deps.domains.vbds.sums.summary(domain))[index]?.isBorrowed === true,
       overwritten: () => {
         if (point.rollBacks > 0) throw new Overtaken("an interrupted recovery point was undone meanwhile");
         return segments().map(({ blocks }) => blocks);

@@ -83,7 +83,14 @@ export const REQUESTS = {
   },
   /** The VM's host asks for the next file of blocks in conflict, and says which one it has dealt with. */
   conflict: {
-    params: z.object({ domain, generation, resolved: Text.optional(), how: z.enum(["put-back", "accept"]) }),
+    params: z.object({
+      domain,
+      generation,
+      resolved: Text.optional(),
+      /** The file `resolved` was only skipped, and its conflict stays open. */
+      stays: z.boolean().optional(),
+      how: z.enum(["put-back", "accept"]),
+    }),
     answer: z.object({ next: z.object({ name: Text, contents: z.base64() }).optional() }),
   },
 };

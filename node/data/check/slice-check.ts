@@ -13,7 +13,7 @@ import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { SumReader } from "../../../storage/sums/sum-reader.ts";
 import { addNote } from "./check-results.ts";
 import { addFinding, findingOf, UNMENDED } from "./findings.ts";
-import { type KeepingDeps, keepBlocks } from "./kept-blocks.ts";
+import { type ConflictKind, type KeepingDeps, keepBlocks, subjectOf } from "./kept-blocks.ts";
 import { readBlocks } from "./matching-blocks.ts";
 import { type Answer, NAMED_BLOCKS_MAX } from "./requests.ts";
 import { Slice } from "./slice.ts";
@@ -28,8 +28,6 @@ export type CheckedDisk = {
   path: string;
   /** Read-only. */
   sums: SumFile;
-  /** The sums have come from another host, so a mismatch does not say which side is wrong. */
-  isBorrowed: boolean;
   /** Another program has written to the file, so no checksums may be stored for its current data. */
   isForeign: boolean;
   /** The blocks that newer points have overwritten since `sums` was opened. Call this again after every `await`. */
@@ -65,9 +63,9 @@ export class SliceCheck {
   /** Checks the beginning of the run. May be repeated after a failure. */
   async check(run: BlockRun): Promise<SliceOutcome> {
     const { tally } = this.#pass;
-    const { name: disk, live, isBorrowed } = this.#disk;
+    const { name: disk, live } = this.#disk;
     const { found, suspects } = await this.#read(run);
-    if (!isBorrowed) for (const blocks of batchesOf([...suspects])) await this.#mend(blocks, found, suspects);
+    for (const blocks of batchesOf([...suspects])) await this.#mend(blocks, found, suspects);
     const compared = await live?.compare(found);
     const isCutShort = compared !== undefined && compared.count < found.count;
     if (isCutShort) found.count = compared.count;
@@ -79,7 +77,7 @@ export class SliceCheck {
       if (block >= found.end || this.#isOverwritten(block)) continue;
       const isCompared = written?.has(block - found.start) === false && found.sumOf(block) !== SUM_UNKNOWN;
       if (isCompared && !differing.has(block)) renewed.push(block);
-      else if (!(isCompared && isBorrowed)) damaged.push(block);
+      else damaged.push(block);
     }
     const lost = damaged.filter((start) => {
       const [sum] = this.#disk.sums.get({ start, count: 1 });
@@ -90,8 +88,7 @@ export class SliceCheck {
     const conflicts = await this.#keepConflicts([...differing.values()], found);
     const unsent = damaged.filter((block) => written?.has(block - found.start) === false);
     for (const blocks of batchesOf([...conflicts, ...unsent])) await live?.resend(blocks);
-    const doubted = [...differing.keys()].filter((block) => suspects.has(block));
-    await this.#storeSums(found, { renewed: [...renewed, ...doubted], damaged, written });
+    await this.#storeSums(found, { renewed, damaged, written });
 
     addFinding(tally.findings, { kind: "sums-renewed", disk }, renewed);
     addFinding(tally.findings, { kind: "damaged", disk, reason: UNMENDED }, damaged);
@@ -118,9 +115,10 @@ export class SliceCheck {
     const wanted = new Map(blocks.map((start) => [start, sums.get({ start, count: 1 })[0]!]));
     const matching = await this.#pass.fetch({ disk, wanted });
     if (matching.size === 0) return;
-    let mended: BlockIndex[] = [];
+    let [mended, unverified]: [BlockIndex[], Set<BlockIndex>] = [[], new Set()];
     await this.#disk.mend(async (file) => {
       mended = blocks.filter((block) => matching.has(block) && !this.#isOverwritten(block));
+      unverified = await this.#keepUnverified(mended, wanted);
       await replaceBlocks(
         this.#deps,
         { domain, disk, path, file },
@@ -131,13 +129,36 @@ export class SliceCheck {
       found.add(block, Uint32Array.of(wanted.get(block)!), Infinity);
       suspects.delete(block);
     }
-    addFinding(this.#pass.tally.findings, { kind: "mended", disk }, mended);
+    addFinding(
+      this.#pass.tally.findings,
+      { kind: "mended", disk },
+      mended.filter((block) => !unverified.has(block)),
+    );
+  }
+
+  /**
+   * Saves the blocks with borrowed sums as conflicts, before a mend replaces them, and returns them. Such a block may be
+   * damaged, or may have a write that the migration missed.
+   */
+  async #keepUnverified(
+    blocks: readonly BlockIndex[],
+    liveSums: ReadonlyMap<BlockIndex, number>,
+  ): Promise<Set<BlockIndex>> {
+    const { domain, name: disk, path, sums, live } = this.#disk;
+    if (live === undefined) return new Set();
+    const read = await readBlocks(
+      path,
+      blocks.filter((block) => sums.borrowed.has(block)),
+    );
+    const kept = [...read].map(([block, contents]) => ({ block, contents, liveSum: liveSums.get(block)! }));
+    await keepBlocks(this.#deps, { domain, disk, kind: "unverified" }, kept);
+    return new Set(read.keys());
   }
 
   /** Saves the copy's version of each conflicting block. Returns the blocks to overwrite with the VM's data. */
   async #keepConflicts(differing: Compared["differing"], found: Slice): Promise<BlockIndex[]> {
     if (differing.length === 0) return [];
-    const { domain, name: disk, path } = this.#disk;
+    const { domain, name: disk, path, sums } = this.#disk;
     const asked = differing.filter(({ block }) => block >= found.start && block < found.end);
     const read = await readBlocks(
       path,
@@ -149,19 +170,22 @@ export class SliceCheck {
         ? []
         : [{ block, contents, liveSum, isLiveDamaged }];
     });
-    const kinds = Map.groupBy(kept, ({ isLiveDamaged }) => (isLiveDamaged ? "live-damaged" : "conflict"));
+    const kinds = Map.groupBy(kept, ({ block, isLiveDamaged }): ConflictKind => {
+      if (isLiveDamaged) return "live-damaged";
+      return sums.unknown.has(block) ? "unverified" : "conflict";
+    });
     for (const [kind, blocks] of kinds) {
       await keepBlocks(this.#deps, { domain, disk, kind }, blocks).catch((error: unknown) => {
         const reason = "the differing blocks could not be saved, so this copy stays as it is";
         addFinding(
           this.#pass.tally.findings,
-          { kind, disk, reason },
+          { ...subjectOf(kind), disk, reason },
           blocks.map(({ block }) => block),
         );
         throw error;
       });
     }
-    return (kinds.get("conflict") ?? []).map(({ block }) => block);
+    return kept.filter(({ isLiveDamaged }) => !isLiveDamaged).map(({ block }) => block);
   }
 
   /** Stores the checksums just read, for `renewed` and for blocks that had none. Marks exactly `damaged` as damaged. */
@@ -177,7 +201,9 @@ export class SliceCheck {
     const { name: disk, sums: before, isForeign } = this.#disk;
     const unknown = this.#withoutOverwritten(runsIn(before.unknown, found));
     const isMarked = `${blocksOf(before.damaged, found)}` === `${damaged}`;
-    if (renewed.length === 0 && isMarked && unknown.population === 0) return;
+    const confirmed = this.#withoutOverwritten(runsIn(before.borrowed, found));
+    for (const block of damaged) confirmed.delete(block);
+    if (renewed.length === 0 && confirmed.population === 0 && isMarked && unknown.population === 0) return;
     const isStored = await this.#disk.editSums((sums) => {
       const taken = this.#withoutOverwritten([
         ...(isForeign ? [] : unknown.runs()),
@@ -187,6 +213,7 @@ export class SliceCheck {
       for (const run of taken.runs()) sums.setZero(run);
       for (const region of found.regions)
         for (const run of runsIn(taken, region)) sums.set(run.start, found.sumsOf(run));
+      for (const { start, count } of confirmed.runs()) sums.borrowed.deleteRange(start, count);
       sums.damaged.deleteRange(found.start, found.count);
       for (const block of damaged) if (!this.#isOverwritten(block)) sums.damaged.add(block);
     });

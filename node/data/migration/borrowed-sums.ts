@@ -64,7 +64,6 @@ export function borrowSums(
           for (let isAnswered = false; !isAnswered; ) {
             const frame = await untilAborted(frames.next(), over);
             if (frame.done) throw new Error("the destination has closed the connection");
-            all.isBorrowed = true;
             isAnswered = takeParts(sums, decodeSums(frame.value));
             await untilAborted(Promise.resolve(limiter.take(frame.value.length)), over);
           }
@@ -101,7 +100,9 @@ function takeParts(sums: SumFile, words: Uint32Array): boolean {
     const end = at + 3 + (kind === SUMS ? count : 0);
     if ((kind !== SUMS && kind !== ZEROES) || end > words.length || start + count > sums.blockCount)
       throw new Error("the destination's checksums do not fit the disk");
+    const lacking = [...runsIn(sums.unknown, { start, count })];
     sums.fillUnknown({ start, count }, kind === SUMS ? words.subarray(at + 3, end) : undefined);
+    for (const run of lacking) sums.borrowed.addRange(run.start, run.count);
     at = end;
   }
   return false;

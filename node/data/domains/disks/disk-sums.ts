@@ -23,21 +23,15 @@ export type OpenSums = {
 type Deps = { paths: Pick<HostPaths, "sums">; metadata: Pick<Metadata, "journal"> };
 
 export class DiskSums {
-  /** See `SumsRecord`. */
-  isBorrowed: boolean;
   readonly #deps: Deps;
   readonly #domain: string;
   readonly #disks: Map<string, OpenSums>;
   #isClosed = false;
 
-  constructor(
-    deps: Deps,
-    { domain, disks, isBorrowed }: { domain: string; disks: readonly OpenSums[]; isBorrowed: boolean },
-  ) {
+  constructor(deps: Deps, { domain, disks }: { domain: string; disks: readonly OpenSums[] }) {
     this.#deps = deps;
     this.#domain = domain;
     this.#disks = new Map(disks.map((disk) => [disk.name, disk]));
-    this.isBorrowed = isBorrowed;
   }
 
   /** Returns the disk's sums, in its present size. `isNew`: its file or volume has just been created. */
@@ -92,7 +86,7 @@ export class DiskSums {
         : [{ name, exportToken, state, seal: await sums.seal() }];
     });
     const disks = (await Promise.all(sealing)).flat();
-    return this.#isClosed ? undefined : { domain: this.#domain, isBorrowed: this.isBorrowed, disks };
+    return this.#isClosed ? undefined : { domain: this.#domain, disks };
   }
 }
 

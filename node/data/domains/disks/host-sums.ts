@@ -28,7 +28,6 @@ export type SumsSummary = {
   blocks: number;
   unknownBlocks: number;
   damagedBlocks: number;
-  isBorrowed: boolean;
 };
 
 type LeftDisks = {
@@ -41,7 +40,6 @@ type Deps = DataDeps<"self" | "metadata" | "paths">;
 
 /** `seal`: the seal that matches the disk's state. `undoLog`: lists the blocks that the seal does not cover. */
 type Found = { vbd: VbdRecord; state: SealedState | undefined; seal: SumSeal | undefined; undoLog?: string };
-type AllFound = { disks: Found[]; isBorrowed: boolean };
 
 /** How long other users of the sums wait for `fillBehind`. */
 const FILLING_MS_MAX = 2_000;
@@ -62,25 +60,23 @@ export class HostSums {
   /** Returns a disk's sums for reading. They stay right for the blocks that are not written. The caller closes them. */
   async read(domain: string, disk: string): Promise<SumFile> {
     await this.#patience(domain);
-    const found = (await this.#find(domain)).disks.find(({ vbd }) => vbd.name === disk);
+    const found = (await this.#find(domain)).find(({ vbd }) => vbd.name === disk);
     if (found === undefined) throw new Error(`no record of disk ${disk}`);
     return this.#open(found, { readOnly: true });
   }
 
   /** Reads only records. For a live disk, the blocks that the guest has written are not counted as unknown. */
   async summary(domain: string): Promise<SumsSummary[]> {
-    const { disks, isBorrowed } = await this.#find(domain);
+    const disks = await this.#find(domain);
     return disks.map(({ vbd: { name, sizeBytes }, seal }) => {
       const blocks = blockCountOf(sizeBytes);
-      if (seal === undefined)
-        return { name, blocks, unknownBlocks: blocks, damagedBlocks: 0, isBorrowed: false };
+      if (seal === undefined) return { name, blocks, unknownBlocks: blocks, damagedBlocks: 0 };
       const unknownBlocks = blocks - blockCountOf(seal.sizeBytes) + blocksOfSeal(seal, "unknown").population;
       return {
         name,
         blocks,
         unknownBlocks,
         damagedBlocks: blocksOfSeal(seal, "damaged").population,
-        isBorrowed,
       };
     });
   }
@@ -101,7 +97,7 @@ export class HostSums {
   editCopy(domain: string): Promise<DiskSums> {
     return this.#edit(domain, async () => {
       const found = await this.#find(domain);
-      for (const disk of found.disks) {
+      for (const disk of found) {
         const kind = disk.seal && disk.state?.kind;
         if (kind === "live" || (kind === "rest" && (await showsWrite(disk.vbd)))) disk.seal = undefined;
       }
@@ -124,6 +120,8 @@ export class HostSums {
       for (const [index, vbd] of vbds.entries()) {
         const file = sums.of(vbd);
         file.forget(written?.[index] ?? { start: 0, count: file.blockCount });
+        // The VM has arrived on these blocks since, so their sums say what they must contain.
+        file.borrowed.deleteRange(0, file.blockCount);
         if (isOnlyCopy) await fillUnknownSums(vbd.path, file);
       }
       return await sums.atRest(vbds);
@@ -139,7 +137,7 @@ export class HostSums {
   async carried(domain: string, changed: ReadonlyMap<string, VbdRecord>): Promise<SumsRecord> {
     const { paths } = this.#deps;
     await this.#editors.get(domain)?.deref()?.close();
-    const { disks: found, isBorrowed } = await this.#find(domain);
+    const found = await this.#find(domain);
     const disks: SumsRecord["disks"] = [];
     for (const { vbd, state, seal } of found) {
       if (seal === undefined || state?.kind !== "live") continue;
@@ -148,7 +146,7 @@ export class HostSums {
       if (from === to || seal.stored === "" || isLinked(from, to))
         disks.push({ name, exportToken, state, seal });
     }
-    return { domain, isBorrowed, disks };
+    return { domain, disks };
   }
 
   /** Lets `fill` set sums in the background, and stores them, also those of a `fill` that fails or is ended. */
@@ -187,10 +185,10 @@ export class HostSums {
     if (filling !== undefined) await wait(FILLING_MS_MAX, filling.over.signal);
   }
 
-  async #edit(domain: string, find: () => Promise<AllFound>): Promise<DiskSums> {
+  async #edit(domain: string, find: () => Promise<Found[]>): Promise<DiskSums> {
     await this.endFilling([domain]);
     await this.#editors.get(domain)?.deref()?.close();
-    const { disks: found, isBorrowed } = await find();
+    const found = await find();
     const disks: OpenSums[] = [];
     for (const disk of found) {
       const { name, exportToken, path, sizeBytes } = disk.vbd;
@@ -200,7 +198,7 @@ export class HostSums {
       const sums = await this.#open(disk, { readOnly: false });
       disks.push({ name, exportToken, sums, state: disk.state, growsByZeroes });
     }
-    const editor = new DiskSums(this.#deps, { domain, disks, isBorrowed });
+    const editor = new DiskSums(this.#deps, { domain, disks });
     // Another caller may have opened an editor meanwhile. Close it.
     void this.#editors.get(domain)?.deref()?.close();
     this.#editors.set(domain, new WeakRef(editor));
@@ -220,7 +218,7 @@ export class HostSums {
   }
 
   /** Finds the valid seal of each disk. If `assumed` is given, it is used instead of the disks' current state. */
-  async #find(domain: string, assumed?: SealedState): Promise<AllFound> {
+  async #find(domain: string, assumed?: SealedState): Promise<Found[]> {
     // A record that cannot be read only makes the sums unknown.
     const read = (): Promise<SumsRecord | undefined> =>
       this.#deps.metadata.sums.get(domain).catch(() => undefined);
@@ -236,8 +234,7 @@ export class HostSums {
         return { ...disk, seal: fits ? sealed.seal : undefined };
       });
       // Retry if the records were updated between the reads.
-      if (disks.every(({ seal }) => seal) || isDeepStrictEqual(record, await read()))
-        return { disks, isBorrowed: disks.some(({ seal }) => seal) && record!.isBorrowed };
+      if (disks.every(({ seal }) => seal) || isDeepStrictEqual(record, await read())) return disks;
     }
   }
 

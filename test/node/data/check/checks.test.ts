@@ -14,6 +14,7 @@ import {
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
 import { isFine, problemsOf } from "../../../../node/contract/check-words.ts";
+import type { Resolution } from "../../../../node/contract/schemas/checks.ts";
 import { stampOf, writeList } from "../../../../node/data/backup/backup-list.ts";
 import { checkFolder } from "../../../../node/data/backup/folder-check.ts";
 import { emptyTally, type Result } from "../../../../node/data/check/check-results.ts";
@@ -50,8 +51,8 @@ const at = (block: number, count = 1) => ({ offset: block * BLOCK, length: count
 const byteOf = (host: PointHost, block: number) => host.disks()[0]![block * BLOCK];
 const fileOf = (host: PointHost) => host.paths.vbdFile(ID, "root");
 const listed = async (host: PointHost) => (await hosts.checks.get(host)!.list())[0]!;
-const resolve = (how: "put-back" | "accept") => hosts.checks.get(alpha)!.resolve(ID, how);
-const dropSums = () => beta.metadata.journal.commit({ sums: { domain: ID, isBorrowed: false, disks: [] } });
+const resolve = (how: Resolution) => hosts.checks.get(alpha)!.resolve(ID, how);
+const dropSums = () => beta.metadata.journal.commit({ sums: { domain: ID, disks: [] } });
 
 describe("a check", () => {
   afterEach(() => hosts.stop());
@@ -209,7 +210,10 @@ describe("a check", () => {
     await hosts.rot(beta, 3);
     expect(await listed(beta)).toMatchObject({ unknownBytes: 16 * MIB });
     const row = await hosts.checkBeta();
-    expect(row).toMatchObject({ unknownBytes: 0, findings: [{ kind: "conflict", ranges: [at(3)] }] });
+    expect(row).toMatchObject({
+      unknownBytes: 0,
+      findings: [{ kind: "conflict", isUnverified: true, ranges: [at(3)] }],
+    });
     expect(row.notes).toBeUndefined();
     await resolve("accept");
     await hosts.rot(beta, 4, 900);
@@ -223,14 +227,30 @@ describe("a check", () => {
     expect((await hosts.checkBeta()).notes).toEqual([expect.stringContaining("without a comparison")]);
   });
 
-  test("does not mend by sums that have come from another host", async () => {
+  test("doubts only the blocks whose sums are borrowed, and puts those back only on demand", async () => {
     await start();
-    await beta.metadata.journal.commit({
-      sums: { ...(await beta.metadata.sums.get(ID))!, isBorrowed: true },
-    });
-    await hosts.rot(beta, 3);
-    expect([(await hosts.checkBeta()).verdict, byteOf(beta, 3)]).toEqual(["conflict", 9]);
-    expect(await beta.metadata.sums.get(ID)).toMatchObject({ isBorrowed: false });
+    const sums = await beta.domains.vbds.sums.edit(ID);
+    sums.of((await beta.metadata.vbds.get(ID, "root"))!).borrowed.addRange(2, 2);
+    await sums.store().finally(() => sums.close());
+    await hosts.rot(beta, 3, 5);
+    await hosts.rot(alpha, 1500);
+    const row = await hosts.checkBeta();
+    const doubt = { kind: "conflict", isUnverified: true, ranges: [at(3)] };
+    expect(row.findings).toMatchObject([
+      doubt,
+      { kind: "conflict", ranges: [at(1500)] },
+      { kind: "mended", ranges: [at(5)] },
+    ]);
+    expect(problemsOf(row)[0]!.says).toContain("cannot tell which side is right");
+    expect([byteOf(beta, 3), byteOf(beta, 5)]).toEqual([8, 8]);
+    await hosts.turnOff();
+    expect(await resolve("put-back")).toMatchObject({ resolvedBytes: BLOCK, unverifiedBytes: BLOCK });
+    expect([byteOf(alpha, 3), byteOf(alpha, 1500)]).toEqual([8, 8]);
+    // The first check has confirmed the sum of block 2.
+    await hosts.rot(beta, 2);
+    expect((await hosts.checkBeta()).findings).toMatchObject([doubt, { kind: "mended", ranges: [at(2)] }]);
+    await resolve("put-back-unverified");
+    expect(byteOf(alpha, 3)).toBe(9);
   });
 
   test("that is refused does not report the mends of the one before", async () => {

@@ -18,7 +18,7 @@ beforeEach(async () => {
   for (const block of [3, 1015, 3500]) await hosts.write(0, block, block);
   await hosts.send();
   await hosts.points.stop();
-  await beta.metadata.journal.commit({ sums: { domain: ID, isBorrowed: false, disks: [] } });
+  await beta.metadata.journal.commit({ sums: { domain: ID, disks: [] } });
   const sums = await alpha.domains.vbds.sums.edit(ID);
   for (const vbd of await alpha.metadata.vbds.list(ID)) {
     await scan(vbd.path, sums.of(vbd), { fillsUnknown: true });
@@ -43,9 +43,13 @@ test("only the host of the generation before gets sums, and what the destination
   expect(await borrow(1)).toMatchObject({ unknownBlocks: BLOCKS });
   expect(await borrow(2, 1)).toMatchObject({ unknownBlocks: BLOCKS });
   await hosts.write(0, 3, 99);
-  expect(await borrow(2)).toMatchObject({ unknownBlocks: 2, isBorrowed: true });
+  expect(await borrow(2)).toMatchObject({ unknownBlocks: 2 });
   const sums = await hosts.beta.domains.vbds.sums.read(ID, "root");
   expect((await scan(hosts.beta.paths.vbdFile(ID, "root"), sums)).damaged.population).toBe(0);
+  expect(sums.borrowed.population).toBe(BLOCKS - 2);
+  sums.set(3, Uint32Array.of(7));
+  sums.setZero({ start: 4, count: 1 });
+  expect([3, 4, 5].map((block) => sums.borrowed.has(block))).toEqual([false, false, true]);
   await sums.close();
 });
 
