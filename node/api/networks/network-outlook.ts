@@ -23,12 +23,16 @@ export async function networkDifferences(
   domain: Domain,
   host: string,
 ): Promise<HostDifference[]> {
-  const differences = (): HostDifference[] =>
-    usedBy(deps, domain).flatMap((used) => lackOf(deps, used, host) ?? []);
+  const differences = (): HostDifference[] => knownNetworkDifferences(deps, domain, host);
   if (host === deps.self || differences().length === 0) return [];
   // This host's knowledge may be old: the other one may have been updated or attached a moment ago.
   await deps.networks.records.compareWith(host);
   return differences();
+}
+
+/** Like `networkDifferences`, but from the hosts' records alone, without a request. */
+export function knownNetworkDifferences(deps: ApiDeps, domain: Domain, host: string): HostDifference[] {
+  return usedBy(deps, domain).flatMap((used) => lackOf(deps, used, host) ?? []);
 }
 
 /** Says for each bridge of the VM whether it would keep its address there. Call `networkDifferences` first. */
