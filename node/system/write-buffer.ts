@@ -1,4 +1,4 @@
-/** Enlarges the kernel's buffer of a local socket or pipe, through which a hypervisor takes a VM's memory. */
+/** Enlarges the kernel's buffer of a local socket or pipe, through which a hypervisor gives or takes a VM's memory. */
 
 import type { Socket } from "node:net";
 import { descriptorOf } from "./descriptors.ts";
@@ -15,11 +15,11 @@ const BUFFER_BYTES = 1 << 20;
  * By default, a pipe holds 64 KiB and a socket 208 KiB: less than one chunk of the memory stream. The writer and the reader
  * would take turns, and wake each other several times for each chunk. Does nothing if the system refuses.
  */
-export function enlargeWriteBuffer(socket: Socket): void {
+export function enlargeWriteBuffer(socket: Socket | number, bytes = BUFFER_BYTES): void {
   const calls = bufferCalls();
-  const fd = descriptorOf(socket);
-  if (calls === undefined || calls.control(fd, F_SETPIPE_SZ, BUFFER_BYTES) >= 0) return;
-  const value = Int32Array.of(BUFFER_BYTES);
+  const fd = typeof socket === "number" ? socket : descriptorOf(socket);
+  if (calls === undefined || calls.control(fd, F_SETPIPE_SZ, bytes) >= 0) return;
+  const value = Int32Array.of(bytes);
   // Only root may exceed `net.core.wmem_max`.
   if (calls.set(fd, SOL_SOCKET, SO_SNDBUFFORCE, value, value.byteLength) !== 0)
     calls.set(fd, SOL_SOCKET, SO_SNDBUF, value, value.byteLength);

@@ -1,36 +1,54 @@
 /**
  * Runs one `xl migrate` at the source. xl pipes its stream into a transport command. We give it one that answers with
- * the receiver's first message, and copies the stream to a socket of this process. After that xl gets no further
- * message: see xl-handshake.ts.
+ * the receiver's first message, and leaves the pipe to this process. After that xl gets no further message: see
+ * xl-handshake.ts.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
+import { constants, openSync } from "node:fs";
 import { open } from "node:fs/promises";
+import { Socket } from "node:net";
 import type { Readable } from "node:stream";
 import { begun } from "../../system/child-process.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
+import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
 import { BANNER } from "./xl-handshake.ts";
 
-const STREAM_FD = 3;
+/** The socket between the transport command and this process. */
+const SOCKET_FD = 3;
+/** The descriptor under which the transport command keeps xl's pipe. */
+const PIPE_FD = 5;
 /**
- * The command to which xl pipes its stream. The command must keep its stdout open: xl waits for answers there, and
- * would take the end of the output for an answer.
+ * The command to which xl pipes its stream. It says its process id, and is told whether this process has opened the
+ * pipe. If so, it only waits for the socket's end. If not, it copies the stream to the socket.
+ *
+ * The command must keep its stdout open: xl waits for answers there, and would take the end of the output for an answer.
  */
-const TRANSPORT = `printf '${BANNER.trim()}\\n'; exec 4>&1; exec cat >&${STREAM_FD}`;
+const TRANSPORT = [
+  `printf '${BANNER.trim()}\\n'`,
+  `exec ${PIPE_FD}<&0 <&${SOCKET_FD}`,
+  `echo $$ >&${SOCKET_FD}`,
+  "read answer || exit",
+  `if [ "$answer" = copy ]; then exec 4>&1; exec cat <&${PIPE_FD} >&${SOCKET_FD}; fi`,
+  `exec ${PIPE_FD}<&-`,
+  "read end",
+].join("; ");
+/** A larger pipe would be faster, but a suspended guest waits for all that is in it. */
+const PIPE_BYTES = 256 << 10;
 
 export class XlMigrate {
   readonly pid: number;
   /** Where this process's part of the log begins. */
   readonly logFrom: number;
-  readonly #child: ChildProcess;
+  readonly stream: Readable;
   readonly #exited: Promise<void>;
 
-  private constructor(child: ChildProcess, logFrom: number) {
-    this.#child = child;
-    this.pid = child.pid!;
+  private constructor(pid: number, logFrom: number, stream: Readable, exited: Promise<void>) {
+    this.pid = pid;
     this.logFrom = logFrom;
-    this.#exited = new Promise((resolve) => child.once("exit", () => resolve()));
+    this.stream = stream;
+    this.#exited = exited;
   }
 
   /** Starts `xl migrate`, whose output is appended to `logPath`. */
@@ -52,15 +70,12 @@ export class XlMigrate {
         stdio: ["ignore", log.fd, log.fd, "pipe"],
         env: { PATH: adminPath() },
       });
+      const exited = new Promise<void>((resolve) => child.once("exit", () => resolve()));
       await begun(child);
-      return new XlMigrate(child, size);
+      return new XlMigrate(child.pid!, size, await streamOf(child.stdio[SOCKET_FD] as Socket), exited);
     } finally {
       await log.close();
     }
-  }
-
-  get stream(): Readable {
-    return this.#child.stdio[STREAM_FD] as Readable;
   }
 
   /** Resolves when xl has written the VM's configuration at the start of the stream, or has exited. */
@@ -83,5 +98,30 @@ export class XlMigrate {
     killQuietly(-this.pid);
     await this.#exited;
     this.stream.destroy();
+  }
+}
+
+/** Returns xl's stream, which is empty if xl has failed to start the transport command. Closing it ends that command. */
+async function streamOf(socket: Socket): Promise<Readable> {
+  // The command may end at any time. The reader of the stream notices that.
+  socket.on("error", () => undefined);
+  const said = socket.iterator({ destroyOnReturn: false });
+  const pid = await said.next().catch(() => undefined);
+  await said.return?.();
+  if (pid === undefined || pid.done === true) return socket;
+  const pipe = pipeOf(Number(String(pid.value)));
+  socket.write(pipe === undefined ? "copy\n" : "opened\n");
+  return pipe?.once("close", () => socket.destroy()) ?? socket;
+}
+
+/** Opens the pipe that the transport command holds; undefined if the system does not allow that. */
+function pipeOf(pid: number): Socket | undefined {
+  try {
+    const fd = openSync(`/proc/${pid}/fd/${PIPE_FD}`, constants.O_RDONLY | constants.O_NONBLOCK);
+    const pipe = new Socket({ fd, readable: true, writable: false });
+    enlargeWriteBuffer(pipe, PIPE_BYTES);
+    return pipe;
+  } catch {
+    return undefined;
   }
 }

@@ -10,14 +10,16 @@ import { BANNER, RECEIVED } from "../../../../node/hypervisors/xen/xl-handshake.
 
 const PROGRAM = `
 const { spawn } = require("node:child_process");
-const { appendFileSync, readFileSync, writeFileSync } = require("node:fs");
+const { appendFileSync, existsSync, readFileSync, writeFileSync } = require("node:fs");
 const folder = __dirname;
 const [command, ...args] = process.argv.slice(2);
 const note = (name, text) => appendFileSync(folder + "/" + name, text);
 note("pids", process.pid + "\\n");
 if (command === "migrate") {
   const stream = readFileSync(folder + "/stream");
-  const child = spawn("sh", ["-c", args.at(-1)], { stdio: ["pipe", "pipe", "inherit", 3] });
+  // Node gives a child a socket as its input, but xl gives it a pipe.
+  const input = existsSync(folder + "/no-pipe") ? "" : "exec 5<&0; exec < <(exec cat <&5 3>&-);";
+  const child = spawn("bash", ["--norc", "-c", input + 'exec sh -c "$0"', args.at(-1)], { stdio: ["pipe", "pipe", "inherit", 3] });
   child.stdout.on("data", (data) => {
     note("said", data);
     // Do not close the pipe at the end of the stream, because xl waits for an answer.
@@ -46,7 +48,8 @@ export class StandInXl {
   readonly command = join(this.folder, "xl");
 
   /** `stream` is what `xl migrate` sends, or what `xl migrate-receive` expects. */
-  constructor(stream: Buffer) {
+  constructor(stream: Buffer, { hasPipe = true } = {}) {
+    if (!hasPipe) writeFileSync(join(this.folder, "no-pipe"), "");
     writeFileSync(join(this.folder, "stream"), stream);
     writeFileSync(join(this.folder, "program.cjs"), PROGRAM);
     writeFileSync(this.command, `#!/bin/sh\nexec '${process.execPath}' '${this.folder}/program.cjs' "$@"\n`);
