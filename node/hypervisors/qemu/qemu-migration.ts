@@ -107,12 +107,20 @@ export class QemuMigration {
   async cancel(): Promise<MigrationStatus> {
     await this.until(...CANCELLABLE);
     this.#isGivenUp = true;
-    if (this.#isFinishing) (await this.pieces).destroy();
+    await this.#unblock();
     if (!this.isOver) {
       await this.#client.execute("migrate_cancel");
       await this.until();
     }
     return this.#status;
+  }
+
+  /**
+   * Closes the stream of a cancelled migration once QEMU writes the last memory. QEMU may begin that while our
+   * `migrate_cancel` is on its way, and would then never read the command.
+   */
+  async #unblock(): Promise<void> {
+    if (this.#isGivenUp && this.#isFinishing) (await this.pieces.catch(() => undefined))?.destroy();
   }
 
   #event({ event, data }: QmpEvent): void {
@@ -123,6 +131,7 @@ export class QemuMigration {
     if (event === "STOP") this.#isFinishing = true;
     if (event === "MIGRATION_PASS") this.#listener.onPass(Number(data.pass));
     if (event === "MIGRATION") this.#enter(data.status as MigrationStatus);
+    void this.#unblock();
   }
 
   #enter(status: MigrationStatus): void {
