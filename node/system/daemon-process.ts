@@ -1,5 +1,6 @@
 /** What both processes of the daemon share: a log on stderr, and the handling of uncaught errors. */
 
+import { flushCompileCache } from "node:module";
 import { AssertionFailure } from "../../protocol/errors.ts";
 import { createLog, LOG_LEVELS, type Log, lossySink } from "./log.ts";
 import { printableLines } from "./printable.ts";
@@ -12,6 +13,8 @@ export function beginDaemonProcess(fields: { process: "control" | "data"; host: 
   const level = LOG_LEVELS.find((one) => one === process.env.SOJOURN_LOG) ?? "info";
   const log = createLog({ level, sink: lossySink(process.stderr) }).child(fields);
   outliveStrayErrors(log);
+  // With NODE_COMPILE_CACHE, Node would keep the compiled code in memory, and store it only when the daemon exits.
+  flushCompileCache();
   return log;
 }
 
