@@ -161,8 +161,7 @@ function buildDeps(host: Host): DaemonDeps {
   const outerAddress = (): string | undefined => ports?.outerAddress("control");
   const network = controlNetwork(config, { privateKey, log, keys: cluster.keys, onFound, outerAddress });
   const freeBytes = (): Promise<number> => freeBytesOf(paths);
-  const domainCount = async (): Promise<number> =>
-    (await metadata.domains.list()).filter(({ owner }) => owner === hostId).length;
+  const domainCount = (): Promise<number> => metadata.domains.countOwnedBy(hostId);
   const describe = async (): Promise<HostDescription> => ({
     name: config.name,
     addresses: reachable(network.addresses()),

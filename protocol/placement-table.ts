@@ -14,10 +14,13 @@
  */
 
 import { ProtocolError } from "./errors.ts";
+import { Groups } from "./groups.ts";
+import { lineageOf } from "./lineage.ts";
 import type { HostId } from "./messages.ts";
 import {
   contradiction,
   decodePlacement,
+  PLACEMENT_SIZE_MAX,
   type Placement,
   type SignedPlacement,
   signedPart,
@@ -99,12 +102,24 @@ export type HostDigest = {
   readonly hash: readonly [number, number];
 };
 
-type Share = { readonly claims: Map<string, SignedPlacement>; octets: number };
+type Share = {
+  readonly claims: Map<string, SignedPlacement>;
+  octets: number;
+  /** How many of the records are about removed VMs. */
+  gone: number;
+  /** Cached until a record of this host changes. */
+  digest?: HostDigest | undefined;
+};
+
+/** `isVerified`: this host has checked the record's signature before. */
+type Offer = { from: HostId; nowMs: number; isVerified?: boolean };
 
 export class PlacementTable {
   readonly #rules: PlacementRules;
   readonly #domains = new Map<string, Map<HostId, SignedPlacement>>();
   readonly #hosts = new Map<HostId, Share>();
+  readonly #byName = new Groups<Placement>();
+  readonly #byLineage = new Groups<Placement>();
 
   constructor(rules: PlacementRules) {
     this.#rules = rules;
@@ -136,8 +151,30 @@ export class PlacementTable {
     return this.#domains.get(domain)?.get(host)?.placement;
   }
 
+  /** Returns the ids of the VMs to which some record gives this name. */
+  named(name: string): string[] {
+    return domainsOf(this.#byName.of(name));
+  }
+
+  /** Returns the ids of the VMs that stand for the same machine as `domain`, which may be among them. */
+  ofLineage(domain: string): string[] {
+    return domainsOf(this.#byLineage.of(lineageOf(domain)));
+  }
+
+  ofHost(host: HostId): Placement[] {
+    return [...(this.#hosts.get(host)?.claims.values() ?? [])].map(({ placement }) => placement);
+  }
+
+  /** Returns how many existing VMs the host's records name, and whether a record of a further VM may be refused. */
+  shareOf(host: HostId): { domains: number; isFull: boolean } {
+    const { claims, octets = 0, gone = 0 } = this.#hosts.get(host) ?? {};
+    const count = claims?.size ?? 0;
+    const isFull = count >= DOMAINS_PER_HOST_MAX || octets + PLACEMENT_SIZE_MAX > BYTES_PER_HOST_MAX;
+    return { domains: count - gone, isFull };
+  }
+
   /** Validates a record that `from` sent, and stores it if the verdict is `news`. Otherwise nothing changes. */
-  offer(bytes: Uint8Array, { from, nowMs }: { from: HostId; nowMs: number }): Verdict {
+  offer(bytes: Uint8Array, { from, nowMs, isVerified = false }: Offer): Verdict {
     let signed: SignedPlacement;
     try {
       signed = decodePlacement(bytes);
@@ -155,7 +192,7 @@ export class PlacementTable {
     if (!this.#rules.isMember(host))
       return refused(from, "stranger", `that host relays a record of ${host}, which is not a member`);
     const { octets, signature } = signedPart(signed);
-    if (!this.#rules.verify(host, octets, signature)) {
+    if (!isVerified && !this.#rules.verify(host, octets, signature)) {
       return refused(from, "forged", `that host relays a record of ${host} that ${host} did not sign`);
     }
     const offence = this.#offenceOf(signed, { known, nowMs });
@@ -180,27 +217,25 @@ export class PlacementTable {
    * dated in the future, which this host accepted while its clock was ahead. Returns the dropped records.
    */
   sweep(nowMs: number): readonly Placement[] {
-    const old = [...this.all()].filter(({ placement: { state, timeMs, seq } }) => {
-      return (state === "gone" && nowMs - timeMs > GONE_KEPT_MS) || seq > nowMs + FUTURE_MAX_MS;
-    });
-    for (const { placement } of old) this.#remove(placement.domain, placement.host);
-    // `#prune` never drops a VM's only claim, so look only at VMs with several claims.
-    const claimed = [...this.#domains].filter(([, claims]) => claims.size > 1);
-    const settled = claimed.flatMap(([domain]) => this.#prune(domain, nowMs));
-    return [...old.map(({ placement }) => placement), ...settled];
+    const dropped: Placement[] = [];
+    for (const [domain, claims] of this.#domains) {
+      for (const { placement } of claims.values()) {
+        const { host, state, timeMs, seq } = placement;
+        const isExpired = state === "gone" && nowMs - timeMs > GONE_KEPT_MS;
+        if (!isExpired && seq <= nowMs + FUTURE_MAX_MS) continue;
+        this.#remove(domain, host);
+        dropped.push(placement);
+      }
+      // `#prune` never drops a VM's only claim.
+      if (claims.size > 1) dropped.push(...this.#prune(domain, nowMs));
+    }
+    return dropped;
   }
 
   digest(): HostDigest[] {
-    return [...this.#hosts].map(([host, { claims }]) => {
-      let [seq, high, low] = [0, 0, 0];
-      for (const { placement, octets } of claims.values()) {
-        seq = Math.max(seq, placement.seq);
-        // Use the last bytes of the record. They belong to its signature, which is as good as random, and differs
-        // whenever the contents differ.
-        high ^= word(octets, octets.length - 8);
-        low ^= word(octets, octets.length - 4);
-      }
-      return { host, seq, hash: [high >>> 0, low >>> 0] as const };
+    return [...this.#hosts].map(([host, share]) => {
+      share.digest ??= digestOf(host, share);
+      return share.digest;
     });
   }
 
@@ -212,11 +247,10 @@ export class PlacementTable {
     const known = new Map(theirs.map((entry) => [entry.host, entry]));
     return this.digest().flatMap((ours) => {
       const their = known.get(ours.host);
-      const claims = [...(this.#hosts.get(ours.host)?.claims.values() ?? [])];
-      if (their === undefined) return claims;
-      if (their.seq === ours.seq && their.hash[0] === ours.hash[0] && their.hash[1] === ours.hash[1])
+      if (their?.seq === ours.seq && their.hash[0] === ours.hash[0] && their.hash[1] === ours.hash[1])
         return [];
-      if (their.seq >= ours.seq) return claims;
+      const claims = [...(this.#hosts.get(ours.host)?.claims.values() ?? [])];
+      if (their === undefined || their.seq >= ours.seq) return claims;
       return claims.filter(({ placement }) => placement.seq > their.seq);
     });
   }
@@ -279,14 +313,18 @@ export class PlacementTable {
   }
 
   #put(signed: SignedPlacement): void {
-    const { domain, host } = signed.placement;
+    const { domain, name, host, state } = signed.placement;
     this.#remove(domain, host);
     const claims = this.#domains.get(domain) ?? new Map<HostId, SignedPlacement>();
     this.#domains.set(domain, claims.set(host, signed));
-    const share = this.#hosts.get(host) ?? { claims: new Map<string, SignedPlacement>(), octets: 0 };
+    const share: Share = this.#hosts.get(host) ?? { claims: new Map(), octets: 0, gone: 0 };
     share.claims.set(domain, signed);
     share.octets += signed.octets.length;
+    if (state === "gone") share.gone += 1;
+    share.digest = undefined;
     this.#hosts.set(host, share);
+    this.#byName.add(name, signed.placement);
+    this.#byLineage.add(lineageOf(domain), signed.placement);
   }
 
   #remove(domain: string, host: HostId): void {
@@ -298,6 +336,10 @@ export class PlacementTable {
     if (claims.size === 0) this.#domains.delete(domain);
     share.claims.delete(domain);
     share.octets -= signed.octets.length;
+    if (signed.placement.state === "gone") share.gone -= 1;
+    share.digest = undefined;
+    this.#byName.delete(signed.placement.name, signed.placement);
+    this.#byLineage.delete(lineageOf(domain), signed.placement);
     if (share.claims.size === 0) this.#hosts.delete(host);
   }
 
@@ -318,6 +360,22 @@ export class PlacementTable {
     for (const { host } of dropped) this.#remove(domain, host);
     return dropped;
   }
+}
+
+function domainsOf(records: Iterable<Placement>): string[] {
+  return [...new Set([...records].map(({ domain }) => domain))];
+}
+
+function digestOf(host: HostId, { claims }: Share): HostDigest {
+  let [seq, high, low] = [0, 0, 0];
+  for (const { placement, octets } of claims.values()) {
+    seq = Math.max(seq, placement.seq);
+    // Use the last bytes of the record. They belong to its signature, which is as good as random, and differs whenever
+    // the contents differ.
+    high ^= word(octets, octets.length - 8);
+    low ^= word(octets, octets.length - 4);
+  }
+  return { host, seq, hash: [high >>> 0, low >>> 0] };
 }
 
 function isDisputed(by: Placement, { host, generation }: Placement, nowMs: number): boolean {

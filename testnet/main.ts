@@ -1,11 +1,11 @@
 /** `npm run testnet -- SCENARIO [options]`: runs whole clusters on this machine, and breaks parts of them. */
 
 import { runClusterScenario } from "./cluster-scenario.ts";
-import { runDomainsScenario } from "./domains-scenario.ts";
 import { JOURNEY_OPTIONS, runJourney } from "./journey/journey.ts";
 import { runPageScenario } from "./page-scenario.ts";
 import { runPartitionScenario } from "./partition-scenario.ts";
 import { RESTARTS_OPTIONS, runRestartsScenario } from "./restarts/scenario.ts";
+import { runScaleScenario, SCALE_OPTIONS } from "./scale/scenario.ts";
 import { runSitesScenario, SITES_OPTIONS } from "./sites/scenario.ts";
 
 type Scenario = { options: string; run(args: readonly string[]): Promise<void> };
@@ -15,7 +15,7 @@ const SCENARIOS: Record<string, Scenario> = {
     options: "[--hosts 20] [--slack 1] [--rest 60] [--changes 40] [--json]",
     run: runClusterScenario,
   },
-  domains: { options: "[--domains 1000] [--settle 60] [--rest 60]", run: runDomainsScenario },
+  domains: { options: SCALE_OPTIONS, run: runScaleScenario },
   journey: { options: JOURNEY_OPTIONS, run: runJourney },
   page: { options: "[--settle 60] [--rest 60]", run: runPageScenario },
   partition: {

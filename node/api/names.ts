@@ -93,16 +93,15 @@ export async function domainElsewhere(
   if (found?.owner === self) return undefined;
   // Ignore the record of a removed VM, because another VM may have the same name now.
   const record = found?.state === "gone" ? undefined : found;
-  const views = placements.views().filter(({ claim }) => claim.state !== "gone");
-  const byId = views.filter(({ claim }) => claim.domain === query);
-  const named = byId.length > 0 ? byId : views.filter(({ claim }) => claim.name === query);
+  const byId = placements.view(query);
+  const named = byId === undefined ? placements.named(query) : [byId];
   const ids = new Set([
     ...(record === undefined ? [] : [record.id]),
     ...named.map(({ claim }) => claim.domain),
   ]);
   if (ids.size > 1) throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches: [...ids] });
   const [id] = ids;
-  const view = views.find(({ claim }) => claim.domain === id);
+  const view = id === undefined ? undefined : placements.view(id);
   if (id === undefined || (view !== undefined && view.others.length > 0)) return undefined;
   const isNewer = record === undefined || (view !== undefined && view.claim.generation >= record.generation);
   const host = isNewer ? view?.claim.host : record.owner;

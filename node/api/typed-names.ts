@@ -59,8 +59,7 @@ async function meantDomain(
     () => metadata.domains.list(),
   );
   if (records.some(({ id, name }) => id === query || name === query)) return query;
-  const named = placements.views().filter(({ claim }) => claim.name === query);
-  const matches = named.map(({ claim }) => claim.domain);
+  const matches = placements.named(query).map(({ claim }) => claim.domain);
   if (matches.length > 1) throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches });
   const begun = records.find(({ id }) => id.startsWith(query));
   if (begun !== undefined && isChanging && query.length < ID_BEGINNING_MIN && matches.length === 0)
@@ -76,9 +75,7 @@ export async function presentDomain(
   { metadata, placements }: Pick<Deps, "metadata" | "placements">,
   query: string,
 ): Promise<string> {
-  const [claim, namesake] = placements
-    .views()
-    .flatMap((view) => (view.claim.name === query ? [view.claim] : []));
+  const [claim, namesake] = placements.named(query).map((view) => view.claim);
   if (claim === undefined) return query;
   const here = await metadata.domains.get(claim.domain);
   const isRenamed = here?.state === "away" && here.name !== query && namesake === undefined;

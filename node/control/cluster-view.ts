@@ -40,7 +40,7 @@ export type GossipDeps = {
 
 const TIMINGS: Record<NodeConfig["membership"]["timings"], MembershipConfig> = { lan: LAN, wan: WAN };
 const ASK_TIMEOUT_MIN_MS = 3_000;
-const MEMBERSHIP_PURPOSE = "sojourn membership 1";
+export const MEMBERSHIP_PURPOSE = "sojourn membership 1";
 
 export class ClusterView {
   readonly links: Links;

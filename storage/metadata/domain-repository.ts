@@ -1,23 +1,18 @@
 /** Records of the VMs that live on this host, lived here, or are about to. */
+import { lineageOf } from "../../protocol/lineage.ts";
 import { NOBODY } from "../../protocol/recovery.ts";
 import type { Durability, KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { keyOf, prefixOf } from "./keyspaces.ts";
 import { MetadataError } from "./metadata-errors.ts";
+import type { IndexBy } from "./record-cache.ts";
 import { Repository } from "./record-space.ts";
 import { DomainRecord } from "./records.ts";
 
-export class DomainRepository extends Repository<DomainRecord> {
-  /**
-   * An index for `find`: for each VM id, the names that its record may have. A name is added before its record is
-   * written, so the index may have extra names, but lacks none. Kept in memory only: earlier versions of Sojourn would
-   * not update a stored index.
-   */
-  readonly #names = new Map<string, Set<string>>();
-  /** True once all stored records were added to `#names`. That happens at the first search by name. */
-  #isIndexComplete = false;
-  /** Counts the calls of `#index`, so that `remove` notices if a name was added while it was writing. */
-  #indexed = 0;
+const BY_NAME: IndexBy<DomainRecord> = ({ name }) => name;
+const BY_OWNER: IndexBy<DomainRecord> = ({ owner }) => owner;
+const BY_LINEAGE: IndexBy<DomainRecord> = ({ id }) => lineageOf(id);
 
+export class DomainRepository extends Repository<DomainRecord> {
   constructor(store: KeyValueStore) {
     super(store, "domain", DomainRecord);
   }
@@ -54,25 +49,26 @@ export class DomainRepository extends Repository<DomainRecord> {
         offered: record.owner,
       });
     }
-    this.#index(record);
     return [operation];
   }
 
-  #index({ id, name }: DomainRecord): void {
-    this.#indexed += 1;
-    this.#names.set(id, (this.#names.get(id) ?? new Set<string>()).add(name));
+  /** Returns the VMs with this name, also removed ones. */
+  async named(name: string): Promise<DomainRecord[]> {
+    return this.records.cache.where(BY_NAME, name);
   }
 
-  /** Reads the records that have or had `query` as their name, or whose id begins with it. */
-  async #candidates(query: string): Promise<DomainRecord[]> {
-    if (!this.#isIndexComplete) {
-      for (const record of await this.list()) this.#index(record);
-      this.#isIndexComplete = true;
-    }
-    const ids: string[] = [];
-    for (const [id, names] of this.#names) if (names.has(query) || id.startsWith(query)) ids.push(id);
-    const records = await Promise.all(ids.sort().map((id) => this.get(id)));
-    return records.filter((record) => record !== undefined);
+  /** Returns the VM with this id, and the VMs that it replaces or that replace it after a restore. */
+  async ofLineage(id: string): Promise<DomainRecord[]> {
+    return this.records.cache.where(BY_LINEAGE, lineageOf(id));
+  }
+
+  async countOwnedBy(host: string): Promise<number> {
+    return this.records.cache.count(BY_OWNER, host);
+  }
+
+  async #withIdBeginning(beginning: string): Promise<DomainRecord[]> {
+    const entries = await this.store.entries({ prefix: keyOf("domain", beginning) });
+    return entries.map(({ key, value }) => this.records.decode(key, value));
   }
 
   async get(id: string): Promise<DomainRecord | undefined> {
@@ -87,11 +83,10 @@ export class DomainRepository extends Repository<DomainRecord> {
     if (query === "") return undefined;
     const exact = await this.get(query);
     if (exact !== undefined) return exact;
-    const domains = await this.#candidates(query);
-    const named = domains.filter((domain) => domain.name === query);
+    const named = await this.named(query);
     const living = named.filter((domain) => domain.state !== "gone");
     const byName = living.length > 0 ? living : named;
-    const matches = byName.length > 0 ? byName : domains.filter((domain) => domain.id.startsWith(query));
+    const matches = byName.length > 0 ? byName : await this.#withIdBeginning(query);
     if (matches.length > 1) {
       throw new MetadataError({
         code: "METADATA_DOMAIN_AMBIGUOUS",
@@ -117,10 +112,7 @@ export class DomainRepository extends Repository<DomainRecord> {
         keyOf(space, id),
       );
       const rest = [...keys.flat(), ...single].map((key): WriteOperation => ({ type: "del", key }));
-      const indexed = this.#indexed;
       await this.store.write([this.records.remove(id), ...rest], durability);
-      // Keep the names if the index changed during the write: a commit prepared meanwhile may store the VM again.
-      if (this.#indexed === indexed) this.#names.delete(id);
     });
   }
 }

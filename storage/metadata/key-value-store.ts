@@ -3,6 +3,8 @@
  * implements this with LevelDB; tests have an implementation in memory, so that they use the same repositories.
  */
 
+import type { WrittenKeys } from "./written-keys.ts";
+
 /** `sync`: the write must be on disk when it completes. There is no default, so every caller decides. */
 export type Durability = { readonly sync: boolean };
 
@@ -22,8 +24,7 @@ export type Scan = {
 export interface KeyValueStore {
   /** Counts the writes begun so far, and `close`. While this number is unchanged, values read earlier are still current. */
   readonly writes: number;
-  /** Whether a write is under way. Values that are read meanwhile may be older than it. */
-  readonly isWriting: boolean;
+  readonly written: Pick<WrittenKeys, "follow">;
   get(key: string): Promise<Uint8Array | undefined>;
   getMany(keys: readonly string[]): Promise<(Uint8Array | undefined)[]>;
   entries(scan: Scan): Promise<StoredEntry[]>;

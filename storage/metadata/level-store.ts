@@ -22,6 +22,7 @@ import { damagedLogBytes, removeSeal, sealLogs } from "./log-seal.ts";
 import { MetadataError } from "./metadata-errors.ts";
 import { RecordSpace } from "./record-space.ts";
 import { DamageRecord } from "./records.ts";
+import { WrittenKeys } from "./written-keys.ts";
 
 /** Greater than every character in a key, so it marks the end of all keys with a prefix. */
 const AFTER_ALL = "\uffff";
@@ -63,6 +64,7 @@ export class LevelStore implements KeyValueStore {
   #damage: MetadataError | undefined;
   #isClosed = false;
   writes = 0;
+  readonly written = new WrittenKeys();
 
   private constructor(folder: string, database: Database, reserve: Reserve) {
     this.#folder = folder;
@@ -101,10 +103,6 @@ export class LevelStore implements KeyValueStore {
     return new LevelStore(folder, await openDatabase(folder), NO_RESERVE);
   }
 
-  get isWriting(): boolean {
-    return this.#writing !== undefined;
-  }
-
   async get(key: string): Promise<Uint8Array | undefined> {
     return this.#read((database) => database.get(key));
   }
@@ -126,10 +124,11 @@ export class LevelStore implements KeyValueStore {
     if (operations.length === 0) return;
     if (this.#isClosed) throw new MetadataError({ code: "METADATA_CLOSED" });
     this.writes += 1;
+    const ended = this.written.begin(operations);
     const { promise, resolve, reject } = Promise.withResolvers<void>();
     this.#waiting.push({ operations, sync, resolve, reject });
     this.#writing ??= this.#writeAll();
-    await promise;
+    await promise.finally(ended);
   }
 
   exclusive<T>(work: () => Promise<T>): Promise<T> {
@@ -139,7 +138,6 @@ export class LevelStore implements KeyValueStore {
   async close(): Promise<void> {
     await this.#turns.idle();
     this.#isClosed = true;
-    // Invalidate the cache of `RecordSpace.listAll`, so that it throws METADATA_CLOSED too.
     this.writes += 1;
     await this.#writing;
     await this.#reserve.close();

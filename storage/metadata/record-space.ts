@@ -13,6 +13,7 @@ import { explainIssues } from "../../protocol/issue-words.ts";
 import type { KeyValueStore, StoredEntry, WriteOperation } from "./key-value-store.ts";
 import { type KeyPart, type Keyspace, keyOf, prefixOf, readableKey } from "./keyspaces.ts";
 import { MetadataError } from "./metadata-errors.ts";
+import { RecordCache } from "./record-cache.ts";
 
 const CHECKSUM_SIZE = 4;
 
@@ -23,13 +24,13 @@ export class RecordSpace<T> {
   readonly #store: KeyValueStore;
   readonly #keyspace: Keyspace;
   readonly #schema: z.ZodType<T>;
-  /** The cache of `listAll`. It is valid while the store's count of writes equals `writes`. */
-  #known: { writes: number; records: readonly T[] } | undefined;
+  readonly cache: RecordCache<T>;
 
   constructor(store: KeyValueStore, keyspace: Keyspace, schema: z.ZodType<T>) {
     this.#store = store;
     this.#keyspace = keyspace;
     this.#schema = schema;
+    this.cache = new RecordCache(store, prefixOf(keyspace), (key, value) => this.decode(key, value));
   }
 
   /** Returns a record; undefined if there is none. Throws METADATA_RECORD_INVALID if it is damaged. */
@@ -49,18 +50,11 @@ export class RecordSpace<T> {
   }
 
   /**
-   * Returns all records of this keyspace, like `list()`, but reads them only if anything was written since the last
-   * time. The daemon asks for some kinds of record every few seconds, and decoding a thousand takes 30 ms.
+   * Returns all records of this keyspace, like `list()`, but from the cache. The daemon asks for some kinds of record
+   * every few seconds, and decoding a thousand takes 30 ms.
    */
-  async listAll(): Promise<T[]> {
-    const { writes, isWriting } = this.#store;
-    if (this.#known?.writes !== writes) {
-      const records = await this.list();
-      if (isWriting || this.#store.writes !== writes) return records;
-      this.#known = { writes, records };
-    }
-    // Callers get records of their own, which they may change.
-    return this.#known.records.map((record) => ({ ...record }));
+  listAll(): Promise<T[]> {
+    return this.cache.all();
   }
 
   /**

@@ -233,6 +233,22 @@ describe("refused placement records", () => {
   });
 });
 
+it("the indexes and digests follow a VM that is renamed, moves and is removed", () => {
+  const other = signed(alpha, { domain: "other", name: "other" });
+  const all = heard(other);
+  const after = (record: Uint8Array) => {
+    all.offer(record, { from: gamma.id, nowMs: NOW });
+    expect(all.digest()).toEqual(heard(other, record).digest());
+    return [all.named("web"), all.named("shop"), all.shareOf(alpha.id).domains, all.shareOf(beta.id).domains];
+  };
+  expect(after(signed(alpha))).toEqual([["d1"], [], 2, 0]);
+  expect(after(signed(alpha, { name: "shop", seq: NOW + 1 }))).toEqual([[], ["d1"], 2, 0]);
+  expect(after(signed(beta, { generation: 4 }))).toEqual([["d1"], [], 1, 1]);
+  expect(after(signed(beta, { generation: 5, state: "gone", vbds: [], replicas: [] })).at(-1)).toBe(0);
+  all.forget(beta.id);
+  expect(all.ofLineage("d1")).toEqual([]);
+});
+
 describe("memory for placement records", () => {
   it("one host can fill only its own share of the records; the records of other hosts stay", () => {
     const all = heard(signed(beta, { domain: "beta's" }));
@@ -246,6 +262,7 @@ describe("memory for placement records", () => {
       kind: "flood",
     });
     expect(all.size).toBe(DOMAINS_PER_HOST_MAX + 1);
+    expect(all.shareOf(alpha.id)).toEqual({ domains: DOMAINS_PER_HOST_MAX, isFull: true });
     expect(hostsOf(all, "beta's")).toEqual([beta.id]);
   });
 

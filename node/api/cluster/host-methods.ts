@@ -43,7 +43,7 @@ async function hostInfo(deps: ApiDeps): Promise<HostInfo> {
     ...(cluster === undefined ? {} : { cluster }),
     addresses: deps.addresses(),
     hypervisors: await deps.hypervisors(),
-    domains: (await metadata.domains.list()).filter(({ owner }) => owner === self).length,
+    domains: await metadata.domains.countOwnedBy(self),
     migrationsAtOnceMax: deps.migrationsAtOnceMax,
   };
 }

@@ -42,11 +42,13 @@ function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): Mem
   }
   const now = performance.now();
   const way = wayTo(deps, host);
+  const unlisted = deps.placements.unlisted.of(view);
   const accusers = view.accusers.map((host) => hostNameOf(deps, host));
   return {
     ...common,
     state: view.status,
     domains: view.domainCount,
+    ...(unlisted > 0 && { unlisted }),
     freeBytes: view.freeBytes,
     ...(view.rttMs === undefined ? {} : { roundTripMs: view.rttMs }),
     ...(way && { way }),

@@ -32,7 +32,8 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
   const { metadata, placements, self, peers } = deps;
   const record = await metadata.domains.find(query);
   if (record === undefined) {
-    const views = placements.views().filter(({ claim }) => claim.domain === query || claim.name === query);
+    const byId = placements.view(query);
+    const views = byId === undefined ? placements.named(query) : [byId];
     const rows = await Promise.all(views.map((view) => placedRow(deps, view)));
     const placement = rowCalled(rows, query, self);
     const advice = `it is on ${placement.hostName}, according to ${placement.seenBy}; run this on the VM's host for details`;

@@ -141,9 +141,9 @@ async function refuseNamesake(
   domain: string,
   name: string,
 ): Promise<void> {
-  const here = (await metadata.domains.list()).filter(({ state }) => state !== "gone");
-  const others = placements.views().map(({ claim }) => ({ id: claim.domain, name: claim.name }));
-  const namesake = [...here, ...others].find((other) => other.name === name && other.id !== domain);
+  const here = (await metadata.domains.named(name)).filter(({ state }) => state !== "gone");
+  const others = placements.named(name).map(({ claim }) => ({ id: claim.domain }));
+  const namesake = [...here, ...others].find((other) => other.id !== domain);
   if (namesake !== undefined) throw new NodeError("DOMAIN_EXISTS", { name, domain: namesake.id });
 }
 

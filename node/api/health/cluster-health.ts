@@ -6,7 +6,7 @@
 import type { Placement } from "../../../protocol/placement.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { CopyCheck } from "../../contract/schemas/checks.ts";
-import { type Health, type Want, WantCode } from "../../contract/schemas/status.ts";
+import { type Health, type HealthPart, type Want, WantCode } from "../../contract/schemas/status.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -18,7 +18,7 @@ export type ToldHealth = {
   replicated: ReadonlyMap<string, Health["replicated"][number]>;
   /** The last check of each copy that these hosts store. */
   checks: readonly CopyCheck[];
-  /** The names of the live hosts with replicated VMs that have not answered. */
+  /** The names of the live hosts with replicated VMs that have not answered, and of all that were not asked. */
   unheard: readonly string[];
 };
 
@@ -37,7 +37,9 @@ type Question = {
 };
 
 /** One call asks at most this many hosts. In a larger cluster, the next call asks the next ones. */
-const ASKED_MAX = 64;
+const ASKED_MAX = 256;
+/** Up to this many hosts are asked for their whole report, which serves all callers. More are asked for one part. */
+const WHOLE_REPORTS_MAX = 16;
 /** Answers are cached for `KEPT_MS_PER_HOST * number of hosts`, which limits the request rate. */
 const KEPT_MS_PER_HOST = 250;
 const KEPT_MS_MIN = 1_000;
@@ -47,10 +49,32 @@ const GRACE_MS = 30_000;
 const WAIT_MS = { status: 2_000, rows: 500 };
 const ANSWER_MS = 10_000;
 
+/** The last request to each host. */
+type Questions = Map<string, Question>;
+
+export function partOfHealth(health: Health, only: HealthPart | undefined): Health {
+  const { wants, replicated, checks = [] } = health;
+  switch (only) {
+    case "problems":
+      return { wants, replicated: [], checks: checks.filter(hasFound) };
+    case "replicated":
+      return { wants: [], replicated };
+    case "checks":
+      return { wants: [], replicated: [], checks };
+    case undefined:
+      return health;
+  }
+}
+
 export class ClusterHealth {
   readonly #deps: Deps;
   readonly #now: () => number;
-  readonly #questions = new Map<string, Question>();
+  readonly #questions: Record<HealthPart | "whole", Questions> = {
+    whole: new Map(),
+    problems: new Map(),
+    replicated: new Map(),
+    checks: new Map(),
+  };
 
   constructor(deps: Deps, now: () => number = () => performance.now()) {
     this.#deps = deps;
@@ -59,12 +83,12 @@ export class ClusterHealth {
 
   /** Makes the next caller ask again. Call this when a command of this host has changed another host's answer. */
   refresh(): void {
-    for (const [host, { answer }] of this.#questions)
-      this.#questions.set(host, { atMs: 0, news: -1, answer });
+    for (const questions of Object.values(this.#questions))
+      for (const [host, { answer }] of questions) questions.set(host, { atMs: 0, news: -1, answer });
   }
 
   forStatus(): Promise<ToldHealth> {
-    return this.#told(this.#witnesses(), WAIT_MS.status);
+    return this.#told(this.#witnesses(), "problems");
   }
 
   /** Returns the state of the replicas of other hosts' VMs. With `owner`, asks only that host. */
@@ -72,14 +96,14 @@ export class ClusterHealth {
     const owners = this.#witnesses().filter(
       ({ host, claims }) => host === (owner ?? host) && claims.some((claim) => claim.host === host),
     );
-    return (await this.#told(owners, WAIT_MS.rows)).replicated;
+    return (await this.#told(owners, "replicated")).replicated;
   }
 
   /** Returns the last checks of the copies on other hosts, of one VM or of all. */
   async checks(domain?: string): Promise<CopyCheck[]> {
     const isAsked = (each: { domain: string }): boolean => each.domain === (domain ?? each.domain);
     const holders = this.#witnesses().filter(({ claims }) => claims.some(isAsked));
-    return (await this.#told(holders, WAIT_MS.rows)).checks.filter(isAsked);
+    return (await this.#told(holders, "checks")).checks.filter(isAsked);
   }
 
   /** Returns the live hosts that have a VM or a replica, and forgets the answers of all others. */
@@ -97,14 +121,20 @@ export class ClusterHealth {
     }
     const isAsked = (host: string): boolean =>
       host !== self && all.has(host) && ["alive", "suspect"].includes(membership.statusOf(host) ?? "");
-    for (const host of this.#questions.keys()) if (!isAsked(host)) this.#questions.delete(host);
+    for (const questions of Object.values(this.#questions))
+      for (const host of questions.keys()) if (!isAsked(host)) questions.delete(host);
     return [...all.values()].filter(({ host }) => isAsked(host));
   }
 
-  async #told(witnesses: readonly Witness[], waitMs: number): Promise<ToldHealth> {
+  async #told(witnesses: readonly Witness[], part: HealthPart): Promise<ToldHealth> {
+    const waitMs = part === "problems" ? WAIT_MS.status : WAIT_MS.rows;
+    const params = witnesses.length > WHOLE_REPORTS_MAX ? { only: part } : {};
+    const questions = this.#questions[params.only ?? "whole"];
     const keptMs = Math.max(KEPT_MS_MIN, KEPT_MS_PER_HOST * witnesses.length);
-    for (const witness of this.#due(witnesses, keptMs)) this.#ask(witness);
-    await Promise.all(witnesses.map(({ host }) => this.#answered(host, waitMs)));
+    const due = this.#due(questions, witnesses, keptMs);
+    for (const witness of due.slice(0, ASKED_MAX)) this.#ask(questions, witness, params);
+    const unasked = new Set(due.slice(ASKED_MAX).map(({ host }) => host));
+    await Promise.all(witnesses.map(({ host }) => this.#answered(questions.get(host), waitMs)));
     const wants: Want[] = [];
     const replicated = new Map<string, Health["replicated"][number]>();
     const checks: CopyCheck[] = [];
@@ -112,9 +142,9 @@ export class ClusterHealth {
     for (const { host, claims } of witnesses) {
       const hostName = hostNameOf(this.#deps, host);
       const own = claims.filter((claim) => claim.host === host);
-      const answer = this.#questions.get(host)?.answer;
+      const answer = questions.get(host)?.answer;
       if (answer === undefined || this.#now() - answer.atMs > keptMs + GRACE_MS) {
-        if (own.some(hasReplica)) unheard.push(hostName);
+        if (own.some(hasReplica) || unasked.has(host)) unheard.push(hostName);
         continue;
       }
       wants.push(...credibleWants(answer.health, claims).map((want) => asSeenHere(want, hostName)));
@@ -126,24 +156,21 @@ export class ClusterHealth {
   }
 
   /** Returns the hosts to ask now. Those that were asked longest ago come first. */
-  #due(witnesses: readonly Witness[], keptMs: number): Witness[] {
-    const askedAtMs = ({ host }: Witness): number => this.#questions.get(host)?.atMs ?? -1;
+  #due(questions: Questions, witnesses: readonly Witness[], keptMs: number): Witness[] {
+    const askedAtMs = ({ host }: Witness): number => questions.get(host)?.atMs ?? -1;
     const isDue = ({ host, news }: Witness): boolean => {
-      const last = this.#questions.get(host);
+      const last = questions.get(host);
       if (last === undefined) return true;
       return last.open === undefined && (last.news !== news || this.#now() - last.atMs >= keptMs);
     };
-    return witnesses
-      .filter(isDue)
-      .sort((a, b) => askedAtMs(a) - askedAtMs(b))
-      .slice(0, ASKED_MAX);
+    return witnesses.filter(isDue).sort((a, b) => askedAtMs(a) - askedAtMs(b));
   }
 
-  #ask({ host, news }: Witness): void {
-    const question: Question = { atMs: this.#now(), news, answer: this.#questions.get(host)?.answer };
-    this.#questions.set(host, question);
+  #ask(questions: Questions, { host, news }: Witness, params: { only?: HealthPart }): void {
+    const question: Question = { atMs: this.#now(), news, answer: questions.get(host)?.answer };
+    questions.set(host, question);
     question.open = this.#deps.reader
-      .read(host, { method: "health", params: {} }, ANSWER_MS)
+      .read(host, { method: "health", params }, ANSWER_MS)
       .then(({ wants, replicated, checks = [] }) => {
         const health = {
           wants: wants.filter(isShort),
@@ -159,12 +186,16 @@ export class ClusterHealth {
       });
   }
 
-  async #answered(host: string, waitMs: number): Promise<void> {
-    const { open, atMs = 0 } = this.#questions.get(host) ?? {};
+  async #answered(question: Question | undefined, waitMs: number): Promise<void> {
+    const { open, atMs = 0 } = question ?? {};
     const leftMs = Math.ceil(atMs + waitMs - this.#now());
     if (open !== undefined && leftMs > 0)
       await untilAborted(open, AbortSignal.timeout(leftMs)).catch(() => undefined);
   }
+}
+
+function hasFound({ findings, problem }: CopyCheck): boolean {
+  return findings.length > 0 || problem !== undefined;
 }
 
 /** Only a recovery point can be of the VM's present generation. */

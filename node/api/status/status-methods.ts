@@ -16,7 +16,7 @@ import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
 import { brief, worstFirst } from "../health/check-problems.ts";
-import type { ClusterHealth } from "../health/cluster-health.ts";
+import { type ClusterHealth, partOfHealth } from "../health/cluster-health.ts";
 import type { OwnChecks } from "../health/known-checks.ts";
 import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
@@ -70,9 +70,9 @@ export function statusHandlers(
   const sources: Sources = { since, tried, health, checks, notices, weakWays: clusterWeakWays(deps) };
   return {
     status: () => status(deps, sources),
-    health: async () => {
+    health: async ({ only }) => {
       const [here, copies] = await Promise.all([healthHere(deps, notices), checks.list()]);
-      return { ...here, checks: fitting(worstFirst(copies).map(brief)) };
+      return partOfHealth({ ...here, checks: fitting(worstFirst(copies).map(brief)) }, only);
     },
     "weak-ways": () => ownWeakWays(deps),
     "put-away": (params) => setSingleCopy(deps, params),

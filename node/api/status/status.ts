@@ -13,6 +13,7 @@ import type {
   TriedCopy,
   Want,
 } from "../../contract/api.ts";
+import { unlistedCount, unlistedNotice } from "../../contract/unlisted.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
@@ -87,10 +88,12 @@ export function statusOf(facts: StatusFacts): Status {
   const wants = urgentFirst([...found, ...toldProblems(facts, found)]);
   const listed = members.filter(({ state }) => state !== "revoked" && state !== "left");
   const lost = lostAmong(members);
+  const unlisted = unlistedCount(members);
   const counts = {
     hosts: listed.length,
     hostsAlive: listed.filter(({ state }) => state === "alive" || state === "suspect").length,
-    domains: domains.filter(({ state }) => state !== "gone").length,
+    domains: domains.filter(({ state }) => state !== "gone").length + unlisted,
+    ...(unlisted > 0 && { domainsUnlisted: unlisted }),
     domainsRunning: domains.filter(({ state, host }) => state === "running" && !lost.has(host)).length,
     migrations: migrations.filter(({ state }) => state === "running").length,
   };
@@ -220,6 +223,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       },
     ];
   },
+  ({ members }) => [unlistedNotice(members) ?? []].flat(),
   narrowPath,
   closedPorts,
   ({ hostName, disk: { freeBytes, sizeBytes } }) => {
@@ -372,11 +376,13 @@ export function failureText({ name, toName, problem }: Migration): string {
   return `The migration of ${name} to ${toName} failed: ${problem?.message ?? "its cause is not known"}`;
 }
 
-function describeDomains({ hosts, hostsAlive, domains, domainsRunning }: Status["counts"]): string {
+function describeDomains(counts: Status["counts"]): string {
+  const { hosts, hostsAlive, domains, domainsRunning, domainsUnlisted } = counts;
   const alive =
     hosts === hostsAlive
       ? `${hosts} host${hosts === 1 ? " is" : "s are"} up`
       : `${hostsAlive} of ${hosts} hosts are up`;
+  if (domainsUnlisted !== undefined) return `At least ${domainsRunning} of ${domains} VMs run, and ${alive}`;
   if (domains === 0) return `There is no VM yet, and ${alive}`;
   if (domains === 1) return `The only VM ${domainsRunning === 1 ? "runs" : "does not run"}, and ${alive}`;
   const running =

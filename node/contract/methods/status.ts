@@ -6,7 +6,7 @@ import { method } from "../method.ts";
 import { PastFailover, Restart } from "../schemas/failover.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
 import { Happening } from "../schemas/records.ts";
-import { Health, Status } from "../schemas/status.ts";
+import { Health, HealthPart, Status } from "../schemas/status.ts";
 import { GenerationNumber } from "../schemas/values.ts";
 
 const events = z.strictObject({
@@ -27,7 +27,12 @@ export const statusMethods = {
     http: { path: "/status", summary: "Whether all is fine, and what needs attention" },
   }),
   /** Returns those problems of VMs that only this host can notice, and the state of its VMs' replicas. */
-  health: method({ params: noParams, result: Health, audited: false, isOpenToMembers: true }),
+  health: method({
+    params: z.strictObject({ only: HealthPart.exactOptional() }),
+    result: Health,
+    audited: false,
+    isOpenToMembers: true,
+  }),
   /** Silences the `status` warning that the VM has only one copy. `back` turns the warning on again. */
   "put-away": method({
     params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),

@@ -70,6 +70,7 @@ export const MemberRow = z.strictObject({
     .readonly()
     .describe("names of VMs that both this host and another one claim to own")
     .exactOptional(),
+  unlisted: Count.describe("how many of its VMs are missing in the answering host's lists").exactOptional(),
   isTwice: z
     .boolean()
     .describe("true when two daemons run with this host's key, on copies of one data folder")

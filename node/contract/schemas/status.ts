@@ -69,6 +69,10 @@ export const Want = z.strictObject({
 });
 export type Want = z.infer<typeof Want>;
 
+/** A part of `Health`. `problems`: `wants`, and the checks that have found something. */
+export const HealthPart = z.enum(["problems", "replicated", "checks"]);
+export type HealthPart = z.infer<typeof HealthPart>;
+
 /** A host's report on the health of its VMs, and of the replicas that it keeps. */
 export const Health = z.strictObject({
   wants: z
@@ -103,6 +107,9 @@ export const Status = z.strictObject({
     hostsAlive: Count,
     domains: Count,
     domainsRunning: Count,
+    domainsUnlisted: Count.describe(
+      "VMs among `domains` whose names and states are not known here",
+    ).exactOptional(),
     migrations: Count.describe("migrations of this host's VMs that go on or wait for their turn"),
   }),
   hostName: z.string().describe("the host that says this; another host may see the cluster differently"),

@@ -15,6 +15,7 @@ import {
   HOST_NAME_LENGTH_MAX,
   MEMBERSHIP_PROTOCOL,
 } from "../../../protocol/membership/limits.ts";
+import type { Member } from "../../../protocol/membership/member-table.ts";
 import {
   initial,
   type MembershipContext,
@@ -205,7 +206,16 @@ export class HostMembership {
 
   /** The state of every other member that this host has heard of. */
   views(): MemberView[] {
-    return [...this.#state.table.members()].map(({ host, update, rttMs, sinceMs }) => ({
+    return [...this.#state.table.members()].map((member) => this.#viewOf(member));
+  }
+
+  view(host: string): MemberView | undefined {
+    const member = this.#state.table.get(host);
+    return member && this.#viewOf(member);
+  }
+
+  #viewOf({ host, update, rttMs, sinceMs }: Member): MemberView {
+    return {
       host,
       name: update.record.name,
       status: update.status,
@@ -217,11 +227,7 @@ export class HostMembership {
       accusers: update.accusations.map(({ from }) => from),
       sinceMs,
       heardAtMs: this.#heard.get(host),
-    }));
-  }
-
-  view(host: string): MemberView | undefined {
-    return this.views().find((view) => view.host === host);
+    };
   }
 
   /**

@@ -4,7 +4,6 @@
  * gossip lost. The records are kept in the metadata, so a restarted host can answer at once.
  */
 
-import { lineageOf } from "../../../protocol/lineage.ts";
 import {
   contradiction,
   dateOfPlacement,
@@ -34,10 +33,18 @@ import { PeerChannels } from "../peers/peer-channels.ts";
 import { Disputes } from "./disputes.ts";
 import { decodeFrom, PlacementNews } from "./news.ts";
 import { NewsBudget } from "./news-budget.ts";
-import { isSameWord, lackingBlocks, lostPlacement, ownPlacement, type Word } from "./own-placement.ts";
+import {
+  differsOnlyInAges,
+  isSameWord,
+  lackingBlocks,
+  lostPlacement,
+  ownPlacement,
+  type Word,
+} from "./own-placement.ts";
 import { allOwnRecords, type MeasureReplicas, type OwnRecords, ownRecords } from "./own-records.ts";
 import { StoredPlacements } from "./stored-placements.ts";
 import { StrandedPlacements } from "./stranded.ts";
+import { Unlisted } from "./unlisted.ts";
 
 export type HostPlacementsDeps = ControlDeps<"self" | "hostName" | "log"> & {
   metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications">;
@@ -64,6 +71,7 @@ export type DomainView = { claim: Placement; others: readonly Placement[] };
 const ANSWER_EVERY_MS = 1_000;
 
 export class HostPlacements {
+  readonly unlisted: Unlisted;
   readonly #deps: HostPlacementsDeps;
   readonly #options: HostPlacementsOptions;
   readonly #table: PlacementTable;
@@ -80,6 +88,10 @@ export class HostPlacements {
   readonly #early = new Map<string, Placement>();
   /** VMs for which other hosts have sent back a record of this host. This host's journal may not know them. */
   readonly #returned = new Set<string>();
+  /** This host's VMs that are not published, because its share of the table is full. */
+  readonly #overflow = new Set<string>();
+  /** The result of `views`, until a record changes. */
+  #views: readonly DomainView[] | undefined;
   #answered: (host: string) => void = () => {};
   #exchange: NodeJS.Timeout | undefined;
   #lastSeq = 0;
@@ -96,6 +108,8 @@ export class HostPlacements {
       isMember: (host) => membership.isMember(host),
       verify: (host, octets, signature) => verify(host, octets, signature),
     });
+    this.unlisted = new Unlisted(this.#table, () => deps.clock.nowMs());
+    membership.onChange(({ host }) => this.unlisted.changed(host));
     this.#disputes = new Disputes({
       ...deps,
       claims: (domain) => this.#table.claims(domain),
@@ -155,9 +169,19 @@ export class HostPlacements {
   }
 
   /** Returns the records of all VMs that some host says it has. */
-  views(): DomainView[] {
-    const domains = new Set([...this.#table.domains(), ...this.#stranded.domains()]);
-    return [...domains].flatMap((domain) => this.view(domain) ?? []);
+  views(): readonly DomainView[] {
+    this.#views ??= this.#viewsOf([...this.#table.domains(), ...this.#stranded.domains()]);
+    return this.#views;
+  }
+
+  /** Returns the VMs with this name. VMs of different hosts may have the same name. */
+  named(name: string): DomainView[] {
+    const candidates = this.#viewsOf([...this.#table.named(name), ...this.#stranded.domains()]);
+    return candidates.filter(({ claim }) => claim.name === name);
+  }
+
+  #viewsOf(domains: readonly string[]): DomainView[] {
+    return [...new Set(domains)].map((domain) => this.view(domain)).filter((view) => view !== undefined);
   }
 
   view(domain: string): DomainView | undefined {
@@ -173,9 +197,9 @@ export class HostPlacements {
 
   /** Returns the placement records of VMs that are this VM under another id, as the result of a restore. */
   relativesOf(domain: string): Placement[] {
-    const lineage = lineageOf(domain);
-    return [...this.#table.domains()]
-      .filter((id) => id !== domain && id.endsWith(lineage) && lineageOf(id) === lineage)
+    return this.#table
+      .ofLineage(domain)
+      .filter((id) => id !== domain)
       .flatMap((id) => this.view(id)?.claim ?? []);
   }
 
@@ -195,7 +219,7 @@ export class HostPlacements {
 
   /** Finds a VM by id or name. */
   find(query: string): DomainView | undefined {
-    return this.view(query) ?? this.views().find(({ claim }) => claim.name === query);
+    return this.view(query) ?? this.named(query)[0];
   }
 
   /** Returns a digest of all placement records. Hosts with the same records have the same digest. */
@@ -222,9 +246,9 @@ export class HostPlacements {
    */
   forget(host: string): void {
     this.#channels.drop(host);
-    const claims = [...this.#table.all()].map(({ placement }) => placement);
+    const claims = this.#table.ofHost(host);
     this.#table.forget(host);
-    for (const claim of claims.filter((each) => each.host === host)) {
+    for (const claim of claims) {
       const isLost = claim.state !== "gone" && this.#table.claims(claim.domain).length === 0;
       if (isLost) this.#stranded.add(claim);
       else this.#stored.remove(claim);
@@ -261,11 +285,20 @@ export class HostPlacements {
    */
   async #measureAgain(): Promise<void> {
     const { self } = this.#deps;
-    const mine = [...this.#table.all()].filter(({ placement: { host, replicas, domain, state } }) => {
+    const mine = this.#table.ofHost(self).filter(({ replicas, domain, state }) => {
       // Measure only running VMs: the others write nothing.
-      return host === self && state === "running" && replicas.length > 0 && !this.#disputes.has(domain);
+      return state === "running" && replicas.length > 0 && !this.#disputes.has(domain);
     });
-    for (const { placement } of mine) await this.update(placement.domain);
+    for (const { domain } of mine) await this.update(domain);
+  }
+
+  /** Publishes VMs that found no room in the table earlier, as far as there is room now. */
+  async #publishOverflow(): Promise<void> {
+    for (const domain of this.#overflow) {
+      if (this.#table.shareOf(this.#deps.self).isFull) return;
+      this.#overflow.delete(domain);
+      await this.update(domain);
+    }
   }
 
   /**
@@ -316,8 +349,9 @@ export class HostPlacements {
     const dirtyBlocks = await lackingBlocks(isOff ? [] : generations, (all) => this.#measure(domain, all));
     const said = ownPlacement({ self, hostName, record, replicas, dirtyBlocks, known, rival });
     if (said === undefined) return;
+    if (known === undefined && this.#table.shareOf(self).isFull) return void this.#overflow.add(domain);
     if (!isRenewed && known !== undefined && isSameWord(said, known)) return;
-    this.#publish(said);
+    this.#publish(said, { isOnlyAges: !isRenewed && known !== undefined && differsOnlyInAges(said, known) });
   }
 
   /**
@@ -330,7 +364,7 @@ export class HostPlacements {
     this.#publish(said);
   }
 
-  #publish(said: Word): void {
+  #publish(said: Word, { isOnlyAges = false } = {}): void {
     const { log, self, clock } = this.#deps;
     const timeMs = Math.floor(clock.wallMs());
     this.#lastSeq = Math.max(this.#lastSeq + 1, timeMs);
@@ -346,7 +380,7 @@ export class HostPlacements {
     const octets = placementBytes(placement);
     const signed = joinPlacement(placement, { octets, signature: this.#deps.sign(octets) });
     const { kind } = this.#judge(self, signed.octets, { broughtBy: self });
-    if (kind === "news") this.#news.tell(signed);
+    if (kind === "news") this.#news.tell(signed, { isOnlyAges });
   }
 
   /**
@@ -407,6 +441,7 @@ export class HostPlacements {
     const { placement } = signed;
     this.#stored.keep(signed, from);
     for (const claim of dropped) this.#stored.remove(claim);
+    for (const { host } of placement.state === "gone" ? [placement] : dropped) this.unlisted.changed(host);
     const stranded = this.#stranded.take(placement.domain);
     if (stranded !== undefined && stranded.host !== placement.host) this.#stored.remove(stranded);
     this.#dropReplaced([placement.domain]);
@@ -463,7 +498,9 @@ export class HostPlacements {
         const active = this.#deps.membership.active();
         const host = active[Math.floor(Math.random() * active.length)];
         if (host !== undefined) this.compareWith(host);
-        this.#measureAgain().catch((error: unknown) => this.#deps.log.error("placement", { error }));
+        Promise.all([this.#measureAgain(), this.#publishOverflow()]).catch((error: unknown) =>
+          this.#deps.log.error("placement", { error }),
+        );
         this.#sweep();
         this.#armExchange();
       },
@@ -501,7 +538,9 @@ export class HostPlacements {
     for (const { signed } of await metadata.placements.list()) {
       const bytes = signed === undefined ? undefined : Buffer.from(signed, "base64");
       if (bytes !== undefined) clock.heard?.(() => dateOfPlacement(bytes));
-      const verdict = bytes && this.#table.offer(bytes, { from: self, nowMs: clock.wallMs() });
+      // The signature was checked before the record was stored, and the database has checksums.
+      const verdict =
+        bytes && this.#table.offer(bytes, { from: self, nowMs: clock.wallMs(), isVerified: true });
       if (verdict?.kind === "refused" && verdict.offence.kind === "stranger") {
         strangers.push(decodePlacement(bytes!).placement);
       } else if (verdict?.kind !== "news") lost += 1;
@@ -516,10 +555,12 @@ export class HostPlacements {
       else this.#stored.remove(claim);
     }
     this.#dropReplaced(this.#table.domains());
+    this.#views = undefined;
     if (lost > 0) log.info("placements of before were left out", { lost, known: this.#table.size });
   }
 
   #tellListeners(domain: string): void {
+    this.#views = undefined;
     for (const listener of this.#listeners) listener(domain);
   }
 }

@@ -21,7 +21,7 @@ import type { NewsBudget } from "./news-budget.ts";
 
 export type PlacementNewsDeps = {
   gossip: Gossip;
-  membership: Pick<HostMembership, "isMember">;
+  membership: Pick<HostMembership, "isMember" | "active">;
   offences: OffenceLog;
   budget: NewsBudget;
   /**
@@ -33,12 +33,18 @@ export type PlacementNewsDeps = {
 
 /** How long this host collects its new records before it sends them in one message. */
 const GATHER_MS = 10;
+/**
+ * Every host checks and forwards every message. So in a large cluster, news that is only about the age of replicas is
+ * collected for longer.
+ */
+const AGES = { hostsMin: 16, gatherMs: 60_000 };
 
 export class PlacementNews {
   readonly #deps: PlacementNewsDeps;
   /** Records to publish, by VM: a newer one replaces an older one. */
   #outbox = new Map<string, SignedPlacement>();
   #gathering: NodeJS.Timeout | undefined;
+  #gatheringAges: NodeJS.Timeout | undefined;
 
   constructor(deps: PlacementNewsDeps) {
     this.#deps = deps;
@@ -51,16 +57,21 @@ export class PlacementNews {
 
   stop(): void {
     clearTimeout(this.#gathering);
+    clearTimeout(this.#gatheringAges);
   }
 
-  /** Publishes a record of this host. */
-  tell(signed: SignedPlacement): void {
+  /** Publishes a record of this host. `isOnlyAges`: only the age or the lag of the VM's replicas has changed. */
+  tell(signed: SignedPlacement, { isOnlyAges }: { isOnlyAges: boolean }): void {
     this.#outbox.set(signed.placement.domain, signed);
-    this.#gathering ??= setTimeout(() => this.#flush(), GATHER_MS);
+    if (isOnlyAges && this.#deps.membership.active().length >= AGES.hostsMin)
+      this.#gatheringAges ??= setTimeout(() => this.#flush(), AGES.gatherMs);
+    else this.#gathering ??= setTimeout(() => this.#flush(), GATHER_MS);
   }
 
   #flush(): void {
+    this.stop();
     this.#gathering = undefined;
+    this.#gatheringAges = undefined;
     const news = [...this.#outbox.values()];
     this.#outbox = new Map();
     for (const message of recordMessages(news, { sizeMax: NEWS_SIZE_MAX })) {

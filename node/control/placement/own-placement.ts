@@ -106,6 +106,15 @@ export function isSameWord(word: Word, known: Placement): boolean {
   return canonical(coarse(word)) === canonical(coarse(said));
 }
 
+/** Whether the new record differs from the last published one only in the age and the lag of its replicas. */
+export function differsOnlyInAges(word: Word, known: Placement): boolean {
+  const ageless = <Said extends Word>(said: Said): Said => ({
+    ...said,
+    replicas: said.replicas.map(({ host, generation }) => ({ host, generation, atMs: 0 })),
+  });
+  return isSameWord(ageless(word), ageless(known));
+}
+
 function coarse(word: Word): Word {
   const replicas = word.replicas.map(({ dirtyBlocks, ...replica }) => {
     return { ...replica, ...dirtyOf(dirtyBlocks && Math.ceil(Math.log2(dirtyBlocks + 1))) };

@@ -4,6 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { RecoveryDeps } from "./recovery-deps.ts";
 
@@ -28,7 +29,10 @@ export class ReplacedCopies {
     if (this.#deps.claimants(domain).length === 0) this.#claimed.delete(domain);
     else if (this.#claimed.has(domain)) return;
     else this.#claimed.add(domain);
-    this.check();
+    this.#turns
+      .run(async () => this.#retire(await this.#deps.metadata.domains.ofLineage(domain)))
+      // `check` logs the error, and tries again.
+      .catch(() => this.check());
   }
 
   /** Checks all copies in the background, and repeats that until it has succeeded. */
@@ -52,10 +56,14 @@ export class ReplacedCopies {
   }
 
   async #retireAll(): Promise<void> {
-    const { metadata, claimants, relativesOf, data } = this.#deps;
     this.#isDue = false;
+    if (!this.#isStopped) await this.#retire(await this.#deps.metadata.domains.list());
+  }
+
+  async #retire(records: readonly DomainRecord[]): Promise<void> {
+    const { claimants, relativesOf, data } = this.#deps;
     if (this.#isStopped) return;
-    const replaced = (await metadata.domains.list()).filter(
+    const replaced = records.filter(
       ({ id, state }) =>
         (state === "away" || state === "prepared") &&
         claimants(id).length === 0 &&

@@ -2,9 +2,9 @@
 
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
-import { ClusterHealth } from "../../../node/api/health/cluster-health.ts";
+import { ClusterHealth, partOfHealth } from "../../../node/api/health/cluster-health.ts";
 import { toldProblems } from "../../../node/api/health/told-problems.ts";
-import type { Health } from "../../../node/contract/schemas/status.ts";
+import type { Health, HealthPart } from "../../../node/contract/schemas/status.ts";
 
 const LATE = { code: "COPY_LATE", isUrgent: true, domain: "vm-0", says: "late" } as const;
 
@@ -15,9 +15,9 @@ function clusterOf(count: number, answer: (host: string) => Partial<Health>) {
     const [name, replicas] = [`vm-${index}`, [{ host: "self", generation: 1 }]];
     return { claim: { domain: name, name, host: `host-${index}`, generation: 1, seq: 1, replicas } };
   });
-  const read = async (host: string): Promise<Health> => {
+  const read = async (host: string, { params }: { params: { only?: HealthPart } }): Promise<Health> => {
     state.asked.push(host);
-    return { wants: [], replicated: [], ...answer(host) };
+    return partOfHealth({ wants: [], replicated: [], ...answer(host) }, params.only);
   };
   const deps = {
     self: "self",
@@ -75,11 +75,29 @@ test("the status names a host that no longer answers, in place of its old answer
   ]);
 });
 
+test("the first status among 200 hosts has the problems of the last one, and each caller gets its part", async () => {
+  const domain = "vm-199";
+  const sound = {
+    domain,
+    name: domain,
+    hostName: "host-199",
+    kind: "live",
+    verdict: "sound",
+    findings: [],
+  } as const;
+  const checks = [sound, { ...sound, problem: "a read error" }];
+  const replicated = [{ domain, generation: 1, protection: [] }];
+  const { health } = clusterOf(200, () => ({ wants: [{ ...LATE, domain }], checks, replicated }));
+  expect(await health.forStatus()).toMatchObject({ wants: [{ domain }], checks: [checks[1]], unheard: [] });
+  expect([...(await health.replicated()).values()]).toEqual(replicated);
+  expect(await health.checks()).toEqual(checks);
+});
+
 test("the hosts of a large cluster are asked in turn, and again when a VM has changed", async () => {
-  const { health, state, views } = clusterOf(100, () => ({}));
+  const { health, state, views } = clusterOf(292, () => ({}));
   expect((await health.forStatus()).unheard).toHaveLength(36);
   expect((await health.forStatus()).unheard).toEqual([]);
   views[7]!.claim.seq++;
   await health.forStatus();
-  expect(state.asked.slice(100)).toEqual(["host-7"]);
+  expect(state.asked.slice(292)).toEqual(["host-7"]);
 });

@@ -5,6 +5,7 @@ import { presentDomain } from "../../../node/api/typed-names.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
+import { published } from "./published.ts";
 import { domainRow } from "./samples.ts";
 
 type Claim = {
@@ -28,7 +29,12 @@ async function found({ records = [], claims = [] }: { records?: Partial<DomainRe
     others: Array.from({ length: rivals }, () => ({})),
   }));
   const peers = { views: () => [{ host: "beta" }, { host: "gamma" }] };
-  const deps = { self: "alpha", metadata, placements: { views: () => views }, peers } as unknown as ApiDeps;
+  const deps = {
+    self: "alpha",
+    metadata,
+    placements: published(() => views.filter(({ claim }) => claim.state !== "gone")),
+    peers,
+  } as unknown as ApiDeps;
   return (await domainElsewhere(deps, "web"))?.host;
 }
 
@@ -85,7 +91,7 @@ test.each([
 ] as const)("if the domain that alpha knows by a name %s, that one is found", async (_, state, query, id) => {
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ ...replica, state }), { sync: true });
-  const placements = { views: () => [{ claim: { domain: "e", name: "web" }, others: [] }] };
+  const placements = published(() => [{ claim: { domain: "e", name: "web" }, others: [] }]);
   expect(await presentDomain({ metadata, placements } as unknown as ApiDeps, query)).toBe(id);
 });
 

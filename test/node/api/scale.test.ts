@@ -17,6 +17,7 @@ import { CountingStore } from "../../storage/blocks/counting-store.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
 import { type Crowd, crowdHandlers, USER_CALL } from "./crowd.ts";
+import { published } from "./published.ts";
 
 const all = new GossipHosts();
 afterEach(() => vi.restoreAllMocks());
@@ -87,7 +88,7 @@ test.each(["own", "away"])(
         metadata: counted("metadata", metadata),
         data: () => counted("data", data),
         peers: { nameOf: (host: string) => host },
-        placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
+        placements: published(() => []),
         failover: { look: () => undefined, claims: new Map() },
       } as unknown as ApiDeps;
       const rows = await domainRows(deps);
@@ -122,7 +123,7 @@ test.each(["web", "db"])(
         singleCopy: new Set(),
         peers: { nameOf: (host: string) => host },
         cluster: { list: () => undefined },
-        placements: { views: () => [], view: () => undefined, laterStay: () => undefined },
+        placements: published(() => []),
         failover: { look: () => undefined, claims: new Map() },
         recovery: { cameFrom: async () => undefined },
         data: () => ({ status: { reportAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
@@ -131,7 +132,6 @@ test.each(["web", "db"])(
       const handlers = withTypedNames(deps, { show } as ApiHandlers);
       const ask = () => handlers.show({ domain: name }, undefined as never);
       await ask();
-      // A write ends the cache of the list of all domains.
       await put("other-0");
       Object.assign(store, { reads: 0, scanned: 0 });
       expect(await ask()).toMatchObject({ id: "meant" });

@@ -50,6 +50,15 @@ describe("when a user asks for the status", () => {
     expect(METHODS.status.result.parse(status)).toEqual(status);
   });
 
+  test("VMs of another host that are not listed here are counted, and their host is named", () => {
+    const partial = [alpha, { ...members[1]!, unlisted: 5904 }];
+    expect(statusOf({ ...fine, members: partial, domains: [domainRow] })).toMatchObject({
+      sentence: "At least 1 of 5905 VMs run, and 2 hosts are up.",
+      counts: { domains: 5905, domainsUnlisted: 5904 },
+      wants: [{ code: "DOMAINS_UNLISTED", says: "The list of VMs is partial: it lacks 5904 VMs of beta" }],
+    });
+  });
+
   test("the status names a domain that would restart from a copy which was never tried", () => {
     const restart = { state: "ready", says: "", voters: [], takesOver: "beta" };
     const facts = { ...fine, domains: [{ ...domainRow, restart } as unknown as DomainRow] };

@@ -7,6 +7,7 @@ import { NodeError } from "../../../node/errors/errors.ts";
 import { nearestName } from "../../../node/system/nearest-name.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
+import { published } from "./published.ts";
 import { handlersOf } from "./test-daemon.ts";
 
 const ID = "d8a1b2c3-4a55-4c2f-9a3c-7e0d9b110b8f";
@@ -16,7 +17,7 @@ async function meant(method: "destroy" | "show", query: string, elsewhere: reado
   const metadata = new MemoryMetadata();
   await metadata.domains.put(domainRecord({ id: ID, name: "web" }), { sync: true });
   const views = elsewhere.map((name) => ({ claim: { name, domain: `id-of-${name}` } }));
-  const deps = { metadata, placements: { views: () => views }, hostName: "alpha" } as unknown as ApiDeps;
+  const deps = { metadata, placements: published(() => views), hostName: "alpha" } as unknown as ApiDeps;
   const asked: string[] = [];
   const handler = ({ domain }: { domain: string }): never => {
     asked.push(domain);
@@ -47,7 +48,7 @@ test("an error about a vbd suggests one of the domain's own", async () => {
   const metadata = new MemoryMetadata();
   const vbds = [{ name: "root", sizeBytes: 4096 }];
   await metadata.domains.put(domainRecord({ name: "web", vbds }), { sync: true });
-  const deps = { metadata, placements: { views: () => [] } } as unknown as ApiDeps;
+  const deps = { metadata, placements: published(() => []) } as unknown as ApiDeps;
   const map = (): never => {
     throw new NodeError("VBD_UNKNOWN", { domain: "web", vbd: "rooot" });
   };

@@ -15,6 +15,11 @@ export class CountingStore extends MemoryStore {
     return super.get(key);
   }
 
+  override getMany(keys: readonly string[]): ReturnType<MemoryStore["getMany"]> {
+    this.reads += keys.length;
+    return super.getMany(keys);
+  }
+
   override async entries(scan: Scan): ReturnType<MemoryStore["entries"]> {
     this.reads += 1;
     this.scans += 1;

@@ -79,8 +79,8 @@ class FillingStore implements KeyValueStore {
     return this.#store.writes;
   }
 
-  get isWriting(): boolean {
-    return this.#store.isWriting;
+  get written(): KeyValueStore["written"] {
+    return this.#store.written;
   }
 
   write(operations: readonly WriteOperation[], durability: Durability): Promise<void> {

@@ -39,7 +39,7 @@ test("closing the memory metadata loses no write", async () => {
   expect(await metadata.afterCrash().placements.list()).toEqual([placementRecord()]);
 });
 
-test("the domains, vbds and copies of a host are read again only after a write", async () => {
+test("the domains, vbds and copies of a host are read again only where they were written", async () => {
   const store = new CountingStore();
   const metadata = new MemoryMetadata(store);
   const listAll = () =>
@@ -50,5 +50,5 @@ test("the domains, vbds and copies of a host are read again only after a write",
   await metadata.domains.put(domainRecord(), { sync: false });
   store.reads = 0;
   expect(await listAll()).toEqual([[domainRecord()], [], []]);
-  expect(store.reads).toBe(3);
+  expect(store.reads).toBe(1);
 });

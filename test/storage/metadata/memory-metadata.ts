@@ -9,6 +9,7 @@ import type {
 } from "../../../storage/metadata/key-value-store.ts";
 import { StoredMetadata } from "../../../storage/metadata/metadata.ts";
 import { MetadataError } from "../../../storage/metadata/metadata-errors.ts";
+import { WrittenKeys } from "../../../storage/metadata/written-keys.ts";
 import { Turns } from "../../../storage/turns.ts";
 
 type Contents = ReadonlyMap<string, Uint8Array>;
@@ -22,7 +23,7 @@ export class MemoryStore implements KeyValueStore {
   #durable: Contents;
   #closed = false;
   writes = 0;
-  readonly isWriting = false;
+  readonly written = new WrittenKeys();
   readonly #turns = new Turns();
 
   constructor(contents: Contents = new Map()) {
@@ -58,10 +59,12 @@ export class MemoryStore implements KeyValueStore {
   async write(operations: readonly WriteOperation[], durability: Durability): Promise<void> {
     this.#refuseClosed();
     this.writes += 1;
+    const ended = this.written.begin(operations);
     for (const operation of operations) {
       if (operation.type === "put") this.#entries.set(operation.key, operation.value.slice());
       else this.#entries.delete(operation.key);
     }
+    ended();
     if (durability.sync) this.#durable = new Map(this.#entries);
   }
 

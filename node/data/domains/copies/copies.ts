@@ -146,8 +146,8 @@ async function refuseNamesake(
   { id, name }: Pick<DomainDescription, "id" | "name">,
   { isNew }: { isNew: boolean },
 ): Promise<void> {
-  const namesakes = (await metadata.domains.list()).filter(
-    (record) => record.name === name && record.id !== id && record.state !== "gone",
+  const namesakes = (await metadata.domains.named(name)).filter(
+    (record) => record.id !== id && record.state !== "gone",
   );
   const namesake = namesakes.find(({ owner }) => owner === self) ?? (isNew ? namesakes[0] : undefined);
   if (namesake === undefined) return;

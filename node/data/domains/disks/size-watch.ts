@@ -1,15 +1,19 @@
 /** Detects disks that were enlarged by hand or need more room, and updates records, guests and other hosts. */
 
-import { messageOf } from "../../../../protocol/errors.ts";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { messageOf, quietly } from "../../../../protocol/errors.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { roomOf } from "../../../../storage/blocks/qcow2-layout.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
-import type { VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { Log } from "../../../system/log.ts";
 import type { HostDomains } from "../host-domains.ts";
 
 export type SizeWatchDeps = { self: string; metadata: Metadata; domains: HostDomains; log: Log };
+
+/** Guests' requests get a turn after this many disks. */
+const DISKS_AT_ONCE = 32;
 
 /** Checks the size of all disks every `everyMs`. Returns a function that stops the checks. */
 export function watchSizes(deps: SizeWatchDeps, everyMs: number): () => void {
@@ -33,8 +37,11 @@ async function lookAtSizes(
   reported = new Map<string, string>(),
 ): Promise<void> {
   const resized = new Set<string>();
-  for (const vbd of await metadata.vbds.list().catch(() => [])) {
-    if (await isResized(vbd, { metadata, domains }).catch(() => false)) resized.add(vbd.domain);
+  const records = new Map((await metadata.domains.list().catch(() => [])).map((each) => [each.id, each]));
+  for (const [index, vbd] of (await metadata.vbds.list().catch(() => [])).entries()) {
+    const record = records.get(vbd.domain);
+    if (record?.owner === self && quietly(() => isResized(vbd, record, domains))) resized.add(vbd.domain);
+    if (index % DISKS_AT_ONCE === 0) await nextTurn();
   }
   for (const domain of reported.keys()) if (!resized.has(domain)) reported.delete(domain);
   for (const id of resized) {
@@ -53,14 +60,9 @@ async function lookAtSizes(
   }
 }
 
-/** Whether the disk's recorded size needs an update. Rejects if the file is missing; its next use reports that. */
-async function isResized(
-  vbd: VbdRecord,
-  { metadata, domains }: Pick<SizeWatchDeps, "metadata" | "domains">,
-): Promise<boolean> {
+/** Whether the disk's recorded size needs an update. Throws if the file is missing; its next use reports that. */
+function isResized(vbd: VbdRecord, record: DomainRecord, domains: HostDomains): boolean {
   const { domain, name, sizeBytes } = vbd;
-  const record = await metadata.domains.get(domain);
-  if (record === undefined) return false;
   const path = domains.vbds.usedPathOf(vbd);
   if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
   // A running `sojourn export` fails if the disk grows. So during one, grow the disk only once the file has outgrown

@@ -22,13 +22,13 @@ export async function disksKnownTo(
   { self, metadata, templates = [] }: KnownDisksDeps,
 ): Promise<string[]> {
   const disks = [...templates];
-  for (const { id, vbds } of await metadata.domains.list()) {
-    const replica = await metadata.replicas.get(id, self);
-    if (replica?.state !== "whole") continue;
+  for (const replica of await metadata.replicas.list()) {
+    const { domain: id, host, state } = replica;
+    if (host !== self || state !== "whole") continue;
     const handover = (await metadata.custody.get(id, replica.generation + 1))?.certificate;
     const isTheirs = handover?.kind === "handover" && handover.from === self && handover.to === source;
     if (!isTheirs) continue;
-    for (const { name } of vbds) {
+    for (const { name } of (await metadata.domains.get(id))?.vbds ?? []) {
       const path = (await metadata.vbds.get(id, name))?.path;
       if (path !== undefined) disks.push(path);
     }

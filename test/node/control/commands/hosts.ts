@@ -29,6 +29,7 @@ import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { published } from "../../api/published.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
 import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
 
@@ -181,7 +182,7 @@ export class CommandHost {
         find: (host: string) => ({ host, hostName: host }),
         views: () => ["alpha", "beta", "gamma"].map((host) => ({ host, hostName: host, address: "" })),
       },
-      placements: { views: () => claims.filter(({ claim }) => claim.host !== self) },
+      placements: published(() => claims.filter(({ claim }) => claim.host !== self)),
       data: () => ({ status: { reportAll: async () => [{ outgoing: {} }] } }),
     } as unknown as ApiDeps;
   }
