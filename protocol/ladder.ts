@@ -39,7 +39,7 @@ export type LadderFacts = {
  */
 export function chooseSyncMethod({ copy, generation, since, untrusted, point }: LadderFacts): SyncChoice {
   if (copy.kind === "none") return { rung: "allocated", reason: "no replica at the destination" };
-  if (point !== undefined)
+  if (point !== undefined && !isSuspicious(point.since))
     return { rung: "bitmaps", reason: `replica of point ${point.name}, blocks written since` };
   if (copy.kind === "unknown") {
     return { rung: "hashes", reason: `the destination's replica may have changed: ${copy.reason}` };
@@ -69,7 +69,7 @@ export function chooseSyncMethod({ copy, generation, since, untrusted, point }: 
  * Whether `since` marks every block as written. The writes were then probably not tracked at all, and comparing the
  * copies by digests costs less than sending everything.
  */
-function isSuspicious(since: BlockBitmap): boolean {
+export function isSuspicious(since: BlockBitmap): boolean {
   // Do not compare a disk that is smaller than one region of the comparison (4 MiB): sending it takes no longer.
   return since.blockCount >= HASH_REGION_BLOCKS && since.population === since.blockCount;
 }

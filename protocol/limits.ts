@@ -93,3 +93,9 @@ export const KEEP_MAX = 1000;
 
 /** A VM is replicated to at most this many hosts. */
 export const SCHEDULES_MAX = 64;
+
+/** A migration passes on at most this many sets of blocks that replicas lack. Further replicas are compared. */
+export const LACKS_MAX = 16;
+
+/** A host names at most this many recovery points that a migration makes it delete. */
+export const POINTS_LOST_MAX = 4 * KEEP_MAX;

@@ -86,7 +86,23 @@ export type Schedule = {
   point?: Point;
 };
 
+/** The schedule that `host` has now is one that the operator set for `chosen`, while the VM was on `home`. */
+export type Choice = { host: HostId; chosen: HostId; home: HostId };
+
+/** If the replica on `host` equals `point`, it differs from the VM's disks only in `blocks`. */
+export type Lack = { host: HostId; point: Point; blocks: readonly BlockBitmap[] };
+
+/** The names of recovery points that a migration's destination deletes, the newest first. */
+export type PointsLost = { points: readonly string[]; reason: string };
+
 export type SourceMessage =
+  /** Follows `schedules`. No state machine gets this message, and an older host skips it. */
+  | { type: "choices"; choices: readonly Choice[] }
+  /**
+   * Says what the other replicas lacked when the VM was handed over. Answers `synchronised`. No state machine gets this
+   * message, and an older host skips it.
+   */
+  | { type: "lacks"; lacks: readonly Lack[] }
   /**
    * Allows the destination to delete the older recovery points that it keeps of the VM. Sent before `begin`. No state
    * machine gets this message.
@@ -242,6 +258,7 @@ export type Ability =
   | "sparse-sums"
   | "off-domains"
   | "schedules"
+  | "choices"
   | "layers"
   | "qcow2";
 
@@ -268,6 +285,8 @@ export type DestinationMessage =
    * message.
    */
   | ({ type: "copy-point" } & Point)
+  /** Names the points that gave way to newer ones. Sent before `accept`. No state machine gets this message. */
+  | ({ type: "points-lost" } & PointsLost)
   /** Asks for blocks that are damaged in the old copy. Sent before `memory-ready`. No state machine gets this message. */
   | { type: "damaged"; vbd: VbdIndex; runs: readonly BlockRun[] }
   /** The destination refuses and has changed nothing. `code` is one of the CLI's documented refusals. */

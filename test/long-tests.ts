@@ -52,7 +52,7 @@ export const LONG_TESTS = [
   "test/node/network/libp2p-{admission,traps}.test.ts",
   "test/storage/nbd/server-limits.test.ts",
   "test/node/cli/{cli,drain,remedies,doubtful-settings,local}.test.ts",
-  "test/node/data/replication/{kept-points,replication,points}.test.ts",
+  "test/node/data/replication/{kept-points,replication,points,stored-lacks}.test.ts",
   "test/node/hypervisors/libvirt/{managed-domain,installed-domain}.test.ts",
   "test/node/api/http/http.test.ts",
   "test/node/network/mdns.test.ts",
@@ -67,6 +67,7 @@ export const LONGEST_TESTS = [
   "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
   "test/e2e/damaged-backups.test.ts",
+  "test/e2e/trip.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{checks,cluster,failover}.test.ts",
 ];

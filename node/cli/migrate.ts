@@ -7,6 +7,7 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Api, BandwidthRule, HopReport, MigrateOptions } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { replicationNotes } from "../contract/replication-notes.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
@@ -14,7 +15,7 @@ import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient }
 import { formatCount, formatDuration, formatExpected, formatOrdinal, formatPercent } from "./format.ts";
 import { EXIT_INTERRUPTED } from "./interrupted.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
-import { differenceLines, lostProtection } from "./plan.ts";
+import { differenceLines } from "./plan.ts";
 import { type ProgressPrinter, progressPrinter } from "./progress.ts";
 
 type MigrateCliOptions = ApiOptions &
@@ -213,6 +214,7 @@ export function formatReport(report: HopReport): string {
   ];
   return `${printable(head)}\n${formatFields([
     ["sync method", `${report.rung}: ${report.reason}`],
+    ["compared", report.comparedBytes ? `${formatSize(report.comparedBytes)} read on each host` : undefined],
     [
       "disk",
       `${formatSent(report.diskBytesSent, report.diskContentBytes)} for ${formatCount(report.blocksChanged, "changed block")} in ` +
@@ -227,7 +229,7 @@ export function formatReport(report: HopReport): string {
     ...(report.wasOff === true ? OFF_FIELDS : guestFields()),
     ["transfer", transferOf(report)],
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],
-    ["replication", report.protectionLost === true ? `ended: ${lostProtection(report.to)}` : undefined],
+    ...replicationNotes(report).map((note): Field => ["replication", note]),
   ])}`;
 }
 

@@ -6,6 +6,7 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Forecast, HostDifference, PlanRow, PlanVbd } from "../contract/api.ts";
 import { planNearest } from "../contract/nearest-host.ts";
+import { replicationNotes } from "../contract/replication-notes.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
@@ -111,9 +112,7 @@ function formatPlan(rows: readonly PlanRow[], measurable: string | undefined): s
     ),
     ...rows.flatMap(({ hostName, differences = [] }) => differenceLines(hostName, differences)),
     ...rows.flatMap(({ hostName, networks = [] }) => networks.map(({ says }) => `${hostName}: ${says}`)),
-    ...rows.flatMap(({ hostName, protectionLost }) =>
-      protectionLost ? [`${hostName}: the replication would end: ${lostProtection(hostName)}`] : [],
-    ),
+    ...rows.flatMap((row) => replicationNotes(row).map((note) => `${row.hostName}: ${note}`)),
     ...[...rows.flatMap(groundsOf), ...unmeasuredOf(rows, measurable), ...accuracyOf(rows)],
   ];
   const table = formatFittingTable(columns, rows.flatMap(linesOf));
@@ -128,10 +127,6 @@ export function differenceLines(hostName: string, differences: readonly HostDiff
 }
 
 /** Says why a VM's replication ends when it moves to the host `hostName`, and what to do. */
-export function lostProtection(hostName: string): string {
-  return `${hostName} runs an earlier version of Sojourn; update it, and run \`sojourn protect\` there`;
-}
-
 function groundsOf({ hostName, forecast }: PlanRow): string[] {
   if (forecast === undefined) return [];
   const { restsOn, followsBytes, busy } = forecast;

@@ -60,6 +60,12 @@ export type HostPaths = {
   keptMemory(domain: string): string;
   /** The file that records which VM settings each replica's host last accepted. */
   acceptedSettings(domain: string): string;
+  /** The file that records which hosts the operator chose for the VM's replicas. */
+  replicaChoices(domain: string): string;
+  /** The file with the blocks that the VM's replicas lacked when it came to this host. */
+  lacks(domain: string): string;
+  /** The file with the blocks that the replicas of all VMs lacked when the daemon stopped. */
+  readonly lacksAtStop: string;
   /** The file that lists the files used by the VM's guest. */
   guestFiles(domain: string): string;
 };
@@ -94,6 +100,9 @@ export function hostPaths(dataDir: string): HostPaths {
     undoLog: (domain, vbd, name) => join(domainFolder(domain), `${vbd}.undo-${name}`),
     keptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
     acceptedSettings: (domain) => join(domainFolder(domain), "accepted-settings.json"),
+    replicaChoices: (domain) => join(domainFolder(domain), "replica-choices.json"),
+    lacks: (domain) => join(domainFolder(domain), "replicas-lack.json"),
+    lacksAtStop: join(dataDir, "replicas-lack.json"),
     guestFiles: (domain) => join(dataDir, "run", "files", `${domain}.json`),
   };
 }

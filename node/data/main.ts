@@ -246,6 +246,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
   const peers = {
     addressOf: (peer: string) => control.peers.dataAddressOf(peer),
     nameOf: async (peer: string) => control.peers.nameOf(peer),
+    isMember: async (peer: string) => control.peers.isMember(peer),
     pointsOf: (peer: string, domain: string) => control.peers.pointsOf(peer, domain),
   };
   const freezer = new Freezer(agents);
@@ -341,7 +342,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
       await migrations.stop();
       await domains.vbds.sums.endFilling();
       deps.leases.stop();
-      await domains.vbds.stopAll();
+      await replication.lacking.closeAll();
       await exported.stop();
       await network.stop();
       process.disconnect?.();
@@ -355,6 +356,7 @@ function buildService(config: NodeConfig, deps: HostDeps & DomainDeps): DataSide
  */
 async function startDomains(deps: HostDeps & DomainDeps, link: NodeConfig["migration"]): Promise<void> {
   const { network, domains, migrations, replication, points, keptMemory } = deps;
+  await replication.lacking.resume();
   await keptMemory.shrink();
   await refuseGuestsLeftBehind(deps);
   await deps.lanes.serve(network);

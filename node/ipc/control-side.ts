@@ -30,6 +30,7 @@ export type ControlSide = {
   peers: {
     dataAddressOf(host: string): Promise<string>;
     nameOf(host: string): string | Promise<string>;
+    isMember(host: string): boolean | Promise<boolean>;
     /** Asks a host for its recovery points of the VM; undefined if it does not answer. Throws HOST_UNKNOWN. */
     pointsOf(host: string, domain: string): Promise<HeldPoints | undefined>;
   };

@@ -346,6 +346,20 @@ export type ReplicationSide = {
   unprotect(query: string, host?: string): Promise<readonly string[]>;
   /** Says which recovery points this host has of another host's VM. */
   heldPoints(id: string): Promise<HeldPoints>;
+  /** Says between which hosts, by name, a migration would move the VM's schedules. */
+  changesOfMove(
+    query: string,
+    move: { to: string; knowsChoices: boolean },
+  ): Promise<{ from: string; to: string }[]>;
+  /**
+   * Sends one recovery point now, so that a migration to that host sends only the later writes. Throws
+   * PROTECTION_REFUSED.
+   */
+  copyAhead(query: string, to: { host: string; name: string }): Promise<void>;
+  /** How many bytes the `copyAhead` with the same query and host has left to send; undefined while that is unknown. */
+  copyAheadLeft(query: string, host: string): Promise<number | undefined>;
+  /** Makes the `copyAhead` with the same query and host reject. What has arrived stays. */
+  endCopyAhead(query: string, host: string): Promise<void>;
 };
 
 /** The steps of `sojourn recover` and of a failover. */

@@ -4,7 +4,7 @@
  */
 
 import { z } from "zod";
-import { KEEP_MAX } from "../../protocol/limits.ts";
+import { KEEP_MAX, POINTS_LOST_MAX } from "../../protocol/limits.ts";
 import { PointName } from "../../storage/metadata/records.ts";
 
 /** One kept point. Unknown fields are ignored, because hosts of later versions may send more. */
@@ -23,6 +23,11 @@ const HeldPoint = z.object({
 });
 export type HeldPoint = z.infer<typeof HeldPoint>;
 
+const PointsLost = z.object({
+  points: z.array(HeldPoint.shape.name).min(1).max(POINTS_LOST_MAX).readonly(),
+  reason: z.string().max(4096),
+});
+
 export const HeldPoints = z.object({
   /** The newest first. */
   points: z.array(HeldPoint).max(2 * KEEP_MAX),
@@ -30,6 +35,8 @@ export const HeldPoints = z.object({
   exact: z.exactOptional(PointName),
   /** How much of the newest point is known to be damaged. Hosts without checksums do not say. */
   damagedBytes: z.exactOptional(z.int().min(0)),
+  /** What a migration to this host would cost. Versions up to 0.4.0 do not say. */
+  atMove: z.exactOptional(z.object({ pointsLost: z.exactOptional(PointsLost) })),
   /**
    * Points that were set aside when the VM came to run on this host. They can be read until `untilMs`, but not adopted.
    */

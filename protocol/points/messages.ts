@@ -15,7 +15,7 @@ export const HOLE_BLOCKS_MAX = 1 << 18;
 
 export type PointSenderMessage =
   /** Messages shared with migrations. In `begin`, the field `migration` is only the id of this session. */
-  | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" }>
+  | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" | "choices" }>
   /** These blocks are all zero. Like `blocks`, but for a long run; only for a host with the ability `holes`. */
   | { type: "hole"; ticket: number; vbd: VbdIndex; run: BlockRun }
   /** Says that the guest's file systems were frozen when the snapshot was taken. Sent before the message `point`. */
@@ -30,7 +30,7 @@ export type PointKeeperMessage =
    */
   | Extract<DestinationMessage, { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "failed" }>
   /**
-   * A former owner sends this before `accept`: its copy equals the recovery point `since`, except perhaps in `blocks`.
+   * Sent before `accept`: the replica equals the recovery point `since`, except perhaps in `blocks`.
    * `isTight` is true if `blocks` has only blocks that were written after that point.
    */
   | { type: "own-blocks"; since: Point; isTight: boolean; blocks: readonly BlockBitmap[] }

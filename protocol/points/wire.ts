@@ -15,6 +15,7 @@ const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
   blocks: SOURCE_BODIES.blocks,
   packed: SOURCE_BODIES.packed,
   schedules: SOURCE_BODIES.schedules,
+  choices: SOURCE_BODIES.choices,
   point: { number: 0x0201, write: writePoint, read: (from) => ({ type: "point", ...readPoint(from) }) },
   frozen: { number: 0x8202, write: () => undefined, read: () => ({ type: "frozen" }) },
   hole: {

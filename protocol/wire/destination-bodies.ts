@@ -6,7 +6,7 @@ import type { CopyAtDestination, DestinationMessage } from "../messages.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
-import { readPoint, writePoint } from "./point-fields.ts";
+import { POINTS_LOST_BODY, readPoint, writePoint } from "./point-fields.ts";
 import {
   CODE_LENGTH_MAX,
   digestCountOf,
@@ -75,6 +75,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
     write: writePoint,
     read: (from) => ({ type: "copy-point", ...readPoint(from) }),
   },
+  "points-lost": POINTS_LOST_BODY,
   damaged: {
     number: 0x8113,
     write: writeWanted,

@@ -2,15 +2,73 @@
  * Writes and reads recovery points and replication schedules. Migration and replication messages both use these fields.
  */
 
-import { KEEP_MAX, SCHEDULES_MAX } from "../limits.ts";
-import type { Point, Schedule } from "../messages.ts";
+import { KEEP_MAX, LACKS_MAX, POINTS_LOST_MAX, SCHEDULES_MAX } from "../limits.ts";
+import type { Message, Point, Schedule } from "../messages.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
+import type { MessageBody } from "./message-body.ts";
 import { GENERATION, ID_LENGTH_MAX } from "./shared-fields.ts";
 
 const POSITIVE = { min: 1, max: Number.MAX_SAFE_INTEGER };
 const FLAG = { min: 0, max: 1 };
 const HOUR = { min: 0, max: 24 };
 const RULES_MAX = 64;
+
+type BodyOf<Type> = MessageBody<Extract<Message, { type: Type }>>;
+
+export const CHOICES_BODY: BodyOf<"choices"> = {
+  number: 0x8020,
+  write({ choices }, to) {
+    to.integer(choices.length);
+    for (const { host, chosen, home } of choices)
+      for (const id of [host, chosen, home]) to.name(id, ID_LENGTH_MAX);
+    return undefined;
+  },
+  read: (from) => ({
+    type: "choices",
+    choices: Array.from({ length: from.integer("choices", { min: 0, max: SCHEDULES_MAX }) }, () => ({
+      host: from.name("host", ID_LENGTH_MAX),
+      chosen: from.name("chosen", ID_LENGTH_MAX),
+      home: from.name("home", ID_LENGTH_MAX),
+    })),
+  }),
+};
+
+export const LACKS_BODY: BodyOf<"lacks"> = {
+  number: 0x8021,
+  bitmapSets: LACKS_MAX,
+  write({ lacks }, to) {
+    to.integer(lacks.length);
+    for (const { host, point, blocks } of lacks) {
+      to.name(host, ID_LENGTH_MAX);
+      writePoint(point, to);
+      to.bitmaps(blocks);
+    }
+    return undefined;
+  },
+  read: (from) => ({
+    type: "lacks",
+    lacks: Array.from({ length: from.integer("lacks", { min: 0, max: LACKS_MAX }) }, () => ({
+      host: from.name("host", ID_LENGTH_MAX),
+      point: readPoint(from),
+      blocks: from.bitmaps("blocks"),
+    })),
+  }),
+};
+
+export const POINTS_LOST_BODY: BodyOf<"points-lost"> = {
+  number: 0x8120,
+  write({ points, reason }, to) {
+    to.integer(points.length);
+    for (const point of points) to.name(point, ID_LENGTH_MAX);
+    to.text(reason);
+    return undefined;
+  },
+  read(from) {
+    const length = from.integer("points", { min: 1, max: POINTS_LOST_MAX });
+    const points = Array.from({ length }, () => from.name("points", ID_LENGTH_MAX));
+    return { type: "points-lost", points, reason: from.text("reason") };
+  },
+};
 
 export function writePoint({ generation, number, atMs }: Point, to: FieldWriter): undefined {
   to.integer(generation);

@@ -25,7 +25,7 @@ import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape 
 import { MEMORY_CHANGES_BODY } from "./memory-changes-body.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
-import { readSchedules, writeSchedules } from "./point-fields.ts";
+import { CHOICES_BODY, LACKS_BODY, readSchedules, writeSchedules } from "./point-fields.ts";
 import {
   digestCountOf,
   GENERATION,
@@ -244,6 +244,8 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       schedules: readSchedules(from),
     }),
   },
+  choices: CHOICES_BODY,
+  lacks: LACKS_BODY,
   "drop-points": plainBody("drop-points", 0x8014, {}),
   "memory-short": {
     number: 0x0011,

@@ -40,7 +40,11 @@ export function digestCountOf(sizeBytes: number, level: HashLevel): number {
  * Returns a digest for each region or block in `range`, back to back: SHA-256, cut to 128 bits. The last region or
  * block of a disk may be short.
  */
-export async function digestsOf(store: BlockStore, range: DigestRange): Promise<Uint8Array> {
+export async function digestsOf(
+  store: BlockStore,
+  range: DigestRange,
+  onRead?: (bytes: number) => void,
+): Promise<Uint8Array> {
   const { level, start, count } = range;
   assert(start >= 0 && count >= 0 && start + count <= digestCountOf(store.sizeBytes, level));
   const unitBytes = unitBytesOf(level);
@@ -56,7 +60,10 @@ export async function digestsOf(store: BlockStore, range: DigestRange): Promise<
     const length = Math.min(units * unitBytes, store.sizeBytes - offset);
     const zero = await zeroes.has(offset, length);
     const bytes = buffer.subarray(0, length);
-    if (!zero) await readInPieces(store, offset, bytes);
+    if (!zero) {
+      await readInPieces(store, offset, bytes);
+      onRead?.(length);
+    }
     for (let unit = 0; unit < units; unit++) {
       const part = bytes.subarray(unit * unitBytes, Math.min((unit + 1) * unitBytes, length));
       const digest = zero ? digestOfZeroes(ofZeroes, part.length) : digestOf(part);

@@ -127,6 +127,14 @@ export const EXAMPLES = {
       digests: bytes(2 * DIGEST_SIZE_BYTES),
     },
   ],
+  choices: [{ type: "choices", choices: [{ host: "alpha", chosen: "beta", home: "gamma" }] }],
+  lacks: [
+    {
+      type: "lacks",
+      lacks: [{ host: "beta", point: { generation: 7, number: 4, atMs: 9 }, blocks: written }],
+    },
+  ],
+  "points-lost": [{ type: "points-lost", points: ["7.2", "6.end"], reason: "no space" }],
   "drop-points": [{ type: "drop-points" }],
   damaged: [{ type: "damaged", vbd: 0, runs: [{ start: 3, count: 2 }] }],
   "copy-point": [{ type: "copy-point", generation: 7, number: 412, atMs: 1_800_000_000_000 }],

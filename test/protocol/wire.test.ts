@@ -81,10 +81,13 @@ describe("messages of the migration protocol", () => {
     expect(optional.sort()).toEqual([
       SOURCE_BODIES.schedules.number,
       SOURCE_BODIES["drop-points"].number,
+      SOURCE_BODIES.choices.number,
+      SOURCE_BODIES.lacks.number,
       DESTINATION_BODIES["held-up"].number,
       DESTINATION_BODIES.abilities.number,
       DESTINATION_BODIES["copy-point"].number,
       DESTINATION_BODIES.damaged.number,
+      DESTINATION_BODIES["points-lost"].number,
     ]);
     expect(numbers).toHaveLength(Object.keys(EXAMPLES).length);
   });

@@ -10,6 +10,7 @@ import { hostPaths } from "../../config/host-paths.ts";
 import type { DomainDetail, DomainRow, HopReport, LeftOver } from "../../contract/api.ts";
 import { describeShortage } from "../../system/space-words.ts";
 import type { ApiDeps } from "../deps.ts";
+import { withRestart } from "../failover/failover-rows.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
 import { rowCalled } from "../names.ts";
 import { adviceOf, alarmOf, revocationAdvice } from "./advice.ts";
@@ -19,7 +20,12 @@ import { leftOver } from "./left-over.ts";
 import { withoutSecrets } from "./without-secrets.ts";
 
 export async function showDomain(deps: ApiDeps, query: string): Promise<DomainDetail> {
-  const [told] = await withToldRestarts(deps, [await detailOf(deps, query)]);
+  let found = await detailOf(deps, query);
+  if (found.restart?.state === "ready" || found.restart?.state === "no-copy") {
+    await deps.failover.askPromises(found.id);
+    found = withRestart(deps, found);
+  }
+  const [told] = await withToldRestarts(deps, [found]);
   const detail = withRevocation(deps, told!);
   return {
     ...detail,

@@ -1,10 +1,10 @@
 /** Builds a VM's failover summary: who votes, who would take over, what would be lost, and what the VM waits for. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { type Claim, isMajority, successorsOf } from "../../../protocol/guard/claim.ts";
+import { isMajority, successorsOf } from "../../../protocol/guard/claim.ts";
 import type { DomainRow, Restart } from "../../contract/api.ts";
-import type { HolderStatus, WatcherStatus } from "../../control/failover/failover-status.ts";
-import { lackOfMemory } from "../../control/failover/own-copies.ts";
+import type { FailoverStatus, HolderStatus, WatcherStatus } from "../../control/failover/failover-status.ts";
+import { firstToTakeOver, lackOfMemory } from "../../control/failover/own-copies.ts";
 import { BOOTS_MAX, BOOTS_WITHIN_MS } from "../../control/failover/restarts.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
@@ -13,7 +13,7 @@ import { named, roughly } from "../words.ts";
 type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "failover" | "membership" | "placements">;
 type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
-type About = { row: Row; claim: Claim; nameOf(host: string): string };
+type About = Pick<FailoverStatus, "claim" | "promises"> & { row: Row; nameOf(host: string): string };
 
 const STOPPED: Told = { state: "stopped", says: "it was shut down, and stays off if its host is lost" };
 const PAUSED: Told = {
@@ -28,8 +28,8 @@ const PAUSED: Told = {
 export function withRestart<R extends Row>(deps: Deps, row: R): R & Pick<DomainRow, "restart"> {
   const look = deps.failover.look(row.id);
   if (look === undefined || row.state === "gone") return row;
-  const { claim } = look;
-  const about = { row, claim, nameOf: (host: string) => hostNameOf(deps, host) };
+  const { claim, promises } = look;
+  const about = { row, claim, promises, nameOf: (host: string) => hostNameOf(deps, host) };
   const voters = claim.guard.voters.map((host) => ({
     host,
     hostName: about.nameOf(host),
@@ -85,31 +85,52 @@ function clockProblemOf({ fastClocks }: HolderStatus, { claim, nameOf }: About):
   return `time runs ${percent} % faster on ${hosts} than on ${nameOf(claim.owner)}, so leases are shorter; check the clocks and time services of these hosts`;
 }
 
-function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): Told {
+/** Returns why the host would not take over, by its own answer. */
+function refusalOf(host: string, { promises, nameOf }: About): string | undefined {
+  const promise = promises.get(host);
+  return promise && "obstacle" in promise ? `${nameOf(host)} would not: ${promise.obstacle}` : undefined;
+}
+
+/** `more` continues the sentence "beta would take over". */
+function ready({ host, waitsMs }: { host: string; waitsMs: number }, { nameOf }: About, more: string): Told {
+  const takesOver = nameOf(host);
+  if (waitsMs === 0) return { state: "ready", says: `${takesOver} would take over${more}`, takesOver };
+  const waitsSeconds = Math.ceil(waitsMs / 1000);
+  const says = `${takesOver} has just booted, and waits ${roughly(waitsSeconds)} more; then it would take over${more}`;
+  return { state: "ready", says, takesOver, waitsSeconds };
+}
+
+function successorOf({ fitness }: HolderStatus, about: About): Told {
+  const { row, claim, promises, nameOf } = about;
   const reasons: string[] = [];
+  /** By host that could take over: the age of its point. */
+  const ages = new Map<string, number>();
   let lacksMemory: string | undefined;
   for (const host of claim.copies) {
-    const takesOver = nameOf(host);
-    const answer = fitness.get(host) ?? {};
-    const { obstacle, freeMemoryBytes } = answer;
+    const name = nameOf(host);
+    const refusal = refusalOf(host, about);
+    // A promise includes the host's fitness, and may be newer.
+    const answer = (promises.has(host) && refusal === undefined ? undefined : fitness.get(host)) ?? {};
     const lack = lackOfMemory(answer, row);
     const point = row.protection?.find((copy) => copy.host === host)?.point;
-    if (obstacle !== undefined) reasons.push(obstacle);
+    if (answer.obstacle !== undefined) reasons.push(answer.obstacle);
     else if (lack !== undefined) {
-      reasons.push(`${takesOver} ${lack}`);
-      lacksMemory ??= takesOver;
+      reasons.push(`${name} ${lack}`);
+      lacksMemory ??= name;
     } else if (point === undefined || Number.parseInt(point.name, 10) < claim.since)
-      reasons.push(`${takesOver} has no recovery point yet`);
-    else {
-      const says = `${takesOver} would take over, and the last ${roughly(point.ageSeconds)} would be lost`;
-      return {
-        state: "ready",
-        says,
-        takesOver,
-        losesSeconds: point.ageSeconds,
-        ...(freeMemoryBytes !== undefined && { freeMemoryBytes }),
-      };
-    }
+      reasons.push(`${name} has no recovery point yet`);
+    else if (refusal !== undefined) reasons.push(refusal);
+    else ages.set(host, point.ageSeconds);
+  }
+  const first = firstToTakeOver([...ages.keys()], promises);
+  if (first !== undefined) {
+    const losesSeconds = ages.get(first.host)!;
+    const { freeMemoryBytes } = fitness.get(first.host) ?? {};
+    return {
+      ...ready(first, about, `, and the last ${roughly(losesSeconds)} would be lost`),
+      losesSeconds,
+      ...(freeMemoryBytes !== undefined && { freeMemoryBytes }),
+    };
   }
   if (reasons.length > 0) {
     const another = toType`sojourn protect ${row.name} --on HOST`;
@@ -125,11 +146,8 @@ function successorOf({ fitness }: HolderStatus, { row, claim, nameOf }: About): 
   return { state: "no-copy", says: "no host could take over, because the VM is not replicated", remedy };
 }
 
-function atWatcher(
-  { self, membership, placements }: Deps,
-  look: WatcherStatus,
-  { row, claim, nameOf }: About,
-): Told {
+function atWatcher({ self, membership, placements }: Deps, look: WatcherStatus, about: About): Told {
+  const { row, claim, promises, nameOf } = about;
   const { silentMs, freeInMs, copy, reachesVoters } = look;
   const owner = nameOf(claim.owner);
   const successors = successorsOf(claim);
@@ -144,10 +162,15 @@ function atWatcher(
     const published = placements.view(row.id)?.claim;
     if (published !== undefined && published.host !== claim.owner && published.generation < claim.since)
       return { state: "restarting", says: `${owner} was elected, and boots it`, takesOver: owner };
-    const [first] = claim.copies.map(nameOf);
-    if (first === undefined)
+    if (claim.copies.length === 0)
       return { state: "no-copy", says: "no host could take over, because the VM is not replicated" };
-    return { state: "ready", says: `${first} would take over from ${owner}`, takesOver: first };
+    const refusals = claim.copies.map((host) => refusalOf(host, about));
+    const first = firstToTakeOver(
+      claim.copies.filter((_, index) => refusals[index] === undefined),
+      promises,
+    );
+    if (first !== undefined) return ready(first, about, ` from ${owner}`);
+    return { state: "no-copy", says: `no host could take over now: ${refusals.join("; ")}` };
   }
   const silent = `${owner} has not renewed its lease for ${roughly(silentMs / 1000)}`;
   const obstacle =

@@ -18,7 +18,6 @@ import type { BusyOptions } from "../../contract/fields.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
-import { HostRefusal } from "../../control/peers/request.ts";
 import { TAKES_NO_LAYERS, TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -28,6 +27,7 @@ import { networkOutlook } from "../networks/network-outlook.ts";
 import { protectionOf } from "../replication/replication-methods.ts";
 import { dataWayTo } from "../ways/way-rows.ts";
 import { differencesOf } from "./host-differences.ts";
+import { type ReplicationEffects, replicationOutlook } from "./replication-outlook.ts";
 
 type PlanLayer = NonNullable<PlanRow["layers"]>[number];
 
@@ -36,7 +36,7 @@ type Answer = {
   hostName: string;
   probe: PlannedProbe;
   reachable: boolean;
-  protectionLost?: true;
+  effects?: ReplicationEffects;
 };
 
 /** Matches the error with which earlier versions refuse the `qcow2` setting of a VM. */
@@ -83,7 +83,7 @@ export async function plan(
       ask(deps, { ...peer, asked }, { candidate, state }),
       differencesAt(peer.host, asked),
     ]);
-    return { ...(await withPoints(answer, { asked, replications })), differences };
+    return { ...(await withPoints(deps, answer, { asked, replications })), differences };
   });
   const plans = await deps.data().plans.plan(
     id,
@@ -105,7 +105,7 @@ export async function plan(
     answers.map(({ host, probe }) => ("copies" in probe ? networkOutlook(deps, candidate.domain, host) : [])),
   );
   const ways = await Promise.all(answers.map(({ host }) => dataWayTo(deps, host)));
-  return answers.map(({ host, hostName, probe, reachable, differences, protectionLost }, index) => {
+  return answers.map(({ host, hostName, probe, reachable, differences, effects }, index) => {
     const [rows, layers] = [plans[index]!, lacked[index]!];
     const way = ways[index];
     const protection = fresh.find((copy) => copy.host === host);
@@ -123,34 +123,22 @@ export async function plan(
       ...(differences.length > 0 && { differences }),
       ...(outlooks[index]!.length > 0 && { networks: outlooks[index]! }),
       ...(protection && { protection }),
-      ...(protectionLost && { protectionLost }),
+      ...effects,
     };
   });
 }
 
-/**
- * Adds the recovery point of the host's replica to its answer, if the VM is or was replicated. Sets `protectionLost` if
- * the host's version is too old to continue the replication.
- */
+/** Adds the recovery point of the host's replica to its answer, and what a migration would change of the replication. */
 async function withPoints(
+  deps: ApiDeps,
   answer: Answer,
   { asked, replications }: { asked: Promise<HostAsker>; replications: readonly ReplicationRecord[] },
 ): Promise<Answer> {
   const { host, probe } = answer;
-  if (replications[0] === undefined || !("copies" in probe)) return answer;
-  try {
-    const { exact: point } = await (await asked).points(
-      replications[0].domain,
-      AbortSignal.timeout(ASKED_MS),
-    );
-    const isThere = probe.copies.every(({ kind }) => kind !== "none");
-    return point && isThere ? { ...answer, probe: { ...probe, exact: { host, point } } } : answer;
-  } catch (error) {
-    // Hosts of earlier versions lack this RPC method.
-    return error instanceof HostRefusal && replications.some(({ everyMs }) => everyMs !== undefined)
-      ? { ...answer, protectionLost: true }
-      : answer;
-  }
+  if (!("copies" in probe)) return answer;
+  const { exact: point, ...effects } = await replicationOutlook(deps, await asked, replications);
+  const isThere = probe.copies.every(({ kind }) => kind !== "none");
+  return { ...answer, effects, ...(point && isThere && { probe: { ...probe, exact: { host, point } } }) };
 }
 
 type Compared = Answer & { differences: readonly HostDifference[] };

@@ -29,6 +29,9 @@ export const Restart = z.strictObject({
   patience: Count.describe("multiplies all times of a lease"),
   term: Count.describe("rises with each election"),
   takesOver: z.string().describe("the name of the host that would take over first").exactOptional(),
+  waitsSeconds: Seconds.describe(
+    "how long that host would wait first, because it has just booted",
+  ).exactOptional(),
   losesSeconds: Seconds.describe(
     "the age of that host's replica; only the VM's own host knows this",
   ).exactOptional(),

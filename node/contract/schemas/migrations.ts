@@ -113,6 +113,18 @@ export const MigrationSummary = z.strictObject({
 });
 export type MigrationSummary = z.infer<typeof MigrationSummary>;
 
+const replicationEffects = {
+  replicationChanges: z
+    .array(z.strictObject({ from: z.string(), to: z.string() }))
+    .readonly()
+    .describe("after the migration, the VM is replicated to the host `to` instead of `from`")
+    .exactOptional(),
+  pointsLost: z
+    .strictObject({ points: z.array(z.string()).readonly(), reason: z.string() })
+    .describe("recovery points from earlier visits that the destination deletes, the newest first")
+    .exactOptional(),
+};
+
 /** The result of a finished migration: how long it took, how long the guest was paused, and how much was sent. */
 export const HopReport = z.strictObject({
   migration: z.string(),
@@ -159,6 +171,10 @@ export const HopReport = z.strictObject({
   pulled: Count,
   superseded: Count,
   iterations: Count,
+  comparedBytes: Bytes.describe(
+    "what the source read of the disks to compare them; the destination read the same ranges",
+  ).exactOptional(),
+  ...replicationEffects,
   protectionLost: z
     .boolean()
     .describe(
@@ -245,6 +261,7 @@ export const PlanRow = z.strictObject({
   ).exactOptional(),
   refusal: z.string().describe("why the destination would refuse the VM").exactOptional(),
   protection: Protection.describe("the replication to that host").exactOptional(),
+  ...replicationEffects,
   protectionLost: z
     .boolean()
     .describe(

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { Claim } from "../../../protocol/guard/claim.ts";
 import type { Answer, Request } from "../../../protocol/guard/state.ts";
 import { withoutFileLayers } from "../../../protocol/layers.ts";
 import { FAILOVER_PROTOCOL } from "../../../protocol/limits.ts";
@@ -48,6 +49,7 @@ const Question = z.discriminatedUnion("ask", [
     ask: z.literal("fitness"),
     domain: DomainDescribed.pick({ id: true, name: true, hypervisor: true, config: true }),
   }),
+  z.strictObject({ ask: z.literal("promise"), ...about }),
   z.strictObject({ ask: z.literal("leased"), domain: IdText }),
   z.strictObject({ ask: z.literal("outlook"), domain: IdText }),
   z.strictObject({ ask: z.literal("farewell") }),
@@ -61,6 +63,27 @@ const Fitness = z.object({
   freeMemoryBytes: z.exactOptional(z.number().min(0)),
 });
 export type Fitness = z.infer<typeof Fitness>;
+
+/**
+ * Why a host would not take a VM over if its owner were lost now, or the generation that it would start. `waitsMs`: how
+ * long it would wait, because it has just booted. `replica` is absent if it would start from an unfinished migration.
+ */
+const TakeoverPromise = z.union([
+  z.object({ obstacle: z.string().max(4096) }),
+  z.object({
+    generation: z.int().min(0),
+    waitsMs: z.number().min(0),
+    replica: z.exactOptional(
+      z.object({
+        host: IdText,
+        generation: z.int().min(0),
+        point: z.exactOptional(z.union([z.literal("end"), z.object({ name: IdText, atMs: z.number() })])),
+        damagedBytes: z.exactOptional(z.int().min(0)),
+      }),
+    ),
+  }),
+]);
+export type TakeoverPromise = z.infer<typeof TakeoverPromise>;
 
 /**
  * A host's view of a VM with failover. `isBound`: the host has granted a lease lately, and may not vote for another
@@ -80,6 +103,7 @@ export type FailoverAnswers = {
   request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
   invite(peer: string, domain: string, guard: GuardName): Promise<void>;
   fitness(domain: FailoverCandidate): Promise<Fitness>;
+  promise(domain: string, claim: Claim): Promise<TakeoverPromise>;
   /**
    * Resolves when this host, the destination of the VM's migration, has got a lease and passed it to its fencing
    * process.
@@ -104,6 +128,8 @@ export function serveFailover(network: Pick<Network, "handle">, answers: Failove
         return answers.invite(peer, question.domain, question.guard);
       case "fitness":
         return answers.fitness(question.domain);
+      case "promise":
+        return answers.promise(question.domain, question.claim);
       case "leased":
         return answers.leased(question.domain);
       case "outlook":
@@ -155,6 +181,15 @@ export class FailoverLink {
     // CDs and kernels do not matter for fencing, and an earlier version could not read settings with their layers.
     const domain = withoutFileLayers({ id, name, hypervisor, config });
     return Fitness.parse(await this.#ask(host, { ask: "fitness", domain }));
+  }
+
+  /** Rejects if the host runs an earlier version without this RPC method. */
+  async promise(
+    host: string,
+    asked: { domain: string; claim: Claim },
+    timeoutMs: number,
+  ): Promise<TakeoverPromise> {
+    return TakeoverPromise.parse(await this.#ask(host, { ask: "promise", ...asked }, timeoutMs));
   }
 
   async leased(host: string, domain: string, timeoutMs: number): Promise<void> {

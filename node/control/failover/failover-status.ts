@@ -5,12 +5,13 @@ import { isOwnerSilent } from "../../../protocol/guard/election.ts";
 import { isGuarded } from "../../../protocol/guard/guard.ts";
 import { timesIn } from "../../../protocol/guard/state.ts";
 import type { FailoverDomain } from "./failover-domain.ts";
-import type { FailoverLink, Fitness } from "./failover-link.ts";
+import type { FailoverLink, Fitness, TakeoverPromise } from "./failover-link.ts";
 import type { FailoverUpkeep } from "./failover-upkeep.ts";
 import { givesWayTo } from "./giving-way.ts";
 import type { LeaseFeed } from "./lease-feed.ts";
 import type { OwnCopies, OwnCopy } from "./own-copies.ts";
 import type { Restarts } from "./restarts.ts";
+import type { TakeoverPromises } from "./takeover-promises.ts";
 
 export type HolderStatus = {
   role: "holder";
@@ -45,7 +46,10 @@ export type WatcherStatus = {
   reachesVoters: boolean;
 };
 
-export type FailoverStatus = { claim: Claim } & (HolderStatus | WatcherStatus);
+export type FailoverStatus = { claim: Claim; promises: ReadonlyMap<string, TakeoverPromise> } & (
+  | HolderStatus
+  | WatcherStatus
+);
 
 type LookDeps = {
   nowMs(): number;
@@ -54,11 +58,12 @@ type LookDeps = {
   copies: OwnCopies;
   restarts: Restarts;
   upkeep: FailoverUpkeep;
+  promises: TakeoverPromises;
 };
 
 /** Returns the VM's failover status; undefined if it has no failover group, or this host has no role in it. */
 export function lookAt(
-  { nowMs, feed, link, copies, restarts, upkeep }: LookDeps,
+  { nowMs, feed, link, copies, restarts, upkeep, promises }: LookDeps,
   domain: FailoverDomain,
 ): FailoverStatus | undefined {
   const { id, state, read } = domain;
@@ -69,6 +74,7 @@ export function lookAt(
     const isSilent = isOwnerSilent(state, nowMs());
     return {
       claim,
+      promises: promises.of(domain),
       role: "watcher",
       freeInMs: Math.max(0, state.boundUntilMs - nowMs()),
       silentMs: isSilent ? nowMs() - state.boundUntilMs + promiseMs : undefined,
@@ -80,6 +86,7 @@ export function lookAt(
   const { problem = fuse?.problem, isExhausted } = restarts.look(id);
   return {
     claim,
+    promises: promises.of(domain),
     role: "holder",
     problem,
     isExhausted,

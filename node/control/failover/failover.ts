@@ -35,6 +35,7 @@ import { LeaseFeed } from "./lease-feed.ts";
 import { adopterOf, OwnCopies } from "./own-copies.ts";
 import { OBJECTION_MS } from "./published-owners.ts";
 import { LEASE_LEFT_MS, Restarts } from "./restarts.ts";
+import { TakeoverPromises } from "./takeover-promises.ts";
 
 const TICK_MS = 500;
 /**
@@ -58,7 +59,12 @@ export function tickMsOf(patiences: readonly number[]): number {
 }
 
 export class Failover {
-  readonly #deps: ChangeDeps & { copies: OwnCopies; restarts: Restarts; upkeep: FailoverUpkeep };
+  readonly #deps: ChangeDeps & {
+    copies: OwnCopies;
+    restarts: Restarts;
+    upkeep: FailoverUpkeep;
+    promises: TakeoverPromises;
+  };
   readonly #domains = new Map<string, FailoverDomain>();
   /** Serializes the changes of failover groups. */
   readonly #changes = new Turns();
@@ -77,7 +83,8 @@ export class Failover {
       restarts: new Restarts({ ...deps, feed, passedOver: (id) => this.#deps.copies.passedOver(id) }),
     };
     const upkeep = new FailoverUpkeep({ ...shared, replace: (domain, wish) => this.begin(domain, wish) });
-    this.#deps = { ...shared, upkeep, copies: new OwnCopies(shared) };
+    const copies = new OwnCopies(shared);
+    this.#deps = { ...shared, upkeep, copies, promises: new TakeoverPromises({ ...shared, copies }) };
   }
 
   /** Reads the records, and answers other hosts. Call it before the network starts. */
@@ -102,6 +109,7 @@ export class Failover {
       },
       invite: (peer, domain, guard) => this.#invited(peer, domain, guard),
       fitness: (domain) => copies.fitness(domain),
+      promise: (domain, claim) => copies.promise(domain, claim),
       leased: (domain) => this.#leased(domain),
       outlook: (domain) => this.#outlook(domain),
       farewell: async (peer) => void (await Promise.all(this.#active.map((domain) => domain.farewell(peer)))),
@@ -126,6 +134,12 @@ export class Failover {
   look(domain: string): FailoverStatus | undefined {
     const known = this.#domains.get(domain);
     return known && lookAt(this.#deps, known);
+  }
+
+  /** Asks the hosts with a replica whether they would take over now, so that `look` is up to date. Never rejects. */
+  async askPromises(id: string): Promise<void> {
+    const domain = this.#domains.get(id);
+    if (domain?.isActive) await this.#deps.promises.ask(domain);
   }
 
   /** The VMs in whose failover this host has a role. */
@@ -156,7 +170,7 @@ export class Failover {
   async begin(id: string, wish: FailoverRequest): Promise<void> {
     const domain = this.#of(id);
     await this.#change(id, () => beginGuard(this.#deps, domain, wish));
-    await this.#deps.upkeep.ask(domain);
+    await Promise.all([this.#deps.upkeep.ask(domain), this.askPromises(id)]);
   }
 
   /** Turns automatic failover off for a VM of this host, if it is on. Throws DOMAIN_GUARDED. */
@@ -397,13 +411,14 @@ export class Failover {
   }
 
   #tick(): void {
-    const { feed, restarts, upkeep } = this.#deps;
+    const { feed, restarts, upkeep, promises } = this.#deps;
     const active = this.#active;
     this.#timer = undefined;
     for (const domain of active) {
       domain.tick();
       if (!this.#changing.has(domain.id)) restarts.tend(domain);
       upkeep.tend(domain);
+      promises.tend(domain);
       this.#yieldToOperator(domain);
     }
     if (feed.hasMarks || active.some(({ isHolder, isHeir }) => isHolder || isHeir)) void feed.feed();

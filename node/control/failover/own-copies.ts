@@ -7,7 +7,7 @@ import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { type Copy, compareCopies, datedCopy, isPassedOver } from "../recovery/copies.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
-import type { FailoverLink, Fitness } from "./failover-link.ts";
+import type { FailoverLink, Fitness, TakeoverPromise } from "./failover-link.ts";
 
 /**
  * The generation of the state that this host would start, or why it would start none. `yieldsTo`: the host that takes
@@ -98,7 +98,16 @@ export class OwnCopies {
     );
   }
 
-  async #look(domain: string, claim: Claim): Promise<OwnCopy> {
+  /** Answers while the owner is up. Rejects while the VM migrates to this host, which changes the answer at each step. */
+  async promise(domain: string, claim: Claim): Promise<TakeoverPromise> {
+    for (const { domain: id, role, record } of await this.#deps.metadata.journal.list())
+      if (id === domain && role === "destination" && record.phase !== "aborted")
+        throw new Error("the VM is migrating to this host");
+    return this.#ownPart(domain, claim);
+  }
+
+  /** Says whether this host would take over, as far as it knows by itself. A failover and `show` both go by this. */
+  async #ownPart(domain: string, claim: Claim): Promise<TakeoverPromise> {
     const { data, nowMs, afterBootMs, nameOf, metadata } = this.#deps;
     if ((await metadata.domains.get(domain))?.state === "gone")
       return { obstacle: "the VM was removed, or restored from a backup" };
@@ -116,27 +125,34 @@ export class OwnCopies {
         obstacle:
           "its replica is too old: it is from before the last failover, or before failover was enabled",
       };
-    if (await this.#isLeaseless(domain, claim.owner)) {
-      const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
-      return { obstacle: `${nameOf(claim.owner)} is up, and may run the VM without a lease: ${why}` };
-    }
-    // After a power cut on all hosts, the owner may just be slower to boot. Wait for it, because it has the latest
-    // writes.
-    if (nowMs() < afterBootMs)
-      return {
-        obstacle: `it has just booted, and waits ${Math.ceil((afterBootMs - nowMs()) / 1000)} s more`,
-      };
     const fitness = await this.fitness(found.description);
     if (fitness.obstacle !== undefined) return { obstacle: fitness.obstacle };
     // Check the free memory only for a boot: a guest that exists on this host has its memory already.
     const lack = mine.guest === "none" ? lackOfMemory(fitness, found.description) : undefined;
     if (lack !== undefined) return { obstacle: `it ${lack}` };
-    if (adoption.from !== "replica") {
+    // After a power cut on all hosts, the owner may just be slower to boot. Wait for it, because it has the latest
+    // writes.
+    const waitsMs = Math.max(0, afterBootMs - nowMs());
+    if (adoption.from !== "replica") return { generation, waitsMs };
+    const replica = await datedCopy(this.#deps, domain, { host: mine.host, generation });
+    if (replica === undefined) return { obstacle: "another program has changed its replica" };
+    return { generation, waitsMs, replica };
+  }
+
+  async #look(domain: string, claim: Claim): Promise<OwnCopy> {
+    const { nameOf } = this.#deps;
+    const promise = await this.#ownPart(domain, claim);
+    if ("obstacle" in promise) return promise;
+    const { generation, waitsMs, replica: own } = promise;
+    if (await this.#isLeaseless(domain, claim.owner)) {
+      const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
+      return { obstacle: `${nameOf(claim.owner)} is up, and may run the VM without a lease: ${why}` };
+    }
+    if (waitsMs > 0) return { obstacle: `it has just booted, and waits ${Math.ceil(waitsMs / 1000)} s more` };
+    if (own === undefined) {
       this.#damaged.delete(domain);
       return { generation };
     }
-    const own = await datedCopy(this.#deps, domain, { host: mine.host, generation });
-    if (own === undefined) return { obstacle: "another program has changed its replica" };
     // Reuse a running comparison. Earlier versions ignore damage, so hosts could otherwise ask each other in a loop.
     if (!this.#comparing.has(domain))
       this.#comparing.set(
@@ -165,7 +181,7 @@ export class OwnCopies {
         generation === undefined ? undefined : await datedCopy(this.#deps, domain, { host, generation });
       if (copy === undefined) return undefined;
       if (isPassedOver(copy, own)) return void damaged.push(host);
-      if (!isPassedOver(own, copy) && !isMuchNewer(copy, own)) return undefined;
+      if (!yieldsTo(own, copy)) return undefined;
       // That host makes the same check, but never asks back: a host only asks those with a better replica.
       const outlook = await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined);
       return outlook?.mayTakeOver ? copy : undefined;
@@ -180,6 +196,23 @@ export class OwnCopies {
     this.#yielding.set(domain, { term: claim.term, sinceMs, atMs: nowMs() });
     return nowMs() - sinceMs < 2 * timesOf(claim.guard).promiseMs ? better : undefined;
   }
+}
+
+/** Whether the host with the replica `own` lets the one with `other` take over. */
+function yieldsTo(own: Copy, other: Copy): boolean {
+  return !isPassedOver(other, own) && (isPassedOver(own, other) || isMuchNewer(other, own));
+}
+
+/** Returns the host that would take over. `hosts`: those without an obstacle, in the order in which they stand. */
+export function firstToTakeOver(
+  hosts: readonly string[],
+  promises: ReadonlyMap<string, TakeoverPromise>,
+): { host: string; waitsMs: number } | undefined {
+  const all = hosts.map((host) => ({ host, waitsMs: 0, replica: undefined, ...promises.get(host) }));
+  const soonestMs = Math.min(...all.map(({ waitsMs }) => waitsMs));
+  const soonest = all.filter(({ waitsMs }) => waitsMs === soonestMs);
+  const yields = (own: Copy): boolean => soonest.some(({ replica }) => replica && yieldsTo(own, replica));
+  return soonest.find(({ replica }) => replica === undefined || !yields(replica)) ?? soonest[0];
 }
 
 /** Whether `other` is newer than `own` by more than NEWER_BY_MS. */

@@ -121,6 +121,11 @@ export class Peers {
     return this.#peers.get(host)?.hostName ?? this.#names.get(host) ?? host.slice(-8);
   }
 
+  /** Whether this other host is a member of the cluster. */
+  isMember(host: string): boolean {
+    return this.#peers.has(host);
+  }
+
   /**
    * The addresses at which the host takes disk and memory data, best first, separated by commas. A placeholder
    * (`nowhere`) stands for asking the host to dial this one, another (`atRelay`) for a meeting. Known addresses are

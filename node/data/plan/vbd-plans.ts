@@ -62,7 +62,7 @@ export async function planVbds(
     const rows: PlanVbd[] = [];
     if ("copies" in probe) {
       const { exact } = probe;
-      const since = exact && (await replication.since(record, exact.host, exact.point));
+      const since = exact && (await replication.since(record, exact.host, exact.point, written));
       for (const [vbd, copy] of probe.copies.entries())
         rows.push(
           await planVbd(copy, vbd, exact && since && { name: nameOfPoint(exact.point), since: since[vbd]! }),

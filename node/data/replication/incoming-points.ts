@@ -3,7 +3,7 @@
 import { addAbortListener } from "node:events";
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import type { Point, SourceMessage } from "../../../protocol/messages.ts";
+import type { Point, PointsLost, SourceMessage } from "../../../protocol/messages.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
@@ -149,10 +149,16 @@ export class IncomingPoints {
   }
 
   /**
-   * Sets aside the points that a migration to this host would destroy. Call this after `settle`. Throws POINTS_KEPT.
+   * Sets aside the points that a migration to this host would destroy. Returns the earlier ones that gave way.
+   * Call this after `settle`. Throws POINTS_KEPT.
    */
-  async setAside(domain: string, signal: AbortSignal): Promise<void> {
-    await this.#jobs.run({ id: domain }, "rollback", () => this.#aside.add(domain, { signal }));
+  async setAside(domain: string, signal: AbortSignal): Promise<PointsLost | undefined> {
+    return (await this.#jobs.run({ id: domain }, "rollback", () => this.#aside.add(domain, { signal }))).lost;
+  }
+
+  /** Returns what `setAside` would return now. */
+  wouldLose(domain: string): Promise<PointsLost | undefined> {
+    return this.#aside.wouldLose(domain);
   }
 
   /**
@@ -173,7 +179,7 @@ export class IncomingPoints {
     const notes = isChanged ? ["its disks have the changes of another program"] : [];
     try {
       // The VM is down, so save only the states that exist nowhere else, and never let a failure prevent the adoption.
-      const saved = await this.#aside.add(id, {
+      const { saved } = await this.#aside.add(id, {
         only: (state) => state.ownEndUntilMs !== undefined && nameOfState(state) !== (point ?? newest.name),
         ...(isFailover && { copyBytesMax: FAILOVER_COPY_BYTES_MAX }),
       });

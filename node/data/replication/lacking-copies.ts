@@ -4,7 +4,7 @@
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import type { Point } from "../../../protocol/messages.ts";
+import type { Lack, Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { type Disks, runningDisks } from "../snapshot/disks.ts";
@@ -75,5 +75,15 @@ export class LackingCopies {
     const { whole, sent } = this.#since.get(host) ?? {};
     const written = [whole, sent].find((each) => isSamePoint(each?.point, point))?.writes.peek();
     return written && [...written];
+  }
+
+  /** Returns `since` for all hosts and points for which it is known. */
+  lacks(): Lack[] {
+    return [...this.#since].flatMap(([host, { whole, sent }]) =>
+      [whole, sent].flatMap((since) => {
+        const blocks = since?.writes.peek();
+        return since && blocks ? [{ host, point: since.point, blocks }] : [];
+      }),
+    );
   }
 }

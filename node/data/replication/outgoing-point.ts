@@ -9,9 +9,9 @@
 import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { HashDescent, type HashRequest } from "../../../protocol/hash-descent.ts";
-import { chooseSyncMethod } from "../../../protocol/ladder.ts";
+import { chooseSyncMethod, isSuspicious } from "../../../protocol/ladder.ts";
 import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import type { CopyAtDestination, Schedule, VbdIndex } from "../../../protocol/messages.ts";
+import type { Choice, CopyAtDestination, Schedule, VbdIndex } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
@@ -23,6 +23,7 @@ import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
+import { fits } from "../attachment/writes-since.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
@@ -57,6 +58,9 @@ export type PointRequest = {
   limiter: RateLimiter;
   /** All schedules of the VM, for the other host to know. */
   schedules?: readonly Schedule[];
+  choices?: readonly Choice[];
+  /** Returns the blocks that were written since a point of the other host: see `PointSources.since`. */
+  since?(point: Point, written: readonly BlockBitmap[]): Promise<readonly BlockBitmap[] | undefined>;
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean;
 };
@@ -125,11 +129,12 @@ export class OutgoingPoint {
     copies: LackingCopies,
     nextNumber: () => Promise<number>,
   ): Promise<{ point: Point; state: string }> {
-    const { domain, protection, schedules, quiesce } = this.#request;
+    const { domain, protection, schedules, choices, quiesce } = this.#request;
     const { host } = protection;
     const { generation } = domain;
     return this.#connected(async (talk, accepted, { allocate }) => {
       if (schedules) await talk.tell({ type: "schedules", domain: domain.id, generation, schedules });
+      if (choices) await talk.tell({ type: "choices", choices });
       return copies.disks.hold(async () => {
         this.#ended.signal.throwIfAborted();
         const lacking =
@@ -231,9 +236,20 @@ export class OutgoingPoint {
     const log = await readGenerationLog(this.#deps.metadata, domain);
     const isOfThisStay = protection.state === state && point?.generation === domain.generation;
     const own = await this.#ownBlocksOf(talk);
+    const held = talk.ownBlocks;
+    const sinceHeld = held && (await this.#request.since?.(held.since, written));
     const blocks: BlockBitmap[] = [];
     for (const [vbd, copy] of found.entries()) {
       const store = disks.store(vbd);
+      const later = sinceHeld && fits(sinceHeld, domain) ? sinceHeld[vbd] : undefined;
+      if (later !== undefined && copy.kind !== "none" && !isSuspicious(later)) {
+        // An interrupted point has overwritten these blocks, so most of them need not be sent again.
+        const overwritten = held!.blocks[vbd]!;
+        later.subtract(overwritten);
+        later.union(await this.#compare(talk, vbd, store, overwritten));
+        blocks.push(later);
+        continue;
+      }
       // Ignore `own` if the replica's file is gone: hosts of earlier versions report their own writes even then.
       if (own !== undefined && copy.kind !== "none" && untrusted[vbd] === undefined) {
         const either = own.blocks[vbd]!;

@@ -34,10 +34,12 @@ import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { changeChoices } from "./choices.ts";
 import { hasOtherBase, hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateDeps,
   isUntouched,
+  namedPoint,
   receivingCommit,
   seemsUntouched,
   stateFrom,
@@ -76,7 +78,7 @@ type OwnBlocks = Extract<PointKeeperMessage, { type: "own-blocks" }>;
 const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchronised"]);
 
 export class PointReception {
-  /** Set by `open`: the blocks that this host wrote as the VM's former owner, if they are known. */
+  /** Set by `open`: the blocks in which the replica may differ from a point, if they are known. */
   ownBlocks: OwnBlocks | undefined;
   isWhole = false;
   readonly #deps: ReceptionDeps & RearrangementDeps;
@@ -167,6 +169,8 @@ export class PointReception {
     const isAsLeft =
       record !== undefined && !isTouched && created.length === 0 && rearrangement === undefined;
     if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
+    const isCertain = isAsLeft && !wasKilled && !this.#isFromFile && haveSameDisks(known!, domain);
+    if (isCertain && whole !== undefined) this.#buildOn(record);
     await this.#markReceiving({
       known,
       vbds,
@@ -176,6 +180,15 @@ export class PointReception {
     });
     room.begin(migration, [...files.map(({ path }) => path), ...logs.filter((log) => log !== undefined)]);
     return { session: this.#state, copies };
+  }
+
+  /** Lets the source send only what was written since the replica's point, whichever host has sent that point. */
+  #buildOn(record: PointRecord): void {
+    const since = namedPoint(record);
+    if (since === undefined) return;
+    // The undo logs lead back to exactly that point, also if this session is interrupted.
+    this.#state = stateAt(this.#state, since);
+    this.ownBlocks = { type: "own-blocks", since, isTight: true, blocks: this.#writer.changed };
   }
 
   async received(message: PointSenderMessage): Promise<void> {
@@ -204,6 +217,10 @@ export class PointReception {
           generation,
           schedules,
         });
+      }
+      case "choices": {
+        const { domain, generation } = this.#begin;
+        return changeChoices(this.#deps, { id: domain.id, generation }, () => message.choices);
       }
       case "frozen":
         this.#isFrozen = true;
@@ -291,9 +308,7 @@ export class PointReception {
       source === peer &&
       known?.owner === peer &&
       known.generation === generation &&
-      haveSameVbds(known, domain) &&
-      !hasOtherBase(known, domain) &&
-      `${qcow2Names(known)}` === `${qcow2Names(domain)}`
+      haveSameDisks(known, domain)
     );
   }
 
@@ -466,6 +481,15 @@ export async function takeSchedules(deps: ReceptionDeps, told: Told): Promise<vo
   await kept
     .prune(domain, { keepMax })
     .catch((error: unknown) => log.warn("an older recovery point could not be deleted", { domain, error }));
+}
+
+/** Whether the disks have the same names, sizes, formats and base images. */
+function haveSameDisks(known: DomainRecord, domain: DomainDescription): boolean {
+  return (
+    haveSameVbds(known, domain) &&
+    !hasOtherBase(known, domain) &&
+    `${qcow2Names(known)}` === `${qcow2Names(domain)}`
+  );
 }
 
 function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {

@@ -6,21 +6,22 @@
 
 import { createHash } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import type { Point } from "../../../protocol/messages.ts";
+import type { Lack, Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Attachment } from "../attachment/attachment.ts";
+import { fits } from "../attachment/writes-since.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { stoppedDisks } from "../snapshot/disks.ts";
 import { LackingCopies } from "./lacking-copies.ts";
-import { changeTerms } from "./terms.ts";
+import { type KeepLacks, StoredLacks, type StoredLacksDeps } from "./stored-lacks.ts";
+import { changeTerms, schedulesOf } from "./terms.ts";
 
-export type PointSourcesDeps = { self: string; metadata: Metadata; domains: HostDomains };
+export type PointSourcesDeps = StoredLacksDeps & { self: string; domains: HostDomains };
 
 type Known = { attachment: Attachment; copies: LackingCopies; generation: number };
 
@@ -28,12 +29,14 @@ type Rest = NonNullable<TermsRecord["rest"]>;
 
 export class PointSources {
   readonly #deps: PointSourcesDeps;
+  readonly #stored: StoredLacks;
   readonly #known = new Map<string, Known>();
   /** Several hosts may get their last point at the same time, and each adds itself to the list. */
   readonly #noting = new Turns();
 
   constructor(deps: PointSourcesDeps) {
     this.#deps = deps;
+    this.#stored = new StoredLacks(deps);
   }
 
   /** Returns what is known of the replicas of a VM whose disks are open; undefined if they are not. */
@@ -55,6 +58,49 @@ export class PointSources {
 
   forget(id: string): void {
     this.#known.delete(id);
+    this.#stored.forgetResumed(id);
+  }
+
+  /** See `StoredLacks.expect`. */
+  expect(stay: Pick<DomainRecord, "id" | "generation" | "vbds">): KeepLacks {
+    return this.#stored.expect(stay);
+  }
+
+  /** Takes over what the last daemon knew. Call this before any disk is opened. Never rejects. */
+  async resume(): Promise<void> {
+    await this.#stored.resume().catch((error: unknown) => {
+      this.#deps.log.warn("what the replicas lack could not be read, so they are compared", { error });
+    });
+  }
+
+  /** Closes the disks of all VMs, because the daemon stops. Then stores what their replicas lack. */
+  async closeAll(): Promise<void> {
+    const { domains, log } = this.#deps;
+    const open = [...this.#known].filter(
+      ([id, { attachment }]) => domains.vbds.attachment(id) === attachment,
+    );
+    await domains.vbds.stopAll();
+    await this.#save(new Map(open)).catch((error: unknown) => {
+      log.warn("what the replicas lack could not be saved, so they will be compared", { error });
+    });
+  }
+
+  /** `justClosed`: the VMs whose disks were open until now. */
+  async #save(justClosed: ReadonlyMap<string, Known>): Promise<void> {
+    const { metadata, self } = this.#deps;
+    const all: { record: DomainRecord; lacks: Lack[] }[] = [];
+    for (const id of new Set([...this.#known.keys(), ...this.#stored.resumedDomains])) {
+      const record = await metadata.domains.get(id);
+      if (record?.owner !== self) continue;
+      const known = justClosed.get(id);
+      const copies = known?.generation === record.generation ? known.copies : await this.#closed(record);
+      const lacks = await this.#useful(record, [
+        ...(copies?.lacks() ?? []),
+        ...(await this.#stored.resumed(record)),
+      ]);
+      if (lacks.length > 0) all.push({ record, lacks });
+    }
+    await this.#stored.save(all);
   }
 
   /**
@@ -97,8 +143,46 @@ export class PointSources {
     return points.some((got) => got.host === host && isSamePoint(got.point, point));
   }
 
+  /**
+   * Returns the blocks that were written since the host's point; undefined if that is not known. With `written`, the
+   * blocks of the present generation, it also knows points from before the VM's arrival or the daemon's start.
+   */
+  async since(
+    record: DomainRecord,
+    host: string,
+    point: Point,
+    written?: readonly BlockBitmap[],
+  ): Promise<readonly BlockBitmap[] | undefined> {
+    const tracked = await this.#trackedSince(record, host, point);
+    if (tracked !== undefined || written === undefined) return tracked;
+    return (await this.#stored.of(record, written)).find((lack) => isSameBase(lack, { host, point }))?.blocks;
+  }
+
+  /** Returns `since` for each point that a replica may have now. The scheduled replicas come first. */
+  async lacks(record: DomainRecord, written: readonly BlockBitmap[]): Promise<Lack[]> {
+    const isOpen = this.#deps.domains.vbds.attachment(record.id) !== undefined;
+    const last = isOpen ? [] : ((await this.#rest(record))?.points ?? []);
+    const copies = isOpen ? this.running(record.id) : await this.#closed(record);
+    return this.#useful(record, [
+      ...last.map((got) => ({ ...got, blocks: noBlocks(record) })),
+      ...(copies?.lacks() ?? []),
+      ...(await this.#stored.of(record, written)),
+    ]);
+  }
+
+  /** Drops repeated sets, and those of points that their replicas have left behind. */
+  async #useful(record: DomainRecord, lacks: readonly Lack[]): Promise<Lack[]> {
+    if (lacks.length === 0) return [];
+    return (await schedulesOf(this.#deps, record.id))
+      .flatMap(({ host, point }) =>
+        lacks.filter((lack) => lack.host === host && !isBefore(lack.point, point)),
+      )
+      .filter(({ blocks }) => fits(blocks, record))
+      .filter((lack, index, all) => all.findIndex((each) => isSameBase(each, lack)) === index);
+  }
+
   /** As `LackingCopies.since`, also for a VM that is off. */
-  async since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
+  async #trackedSince(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
     if (this.#deps.domains.vbds.attachment(record.id) !== undefined)
       return this.running(record.id)?.since(host, point);
     if (await this.isLast(record, host, point)) return noBlocks(record);
@@ -138,6 +222,14 @@ export class PointSources {
     const text = JSON.stringify([record.generation, this.#deps.domains.describe(record)]);
     return createHash("sha256").update(text).digest("hex");
   }
+}
+
+function isSameBase(lack: Lack, { host, point }: Omit<Lack, "blocks">): boolean {
+  return lack.host === host && isSamePoint(lack.point, point);
+}
+
+function isBefore(point: Point, other: Point | undefined): boolean {
+  return other !== undefined && (point.generation - other.generation || point.number - other.number) < 0;
 }
 
 function noBlocks({ vbds }: DomainRecord): BlockBitmap[] {

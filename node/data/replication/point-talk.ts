@@ -64,7 +64,9 @@ export class PointTalk {
   }
 
   /** Sends a message that has no answer. */
-  async tell(message: Extract<PointSenderMessage, { type: "schedules" | "frozen" }>): Promise<void> {
+  async tell(
+    message: Extract<PointSenderMessage, { type: "schedules" | "choices" | "frozen" }>,
+  ): Promise<void> {
     await say(this.#channel, message);
   }
 

@@ -6,10 +6,11 @@
 
 import { addAbortListener } from "node:events";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
-import type { Point, Schedule as ToldSchedule } from "../../../protocol/messages.ts";
+import type { Point } from "../../../protocol/messages.ts";
+import type { ScheduleChange, Terms } from "../../../protocol/points/moved-schedules.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
@@ -22,6 +23,7 @@ import { JOBS, type JobKind } from "../domains/job-table.ts";
 import type { SaveWarning } from "../domains/save-warnings.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { asLastAccepted, noteAccepted } from "./accepted-settings.ts";
+import { changeChoices, choicesOf } from "./choices.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
@@ -31,19 +33,30 @@ import { PointRefused } from "./point-talk.ts";
 import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
 import { type CheckDeps, hasLostPoint, replacedProblem } from "./resting-checks.ts";
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
-import { changeTerms, schedulesOf, takeOverTerms } from "./terms.ts";
+import {
+  changesOfMove,
+  changeTerms,
+  type MoveDeps,
+  type PlannedMove,
+  schedulesOf,
+  takeOverTerms,
+} from "./terms.ts";
 
 export type ReplicationDeps = OutgoingPointDeps &
   ReplicaLayersDeps &
+  MoveDeps &
   CheckDeps & {
     self: string;
     hostName: string;
     domains: HostDomains;
     log: Log;
-    nameOf(host: string): Promise<string>;
+    link: { bandwidthMaxBytesPerSecond?: number };
     /** Called when another host has got its first point of the VM's present generation. */
     changed(domain: string): void;
   };
+
+/** `name`: the host's name, for messages. `copyAhead` sets `leftBytes` when it begins to send. */
+export type CopyAhead = { host: string; name: string; ended?: AbortSignal; leftBytes?(): number | undefined };
 
 /**
  * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
@@ -128,6 +141,7 @@ export class Replication {
         schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
       };
     });
+    await changeChoices(this.#deps, domain, (choices) => choices.filter((each) => each.host !== host));
     const { point, state } = (await metadata.replications.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {
       domain: id,
@@ -204,6 +218,57 @@ export class Replication {
     await Promise.all([...(this.#schedules.get(domain)?.keys() ?? [])].map(catchUp));
   }
 
+  /**
+   * Sends one point to the host now, so that a migration there sends only the later writes. Starts no schedule. Throws
+   * PROTECTION_REFUSED, and like `Jobs.run`.
+   */
+  async copyAhead(query: string, copy: CopyAhead): Promise<void> {
+    const { host, name, ended } = copy;
+    const { domains } = this.#deps;
+    const domain = await domains.mine(query);
+    const { id } = domain;
+    await this.#load(id);
+    for (const job of domains.jobs.list(["point"], id))
+      if (job.host === host) await (ended ? untilAborted(job.finished, ended) : job.finished);
+    const reason = await domains.jobs.run({ id, name: domain.name, host }, "point", async ({ signal }) => {
+      const schedule = this.#schedules.get(id)?.get(host) ?? (await this.#once(id, host));
+      copy.leftBytes = () => schedule.sending?.leftBytes ?? schedule.layerBytesLeft;
+      await this.#attempt(schedule, ended ? AbortSignal.any([signal, ended]) : signal);
+      return schedule.problem;
+    });
+    const remedy = `${toType`sojourn plan ${domain.name}`} says which hosts would take the VM`;
+    if (reason !== undefined)
+      throw new NodeError("PROTECTION_REFUSED", { domain: domain.name, host: name, reason, remedy });
+  }
+
+  /** Returns a schedule for a single point, with the bandwidth limit of this host's migrations. */
+  async #once(domain: string, host: string): Promise<Schedule> {
+    const { metadata, clock, link } = this.#deps;
+    const { bandwidthMaxBytesPerSecond: bytesPerSecond } = link;
+    const known = (await metadata.replications.list(domain)).find((each) => each.host === host);
+    const limiter = new RateLimiter(clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
+    const record = { ...known, domain, host, everyMs: RETRY_MS };
+    const schedule: Schedule = {
+      record,
+      more: {},
+      limiter,
+      dueAtMs: 0,
+      checkAtMs: 0,
+      failures: 0,
+      isOnce: true,
+    };
+    // Store the host before it gets a replica, because it could adopt the VM from that.
+    await this.#store(schedule, { sync: true });
+    return schedule;
+  }
+
+  async #store({ record, isOnce }: Schedule, durability = { sync: false }): Promise<void> {
+    const { everyMs: _everyMs, ...ended } = record;
+    // The operator may have begun a replication to that host meanwhile.
+    if (isOnce && this.#schedules.get(record.domain)?.has(record.host)) return;
+    await this.#deps.metadata.replications.put(isOnce ? ended : record, durability);
+  }
+
   /** Runs `remove`, which purges or releases the VM. Then tells the hosts with replicas that no more points come. */
   async removing<T>(id: string, remove: () => Promise<T>): Promise<T> {
     const record = await this.#deps.metadata.domains.get(id);
@@ -218,14 +283,30 @@ export class Replication {
     return result;
   }
 
-  /** Returns the schedules that go with the VM to another host. */
-  schedules(domain: string): Promise<ToldSchedule[]> {
-    return schedulesOf(this.#deps, domain);
+  /** Returns the settings that go with the VM to another host. */
+  async terms(record: DomainRecord): Promise<Terms> {
+    await this.#takeOver(record);
+    return { schedules: await schedulesOf(this.#deps, record.id), choices: choicesOf(this.#deps, record) };
   }
 
-  /** Returns the blocks that were written since the host's point; undefined if that is not known. */
-  since(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
-    return this.#sources.since(record, host, point);
+  async changesOfMove(record: DomainRecord, move: PlannedMove): Promise<ScheduleChange[]> {
+    await this.#takeOver(record);
+    return changesOfMove(this.#deps, record, move);
+  }
+
+  /** A VM may move on at once, before this host has taken its schedules over. */
+  async #takeOver({ id, generation }: DomainRecord): Promise<void> {
+    if (this.#loaded.get(id) !== generation) await this.#load(id);
+  }
+
+  /** See `PointSources.since`. */
+  since(...asked: Parameters<PointSources["since"]>): ReturnType<PointSources["since"]> {
+    return this.#sources.since(...asked);
+  }
+
+  /** Carries what the replicas lack across migrations and restarts of the daemon. */
+  get lacking(): Pick<PointSources, "lacks" | "expect" | "resume" | "closeAll"> {
+    return this.#sources;
   }
 
   /** Call this when blocks of a VM that is off were added to its log of writes. Its replicas then get another point. */
@@ -437,7 +518,7 @@ export class Replication {
     if (!isLost) return true;
     const { point: _point, state: _state, ...record } = schedule.record;
     schedule.record = record;
-    await this.#deps.metadata.replications.put(record, { sync: false });
+    await this.#store(schedule);
     return false;
   }
 
@@ -445,11 +526,16 @@ export class Replication {
     copies: LackingCopies,
     { schedule, signal, domain }: { schedule: Schedule; signal: AbortSignal; domain: DomainRecord },
   ): Promise<Point> {
-    const { metadata, changed } = this.#deps;
+    const { changed } = this.#deps;
     const { record: protection, limiter, more } = schedule;
-    const schedules = await schedulesOf(this.#deps, domain.id);
-    const quiesce = more.quiesce === true;
-    const point = new OutgoingPoint(this.#deps, { domain, protection, limiter, schedules, quiesce });
+    const point = new OutgoingPoint(this.#deps, {
+      domain,
+      protection,
+      limiter,
+      ...(await this.terms(domain)),
+      quiesce: more.quiesce === true,
+      since: (held, written) => this.#sources.since(domain, protection.host, held, written),
+    });
     schedule.sending = point;
     addAbortListener(signal, () => point.end(signal.reason as Error));
     signal.throwIfAborted();
@@ -466,7 +552,7 @@ export class Replication {
     schedule.record = { ...schedule.record, ...sent };
     schedule.sentBytesPerSecond = point.bytesPerSecond;
     schedule.notFrozen = point.notFrozen;
-    await metadata.replications.put(schedule.record, { sync: false });
+    await this.#store(schedule);
     if (isFirst) changed(domain.id);
     // Ignore the error: the point is complete, also if this host's file system is full.
     await noteAccepted(this.#deps, domain, protection.host).catch(() => undefined);

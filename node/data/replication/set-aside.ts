@@ -14,6 +14,7 @@ import { mkdir, readdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { PointsLost } from "../../../protocol/messages.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
@@ -43,6 +44,7 @@ import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { partsOf } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
+import { displacedBy } from "./displaced-shelves.ts";
 import { warningOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
 import { Pin, type PinnedPoint, type PinnedVbd, type PinRequest, withSums } from "./point-pins.ts";
@@ -119,19 +121,20 @@ export class SetAsidePoints {
   }
 
   /**
-   * Sets aside the points that a guest on the replica would destroy, durably, and returns them. Throws POINTS_KEPT. No
-   * point may arrive meanwhile.
+   * Sets aside the points that a guest on the replica would destroy, durably, and returns them. `lost`: the earlier
+   * points that were deleted for them. Throws POINTS_KEPT. No point may arrive meanwhile.
    */
-  add(domain: string, options: SetAsideOptions = {}): Promise<HeldState[]> {
+  add(domain: string, options: SetAsideOptions = {}): Promise<{ saved: HeldState[]; lost?: PointsLost }> {
     const { kept, metadata, self, paths, clock, log } = this.#deps;
     return this.#lock.run(domain, async () => {
-      if ((await this.#plan(domain, options)) === undefined) return [];
+      if ((await this.#plan(domain, options)) === undefined) return { saved: [] };
       await kept.noteForeignWrite(domain);
       const plan = await this.#plan(domain, options);
-      if (plan === undefined) return [];
+      if (plan === undefined) return { saved: [] };
       if ((await presentPoint(metadata, { domain, self }))?.arriving !== undefined)
         throw this.#refusal(plan, "its replica could not be rolled back to its last complete recovery point");
       await this.#refuseWithoutRoom(plan);
+      const { displaced, lost } = await this.#displacedBy(plan, options);
       const folder = join(paths.domainFolder(domain), `${SET_ASIDE_PREFIX}${randomUUID()}`);
       const states = statesOf(plan.held);
       const weekMs = clock.wallMs() + OWN_END_KEPT_MS;
@@ -149,17 +152,33 @@ export class SetAsidePoints {
         throw this.#refusal(plan, messageOf(error));
       }
       log.info("recovery points were set aside", { domain, folder, points: states.map(nameOfState) });
-      // Delete earlier folders, or a VM that moves back and forth would fill the file system. Keep those with a state
-      // that exists nowhere else.
-      const isReplaced = (state: HeldState): boolean =>
-        state.ownEndUntilMs === undefined
-          ? options.only === undefined
-          : states.some((each) => isSameState(each, state));
-      const earlier = (await this.shelves(domain)).filter((shelf) => shelf.folder !== folder);
-      for (const shelf of earlier.slice(options.sparesNewest ? 1 : 0))
-        if (statesOf(shelf.held).every(isReplaced)) await this.#removeUnread(shelf);
-      return plan.lost;
+      for (const shelf of displaced) await this.#removeUnread(shelf);
+      if (lost !== undefined)
+        log.warn("recovery points that were set aside were deleted", { domain, ...lost });
+      return { saved: plan.lost, ...(lost && { lost }) };
     });
+  }
+
+  /** Returns the points that `add` would delete now. */
+  async wouldLose(domain: string): Promise<PointsLost | undefined> {
+    const plan = await this.#plan(domain, {});
+    return plan && (await this.#displacedBy(plan, {})).lost;
+  }
+
+  async #displacedBy(
+    { domain, held, bytes }: Plan,
+    { only, sparesNewest = false }: SetAsideOptions,
+  ): Promise<{ displaced: Shelf[]; lost: PointsLost | undefined }> {
+    const earlier = (await this.shelves(domain.id)).map(async (shelf, index) => {
+      const states = statesOf(shelf.held);
+      // Ordinary points never give way to an adoption, which sets none aside.
+      const isUnrelated =
+        only !== undefined && states.some(({ ownEndUntilMs }) => ownEndUntilMs === undefined);
+      const isSpared = isUnrelated || (sparesNewest && index === 0) || this.#pinsOf(shelf.folder).length > 0;
+      return { ...shelf, states, isSpared, bytes: await bytesOfFolder(shelf.folder) };
+    });
+    const [folders, spareBytes] = await Promise.all([Promise.all(earlier), this.#deps.room.spareBytes()]);
+    return displacedBy({ states: statesOf(held), bytes, keep: held.keep, spareBytes }, folders);
   }
 
   /**
@@ -207,13 +226,12 @@ export class SetAsidePoints {
         const { point, generation } = held.newest;
         const names = statesOf(held).map(nameOfState);
         const points = names.length === 1 ? `point ${names[0]}` : `points ${names.at(-1)} to ${names[0]}`;
-        const files = await readdir(folder).catch(() => []);
         const isReplaceable = statesOf(held).every(({ ownEndUntilMs }) => ownEndUntilMs === undefined);
-        const sooner = isReplaceable ? " or until newer points are set aside here" : "";
+        const sooner = isReplaceable ? " or until enough newer points are set aside here" : "";
         found.push({
           domain,
           path: folder,
-          bytes: bytesIn(files.map((name) => join(folder, name))),
+          bytes: await bytesOfFolder(folder),
           generation: point?.generation ?? generation,
           reason: `${points}, set aside when the VM came here, kept until ${new Date(untilMs).toISOString().slice(0, 10)}${sooner}`,
         });
@@ -397,6 +415,10 @@ export function logIn(folder: string, vbd: string, undo: string): string {
 
 function bytesIn(paths: readonly string[]): number {
   return paths.reduce((sum, path) => sum + (existsSync(path) ? occupiedBytes(path) : 0), 0);
+}
+
+async function bytesOfFolder(folder: string): Promise<number> {
+  return bytesIn((await readdir(folder).catch(() => [])).map((name) => join(folder, name)));
 }
 
 async function removeFolder(folder: string): Promise<void> {

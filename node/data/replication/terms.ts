@@ -3,21 +3,38 @@
  * hosts with replicas, and to the destination of a migration. Whichever host owns the VM next goes on with them.
  */
 
-import type { Point, Schedule } from "../../../protocol/messages.ts";
+import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
+import type { Choice, Point, Schedule } from "../../../protocol/messages.ts";
+import { type ScheduleChange, termsAfter } from "../../../protocol/points/moved-schedules.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { type ChoicesDeps, changeChoices, choicesOf } from "./choices.ts";
 
 type TermsDeps = { self: string; metadata: Pick<Metadata, "domains" | "journal" | "replications" | "terms"> };
+
+export type MoveDeps = TermsDeps &
+  ChoicesDeps & {
+    hostName: string;
+    nameOf(host: string): Promise<string>;
+    /** By default, every host counts as a member of the cluster. */
+    isMember?(host: string): Promise<boolean>;
+  };
+
+/** A migration that has not happened yet. `knowsChoices`: false for a destination of version 0.4.0 or earlier. */
+export type PlannedMove = { to: string; knowsChoices: boolean };
 
 /** The schedules that a VM's owner has sent. */
 export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
 
-/** Returns the schedules of a VM of this host, also those that have ended: their hosts still have replicas. */
+/** Returns the schedules of a VM of this host, then those that have ended: their hosts still have replicas. */
 export async function schedulesOf({ metadata, self }: TermsDeps, domain: string): Promise<Schedule[]> {
   const terms = await metadata.terms.get(domain);
-  return (await metadata.replications.list(domain)).map(({ domain: _domain, state: _state, ...schedule }) => {
+  const records = (await metadata.replications.list(domain))
+    .toSorted((a, b) => Number(a.everyMs === undefined) - Number(b.everyMs === undefined))
+    .slice(0, SCHEDULES_MAX);
+  return records.map(({ domain: _domain, state: _state, ...schedule }) => {
     const more =
       terms?.owner === self ? terms.schedules.find(({ host }) => host === schedule.host) : undefined;
     return { ...schedule, ...(more?.keep && { keep: more.keep }), ...(more?.quiesce && { quiesce: true }) };
@@ -62,25 +79,50 @@ function gistOf({ owner, generation, schedules }: Told): string {
   return JSON.stringify([owner, generation, rows]);
 }
 
+/** Returns the names of the hosts between which a migration would move the VM's schedules. */
+export async function changesOfMove(
+  deps: MoveDeps,
+  record: DomainRecord,
+  { to, knowsChoices }: PlannedMove,
+): Promise<ScheduleChange[]> {
+  const { self, hostName, nameOf } = deps;
+  const schedules = await schedulesOf(deps, record.id);
+  const choices = knowsChoices ? choicesOf(deps, record) : [];
+  const { changes } = termsAfter(
+    { schedules, choices },
+    { from: self, to, gone: await goneOf(deps, choices) },
+  );
+  const named = async (host: string): Promise<string> => (host === self ? hostName : nameOf(host));
+  return Promise.all(
+    changes.map(async (change) => ({ from: await named(change.from), to: await named(change.to) })),
+  );
+}
+
+async function goneOf({ self, isMember }: MoveDeps, choices: readonly Choice[]): Promise<string[]> {
+  const gone: string[] = [];
+  for (const { chosen } of choices)
+    if (chosen !== self && (await isMember?.(chosen)) === false) gone.push(chosen);
+  return gone;
+}
+
 /**
- * Makes the former owner's schedules this host's, if this host has just got the VM. The former owner takes this host's
- * place among the hosts with replicas. Returns whether there were such schedules. May be repeated after a crash.
+ * Makes the former owner's schedules this host's, as `termsAfter` says, if this host has just got the VM. Returns whether
+ * there were such schedules. May be repeated after a crash.
  */
-export async function takeOverTerms(
-  { metadata, self }: TermsDeps,
-  { id, generation }: DomainRecord,
-): Promise<boolean> {
+export async function takeOverTerms(deps: MoveDeps, { id, generation }: DomainRecord): Promise<boolean> {
+  const { metadata, self } = deps;
   const terms = await metadata.terms.get(id);
   if (terms === undefined || terms.owner === self || terms.generation !== generation - 1) return false;
-  const others = terms.schedules.filter(({ host }) => host !== self && host !== terms.owner);
-  const { point: _point, ...own } = terms.schedules.find(({ host }) => host === self) ?? {};
-  const schedules: Schedule[] = "everyMs" in own ? [...others, { ...own, host: terms.owner }] : others;
+  const told = choicesOf(deps, { id, generation: terms.generation });
+  const move = { from: terms.owner, to: self, gone: await goneOf(deps, told) };
+  const { schedules, choices } = termsAfter({ schedules: terms.schedules, choices: told }, move);
   for (const { host } of await metadata.replications.list(id))
     if (schedules.every((each) => each.host !== host))
       await metadata.replications.put({ domain: id, host }, { sync: true });
   for (const { keep: _keep, quiesce: _quiesce, ...schedule } of schedules)
     await metadata.replications.put({ domain: id, ...schedule }, { sync: true });
-  await metadata.journal.commit({ terms: { ...terms, owner: self, generation, schedules } });
+  await changeChoices(deps, { id, generation }, () => choices);
+  await metadata.journal.commit({ terms: { ...terms, owner: self, generation, schedules: [...schedules] } });
   return true;
 }
 

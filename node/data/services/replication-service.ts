@@ -1,10 +1,12 @@
+import type { ScheduleChange } from "../../../protocol/points/moved-schedules.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Outrun, ReplicationRequest, ReplicationSide } from "../../ipc/data-side.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
-import type { Replication } from "../replication/replication.ts";
+import type { CopyAhead, Replication } from "../replication/replication.ts";
+import type { PlannedMove } from "../replication/terms.ts";
 
 export type ReplicationServiceDeps = {
   domains: HostDomains;
@@ -15,6 +17,7 @@ export type ReplicationServiceDeps = {
 
 export class ReplicationService implements ReplicationSide {
   readonly #deps: ReplicationServiceDeps;
+  readonly #copying = new Set<CopyAhead & { query: string; ending: AbortController }>();
 
   constructor(deps: ReplicationServiceDeps) {
     this.#deps = deps;
@@ -32,8 +35,34 @@ export class ReplicationService implements ReplicationSide {
     return this.#deps.replication.unprotect(query, host);
   }
 
+  async changesOfMove(query: string, move: PlannedMove): Promise<ScheduleChange[]> {
+    return this.#deps.replication.changesOfMove(await this.#deps.domains.mine(query), move);
+  }
+
+  async copyAhead(query: string, to: { host: string; name: string }): Promise<void> {
+    const ending = new AbortController();
+    const copy = { ...to, query, ending, ended: ending.signal };
+    this.#copying.add(copy);
+    await this.#deps.replication.copyAhead(query, copy).finally(() => this.#copying.delete(copy));
+  }
+
+  async copyAheadLeft(query: string, host: string): Promise<number | undefined> {
+    return [...this.#copying].find((copy) => copy.query === query && copy.host === host)?.leftBytes?.();
+  }
+
+  async endCopyAhead(query: string, host: string): Promise<void> {
+    for (const copy of this.#copying)
+      if (copy.query === query && copy.host === host) copy.ending.abort(new Error("the copy was cancelled"));
+  }
+
   async heldPoints(id: string): Promise<HeldPoints> {
     const { points, domains } = this.#deps;
-    return { ...(await points.held(id)), damagedBytes: await domains.vbds.sums.damagedBytes(id) };
+    const held = await points.held(id);
+    const pointsLost = held.setAside && (await points.wouldLose(id));
+    return {
+      ...held,
+      atMove: { ...(pointsLost && { pointsLost }) },
+      damagedBytes: await domains.vbds.sums.damagedBytes(id),
+    };
   }
 }

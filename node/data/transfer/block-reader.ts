@@ -104,10 +104,18 @@ function append(runs: BlockRun[], run: BlockRun): void {
 /** Digests this host's blocks and returns which of the peer's digests differ. */
 export async function compareDigests(
   store: BlockStore,
-  { attempt, vbd, level, start, count, digests }: Extract<SourceEffect, { type: "compare-digests" }>,
+  {
+    attempt,
+    vbd,
+    level,
+    start,
+    count,
+    digests,
+    onRead,
+  }: Extract<SourceEffect, { type: "compare-digests" }> & { onRead?(bytes: number): void },
   guard?: ComparisonGuard,
 ): Promise<SourceEvent> {
-  const all = differingDigests(await digestsOf(store, { level, start, count }), digests, start);
+  const all = differingDigests(await digestsOf(store, { level, start, count }, onRead), digests, start);
   const differing = (await guard?.toSend(store, { vbd, level, start, digests, differing: all })) ?? all;
   return { type: "compared", attempt, vbd, level, start, count, differing };
 }

@@ -43,6 +43,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
         answering: guard.voters,
         leaseMs: 12_000,
         fitness,
+        promises: new Map(),
         fastClocks: [],
         claim: { guard, owner: "alpha", copies, since: 1, term: 1, wish: "on" },
       }),

@@ -94,7 +94,13 @@ it("the metrics have the memory that a host lacks, the untried copies, and other
     placements: { view: (id: string) => (id === "restored" ? undefined : { claim: { name: `${id}-shop` } }) },
     failover: {
       domains: Object.keys(silentMs),
-      look: (id: string) => ({ role: "watcher", claim, silentMs: silentMs[id], freeInMs: 0 }),
+      look: (id: string) => ({
+        role: "watcher",
+        claim,
+        promises: new Map(),
+        silentMs: silentMs[id],
+        freeInMs: 0,
+      }),
     },
   } as unknown as ApiDeps;
   const domains = ["web", "db"].map((name) => row(name, { freeMemoryBytes: 3 * GIB }));

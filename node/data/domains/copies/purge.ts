@@ -63,7 +63,8 @@ export async function removeDomain(
     left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
-  for (const file of [paths.keptMemory(id), paths.guestFiles(id), paths.acceptedSettings(id)])
+  const ofReplicas = [paths.acceptedSettings(id), paths.replicaChoices(id), paths.lacks(id)];
+  for (const file of [paths.keptMemory(id), paths.guestFiles(id), ...ofReplicas])
     await rm(file, { force: true });
   await removeUndoLogs(paths, id);
   // Find the sum files by their names, because an earlier release removes a disk without them.

@@ -31,7 +31,7 @@ import {
   readersNameOf,
   reserveExports,
 } from "../../attachment/nbd-attachment.ts";
-import { WritesSince } from "../../attachment/writes-since.ts";
+import { fits, WritesSince } from "../../attachment/writes-since.ts";
 import type { DataDeps } from "../../deps.ts";
 import { generationContexts } from "./generation-contexts.ts";
 import {
@@ -65,6 +65,8 @@ export class HostVbds {
   readonly #refusals = new Map<string, NodeError>();
   /** By VM: why its disks were abandoned, until they are opened again. */
   readonly #abandoned = new Map<string, string>();
+  /** By VM: a collector that gets its writes, however often its disks are closed and opened. */
+  readonly followers = new Map<string, WritesSince>();
   readonly bootId = currentBootId();
   readonly undoLogs = new OpenUndoLogs();
   readonly sums: HostSums;
@@ -257,6 +259,8 @@ export class HostVbds {
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
     const domain = this.#filesOfDomain(record, vbds);
     const files = new GuestFiles(domain, ways === undefined ? await locate(domain, detached) : { ways });
+    const followed = this.followers.get(record.id);
+    if (!fits(followed?.untaken ?? [], record)) followed?.lose();
     const attaching = this.#deps.attach(record, {
       vbds: withFormats(record, vbds).map((vbd, index) => ({
         ...this.#nbdVbd(record, vbd),
@@ -268,7 +272,7 @@ export class HostVbds {
       exports,
       clock: this.#deps.clock,
       ...options,
-      since: new WritesSince(),
+      since: new WritesSince(() => this.followers.get(record.id)),
       contexts: (vbd, written) => late.contexts?.(vbd, written) ?? [],
       onFullDisk: ({ name, path }, isFull) => {
         const about = { domain: record.id, vbd: name, path };

@@ -12,9 +12,12 @@ import type {
 } from "../../../../protocol/destination.ts";
 import type { GenerationLogEntry } from "../../../../protocol/generation-log.ts";
 import type {
+  Choice,
   CopyAtDestination,
   DomainDescription,
+  Lack,
   Point,
+  PointsLost,
   ReplicaNote,
   Schedule,
   SyncChoice,
@@ -39,7 +42,8 @@ export type PreparedState = {
 
 /** The result of examining this host's copies. `point` is set if they equal that recovery point exactly. */
 export type Examination =
-  { copies: readonly CopyAtDestination[]; point?: Point } | { refused: { code: string; reason: string } };
+  | { copies: readonly CopyAtDestination[]; point?: Point; pointsLost?: PointsLost }
+  | { refused: { code: string; reason: string } };
 
 /** A disk whose unchanged blocks the source does not send, and does not compare. */
 export type TrustedCopy = { vbd: VbdIndex; path: string; sums: SumFile };
@@ -52,6 +56,9 @@ export type DestinationDeps = {
   examine(domain: DomainDescription, generation: Generation): Promise<Examination>;
   /** Stores the VM's replication schedules, so that this host continues them. */
   keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
+  keepChoices?(choices: readonly Choice[]): Promise<void>;
+  /** Stores what the VM's other replicas lack. Does nothing unless all blocks of the VM have just arrived. */
+  keepLacks?(lacks: readonly Lack[]): Promise<void>;
   /** Opens this host's copies of the disks for the arriving blocks. No VM uses them yet. */
   openCopies(domain: DomainDescription, choices: readonly SyncChoice[]): Promise<Copies>;
   /** Returns the old copies whose unchanged blocks are reused without comparison. Call this after `openCopies`. */

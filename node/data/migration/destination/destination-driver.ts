@@ -15,7 +15,13 @@ import type {
 } from "../../../../protocol/destination.ts";
 import { step } from "../../../../protocol/destination.ts";
 import { toError } from "../../../../protocol/errors.ts";
-import type { DomainDescription, MigrationId, Point, SourceMessage } from "../../../../protocol/messages.ts";
+import type {
+  DomainDescription,
+  MigrationId,
+  Point,
+  PointsLost,
+  SourceMessage,
+} from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { isDiskFull, spaceLimitOf } from "../../../../storage/errors.ts";
 import { whyNoSpace } from "../../../system/space-limit.ts";
@@ -65,6 +71,7 @@ export class DestinationDriver {
   #prepared: PreparedState | undefined;
   /** The recovery point that this host's copy matched exactly when it was examined; undefined if none did. */
   #point: Point | undefined;
+  #pointsLost: PointsLost | undefined;
   #retry: NodeJS.Timeout | undefined;
   /** Whether the driver has let the VM run here, or is trying to. */
   #attempt: "none" | "running" | "done" = "none";
@@ -143,12 +150,13 @@ export class DestinationDriver {
   /** Handles one message of the source. Resolves when there is room for the next one. */
   async received(session: Session<SourceMessage>, message: SourceMessage): Promise<void> {
     if (this.#session !== session) return;
-    if (message.type === "schedules") {
+    if (message.type === "schedules" || message.type === "choices") {
       // Store the schedules only if this host has accepted the migration.
-      if (!isOver(this.state) && this.state.phase !== "examining")
-        await this.#deps.keepSchedules?.(message.schedules);
-      return;
+      if (isOver(this.state) || this.state.phase === "examining") return;
+      if (message.type === "choices") return this.#deps.keepChoices?.(message.choices);
+      return this.#deps.keepSchedules?.(message.schedules);
     }
+    if (message.type === "lacks") return this.#deps.keepLacks?.(message.lacks);
     if (message.type === "offer" || message.type === "ask-pages") {
       // Do not answer after the migration has ended: that would open files that are never closed.
       if (isOver(this.state)) return;
@@ -226,6 +234,7 @@ export class DestinationDriver {
           const found = await deps.examine(effect.domain, effect.generation);
           if ("refused" in found) return { type: "refused", ...found.refused };
           this.#point = found.point;
+          this.#pointsLost ??= found.pointsLost;
           return { type: "examined", copies: found.copies };
         });
       case "open-copies":
@@ -277,6 +286,8 @@ export class DestinationDriver {
     // The loaded memory is lost, but the source still has it: do not tell the source that we are prepared.
     if (message.type === "prepared" && this.#memory.isLost) throw new Error(MEMORY_LOST);
     if (message.type === "accept" && this.#point) this.#session?.send({ type: "copy-point", ...this.#point });
+    if (message.type === "accept" && this.#pointsLost)
+      this.#session?.send({ type: "points-lost", ...this.#pointsLost });
     if (message.type === "memory-ready") this.#scan.repeat();
     this.#session?.send(message);
     // The next effect drops the link, so give the source time to read this message.

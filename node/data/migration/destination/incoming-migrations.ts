@@ -15,7 +15,10 @@ import { refusalOf } from "../../../errors/peer-words.ts";
 import type { Channel } from "../../../network/network.ts";
 import type { Log } from "../../../system/log.ts";
 import { type CopiesDeps, type ExaminedCopies, examineCopies } from "../../domains/copies/copies.ts";
+import { changeChoices } from "../../replication/choices.ts";
 import type { IncomingPoints } from "../../replication/incoming-points.ts";
+import type { Replication } from "../../replication/replication.ts";
+import type { KeepLacks } from "../../replication/stored-lacks.ts";
 import { keepTerms } from "../../replication/terms.ts";
 import { codec } from "../../transfer/codec.ts";
 import { PhaseNews } from "../phase-news.ts";
@@ -43,6 +46,7 @@ export type IncomingDeps = CopiesDeps &
      */
     thawed(domain: string): Promise<void> | undefined;
     points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside">;
+    replication: Pick<Replication, "lacking">;
     checkArrival(domain: string): Promise<void>;
   };
 
@@ -291,6 +295,7 @@ export class IncomingMigrations {
     let phase = initial.phase;
     let before: DestinationFacts["before"] | undefined;
     let prepared: PreparedState | undefined;
+    let keepLacks: KeepLacks | undefined;
     const records = new Records<destination.DestinationRecord>(deps, async (record) => {
       // Read this host's older metadata only once: a frozen guest waits while the later records are written.
       before ??= await knownBefore(deps, domain.id);
@@ -316,14 +321,21 @@ export class IncomingMigrations {
         checkLater: () => deps.checkArrival(domain.id),
         persist: async (record, state) => {
           prepared = state;
+          // A migration that was restored as completed is too late: the disks may have been changed since.
+          if (record.phase === "synchronised" && initial.phase !== "completed")
+            keepLacks ??= deps.replication.lacking.expect({ ...domain, generation: generation + 1 });
           await records.persist(record);
           if (record.phase === "prepared") records.expect(owner);
           if (record.phase === "synchronised") await reception.forgetMissing();
         },
         keepSchedules: (schedules) =>
           keepTerms(deps, { domain: domain.id, owner: source, generation, schedules }),
+        keepChoices: (choices) => changeChoices(deps, { id: domain.id, generation }, () => choices),
+        keepLacks: async (lacks) => keepLacks?.(lacks),
         rehearse: () => records.rehearse(owner),
-        forget: () => deps.metadata.journal.remove(migration),
+        forget: async () => {
+          await Promise.all([keepLacks?.([]), deps.metadata.journal.remove(migration)]);
+        },
         prepareMemory: () => reception.prepareMemory(),
         memoryTurn: async () => {
           await this.#memoryTurn.take(driver);
@@ -402,12 +414,16 @@ export class IncomingMigrations {
     this.#deps.room.promise(migration, found.need);
     try {
       if (found.doubt === undefined) await points.keepIfLost(domain.id, { owner: source, generation });
-      if (!incoming.mayDropPoints) await points.setAside(domain.id, signal);
+      const pointsLost = incoming.mayDropPoints ? undefined : await points.setAside(domain.id, signal);
+      return {
+        copies: found.copies,
+        ...(point && found.doubt === undefined && { point }),
+        ...(pointsLost && { pointsLost }),
+      };
     } catch (error) {
       this.#deps.room.leave(migration);
       return { refused: refusalOf(error) };
     }
-    return { copies: found.copies, ...(point && found.doubt === undefined && { point }) };
   }
 
   async #examine(

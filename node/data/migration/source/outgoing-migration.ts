@@ -221,10 +221,13 @@ export class OutgoingMigration {
 
   #protection(): ReplicationAccess {
     const { replication } = this.#deps;
+    const { destination: to } = this.context;
     return {
       mayDropPoints: this.mayDropPoints,
-      schedules: () => replication.schedules(this.#domain.id),
-      since: (point) => replication.since(this.#domain, this.context.destination, point),
+      terms: () => replication.terms(this.#domain),
+      changes: ({ knowsChoices }) => replication.changesOfMove(this.#domain, { to, knowsChoices }),
+      since: (point, written) => replication.since(this.#domain, to, point, written),
+      lacks: (written) => replication.lacking.lacks(this.#domain, written),
     };
   }
 
@@ -478,7 +481,7 @@ export class OutgoingMigration {
       ...this.figures(),
       ...(this.isOff && { wasOff: true }),
       ...(this.layersSent && { layers: this.layersSent }),
-      ...(this.#driver!.protection.isLost && { protectionLost: true }),
+      ...this.#driver!.protection.report(),
       ...this.#foretold.inReport,
     };
     this.#settle.resolve({ kind: "completed", report });

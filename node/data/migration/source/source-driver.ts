@@ -196,6 +196,7 @@ export class SourceDriver {
     if (message.type === "lacking") return this.#sendLacking(session, message);
     if (message.type === "damaged") return this.#damaged.reported(message);
     if (message.type === "copy-point") return this.protection.named(message);
+    if (message.type === "points-lost") return this.protection.pointsLost(message);
     if (message.type === "accept") {
       this.protection.accepted();
       await this.#tellSchedules(session);
@@ -209,6 +210,7 @@ export class SourceDriver {
     }
     // Note the time now: the next step already reads blocks, which would delay the time stamp.
     if (message.type === "resumed" || message.type === "synchronised") this.meter.resumed();
+    if (message.type === "synchronised") this.protection.synchronised(session);
     // The last writes must be durable before the handover. If their flush failed, a `failed` event was posted.
     if (message.type === "prepared" && !(await this.#lastWrites.areDurable())) return;
     if (this.#link.session === session) this.#machine.post({ type: "received", message });
@@ -282,17 +284,18 @@ export class SourceDriver {
     await this.#deps.attachment.reserveForMigration?.();
     const tracked = this.#deps.attachment.startRounds();
     const atMs = this.#deps.clock.nowMs();
-    const since = await this.protection.sincePoint();
+    const since = await this.protection.tracks(tracked.map(({ written }) => written));
     const vbds = tracked.map((vbd, index) => ({ ...vbd, point: since?.[index] }));
     this.#machine.post({ type: "tracking", attempt, atMs, vbds });
   }
 
   #tellSchedules(session: Session<DestinationMessage>): Promise<void> {
-    return this.protection.tell(session, { isUnderstood: this.#link.has("schedules") });
+    return this.protection.tell(session, (ability) => this.#link.has(ability));
   }
 
   #collectDirty(attempt: number): void {
     const blocks = this.#deps.attachment.takeRound();
+    this.protection.dirtied(blocks);
     this.#damaged.addTo(blocks);
     this.meter.dirtied(blocks);
     const { count: carriedBlocks } = this.#carried;
@@ -406,12 +409,14 @@ export class SourceDriver {
 
   async #compare(effect: Extract<SourceEffect, { type: "compare-digests" }>): Promise<SourceEvent> {
     await this.#deps.faults.point("source-reconciling");
-    return compareDigests(this.#deps.attachment.store(effect.vbd), effect, this.#deps.guard);
+    const onRead = (bytes: number): void => this.meter.compared(bytes);
+    return compareDigests(this.#deps.attachment.store(effect.vbd), { ...effect, onRead }, this.#deps.guard);
   }
 
   async #fence(attempt: number): Promise<void> {
     await this.#deps.faults.point("source-freezing");
     const { dirty, written, durable } = await this.#deps.attachment.fence();
+    this.protection.dirtied(dirty);
     const opening = this.#deps.openingBlocks?.();
     // A VM that is off has no post-copy, so it needs the damaged blocks before the handover.
     const needed = (this.#deps.isOff && this.#damaged.all) || opening;

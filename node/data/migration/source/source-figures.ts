@@ -43,6 +43,7 @@ export class SourceMeter {
   /** The total size of all sent blocks. Includes zero blocks, although their contents are not sent. */
   #blockBytes = 0;
   #blocksFound = 0;
+  #comparedBytes = 0;
   #pagesFound = 0;
   #choices: readonly SyncChoice[] = [];
   #iterations = 0;
@@ -87,6 +88,11 @@ export class SourceMeter {
         this.#lacked[vbd]!.addRange(start, count);
       }
     };
+  }
+
+  /** Notes that this much of the disks was read to compare them with the destination's copies. */
+  compared(bytes: number): void {
+    this.#comparedBytes += bytes;
   }
 
   /** Notes that the destination had this many blocks already, so that they were not sent. */
@@ -168,6 +174,7 @@ export class SourceMeter {
       bytesAllocated: rung === "allocated" || rung === "everything" ? lacked * BLOCK_SIZE_BYTES : 0,
       memoryBytesSent: this.#bytes("memory"),
       diskContentBytes: this.#contentBytes.disk,
+      comparedBytes: this.#comparedBytes,
       blocksFound: this.#blocksFound,
       memoryContentBytes: this.#contentBytes.memory,
       pagesFound: this.#pagesFound,

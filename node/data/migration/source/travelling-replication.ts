@@ -1,26 +1,36 @@
 /**
- * Passes a VM's replication schedules to the destination, and uses the recovery point that is there (POINTS.md §22.4,
- * §22.6).
+ * Passes a VM's replication schedules to the destination, and what the other replicas lack. Uses the recovery point that
+ * is at the destination (POINTS.md §22.4, §22.6, §22.11).
  */
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
-import type { Point, Schedule, SourceMessage } from "../../../../protocol/messages.ts";
+import { LACKS_MAX } from "../../../../protocol/limits.ts";
+import type { Ability, Lack, Point, PointsLost, SourceMessage } from "../../../../protocol/messages.ts";
 import { nameOfPoint } from "../../../../protocol/points/messages.ts";
+import type { ScheduleChange, Terms } from "../../../../protocol/points/moved-schedules.ts";
 import type { SourceContext } from "../../../../protocol/source.ts";
+import type { HopReport } from "../../../contract/api.ts";
+import { addTo } from "../../snapshot/write-tracking.ts";
 
 export type ReplicationAccess = {
   /** True if the operator allows the destination to delete its older recovery points. */
   mayDropPoints: boolean;
-  schedules(): Promise<Schedule[]>;
+  terms(): Promise<Terms>;
+  changes(destination: { knowsChoices: boolean }): Promise<ScheduleChange[]>;
   /** The blocks that were written since this point of the destination; undefined if that is not known. */
-  since(point: Point): Promise<readonly BlockBitmap[] | undefined>;
+  since(point: Point, written: readonly BlockBitmap[]): Promise<readonly BlockBitmap[] | undefined>;
+  lacks(written: readonly BlockBitmap[]): Promise<Lack[]>;
 };
 
 type Peer = { send(message: SourceMessage): void };
 
 export class TravellingReplication {
   /** True if the VM is replicated, but the destination's version cannot continue the replication. */
-  isLost = false;
+  #isLost = false;
+  #changes: readonly ScheduleChange[] = [];
+  #pointsLost: PointsLost | undefined;
+  /** What the other replicas lack, up to the last round of the guest's writes. */
+  #lacks: readonly Lack[] = [];
   readonly #context: SourceContext;
   readonly #access: ReplicationAccess | undefined;
   /**
@@ -44,6 +54,10 @@ export class TravellingReplication {
     this.#named = { generation, number, atMs };
   }
 
+  pointsLost({ points, reason }: PointsLost): void {
+    this.#pointsLost = { points, reason };
+  }
+
   accepted(): void {
     this.#accepted = this.#named;
   }
@@ -51,17 +65,47 @@ export class TravellingReplication {
   /**
    * Sends the schedules. Call this after each `accept`, and when the memory is about to be sent: they may have changed.
    */
-  async tell(peer: Peer, { isUnderstood }: { isUnderstood: boolean }): Promise<void> {
-    const schedules = await this.#access?.schedules();
-    if (schedules === undefined) return;
+  async tell(peer: Peer, has: (ability: Ability) => boolean): Promise<void> {
+    if (this.#access === undefined) return;
+    const { schedules, choices } = await this.#access.terms();
     const { domain, generation } = this.#context;
-    this.isLost = !isUnderstood && schedules.some(({ everyMs }) => everyMs !== undefined);
-    if (isUnderstood) peer.send({ type: "schedules", domain: domain.id, generation, schedules });
+    this.#isLost = !has("schedules") && schedules.some(({ everyMs }) => everyMs !== undefined);
+    if (!has("schedules")) return;
+    peer.send({ type: "schedules", domain: domain.id, generation, schedules });
+    if (schedules.length === 0) return;
+    peer.send({ type: "choices", choices });
+    this.#changes = await this.#access.changes({ knowsChoices: has("choices") });
   }
 
-  /** Per disk: the blocks written since the destination's point. Call this after the tracking of writes has started. */
-  async sincePoint(): Promise<{ name: string; since: BlockBitmap }[] | undefined> {
+  /**
+   * Call this after each `startRounds`, with its blocks. Returns the blocks written since the destination's point, per
+   * disk.
+   */
+  async tracks(written: readonly BlockBitmap[]): Promise<{ name: string; since: BlockBitmap }[] | undefined> {
     const point = this.#accepted;
-    return point && (await this.#access?.since(point))?.map((since) => ({ name: nameOfPoint(point), since }));
+    const lacks = (await this.#access?.lacks(written)) ?? [];
+    this.#lacks = lacks.filter(({ host }) => host !== this.#context.destination).slice(0, LACKS_MAX);
+    return (
+      point &&
+      (await this.#access?.since(point, written))?.map((since) => ({ name: nameOfPoint(point), since }))
+    );
+  }
+
+  /** Call this with each round of the guest's writes, also with the last one. */
+  dirtied(round: readonly BlockBitmap[]): void {
+    for (const { blocks } of this.#lacks) addTo(blocks, round);
+  }
+
+  /** Call this when the destination has all blocks. A source that was restarted since the handover has nothing to tell. */
+  synchronised(peer: Peer): void {
+    if (this.#lacks.length > 0) peer.send({ type: "lacks", lacks: this.#lacks });
+  }
+
+  report(): Pick<HopReport, "protectionLost" | "replicationChanges" | "pointsLost"> {
+    return {
+      ...(this.#isLost && { protectionLost: true }),
+      ...(this.#changes.length > 0 && { replicationChanges: this.#changes }),
+      ...(this.#pointsLost && { pointsLost: this.#pointsLost }),
+    };
   }
 }

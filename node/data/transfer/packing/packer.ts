@@ -30,6 +30,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "long-chunks",
     "off-domains",
     "schedules",
+    "choices",
     "qcow2",
     "layers",
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),

@@ -1,7 +1,7 @@
 /** Tests when beta may start its copy of a domain whose owner, alpha, asks for no lease any more. */
 
 import { expect, test } from "vitest";
-import { OwnCopies, type OwnCopy } from "../../../../node/control/failover/own-copies.ts";
+import { firstToTakeOver, OwnCopies, type OwnCopy } from "../../../../node/control/failover/own-copies.ts";
 import type { Claim } from "../../../../protocol/guard/claim.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
 
@@ -52,7 +52,10 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
   const deps = {
     nowMs: () => upMs,
     afterBootMs: 300_000,
-    metadata: { domains: { get: async () => ({ state: facts.state ?? "away" }) } },
+    metadata: {
+      journal: { list: async () => [] },
+      domains: { get: async () => ({ state: facts.state ?? "away" }) },
+    },
     nameOf: (host: string) => host,
     living: () => (alpha === undefined ? [] : ["alpha"]),
     link: { outlook },
@@ -105,6 +108,33 @@ test.each<[string, Facts]>([
   ["it has 1GiB of memory free, and the VM needs 2GiB", { freeBytes: GIB }],
 ])("a host does not start its copy, and says: %s", async (obstacle, facts) => {
   expect(await copyWith(facts)).toEqual({ obstacle: expect.stringContaining(obstacle) });
+});
+
+test.each<[Facts, object]>([
+  [{ upMs: 60_000 }, { waitsMs: 240_000 }],
+  [{ upMs: 60_000, mine: { replica: undefined } }, { obstacle: "it has no complete replica" }],
+  [{}, { waitsMs: 0 }],
+])("a host with %j promises what it would do", async (facts, promise) => {
+  expect(await copiesWith(facts).promise("web", CLAIM)).toMatchObject(promise);
+});
+
+test.each([
+  ["is as good as the second", "beta", {}],
+  ["has just booted", "gamma", { waitsMs: 1 }],
+  ["has a much older point", "gamma", { atMs: 1 }],
+  ["has a damaged replica", "gamma", { damagedBytes: 4096 }],
+])("if the first host %s, %s is said to take over", (_, host, ofBeta) => {
+  const promiseOf = (host: string, { waitsMs = 0, atMs = 100_000, damagedBytes = 0 }) =>
+    [
+      host,
+      {
+        generation: 3,
+        waitsMs,
+        replica: { host, generation: 3, point: { name: "3.1", atMs }, damagedBytes },
+      },
+    ] as const;
+  const promises = new Map([promiseOf("beta", ofBeta), promiseOf("gamma", {})]);
+  expect(firstToTakeOver(["beta", "gamma"], promises)?.host).toBe(host);
 });
 
 /** beta's point is of second 100. gamma has a replica, too. */

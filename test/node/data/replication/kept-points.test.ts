@@ -493,13 +493,32 @@ test("an own end is set aside as plain images, once, however often a migration i
 test("newer points that are set aside replace older ones, and without room the VM is refused", async () => {
   await send(2, 2);
   await hosts.points.setAside(ID, new AbortController().signal);
-  expect((await hosts.points.leftOver())[0]?.reason).toMatch(/ or until newer points are set aside here$/);
+  expect((await hosts.points.leftOver())[0]?.reason).toMatch(
+    / or until enough newer points are set aside here$/,
+  );
   await send(2, 2);
   hosts.beta.limits.freeBytesMin = FULL;
   await expect(moveToBeta()).rejects.toThrow(/beta keeps an older point of web.*and only 0/);
   hosts.beta.limits.freeBytesMin = 1;
   await moveToBeta();
   await expectSetAside(["3.4", "3.3"]);
+});
+
+test("points of an earlier visit stay while `keep` covers them, and their loss is foretold and named", async () => {
+  const visit = () => hosts.points.setAside(ID, new AbortController().signal);
+  await send(2, 4);
+  await visit();
+  // A replica begins anew after a visit of its VM.
+  await send(1, 1);
+  await send(1, 4);
+  expect([await hosts.points.wouldLose(ID), await visit()]).toEqual([undefined, undefined]);
+  expect(await setAsideFolders(hosts.beta.paths, ID)).toHaveLength(2);
+  await send(1, 1);
+  await send(1, 4);
+  const lost = { points: ["3.2", "3.1"], reason: expect.stringContaining("--keep 4") };
+  expect([await hosts.points.wouldLose(ID), await visit()]).toEqual([lost, lost]);
+  await moveToBeta();
+  await expectSetAside(["3.6", "3.5", "3.4", "3.3"]);
 });
 
 test("a starting daemon deletes points whose time is over, and what a crash has left of a folder", async () => {
