@@ -29,3 +29,9 @@ export function domainNameOrId(id: string, name: string): string {
 export function hostNameOrId(id: string, name: string): string {
   return !isName(name) || name.includes("`") || name.startsWith(ID_BEGINS) ? id : name;
 }
+
+/**
+ * Minimum length of an id prefix in commands that change something; Sojourn prints ids at this length. A shorter prefix
+ * could be a mistyped name: `destroy d8` would stop a VM whose id happens to start with `d8`.
+ */
+export const ID_BEGINNING_MIN = 8;

@@ -3,6 +3,7 @@
  * name that does not exist, and its error names the most similar one.
  */
 
+import { ID_BEGINNING_MIN } from "../../protocol/names.ts";
 import type { ApiHandlers, ApiMethod } from "../contract/api.ts";
 import { methodOf } from "../contract/methods.ts";
 import type { ApiError } from "../errors/control-errors.ts";
@@ -11,13 +12,9 @@ import { nodeErrorOf } from "../errors/told-errors.ts";
 import { nearestName } from "../system/nearest-name.ts";
 import type { ApiDeps } from "./deps.ts";
 
-type Deps = Pick<ApiDeps, "metadata" | "placements" | "peers" | "hostName"> & Partial<Pick<ApiDeps, "clock">>;
+type Deps = Pick<ApiDeps, "metadata" | "placements" | "peers" | "hostName"> &
+  Partial<Pick<ApiDeps, "clock" | "membership">>;
 
-/**
- * Minimum length of an id prefix in commands that change something; Sojourn prints ids at this length. A shorter prefix
- * could be a mistyped name: `destroy d8` would stop a VM whose id happens to start with `d8`.
- */
-const ID_BEGINNING_MIN = 8;
 /** The characters that occur in VM ids. Any other text can only be a name. */
 const ID_BEGINNING = /^[0-9a-f-]{1,35}$/;
 
@@ -87,7 +84,7 @@ export async function presentDomain(
 
 /**
  * Adds hints to an error about an unknown name: the most similar name, and the hosts whose VMs are hidden by a wrong
- * clock. Returns undefined if there is no hint.
+ * clock or missing in a partial list. Returns undefined if there is no hint.
  */
 async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<NodeError | undefined> {
   const facts = detail as { query?: string; vbd?: string; domain?: string; nearest?: string } | undefined;
@@ -97,9 +94,12 @@ async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<
   const nearest = names && nearestName(typed, names);
   // The VM may be on a host whose records are refused, because the clocks differ.
   const unseen = code === "DOMAIN_UNKNOWN" ? (deps.clock?.ahead() ?? []) : [];
-  if (nearest === undefined && unseen.length === 0) return undefined;
+  const members = code === "DOMAIN_UNKNOWN" ? (deps.membership?.views() ?? []) : [];
+  const partial = members.find((member) => deps.placements.unlisted.of(member) > 0);
+  if (nearest === undefined && unseen.length === 0 && partial === undefined) return undefined;
   const more = {
     ...(nearest !== undefined && { nearest }),
+    ...(partial !== undefined && { partial: deps.peers.nameOf(partial.host) }),
     ...(unseen.length > 0 && { unseen: unseen.map(({ host }) => deps.peers.nameOf(host)) }),
   };
   return new NodeError(code as NodeErrorCode, { ...facts, ...more } as NodeErrorFacts<NodeErrorCode>);

@@ -11,6 +11,8 @@ import { addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { type Column, formatTable, printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
+import { onlyName } from "./selection.ts";
+import { type Done, forSeveral } from "./several.ts";
 
 type Options = FolderOptions & { putBack?: boolean; unverified?: boolean; accept?: boolean };
 
@@ -27,20 +29,32 @@ export function addCheck(program: Command): void {
     summary: "check all that the hosts store of a VM against its checksums and against the VM, and mend it",
     example: "sojourn check web",
   })
-    .argument("[vm]", "name or id; not with --from")
+    .argument("[vm...]", "name or id; not with --from")
     .option("--put-back", "after a conflict: write the blocks that were kept aside to the stopped VM's disks")
     .option("--unverified", "with --put-back: also write blocks that no checksum shows to be sound")
     .addOption(
       new Option("--accept", "after a conflict: accept the VM's disks as they are").conflicts("putBack"),
     );
-  addFolderOptions(command).action((domain: string | undefined, options: Options) => {
+  addFolderOptions(command).action((names: string[], options: Options) => {
+    const hasVm = names.length > 0;
     if (options.unverified && !options.putBack) throw new UsageError("--unverified needs --put-back");
     const resolves = options.putBack || options.accept;
-    if (options.from !== undefined && (domain !== undefined || resolves))
+    if (options.from !== undefined && (hasVm || resolves))
       throw new UsageError("--from checks only a folder: leave out the VM, --put-back and --accept");
     if (options.from !== undefined || options.sample !== undefined) return checkFolder(options);
-    if (domain === undefined) throw new UsageError("say what to check: a VM, or --from FOLDER");
-    return withClient(options, (client) => (resolves ? resolve : check)(client, domain, options));
+    if (!hasVm) throw new UsageError("say what to check: a VM, or --from FOLDER");
+    const only = onlyName(names);
+    if (only !== undefined)
+      return withClient(options, (client) => (resolves ? resolve : check)(client, only, options));
+    if (resolves) throw new UsageError("--put-back and --accept decide about one VM's data: name one VM");
+    return forSeveral(names, options, {
+      past: "passed the check",
+      atOnce: 1,
+      run: async (client, { id, name }): Promise<Done> => {
+        const result = await runCheck(client, { domain: id }, { ...options, name });
+        return { result, ok: result.ok, text: `${printable(name)}:\n${formatReport(result)}\n` };
+      },
+    });
   });
 }
 
@@ -54,9 +68,9 @@ async function check(client: ControlClient, domain: string, options: Options): P
 export function runCheck(
   client: ControlClient,
   params: { domain: string; host?: string },
-  options: { json?: boolean },
+  options: { json?: boolean; name?: string },
 ): Promise<CheckReport> {
-  const line = new ProgressLine(`checking ${params.domain}`);
+  const line = new ProgressLine(`checking ${options.name ?? params.domain}`);
   const checking = client.call("check", params, {
     onEvent: ({ doneBytes, totalBytes }) => {
       if (!options.json) line.show(() => `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`);

@@ -8,6 +8,8 @@ import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
+import { onlyName } from "./selection.ts";
+import { type Done, forSeveral } from "./several.ts";
 
 const VERBS = [
   {
@@ -37,6 +39,7 @@ function stopGoesOn(domain: string): string {
   return `${domain} is still being shut down, until its guest has finished: ${how}`;
 }
 
+type Verb = (typeof VERBS)[number];
 type Started = { unheard?: readonly string[]; notes?: readonly string[] };
 type DestroyOptions = ApiOptions & { purge?: boolean; onlyCopy?: boolean };
 
@@ -55,34 +58,56 @@ async function purge(
   });
 }
 
+/** Many guests that boot or shut down at once would slow each other. */
+const AT_ONCE = 4;
+
+async function perform(client: ControlClient, { verb, past }: Verb, domain: string): Promise<Done> {
+  const result: { name: string } & Started =
+    verb === "destroy" ? await client.call(verb, { domain }) : await callAnywhere(client, verb, { domain });
+  return { result, text: `${past} ${printable(result.name)}${risk(result)}\n` };
+}
+
+function performOne(verb: Verb, domain: string, options: ApiOptions): Promise<void> {
+  return withClient(options, async (client) => {
+    const { result, text } = await tellingWhatGoesOn(
+      () => verb.goesOn(domain),
+      () => perform(client, verb, domain),
+    );
+    printResult(options, result, () => text);
+  });
+}
+
 export function addLifecycle(program: Command): void {
-  for (const { verb, summary, past, goesOn } of VERBS) {
-    const command = addApiCommand(program, verb, { summary, example: `sojourn ${verb} web` })
-      .argument("<vm>", "name or id")
-      .action((domain: string, options: DestroyOptions) =>
-        withClient(options, async (client) => {
-          if (options.purge === true) return purge(client, domain, options);
-          if (options.onlyCopy === true) throw new UsageError("--only-copy needs --purge");
-          const done: { name: string } & Started = await tellingWhatGoesOn(
-            () => goesOn(domain),
-            async () =>
-              verb === "destroy"
-                ? await client.call(verb, { domain })
-                : await callAnywhere(client, verb, { domain }),
-          );
-          printResult(options, done, () => `${past} ${printable(done.name)}${risk(done)}\n`);
-        }),
-      );
+  const [start, stop, destroy] = VERBS;
+  const add = ({ verb, summary }: Verb): Command =>
+    addApiCommand(program, verb, { summary, example: `sojourn ${verb} web` });
+  for (const verb of [start, stop]) {
+    const command = add(verb)
+      .argument("[vm...]", "name or id")
+      .action((names: string[], options: ApiOptions) => {
+        const only = onlyName(names);
+        if (only !== undefined) return performOne(verb, only, options);
+        return forSeveral(names, options, {
+          past: verb.past,
+          atOnce: AT_ONCE,
+          run: (client, { id }) => perform(client, verb, id),
+        });
+      });
     // `xl` and `virsh` call this command `shutdown`.
-    if (verb === "stop") command.alias("shutdown");
-    if (verb !== "destroy") continue;
-    command
-      .option(
-        "--purge",
-        "remove the VM from this host for good: its record, its logs, and the disks that Sojourn made for it",
-      )
-      .option("--only-copy", "with --purge: remove it even if no other host has a complete replica");
+    if (verb === stop) command.alias("shutdown");
   }
+  add(destroy)
+    .argument("<vm>", "name or id")
+    .option(
+      "--purge",
+      "remove the VM from this host for good: its record, its logs, and the disks that Sojourn made for it",
+    )
+    .option("--only-copy", "with --purge: remove it even if no other host has a complete replica")
+    .action((domain: string, options: DestroyOptions) => {
+      if (options.purge === true) return withClient(options, (client) => purge(client, domain, options));
+      if (options.onlyCopy === true) throw new UsageError("--only-copy needs --purge");
+      return performOne(destroy, domain, options);
+    });
   addReboot(program);
   addApiCommand(program, "cancel", {
     summary: "cancel a VM's migration, if the VM has not been handed over yet",

@@ -1,8 +1,10 @@
 /** `sojourn list`: every VM of the cluster, its host, and the hosts with a replica. */
 
-import type { Command } from "commander";
+import { type Command, Option } from "commander";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import type { DomainRow, ReplicaSummary } from "../contract/api.ts";
+import type { DomainRow, DomainRowState, ReplicaSummary } from "../contract/api.ts";
+import { namedHost } from "../contract/named-host.ts";
+import { unlistedNotice } from "../contract/unlisted.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatRestartState } from "./failover.ts";
@@ -11,6 +13,7 @@ import { formatSeen } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 import { formatFreshness, formatSeconds } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
+import { printNotice } from "./selection.ts";
 
 /** Only shown if a VM has replicas that are updated by schedule. */
 const REPLICATED: Column<DomainRow> = {
@@ -37,7 +40,19 @@ const COLUMNS: readonly Column<DomainRow>[] = [
   { title: "SEEN BY", rank: 4, cell: formatSeen },
 ];
 
-type ListOptions = ApiOptions & { quiet?: boolean };
+/** The states for `--state`. They are repeated here, because loading their schema would slow the command. */
+export const STATES: readonly DomainRowState[] = [
+  "running",
+  "suspended",
+  "incoming",
+  "shutoff",
+  "crashed",
+  "undecided",
+  "gone",
+  "unknown",
+];
+
+type ListOptions = ApiOptions & { quiet?: boolean; host?: string; state?: DomainRowState[] };
 
 export function addList(program: Command): void {
   addApiCommand(program, "list", {
@@ -45,12 +60,20 @@ export function addList(program: Command): void {
     example: "sojourn list",
   })
     .aliases(["ls", "ps"])
+    .option("--host <host>", "only the VMs on this host")
+    .addOption(new Option("--state <state...>", "only the VMs in one of these states").choices(STATES))
     .option("-q, --quiet", "print the names only, one on each line")
     .option("-a, --all", "as without it: the list always has VMs that are off, too")
     .action((options: ListOptions) =>
       withClient(options, async (client) => {
-        const rows = await client.call("list", {});
+        const members = await client.call("members", {});
+        const only = options.host === undefined ? undefined : namedHost(members, options.host);
+        const rows = (await client.call("list", {})).filter(
+          ({ host, state }) => host === (only?.host ?? host) && (options.state?.includes(state) ?? true),
+        );
         printResult(options, rows, () => formatList(rows, options));
+        const partial = unlistedNotice(only === undefined ? members : [only]);
+        if (partial !== undefined) printNotice(partial);
       }),
     );
 }

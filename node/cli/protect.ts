@@ -15,6 +15,8 @@ import {
 } from "./failover.ts";
 import { printable, UsageError } from "./output.ts";
 import { formatProtection } from "./points.ts";
+import { onlyName } from "./selection.ts";
+import { type Done, forSeveral } from "./several.ts";
 
 type ProtectOptions = ApiOptions &
   RestartOptions & {
@@ -33,7 +35,7 @@ export function addProtect(program: Command): void {
     summary: "replicate a VM's disks to another host, in case its own host is lost",
     example: "sojourn protect web --on beta --every 1m",
   })
-    .argument("<vm>", "name or id")
+    .argument("[vm...]", "name or id")
     .option("--on <host>", "the host that keeps the replica: name or id")
     .option(
       "--every <duration>",
@@ -56,25 +58,45 @@ If the VM's host is lost, \`sojourn recover VM --adopt --reason TEXT\` on the ot
 With --failover nobody has to type that.
 \`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
     )
-    .action((domain: string, options: ProtectOptions) => {
-      const { on, off } = options;
-      checkRestartOptions(options);
-      if (options.failover !== undefined)
-        return withClient(options, (client) => restart(client, domain, options));
-      if ((on === undefined) === (off === undefined))
-        throw new UsageError(
-          `${toType`sojourn protect ${domain} --on HOST`} keeps a replica there; --off HOST ends that; --failover adds automatic failover`,
-        );
-      if (off !== undefined && hasSchedule(options))
-        throw new UsageError("--off cannot be combined with --every, --keep, --quiesce or --bandwidth");
-      return withClient(options, async (client) => {
-        const done =
-          on === undefined
-            ? await client.call("unprotect", { domain, ...(off !== "all" && { host: off! }) })
-            : await protect(client, domain, on, options);
-        printResult(options, done, formatProtected);
-      });
+    .action(async (names: string[], options: ProtectOptions) => {
+      const only = onlyName(names);
+      checkOptions(only ?? "VM", options);
+      if (only === undefined)
+        return forSeveral(names, options, {
+          past: "changed",
+          atOnce: 1,
+          run: (client, { id }) => change(client, id, options),
+        });
+      const { result, text } = await withClient(options, (client) => change(client, only, options));
+      printResult(options, result, () => text);
     });
+}
+
+function checkOptions(domain: string, options: ProtectOptions): void {
+  const { on, off } = options;
+  checkRestartOptions(options);
+  if (options.failover !== undefined) {
+    if (off !== undefined) throw new UsageError("--off cannot be combined with --failover or --no-failover");
+    if (on === undefined && hasSchedule(options))
+      throw new UsageError("--every, --bandwidth, --keep and --quiesce need --on HOST");
+    return;
+  }
+  if ((on === undefined) === (off === undefined))
+    throw new UsageError(
+      `${toType`sojourn protect ${domain} --on HOST`} keeps a replica there; --off HOST ends that; --failover adds automatic failover`,
+    );
+  if (off !== undefined && hasSchedule(options))
+    throw new UsageError("--off cannot be combined with --every, --keep, --quiesce or --bandwidth");
+}
+
+async function change(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
+  const { on, off } = options;
+  if (options.failover !== undefined) return restart(client, domain, options);
+  const result =
+    on === undefined
+      ? await client.call("unprotect", { domain, ...(off !== "all" && { host: off! }) })
+      : await protect(client, domain, on, options);
+  return { result, text: formatProtected(result) };
 }
 
 function hasSchedule({ every, bandwidth, keep, quiesce }: ProtectOptions): boolean {
@@ -101,13 +123,10 @@ function protect(
  * Handles `--failover` and `--no-failover`, which turn automatic failover on and off. With `--on`, it first starts
  * replication to that host.
  */
-async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<void> {
-  const { on, off } = options;
-  if (off !== undefined) throw new UsageError("--off cannot be combined with --failover or --no-failover");
-  if (on === undefined && hasSchedule(options))
-    throw new UsageError("--every, --bandwidth, --keep and --quiesce need --on HOST");
-  if (on !== undefined) await protect(client, domain, on, options);
-  printResult(options, await changeRestart(client, domain, options), formatRestarting);
+async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
+  if (options.on !== undefined) await protect(client, domain, options.on, options);
+  const result = await changeRestart(client, domain, options);
+  return { result, text: formatRestarting(result) };
 }
 
 function formatProtected({ name, protection, notes = [] }: Protected): string {

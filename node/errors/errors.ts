@@ -99,13 +99,15 @@ function nextCommand(domain: string, { state, wanted }: { state: string; wanted:
 }
 
 const DOMAINS_AND_HOSTS = {
-  DOMAIN_UNKNOWN: entry<{ query: string; nearest?: string; unseen?: readonly string[] }>(
+  DOMAIN_UNKNOWN: entry<{ query: string; nearest?: string; unseen?: readonly string[]; partial?: string }>(
     1,
     "No host of the cluster knows a VM of this name or id.",
     ({ query, nearest }) => `no VM is called "${query}"${didYouMean(nearest)}`,
-    ({ unseen }) =>
+    ({ unseen, partial }) =>
       unseen === undefined
-        ? "`sojourn list` shows all VMs"
+        ? partial === undefined
+          ? "`sojourn list` shows all VMs"
+          : `this host does not know all VMs of ${partial}: type the command there`
         : `if it is on ${unseen.join(" or ")}, this host does not see it, because their clocks differ: \`sojourn status\` says by how much`,
   ),
   DOMAIN_AMBIGUOUS: entry<{ query: string; matches: readonly string[] }>(

@@ -1,0 +1,68 @@
+/**
+ * Runs one command for several VMs. A mistyped name stops the command before it does anything. After that, one VM's
+ * failure does not stop the others, and the exit code is 0 only if all have succeeded.
+ */
+
+import { Lanes } from "../../storage/turns.ts";
+import type { ApiErrorBody } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { type ApiOptions, printResult, withClient } from "./command.ts";
+import { formatCount } from "./format.ts";
+import { tellingWhatGoesOn } from "./interrupted.ts";
+import { describeFailure, printable, printFailure } from "./output.ts";
+import { namedDomains, type Selected } from "./selection.ts";
+
+/** The command's outcome for one VM: `result` for --json, and `text` for people. */
+export type Done = { result?: unknown; text: string; ok?: boolean };
+
+type Work = {
+  /** Completes "3 of 4 VMs …", such as "started". */
+  past: string;
+  atOnce: number;
+  run(client: ControlClient, vm: Selected): Promise<Done>;
+};
+
+type Outcome = { domain: string; name: string; ok: boolean; result?: unknown; error?: ApiErrorBody };
+
+export async function forSeveral(names: readonly string[], options: ApiOptions, work: Work): Promise<void> {
+  const vms = await withClient(options, (client) => namedDomains(client, names));
+  const lanes = new Lanes(work.atOnce);
+  const [waiting, running] = [new Set(vms), new Set<Selected>()];
+  const inTurn = (vm: Selected): Promise<Outcome> =>
+    lanes.run(() => {
+      waiting.delete(vm);
+      running.add(vm);
+      return outcomeOf(vm, options, work).finally(() => running.delete(vm));
+    });
+  const domains = await tellingWhatGoesOn(
+    () => `interrupted; the daemon goes on with: ${namesOf(running)}; not begun: ${namesOf(waiting)}`,
+    () => Promise.all(vms.map(inTurn)),
+  );
+  const failed = domains.filter(({ ok }) => !ok);
+  const ok = failed.length === 0;
+  printResult(options, { ok, domains }, () => {
+    const count = `${domains.length - failed.length} of ${formatCount(domains.length, "VM")} ${work.past}`;
+    return `${count}${failed.length === 0 ? "" : `; failed: ${namesOf(failed)}`}\n`;
+  });
+  // Exit codes 3 and 4 say that a VM needs attention, so the highest wins. 2 would say that nothing was done.
+  const codes = failed.map(({ error }) => error?.exitCode ?? 1).filter((code) => code !== 2);
+  if (!ok) process.exitCode = Math.max(1, ...codes);
+}
+
+async function outcomeOf(vm: Selected, options: ApiOptions, work: Work): Promise<Outcome> {
+  const { id: domain, name } = vm;
+  try {
+    // Each VM gets a connection of its own: the daemon limits the open calls of one, and detached calls stay open.
+    const { result, text, ok = true } = await withClient(options, (client) => work.run(client, vm));
+    if (!options.json) process.stdout.write(text);
+    return { domain, name, ok, result };
+  } catch (cause) {
+    const error = describeFailure(cause, "see `sojourn --help`");
+    if (!options.json) printFailure({ ...error, message: `${name}: ${error.message}` }, { json: false });
+    return { domain, name, ok: false, error };
+  }
+}
+
+function namesOf(vms: Iterable<{ name: string }>): string {
+  return [...vms].map(({ name }) => printable(name)).join(" ") || "none";
+}
