@@ -18,7 +18,7 @@ import { type Cost, measure, say, saySame, sayTime } from "./figures.ts";
 import { createFirst, growOwn, ownName } from "./own-domains.ts";
 
 export const SCALE_OPTIONS =
-  "[--hosts 200] [--domains 10000] [--own 500] [--settle 60] [--rest 60] [--no-changes] [--pictures FOLDER] [--profile FOLDER]";
+  "[--hosts 200] [--domains 10000] [--own 500] [--settle 60] [--rest 60] [--no-changes] [--no-build] [--pictures FOLDER] [--profile FOLDER]";
 
 const OPTIONS = {
   hosts: { type: "string", default: "200" },
@@ -27,6 +27,7 @@ const OPTIONS = {
   settle: { type: "string", default: "60" },
   rest: { type: "string", default: "60" },
   changes: { type: "boolean", default: true },
+  build: { type: "boolean", default: true },
   pictures: { type: "string" },
   profile: { type: "string" },
 } as const;
@@ -43,7 +44,7 @@ const CHANGES = { news: 200, rename: 20, move: 6 };
 export async function runScaleScenario(args: readonly string[]): Promise<void> {
   const { values } = parseArgs({ args: [...args], options: OPTIONS, allowNegative: true });
   const many: Size = { domains: Number(values.domains), own: Number(values.own) };
-  await buildPackage();
+  if (values.build) await buildPackage();
   const cluster = await Cluster.start({ names: ["alpha", "beta"], http: "127.0.0.1:0", build: "built" });
   const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
   await createFirst(alpha);
@@ -80,15 +81,19 @@ export async function runScaleScenario(args: readonly string[]): Promise<void> {
   }
 }
 
-/** Adds VMs, and waits until both daemons know them. */
+/** Adds VMs, and waits until alpha knows them. */
 async function grow({ alpha, beta, crowd }: Stage, size: Size): Promise<void> {
   await Promise.all([alpha.stop(), beta.stop()]);
   await growOwn(alpha, size.own);
   crowd.grow(size.domains - size.own);
   await Promise.all([alpha.start(), beta.start()]);
-  await until("the daemons hear of all VMs", async () => {
+  sayTime(`it first hears of ${size.domains} VMs`, await measure(alpha, () => listsAll(alpha)));
+}
+
+async function listsAll(host: ClusterHost): Promise<void> {
+  await until(`${host.name} hears of all VMs`, async () => {
     await pause(500);
-    const members = await alpha.call("members", {});
+    const members = await host.call("members", {});
     return members.every(({ state, unlisted }) => state === "alive" && unlisted === undefined) || undefined;
   });
 }
@@ -125,8 +130,8 @@ async function sayRest(host: ClusterHost, seconds: number): Promise<void> {
 
 /** `firstMoved`: the number of the first of alpha's VMs that moves to beta. */
 async function changeCosts({ alpha, crowd }: Stage, firstMoved: number): Promise<Changes> {
-  // A change is sent to every connected host, so connect to all.
-  await alpha.call("plan", { domain: ownName(0) });
+  // A change is sent to every connected host, so connect to all. A simulated host refuses this request.
+  for (const { id: host } of crowd.hosts) await alpha.call("taken-commands", { host }).catch(() => undefined);
   const client = await alpha.connect();
   const heard = new EventEmitter();
   // The call ends with an error when the client is closed.

@@ -6,6 +6,7 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { Lanes, untilAborted } from "../../../storage/turns.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { Api, ReadableMethod } from "../../contract/api.ts";
 import { API_METHODS, methodOf } from "../../contract/methods.ts";
@@ -68,10 +69,19 @@ export class TellsNothing extends Error {
   override readonly name = "TellsNothing";
 }
 
-export class FarReader {
-  readonly #deps: { links: Pick<Links, "connect">; nameOf(host: string): string };
+/**
+ * The first `status` after a start asks every host. Hundreds of handshakes at once would all time out, and would delay
+ * this host's probes and leases.
+ */
+const DIALS_AT_ONCE = 8;
 
-  constructor(deps: { links: Pick<Links, "connect">; nameOf(host: string): string }) {
+type ReaderDeps = { links: Pick<Links, "connect" | "existing">; nameOf(host: string): string };
+
+export class FarReader {
+  readonly #deps: ReaderDeps;
+  readonly #dials = new Lanes(DIALS_AT_ONCE);
+
+  constructor(deps: ReaderDeps) {
     this.#deps = deps;
   }
 
@@ -85,8 +95,10 @@ export class FarReader {
     timeoutMs: number,
   ): Promise<Api[M]["result"]> {
     const { links, nameOf } = this.#deps;
+    const connect: Links["connect"] = async (to, protocol, signal) =>
+      links.existing(to, protocol) ?? untilAborted(this.#dials.run(() => links.connect(to, protocol, signal)), signal);
     const answer = await askHost(
-      links,
+      { connect },
       { host, protocol: READING_PROTOCOL },
       question,
       AbortSignal.timeout(timeoutMs),
