@@ -66,7 +66,9 @@ export function addList(program: Command): void {
     .option("-a, --all", "as without it: the list always has VMs that are off, too")
     .action((options: ListOptions) =>
       withClient(options, async (client) => {
-        const members = await client.call("members", {});
+        const asked = client.call("members", {});
+        // `members` measures the free space, which may fail. Only `--host` cannot do without its answer.
+        const members = await (options.host === undefined ? asked.catch(() => []) : asked);
         const only = options.host === undefined ? undefined : namedHost(members, options.host);
         const rows = (await client.call("list", {})).filter(
           ({ host, state }) => host === (only?.host ?? host) && (options.state?.includes(state) ?? true),

@@ -7,6 +7,7 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Api, BandwidthRule, HopReport, MigrateOptions } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
 import { replicationNotes } from "../contract/replication-notes.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
@@ -17,6 +18,8 @@ import { EXIT_INTERRUPTED } from "./interrupted.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
 import { differenceLines } from "./plan.ts";
 import { type ProgressPrinter, progressPrinter } from "./progress.ts";
+import { onlyName, type Selected } from "./selection.ts";
+import { type Done, forSeveral } from "./several.ts";
 
 type MigrateCliOptions = ApiOptions &
   BusyCliOptions & {
@@ -39,8 +42,10 @@ export function addMigrate(program: Command): void {
     example: "sojourn migrate web beta",
   });
   withBusyOptions(command)
-    .argument("<vm>", "name or id")
+    .usage("[options] [vm...] [host]")
+    .argument("[vm]", "name or id")
     .argument("[host]", "name or id")
+    .allowExcessArguments()
     .option(
       "--bandwidth <size>",
       "most bytes per second that the migration may send, such as 12MB; 5MiB@8-18,50MiB is 5 MiB from 8 to 18 o'clock, and 50 MiB at other times",
@@ -63,49 +68,121 @@ export function addMigrate(program: Command): void {
       "slow the VM's writes by at most this much (0 to 95), if they are faster than the network",
       integer({ min: 0, max: 95 }),
     )
-    .option(
-      "--iterations <n>",
-      "most pre-copy iterations; then the VM's memory is copied, however many blocks are left",
-      integer({ min: 1 }),
-    )
+    .option("--iterations <n>", "most pre-copy iterations before the memory is copied", integer({ min: 1 }))
     .option(
       "--hot-sends <n>",
       "most sends of a block before it waits for post-copy",
       integer({ min: 1, max: 1000 }),
     )
-    .option("--to <host>", "the same as the second argument")
+    .option("--to <host>", "the same as the last argument")
     .option("--force-cpu", "Xen: ignore missing CPU features; the guest may crash")
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
       "after",
       `
-Exit codes:
+Exit codes (with several VMs, the highest):
   0  done
   1  failed, the VM is safe at the source
   2  usage
   3  failed, the VM is safe at the destination
   4  undecided, run recover
 A host runs at most \`migration.atOnceMax\` migrations at a time; further ones wait, also across a restart of the daemon.
-Ctrl-C detaches: the migration goes on.
-The VM may be on any host that lets this one command it (see \`sojourn allow\`).`,
+Ctrl-C detaches: the migration goes on. The VM may be on any host that lets this one command it (see \`sojourn allow\`).`,
     )
-    .action((domain: string, host: string | undefined, options: MigrateCliOptions) => {
-      const to = host ?? options.to;
+    .action(() => {
+      const options = command.opts<MigrateCliOptions>();
+      const { names, to } = splitArguments(command.args, options);
+      const domain = onlyName(names);
       if (to === undefined)
         throw new UsageError(
-          `to which host? ${toType`sojourn plan ${domain}`} lists them, with what each would cost`,
+          `to which host? ${toType`sojourn plan ${domain ?? "VM"}`} lists them, with what each would cost`,
         );
-      if (options.to !== undefined && options.to !== to)
-        throw new UsageError(`two destinations were given, ${to} and ${options.to}: name one host`);
+      if (domain === undefined) return migrateSeveral(names, to, options);
       return withClient(options, (client) => migrate(client, { domain, to, options }));
     });
+}
+
+/** The last argument is the destination, unless it is the only VM, or `--to` names another host. */
+function splitArguments(
+  words: readonly string[],
+  { to }: MigrateCliOptions,
+): { names: readonly string[]; to: string | undefined } {
+  const last = words.length > 1 ? words.at(-1) : undefined;
+  return last !== undefined && last === (to ?? last)
+    ? { names: words.slice(0, -1), to: last }
+    : { names: words, to };
+}
+
+/** So many migrations are requested at a time. Each VM's host queues those that exceed its own limit. */
+const REQUESTED_MAX = 8;
+
+async function migrateSeveral(
+  names: readonly string[],
+  to: string,
+  options: MigrateCliOptions,
+): Promise<void> {
+  const members = await withClient(options, (client) => client.call("members", {}));
+  const last = names.at(-1);
+  if (options.to !== undefined && members.some(({ host, hostName }) => last === host || last === hostName))
+    throw new UsageError(`two destinations were given, ${last} and ${to}: name one host`);
+  namedHost(
+    members.filter(({ state }) => state !== "revoked"),
+    to,
+  );
+  await forSeveral(names, options, {
+    past: options.detach ? "on the way or arrived" : "arrived",
+    atOnce: options.check ? 1 : REQUESTED_MAX,
+    run: (client, vm) => migrateAmongOthers(client, vm, { domain: vm.id, to, options }),
+  });
+}
+
+async function migrateAmongOthers(client: ControlClient, { name }: Selected, wish: Wish): Promise<Done> {
+  const { to, options } = wish;
+  await checkIfAsked(client, wish);
+  for (const line of await warningsOf(client, wish))
+    process.stderr.write(`${printable(`${name}: ${line}`)}\n`);
+  // Several migrations cannot rewrite one line, so print as into a log.
+  const printer = progressPrinter({ write: process.stderr.write.bind(process.stderr) }, `${name} to ${to}`);
+  const detach = new AbortController();
+  try {
+    const result = await callAnywhere(client, "migrate", paramsOf(wish), {
+      signal: detach.signal,
+      onEvent(progress) {
+        if (options.detach) detach.abort();
+        else if (!options.json) printer.update(progress);
+      },
+    });
+    return { result, text: formatReport(result) };
+  } catch (cause) {
+    if (detach.signal.aborted) return { text: `${printable(`the migration of ${name} to ${to} goes on`)}\n` };
+    // A VM that is there already counts as arrived, so the command can be repeated after a failure.
+    if ((cause as { code?: string }).code !== "MIGRATION_TO_SELF") throw explainedIfOld(cause, options);
+    return { text: `${printable(`${name} is on ${to} already`)}\n` };
+  }
+}
+
+async function checkIfAsked(client: ControlClient, { domain, to, options }: Wish): Promise<void> {
+  if (options.check)
+    await (await import("./migrate-check.ts")).checkBeforeMigration(client, { domain, to }, options);
+}
+
+async function warningsOf(
+  client: ControlClient,
+  { domain, to, options }: Wish,
+  how: { signal?: AbortSignal } = {},
+): Promise<string[]> {
+  // Ignore a failure of this call. Daemons of earlier versions do not know the method `differences`. Any other problem
+  // will also appear in the migration itself, which reports it.
+  const differences = await client
+    .call("differences", { domain, to, ...(options.forceCpu && { forceCpu: true }) }, how)
+    .catch(() => []);
+  return differenceLines(to, differences);
 }
 
 type Wish = { domain: string; to: string; options: MigrateCliOptions };
 
 async function migrate(client: ControlClient, { domain, to, options }: Wish): Promise<void> {
-  if (options.check)
-    await (await import("./migrate-check.ts")).checkBeforeMigration(client, { domain, to }, options);
+  await checkIfAsked(client, { domain, to, options });
   const printer = printerFor(`${domain} to ${to}`, options);
   const leave = new AbortController();
   let place: number | undefined;
@@ -114,21 +191,13 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
   process.on("SIGINT", () => leave.abort("interrupted"));
   process.on("SIGTERM", () => leave.abort("interrupted"));
   try {
-    // Ignore a failure of this call. Daemons of earlier versions do not know the method `differences`. Any other
-    // problem will also appear in the migration itself, which reports it.
-    const differences = await client
-      .call(
-        "differences",
-        { domain, to, ...(options.forceCpu && { forceCpu: true }) },
-        { signal: leave.signal },
-      )
-      .catch(() => []);
+    const warnings = await warningsOf(client, { domain, to, options }, { signal: leave.signal });
     if (leave.signal.aborted) {
       process.stderr.write("interrupted: no migration has begun\n");
       process.exitCode = EXIT_INTERRUPTED;
       return;
     }
-    for (const line of differenceLines(to, differences)) process.stderr.write(`${printable(line)}\n`);
+    for (const line of warnings) process.stderr.write(`${printable(line)}\n`);
     const report = await callAnywhere(client, "migrate", paramsOf({ domain, to, options }), {
       signal: leave.signal,
       onEvent(progress) {

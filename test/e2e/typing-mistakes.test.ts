@@ -65,7 +65,11 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["allow betta --only stop", "beta"],
     ["allow betta --withdraw", "beta"],
   ],
-  "start vm": [["start wbe", "web"]],
+  "start vm": [
+    ["start wbe", "web"],
+    ["start web fra", "far"],
+  ],
+  "list --host": [["list --host betta", "beta"]],
   "stop vm": [
     ["stop wbe", "web"],
     ["shutdown fra", "far"],

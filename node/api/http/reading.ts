@@ -8,7 +8,9 @@ import { HostHears, MemberRow } from "../../contract/schemas/hosts.ts";
 import { HostDetail, SeenDomain } from "../../contract/schemas/http.ts";
 import { PlanRow } from "../../contract/schemas/migrations.ts";
 import { Happening, Migration } from "../../contract/schemas/records.ts";
+import { Count } from "../../contract/schemas/values.ts";
 import { VbdMap } from "../../contract/schemas/vbd-map.ts";
+import { unlistedCount } from "../../contract/unlisted.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import { ListQuery, listOf, partOf } from "./lists.ts";
 import { HttpError } from "./problem.ts";
@@ -119,7 +121,13 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
     route({
       ...view,
       path: "/domains",
-      answers: { 200: listOf(DomainRow) },
+      answers: {
+        200: listOf(DomainRow).extend({
+          unlisted: Count.describe(
+            "VMs that the answering host does not know: the list is partial",
+          ).exactOptional(),
+        }),
+      },
       summary: "The VMs of the cluster",
       query: ListQuery.extend({
         host: PathPart.describe("only VMs of the host with this name or id").exactOptional(),
@@ -140,7 +148,14 @@ function domainRoutes(list: List, plans: AnswerCache): Route[] {
             (name === undefined || row.name.includes(name)) &&
             (sought === undefined || `${row.name}\n${row.hostName}`.toLowerCase().includes(sought)),
         );
-        return list(partOf(rows, (row) => `${row.name} ${row.id}`, part));
+        const members = await call("members", {});
+        const unlisted = unlistedCount(
+          members.filter((row) => host === undefined || row.host === host || row.hostName === host),
+        );
+        return list({
+          ...partOf(rows, (row) => `${row.name} ${row.id}`, part),
+          ...(unlisted > 0 && { unlisted }),
+        });
       },
     }),
     route({

@@ -96,7 +96,11 @@ export class FarReader {
   ): Promise<Api[M]["result"]> {
     const { links, nameOf } = this.#deps;
     const connect: Links["connect"] = async (to, protocol, signal) =>
-      links.existing(to, protocol) ?? untilAborted(this.#dials.run(() => links.connect(to, protocol, signal)), signal);
+      links.existing(to, protocol) ??
+      untilAborted(
+        this.#dials.run(() => links.connect(to, protocol, signal)),
+        signal,
+      );
     const answer = await askHost(
       { connect },
       { host, protocol: READING_PROTOCOL },

@@ -69,7 +69,7 @@ export async function startTestHttp(
   };
   const audit = new AuditLog({ folder: join(folder, "audit"), log });
   await audit.open();
-  const dispatcher = new Dispatcher({ handlers: handlersOf(handlers), log, audit });
+  const dispatcher = new Dispatcher({ handlers: handlersOf({ members: () => [], ...handlers }), log, audit });
   const migrations = new MigrationBook(now);
   const members = new Set<(change: MembershipChange) => void>();
   const listen = (): (() => void) => () => undefined;

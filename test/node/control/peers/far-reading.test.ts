@@ -22,7 +22,10 @@ async function askBeta(handlers: Partial<ApiHandlers>, { isOld = false } = {}) {
   if (!isOld) await answerReading(beta, { dispatcher, nameOf: (host) => host, signal });
   await Promise.all([alpha.start(), beta.start()]);
   const connection = await alpha.dial("/memory/beta/p2p/beta");
-  const reader = new FarReader({ links: { connect: async () => connection }, nameOf: (host) => host });
+  const reader = new FarReader({
+    links: { connect: async () => connection, existing: () => undefined },
+    nameOf: (host) => host,
+  });
   const read = (method: string, params = {}): Promise<unknown> =>
     reader.read("beta", { method: method as ReadableMethod, params }, TIMEOUT_MS);
   return { read, audited };
@@ -74,4 +77,20 @@ test("a host gets fewer plans than other answers, because all hosts are asked fo
 test("a host of an earlier version tells nothing, and that is no failure of the network", async () => {
   const { read } = await askBeta({}, { isOld: true });
   await expect(read("events")).rejects.toThrow(TellsNothing);
+});
+
+test("requests to 200 hosts dial only a few of them at a time", async () => {
+  const dials = { open: 0, most: 0, all: 0 };
+  const connect = async (): Promise<never> => {
+    dials.all += 1;
+    dials.most = Math.max(dials.most, ++dials.open);
+    await new Promise(setImmediate);
+    dials.open -= 1;
+    throw new Error("refused");
+  };
+  const reader = new FarReader({ links: { connect, existing: () => undefined }, nameOf: (host) => host });
+  const ask = (_: unknown, number: number) =>
+    reader.read(`host-${number}`, { method: "health", params: {} }, 60_000);
+  await Promise.allSettled(Array.from({ length: 200 }, ask));
+  expect(dials).toEqual({ open: 0, most: 8, all: 200 });
 });
