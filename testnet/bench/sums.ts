@@ -19,17 +19,21 @@ import { NbdClient } from "../../storage/nbd/client.ts";
 import { sumsOf } from "../../storage/sums/block-sum.ts";
 import { scan } from "../../storage/sums/scan.ts";
 import { SumFile } from "../../storage/sums/sum-file.ts";
-import { costOf } from "../cluster/resources.ts";
+import { costOf, peakBytesOf } from "../cluster/resources.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
-import { type Build, buildPackage, sojournJson } from "../executable.ts";
+import { type Build, buildPackage } from "../executable.ts";
 import { guestIsFilled } from "../guest.ts";
 import { median } from "../statistics.ts";
-import { pause } from "../waiting.ts";
+import { pause, until } from "../waiting.ts";
 
 type Options = { fill: number; rounds: number; before?: string };
 type Figures = Record<string, number>;
 
 const MIB = 1 << 20;
+const HOUR_MS = 3_600_000;
+/** The shortest interval of a replication. */
+const EVERY_MS = 10_000;
+const domain = "web";
 
 export async function runSums(args: readonly string[]): Promise<boolean> {
   const { fill, rounds, before } = new Command("npm run bench -- sums")
@@ -43,60 +47,60 @@ export async function runSums(args: readonly string[]): Promise<boolean> {
   for (let round = 0; round < rounds; round++) {
     now.push({ ...(await withDaemons("built", fill)), ...(await withoutDaemons(fill)) });
     if (before !== undefined) earlier.push(await withDaemons({ executable: resolve(before) }, fill));
+    process.stderr.write(`round ${round + 1} of ${rounds}\n`);
   }
   const column = (title: string, runs: readonly Figures[]) => ({
     title,
     align: "right" as const,
-    cell: (name: string) =>
-      runs[0]?.[name] === undefined ? "" : median(runs.map((run) => run[name]!)).toFixed(3),
+    cell: (name: string) => (runs[0]?.[name] === undefined ? "" : spreadOf(runs.map((run) => run[name]!))),
   });
   const columns = [{ title: "", cell: String }, column("before", earlier), column("now", now)];
   process.stdout.write(formatTable(columns, Object.keys(now[0]!)));
+  for (const gib of [10, 10 * 1024]) process.stdout.write(await checkOfSparseDisk(gib));
   return true;
 }
 
+function spreadOf(values: readonly number[]): string {
+  const [middle, least, most] = [median(values), Math.min(...values), Math.max(...values)];
+  return `${middle.toFixed(3)} (${least.toFixed(3)} to ${most.toFixed(3)})`;
+}
+
 async function withDaemons(build: Build, fillBytes: number): Promise<Figures> {
-  const cluster = await Cluster.start({ names: ["alpha", "beta"], build });
+  const hasSums = build === "built";
+  // The default rate limit would only make the run longer.
+  const config = hasSums ? { check: { bytesPerSecond: "512MiB" } } : {};
+  const cluster = await Cluster.start({ names: ["alpha", "beta"], build, config });
   const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
   const figures: Figures = {};
-  const type = (host: ClusterHost, ...args: string[]) =>
-    sojournJson([...args, "--address", host.socketPath], { build });
   const cpu = (): number =>
     [...alpha.pids(), ...beta.pids()].reduce((sum, pid) => sum + costOf(pid).cpuSeconds, 0);
   const measured = async <T>(name: string, work: () => Promise<T>): Promise<T> => {
-    const before = cpu();
+    const [before, machineBefore, startMs] = [cpu(), machineCpuSeconds(), performance.now()];
     const result = await work();
-    figures[`${name}, CPU s`] = cpu() - before;
+    figures[`${name}, s`] = (performance.now() - startMs) / 1000;
+    figures[`${name}, machine's CPU s`] = machineCpuSeconds() - machineBefore;
+    figures[`${name}, daemons' CPU s`] = cpu() - before;
     return result;
   };
-  const untilIdle = async (): Promise<void> => {
-    for (let before = 0; cpu() - before > 0.15; await pause(1000)) before = cpu();
-  };
   try {
-    const { domain: id } = await alpha.call("create", {
-      name: "web",
-      hypervisor: "wasm",
-      memoryBytes: 64 * MIB,
-      vbds: [{ name: "root", sizeBytes: fillBytes }],
-      config: JSON.stringify({ workload: "web", fillBytes, touchedMemoryBytes: MIB }),
-    });
-    await guestIsFilled(alpha, { domain: "web", onFigures: () => undefined });
+    const id = await createFilled(alpha, { sizeBytes: fillBytes, fillBytes });
     for (const [name, from, to] of [
       ["first migration", alpha, "beta"],
       ["way back", beta, "alpha"],
     ] as const) {
-      const { downtimeMs } = await measured(name, () => type(from, "migrate", "web", to));
-      figures[`${name}, pause ms`] = Number(downtimeMs);
-      await measured(`${name}, afterwards until idle`, untilIdle);
+      const { downtimeMs } = await measured(name, () => from.call("migrate", { domain, to }));
+      figures[`${name}, pause ms`] = downtimeMs;
+      // The source fetches its sums after the move.
+      if (from === alpha) await measured("the second after it", () => pause(1000));
     }
+    if (hasSums) await measured("check after the way back", () => untilArrivalIsChecked(alpha));
     await new WasmHypervisor({ runDir: alpha.runDir }).suspend(id);
-    await type(alpha, "protect", "web", "--on", "beta", "--every", "10s");
-    await untilPoint(alpha);
-    await overwriteQuarter(alpha, fillBytes);
-    await measured("point of a quarter of the data", () => untilPoint(alpha));
-    if (build !== "built") return figures;
+    await nextPoint(alpha, HOUR_MS);
+    await Promise.all([overwriteQuarter(alpha, fillBytes), pause(EVERY_MS)]);
+    await measured("point of a quarter of the data", () => nextPoint(alpha, EVERY_MS));
+    if (!hasSums) return figures;
     const before = loopbackBytes();
-    await measured("sojourn check", () => type(alpha, "check", "web"));
+    await measured("sojourn check", () => checkSound(alpha));
     figures["sojourn check, sent, % of the data"] = (100 * (loopbackBytes() - before)) / fillBytes;
     figures["space of the sums, % of the data"] =
       (100 * occupiedBytes(hostPaths(beta.dataDir).sums(id, "root"))) / fillBytes;
@@ -106,16 +110,73 @@ async function withDaemons(build: Build, fillBytes: number): Promise<Figures> {
   }
 }
 
-async function untilPoint(owner: ClusterHost): Promise<void> {
-  for (const sinceMs = Date.now(); ; await pause(500)) {
-    const [replica] = await owner.call("points", { domain: "web" });
-    if (Date.parse(replica?.point?.at ?? "") > sinceMs) return;
+/** Returns a line with the time and memory that the daemons need to check a disk with 16 MiB of data. */
+async function checkOfSparseDisk(gib: number): Promise<string> {
+  const cluster = await Cluster.start({ names: ["alpha", "beta"], build: "built" });
+  const alpha = cluster.host("alpha");
+  try {
+    await createFilled(alpha, { sizeBytes: gib * 2 ** 30, fillBytes: 16 * MIB });
+    await nextPoint(alpha, HOUR_MS);
+    const startMs = performance.now();
+    await checkSound(alpha);
+    const seconds = ((performance.now() - startMs) / 1000).toFixed(1);
+    const peakBytes = Math.max(...cluster.hosts.flatMap((host) => host.pids()).map(peakBytesOf));
+    return `sojourn check of ${gib} GiB, sparse: ${seconds} s; largest process ${Math.round(peakBytes / MIB)} MiB\n`;
+  } finally {
+    await cluster.stop();
   }
+}
+
+/** Returns the VM's id. Its guest is idle, because the daemon's work for a busy one would count too. */
+async function createFilled(
+  host: ClusterHost,
+  { sizeBytes, fillBytes }: { sizeBytes: number; fillBytes: number },
+): Promise<string> {
+  const created = await host.call("create", {
+    name: domain,
+    hypervisor: "wasm",
+    memoryBytes: 64 * MIB,
+    vbds: [{ name: "root", sizeBytes }],
+    config: JSON.stringify({ workload: "idle", fillBytes, touchedMemoryBytes: MIB }),
+  });
+  await guestIsFilled(host, { domain, onFigures: () => undefined });
+  return created.domain;
+}
+
+async function checkSound(host: ClusterHost): Promise<void> {
+  const { ok, isComplete, copies } = await host.call("check", { domain });
+  if (!ok || !isComplete) throw new Error(`the check has failed: ${JSON.stringify(copies)}`);
+}
+
+/** No check begins if the move itself has read the whole copy. */
+async function untilArrivalIsChecked(owner: ClusterHost): Promise<void> {
+  do await pause(250);
+  while ((await owner.call("checks", {})).some(({ checkedAt, problem }) => !checkedAt && !problem));
+}
+
+/** Sets the interval of the replication to beta, and waits for the next point. */
+async function nextPoint(owner: ClusterHost, everyMs: number): Promise<void> {
+  const newest = async () => (await owner.call("points", { domain }))[0]?.point?.name;
+  const last = await newest();
+  await owner.call("protect", { domain, host: "beta", everyMs });
+  await until("a recovery point", async () => {
+    // Ask seldom: the answers count as CPU time.
+    await pause(250);
+    return (await newest()) !== last || undefined;
+  });
+}
+
+/** Returns the busy time of all cores, as a second count beside that of the daemons. */
+function machineCpuSeconds(): number {
+  const [user, nice, system, _idle, _waiting, irq, softIrq] = readFileSync("/proc/stat", "latin1")
+    .match(/\d+/g)!
+    .map(Number);
+  return (user! + nice! + system! + irq! + softIrq!) / 100;
 }
 
 /** Writes in place of the suspended guest, so that each run's point has the same blocks. */
 async function overwriteQuarter(owner: ClusterHost, fillBytes: number): Promise<void> {
-  const { vbdFiles } = await owner.call("show", { domain: "web" });
+  const { vbdFiles } = await owner.call("show", { domain });
   const exportName = new URL(vbdFiles![0]!.uri!).pathname.slice(1).replace(/-read$/, "");
   const client = await NbdClient.connect({ unixPath: hostPaths(owner.dataDir).nbdSocket }, { exportName });
   const length = 64 << 10;
