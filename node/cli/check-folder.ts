@@ -36,11 +36,15 @@ export async function checkFolder(options: FolderOptions): Promise<void> {
     () => line.end(),
   );
   printResult(options, report, () =>
-    linesOf(report, sample)
+    [...linesOf(report, sample), ...report.differed.map(differedText)]
       .map((text) => `${printable(text)}\n`)
       .join(""),
   );
   if (!report.ok) process.exitCode = 1;
+}
+
+function differedText(file: string): string {
+  return `note: ${file} has blocks of an earlier backup that differed from the VM; delete it if the guest's files are sound`;
 }
 
 function linesOf(

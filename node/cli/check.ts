@@ -3,7 +3,7 @@
 import { type Command, Option } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { CheckReport, CopyCheck, ResolvedConflicts } from "../contract/api.ts";
-import { nameOfCopy, remedyOf, sentenceOf } from "../contract/check-words.ts";
+import { isProved, nameOfCopy, remedyOf, sentenceOf } from "../contract/check-words.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
 import { addFolderOptions, checkFolder, type FolderOptions } from "./check-folder.ts";
@@ -98,9 +98,11 @@ export function formatReport({ name, copies }: CheckReport): string {
   return textOf([`nothing to check: ${name} has no replica yet; ${protect} makes one`]);
 }
 
-function resultOf({ verdict, problem }: CopyCheck): string {
+function resultOf(copy: CopyCheck): string {
+  const { verdict, problem } = copy;
   if (verdict === "not-checked") return "not checked";
-  return problem === undefined ? verdict : `${verdict}, but the check is incomplete`;
+  if (problem !== undefined) return `${verdict}, but the check is incomplete`;
+  return isProved(copy) ? verdict : `${verdict}, as far as it can be checked`;
 }
 
 function detailsOf(copy: CopyCheck): string[] {

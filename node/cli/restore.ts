@@ -123,7 +123,7 @@ async function restore(client: ControlClient, { params, options, later }: Restor
 
 function planText({ name, point, takenAt, from, isNew, losses, notes }: Restored): string {
   const state = `point ${point} (${takenAt.slice(0, 19).replace("T", " ")} UTC) from ${from}`;
-  const head = `${name} ${isNew ? "is created from" : "goes back to"} ${state}.${losses.length > 0 ? " It loses:" : ""}`;
+  const head = `${name} ${isNew ? "will be created from" : "goes back to"} ${state}.${losses.length > 0 ? " It loses:" : ""}`;
   return linesOf([head, ...losses.map((loss) => `  - ${loss}`), ...notes.map((note) => `note: ${note}`)]);
 }
 

@@ -26,6 +26,11 @@ export function isFine(copy: CopyCheck): boolean {
   return copy.verdict !== "not-checked" && copy.problem === undefined && problemsOf(copy).length === 0;
 }
 
+/** Whether the check has left nothing out. */
+export function isProved({ verdict, problem, notes = [] }: CopyCheck): boolean {
+  return verdict !== "not-checked" && problem === undefined && notes.length === 0;
+}
+
 export function sentenceOf(copy: CopyCheck, finding: Finding): string {
   const { name, hostName } = copy;
   const { kind, point, reason = doubtOf(finding) } = finding;
@@ -70,7 +75,7 @@ export function remedyOf(
   if (copy === "set-aside" || copy === "replaced")
     return `${toType`sojourn purge ${name}`} on ${hostName} deletes it, with the VM's other left-over files`;
   if (point !== undefined)
-    return `this ends when newer points have replaced it; until then use another one, which ${toType`sojourn points ${name}`} lists`;
+    return `use another point, which ${toType`sojourn points ${name}`} lists; ${toType`sojourn purge ${name}`} on ${hostName} deletes the damaged ones, with the VM's other left-over files`;
   if (copy === "replica") return `the next recovery point replaces these blocks; then type ${again}`;
   return `a migration to ${hostName} replaces these blocks, and so does ${toType`sojourn protect ${name} --on ${hostName}`}`;
 }
@@ -83,6 +88,21 @@ export function problemsOf(copy: CopyCheck): CheckProblem[] {
     const isUrgent = finding.kind !== "damaged" || isNeeded;
     return remedy === undefined ? [] : [{ says: sentenceOf(copy, finding), remedy, isUrgent }];
   });
+}
+
+/** Returns why a migration with a check must not begin. */
+export function obstaclesOf(copy: CopyCheck): { says: string; remedy: string }[] {
+  const { kind, hostName, problem, verdict } = copy;
+  if (kind === "set-aside" || kind === "replaced") return [];
+  // Damage in a replica or an old copy is harmless: the migration sends those blocks again.
+  const isSent = kind === "replica" || kind === "old-copy";
+  const problems = problemsOf({
+    ...copy,
+    findings: copy.findings.filter((each) => !isSent || each.kind !== "damaged"),
+  });
+  if (problem === undefined && verdict !== "not-checked") return problems;
+  const says = `The check on ${hostName} is incomplete: ${problem ?? "it has not run"}`;
+  return [...problems, { says, remedy: "remove the cause and type the command again, or leave out --check" }];
 }
 
 function placeOf({ disk, bytes, ranges }: Finding): string {

@@ -261,13 +261,17 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     link: config.migration,
   };
   const marks = new BackupMarks(host);
-  const points = new IncomingPoints({ ...shared, beforeWhole: (...step) => marks.beforeWhole(...step) });
+  const points: IncomingPoints = new IncomingPoints({
+    ...shared,
+    beforeWhole: (...step) => marks.beforeWhole(...step),
+    findingsOf: (domain) => checks.replicaFindings(domain),
+  });
   const replication = new Replication(shared);
   const seeding = new Seeding({ ...shared, points, replication });
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
-    checkArrival: (domain) => checks.arrived(domain),
+    checkArrival: (...arrival) => checks.arrived(...arrival),
     mayRun: (domain) => control.mayRun(domain),
     restartBusy: (request) => control.restartBusy(request),
     lendLease: async (domain, to) => (leases.has(domain) ? control.lendLease(domain, to) : undefined),

@@ -1,15 +1,20 @@
 /** Tests `sojourn check` with real daemons: beside writing guests and migrations, and with damage. */
 
-import { mkdtemp, rm } from "node:fs/promises";
+import { execFileSync } from "node:child_process";
+import { randomBytes } from "node:crypto";
+import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
+import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CheckReport } from "../../node/contract/api.ts";
+import { NbdClient } from "../../storage/nbd/client.ts";
 import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/cluster.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { until } from "../../testnet/waiting.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { flipBit } from "../rot.ts";
+import { lackFor } from "../small-disk.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 import { LACK, startStage, Vm } from "./libvirt-disk-stage.ts";
 import { makeImage } from "./qcow2-images.ts";
@@ -159,6 +164,43 @@ test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
         ({ checkedAt = "", verdict }) => checkedAt > asked && verdict === "sound",
       ),
     );
+  },
+  PATIENCE_MS,
+);
+
+test.skipIf(lackFor("ext4") !== undefined)(
+  "a trimmed device raises no alarm: as the live disk, as an old copy and as a replica",
+  async () => {
+    const cluster = await start({ names: ["alpha", "beta"] });
+    const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+    const file = join(cluster.folder, "volume");
+    await writeFile(file, randomBytes(16 << 20));
+    const path = execFileSync("losetup", ["--find", "--show", file], { encoding: "utf8" }).trim();
+    onTestFinished(() => void execFileSync("losetup", ["--detach", path]));
+    const config = JSON.stringify({ imageVbds: ["root"], imageOpsPerSecond: 0 });
+    await alpha.call("create", {
+      name: domain,
+      hypervisor: "wasm",
+      memoryBytes: 32 << 20,
+      vbds: [{ name: "root", path }],
+      config,
+    });
+    const trim = async (host: ClusterHost, offset: number): Promise<void> => {
+      const { vbdFiles } = await host.call("show", { domain });
+      const exportName = new URL(vbdFiles![0]!.uri!).pathname.slice(1).replace(/-read$/, "");
+      const client = await NbdClient.connect({ unixPath: hostPaths(host.dataDir).nbdSocket }, { exportName });
+      await client.trim(offset + 512, 1 << 20);
+      await client.disconnect();
+    };
+    await trim(alpha, 1 << 20);
+    await moveBesideChecks(alpha, beta);
+    await trim(beta, 4 << 20);
+    await protect(beta, alpha);
+    await expectSound(alpha);
+    await trim(beta, 8 << 20);
+    await moveBesideChecks(beta, alpha);
+    await trim(alpha, 12 << 20);
+    await expectSound(alpha);
   },
   PATIENCE_MS,
 );

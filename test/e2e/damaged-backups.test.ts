@@ -101,7 +101,7 @@ for (const version of ["5344a258", "b772e3d4"] as const)
       writeFileSync(disk, randomBytes(8192), { flag: "r+" });
       released("backup", "web", "--to", folder);
       expect(sha256(join(folder, "root.raw"))).toBe(sha256(disk));
-      expect(await check(folder)).toMatchObject({ ...SOUND, isComplete: false });
+      expect(await check(folder)).toMatchObject({ code: 1, isComplete: false, damage: [] });
       expect(await backUp(folder)).not.toHaveProperty("notes");
       expect(await check(folder)).toMatchObject(SOUND);
     },

@@ -1,7 +1,7 @@
 /** Moves, adopts and fails over VMs onto copies that have gone bad, with real daemons. */
 
 import { randomBytes } from "node:crypto";
-import { readFileSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
@@ -16,6 +16,7 @@ import { until } from "../../testnet/waiting.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { flipBit } from "../rot.ts";
 import { refusal, sojourn, sojournJson } from "./hosts.ts";
+import { qemuImg } from "./qcow2-images.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
 const domain = "vm";
@@ -117,7 +118,7 @@ test(
       stderr: expect.stringContaining("is mended"),
     });
     expect(stage.isSound(beta)).toBe(true);
-    await goBack();
+    await beta.call("migrate", { domain, to: "alpha", check: true });
 
     // Without alpha, beta can only mark the block. A VM that is off needs it before the handover.
     await alpha.call("destroy", { domain });
@@ -137,10 +138,61 @@ test(
     await beta.call("start", { domain });
     flipBit(stage.diskOn(beta), 13 * MIB);
     await refusal(beta, ["migrate", domain, "alpha", "--check"], "MIGRATION_UNCHECKED");
+    await expect(beta.call("migrate", { domain, to: "alpha", check: true })).rejects.toThrow(
+      "differs from its own checksums",
+    );
     // This changes a time of alpha's copy, so it is compared by hashes.
     flipBit(stage.diskOn(alpha), 12 * MIB);
     await goBack();
     expect(stage.isSound(alpha)).toBe(true);
+  },
+  PATIENCE_MS,
+);
+
+test.skipIf(!CAN_RUN_QEMU)(
+  "a test boot and a backup that meet damage fail, and work after the check; an arrival mends a base image",
+  async () => {
+    const stage = new Stage();
+    const [alpha, beta] = await stage.start(["alpha", "beta"], "qemu");
+    const inFolder = (name: string): string => join(stage.cluster.folder, name);
+    await protect(alpha, beta);
+    // The firmware reads the first sector.
+    await stage.rot(beta, 100);
+    const tried = await sojourn(beta, "try", domain, "--for", "60s");
+    expect([tried.code, tried.stdout + tried.stderr]).toEqual([
+      1,
+      expect.stringMatching(/differs from its checksum at byte 0.*`sojourn check vm`/s),
+    ]);
+    await until("the mend", async () => stage.isSound(beta) || undefined);
+
+    await stage.rot(beta, 5 * MIB);
+    const backup = ["backup", domain, "--to", inFolder("backup")];
+    await refusal(beta, backup, "REPLICA_DAMAGED");
+    await sojournJson(beta, "check", domain);
+    await sojournJson(beta, ...backup);
+
+    writeFileSync(inFolder("base.raw"), stage.contents);
+    await qemuImg("create", "-f", "qcow2", "-b", inFolder("base.raw"), "-F", "raw", inFolder("top.qcow2"));
+    const vbds = [{ name: "root", path: inFolder("top.qcow2") }];
+    const { domain: id } = await alpha.call("create", {
+      name: "layered",
+      hypervisor: "qemu",
+      memoryBytes: 32 * MIB,
+      vbds,
+      config: "{}",
+    });
+    await alpha.call("migrate", { domain: id, to: "beta" });
+    await beta.call("migrate", { domain: id, to: "alpha" });
+    const folder = hostPaths(beta.dataDir).domainFolder(id);
+    const layer = join(folder, readdirSync(folder).find((name) => name.endsWith(".raw"))!);
+    flipBit(layer, 5 * MIB);
+    await alpha.call("migrate", { domain: id, to: "beta" });
+    await until("the alarm", async () =>
+      (await beta.call("status", {})).wants.find(
+        ({ says, isUrgent }) => isUrgent && says.includes("still reads the damaged file"),
+      ),
+    );
+    expect(readFileSync(layer).equals(stage.contents)).toBe(true);
   },
   PATIENCE_MS,
 );

@@ -4,6 +4,7 @@ import type { Api, ApiCall, ApiHandlers, HopReport } from "../../contract/api.ts
 import { callerName } from "../../contract/caller-name.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
+import { refuseUnchecked } from "../checks/check-methods.ts";
 import type { ApiDeps } from "../deps.ts";
 import { recoverGuarded, refuseLeaseless } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled } from "../names.ts";
@@ -32,11 +33,24 @@ export function migrationHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
 
 async function migrate(
   deps: ApiDeps,
-  { domain, to, options, first = false, forceCpu = false, generation }: Api["migrate"]["params"],
+  {
+    domain,
+    to,
+    options,
+    first = false,
+    forceCpu = false,
+    check = false,
+    generation,
+  }: Api["migrate"]["params"],
   { emit, signal }: ApiCall<"migrate">,
 ): Promise<HopReport> {
   const id = await domainHere(deps, domain, generation);
   const host = targetOf(deps, to);
+  if (check) {
+    await refuseUnchecked(deps, { domain: id, host: host.host }, signal);
+    // The VM may have moved during the check.
+    await domainHere(deps, id, generation);
+  }
   const stopListening = deps.onProgress(id, emit);
   signal.addEventListener("abort", stopListening, { once: true });
   try {

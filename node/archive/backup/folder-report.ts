@@ -1,6 +1,6 @@
 /** Checks a backup folder for `sojourn check --from`. Takes no lock, so that a long check does not block backups. */
 
-import { statSync } from "node:fs";
+import { readdirSync, statSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
@@ -9,7 +9,7 @@ import { checkFolder, damageTexts, type FileCheck } from "../../data/backup/fold
 import { NodeError } from "../../errors/errors.ts";
 import { sampleOf } from "./slices.ts";
 
-/** `ok`: nothing that was read is damaged. `isComplete`: all data was read, and has checksums. */
+/** `ok`: all data has checksums, and nothing that was read is damaged. `isComplete`: all data was checked. */
 export type FolderReport = {
   folder: string;
   domain: string | undefined;
@@ -22,6 +22,8 @@ export type FolderReport = {
   takesBackups: boolean;
   files: FileCheck[];
   damage: string[];
+  /** The files with blocks that a backup has kept aside, because they differed from the VM. */
+  differed: string[];
 };
 
 /** `share`: how much of the data is read, up to 1. Throws FOLDER_NOT_CHECKED. */
@@ -52,9 +54,9 @@ export async function reportOn(
         `when that is over, ${toType`sojourn check --from ${folder}`}`,
       );
     const { point, takenAt } = list?.next ?? list ?? {};
-    const isComplete =
-      share === 1 && list !== undefined && files.every(({ unknownBytes }) => unknownBytes === 0);
-    const ok = damage.length === 0;
+    const hasSums = list !== undefined && files.every(({ unknownBytes }) => unknownBytes === 0);
+    const isComplete = hasSums && share === 1;
+    const ok = hasSums && damage.length === 0;
     return {
       folder,
       domain: list?.domain,
@@ -66,6 +68,7 @@ export async function reportOn(
       takesBackups: state !== "damaged",
       files,
       damage,
+      differed: readdirSync(folder).filter((file) => /\.differed-[\dT]+$/.test(file)),
     };
   } catch (error) {
     if (error instanceof NodeError) throw error;

@@ -63,6 +63,10 @@ const migrate = z.strictObject({
     .describe("put this migration before all waiting ones, even if it waits already")
     .exactOptional(),
   forceCpu,
+  check: z
+    .boolean()
+    .describe("check and mend both sides first, and begin no migration if damage is left")
+    .exactOptional(),
   options: migrateOptions.exactOptional(),
 });
 
@@ -102,7 +106,7 @@ export const migrationMethods = {
     params: migrate,
     result: HopReport,
     event: MigrationSummary,
-    audited: ["to", "first", "forceCpu", "options"],
+    audited: ["to", "first", "forceCpu", "check", "options"],
   }),
   /** Cancels a migration. Answers when it is certain that the VM stays on this host. */
   cancel: method({

@@ -60,6 +60,7 @@ export const CheckReport = z.strictObject({
   domain: z.string(),
   name: z.string(),
   ok: z.boolean().describe("true if every copy was checked, and is sound now"),
+  isComplete: z.boolean().describe("false if a copy has a `problem`, or `notes` on what could not be proved"),
   copies: z.array(CopyCheck).readonly(),
 });
 export type CheckReport = z.infer<typeof CheckReport>;

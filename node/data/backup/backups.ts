@@ -117,8 +117,12 @@ export class Backups implements BackupSide {
   }
 
   async outcome(id: string): Promise<string | undefined> {
-    const outcome = await this.#open.get(id)?.outcome;
+    const backup = this.#open.get(id);
+    const outcome = await backup?.outcome;
     this.#open.delete(id);
+    // This error has its own remedy: another backup would meet the same block.
+    const damage = backup && this.#instants.get(backup)?.damage?.();
+    if (damage !== undefined) throw damage;
     return outcome;
   }
 

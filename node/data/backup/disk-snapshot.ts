@@ -3,6 +3,7 @@
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { NodeError } from "../../errors/errors.ts";
 
 export type DiskSnapshot = {
   name: string;
@@ -20,7 +21,7 @@ export type DiskSnapshot = {
   /** Call this when all is read. Rejects if another program has written to a replica meanwhile. */
   refuseChanged?(): Promise<void>;
   /** Returns the error of the first read that has met a damaged block, if any has. */
-  damage?(): Error | undefined;
+  damage?(): NodeError | undefined;
   /** Releases the snapshot. Idempotent. */
   close(): Promise<void>;
 };

@@ -24,12 +24,15 @@ import { hasLostEnd, writeTo } from "./own-writes.ts";
 import { SLICE_BLOCKS_MAX } from "./slice.ts";
 import { SliceCheck } from "./slice-check.ts";
 import type { Pass, StoredCopy } from "./stored-copy.ts";
-import { checkUndoLog } from "./undo-check.ts";
+import { checkUndoLog, type InheritedDamage } from "./undo-check.ts";
 
-export type AsideDeps = KeepingDeps & { domains: HostDomains; points: Pick<IncomingPoints, "shelves"> };
+export type AsideDeps = KeepingDeps & {
+  domains: HostDomains;
+  points: Pick<IncomingPoints, "shelves" | "sealAside">;
+};
 
-/** `takesSums`: the check may change `sums`, and the caller seals them. */
-type Image = CopyFile & { domain: string; name: string; sums: SumFile; takesSums: boolean };
+/** The check may change `sums`, and the caller seals them. */
+type Image = CopyFile & { domain: string; name: string; sums: SumFile };
 
 const SHELF_LABEL_LENGTH = "points-12345678".length;
 
@@ -68,17 +71,22 @@ export async function asideCopies(deps: AsideDeps, domain: string): Promise<Stor
 async function checkShelf(deps: AsideDeps, pass: Pass, shelf: Shelf): Promise<void> {
   const { folder, held } = shelf;
   for (const image of imagesOf(shelf)) {
-    const sums = sumsOfShelf(shelf, image);
-    await checkImage(deps, pass, { ...image, domain: held.domain, sums, takesSums: false }).finally(() =>
-      sums.close(),
-    );
+    const sums = sumsOfShelf(shelf, image, { readOnly: false });
+    try {
+      await checkImage(deps, pass, { ...image, domain: held.domain, sums });
+    } finally {
+      const seal = await sums.seal().finally(() => sums.close());
+      if (!isDeepStrictEqual(seal, shelf.seals[image.name]))
+        await deps.points.sealAside(shelf, image.name, seal);
+    }
   }
-  noteUnknown(pass);
+  const inherited: InheritedDamage = new Map();
   for (const { undo, logs, ...state } of held.older)
     for (const { vbd: disk, blocks: blocksMin } of logs) {
       const path = logIn(folder, disk, undo);
       const open = async () => (existsSync(path) ? deps.domains.vbds.undoLogs.open(path, 0) : "missing");
-      if (!(await checkUndoLog(pass, { disk, point: nameOfState(state), path, blocksMin, open }))) return;
+      if (!(await checkUndoLog(pass, { disk, point: nameOfState(state), path, blocksMin, open }, inherited)))
+        return;
     }
 }
 
@@ -114,7 +122,8 @@ async function checkReplaced(
       pass.tally.unknownBytes += check.unknownBytes;
     }
   }
-  noteUnknown(pass);
+  if (pass.tally.unknownBytes > 0)
+    addNote(pass.tally, "some blocks have no checksums, so damage there is not found");
 }
 
 /** Mends an image of a replaced state, and gives it the sums that it lacks. Updates `list`, also on disk. */
@@ -137,7 +146,7 @@ async function checkOwnImage(
   ]);
   const before = structuredClone(list);
   try {
-    await checkImage(deps, pass, { ...image!, domain, sums, takesSums: true });
+    await checkImage(deps, pass, { ...image!, domain, sums });
   } finally {
     const seal = await sums.seal().finally(() => sums.close());
     list.sums ??= { files: {}, checkedAt: list.takenAt! };
@@ -148,7 +157,7 @@ async function checkOwnImage(
 }
 
 async function checkImage(deps: AsideDeps, pass: Pass, image: Image): Promise<void> {
-  const { path, sums, takesSums } = image;
+  const { path, sums } = image;
   if (!existsSync(path)) return found(pass, "damaged", `${path} is missing`);
   if (hasLostEnd(image)) {
     // Without checksums, the lost blocks would silently become zeroes.
@@ -162,8 +171,8 @@ async function checkImage(deps: AsideDeps, pass: Pass, image: Image): Promise<vo
     overwritten: () => [],
     mend: (work) => writeTo(image, work),
     editSums: async (edit) => {
-      if (takesSums) edit(sums);
-      return takesSums;
+      edit(sums);
+      return true;
     },
   });
   for (let start = 0; start < sums.blockCount; ) {
@@ -182,10 +191,6 @@ function imagesOf({ folder, domain }: Shelf): (CopyFile & { name: string })[] {
 
 function found({ tally }: Pass, kind: Finding["kind"], reason: string): void {
   tally.findings.push(findingOf({ kind, reason }));
-}
-
-function noteUnknown({ tally }: Pass): void {
-  if (tally.unknownBytes > 0) addNote(tally, "some blocks have no checksums, so damage there is not found");
 }
 
 export function bytesIn(files: readonly { path: string }[]): number {

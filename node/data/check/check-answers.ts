@@ -6,7 +6,7 @@ import { sumOf } from "../../../storage/sums/block-sum.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { CheckResults } from "./check-results.ts";
-import { rowsOf } from "./check-rows.ts";
+import { rowsAfter } from "./check-rows.ts";
 import { type CheckRuns, FOLLOWED_MS } from "./check-runs.ts";
 import { resend } from "./conflicts.ts";
 import type { HostCopiesDeps } from "./host-copies.ts";
@@ -27,6 +27,8 @@ type Deps = AnswersDeps & {
 
 /** How long `follow` waits for the end of a check. */
 const FOLLOW_MS = 500;
+/** How long `begin` waits for a point that makes the replica complete. */
+const FIRST_POINT_MS = 5_000;
 const NO_RECORD = "the VM's host has no record of this copy";
 
 export function checkAnswers(deps: Deps): Answers {
@@ -39,6 +41,7 @@ export function checkAnswers(deps: Deps): Answers {
       // A copy that a migration is writing to is not listed, so it must not be reported as checked.
       if (record.owner !== deps.self && domains.jobs.isMoving(domain))
         throw new Error("the VM is being migrated");
+      await untilFirstPoint(deps, domain);
       const copies = await deps.copiesOf(domain);
       const present = runs.of(domain);
       const joins = present !== undefined && runs.isFollowed(present);
@@ -50,7 +53,7 @@ export function checkAnswers(deps: Deps): Answers {
         throw new Error("the daemon on this host was restarted, or has begun another check");
       run.followedUntilMs = clock.nowMs() + FOLLOWED_MS;
       await untilAborted(run.ended, AbortSignal.timeout(FOLLOW_MS)).catch(() => undefined);
-      return { ...run.progress, ...(run.isOver && { copies: await rowsOf(deps, domain) }) };
+      return { ...run.progress, ...(run.isOver && { copies: await rowsAfter(deps, domain, run.copies) }) };
     },
     compare: async (params, host) => {
       const known = await owned(deps, params.domain);
@@ -92,6 +95,12 @@ export function checkAnswers(deps: Deps): Answers {
       };
     },
   };
+}
+
+async function untilFirstPoint({ points, domains }: Deps, domain: string): Promise<void> {
+  const [reception] = domains.jobs.list(["reception"], domain);
+  if (reception !== undefined && (await points.list(domain)).length === 0)
+    await untilAborted(reception.finished, AbortSignal.timeout(FIRST_POINT_MS)).catch(() => undefined);
 }
 
 async function owned(deps: Deps, domain: string): Promise<DomainRecord> {

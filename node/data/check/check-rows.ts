@@ -3,12 +3,13 @@
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { type CopyCheck, FINDINGS_MAX, type Finding } from "../../contract/schemas/checks.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { heldStates } from "../replication/copy-state.ts";
-import type { CheckResults, Result } from "./check-results.ts";
+import type { CheckResults, CopyName, Result } from "./check-results.ts";
 import { UNMENDED, verdictOf } from "./findings.ts";
 import { conflictsOf, domainsWithKeptBlocks } from "./kept-blocks.ts";
 
@@ -41,6 +42,29 @@ export async function rowsOf(deps: Deps, domain: string): Promise<CopyCheck[]> {
       rowOf(deps, record, result, { kind: result.kind, findings: findingsOf(result) }),
     ),
   ];
+}
+
+/** Like `rowsOf`, after a check of `copies`. Also names a replica that could not be read because it is incomplete. */
+export async function rowsAfter(
+  deps: Deps,
+  domain: string,
+  copies: readonly CopyName[],
+): Promise<CopyCheck[]> {
+  const { metadata, self } = deps;
+  const [rows, record] = [await rowsOf(deps, domain), await metadata.domains.get(domain)];
+  if (record === undefined || rows.some(({ kind }) => kind === "replica" || kind === "old-copy")) return rows;
+  const unchecked = rowOf(deps, record, undefined, { kind: "replica", findings: [] });
+  if (copies.some(({ kind }) => kind === "replica")) {
+    const reason = deps.results.of({ domain, kind: "replica" })?.failure?.reason;
+    return [...rows, { ...unchecked, problem: reason ?? "it was replaced during the check" }];
+  }
+  const schedule = (await metadata.terms.get(domain))?.schedules.find(({ host }) => host === self);
+  const isAwaited = schedule === undefined || schedule.everyMs !== undefined;
+  const isIncomplete =
+    record.owner !== self && (await presentPoint(metadata, { domain, self })) !== undefined;
+  return isAwaited && isIncomplete
+    ? [...rows, { ...unchecked, problem: "it has no complete recovery point yet" }]
+    : rows;
 }
 
 function isGone({ path }: Result): boolean {

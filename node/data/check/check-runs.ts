@@ -28,6 +28,7 @@ type Deps = {
 
 export type Run = {
   readonly id: string;
+  readonly copies: readonly StoredCopy[];
   readonly progress: CheckProgress;
   readonly stop: AbortController;
   /** Until this time, a caller is assumed to be waiting for the result. Undefined for a scheduled check. */
@@ -69,6 +70,7 @@ export class CheckRuns {
     const totalBytes = copies.reduce((sum, { dataBytes }) => sum + dataBytes, 0);
     const run: Run = {
       id: randomUUID(),
+      copies,
       progress: { doneBytes: 0, totalBytes },
       stop: new AbortController(),
       followedUntilMs,

@@ -1,11 +1,13 @@
 /** Checks and mends stored copies (CHECKS.md). Each host checks its own; any host can ask all of them to do so. */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { layersOf } from "../../../protocol/layers.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
 import type {
   CheckProgress,
   CopyCheck,
+  Finding,
   Resolution,
   ResolvedConflicts,
 } from "../../contract/schemas/checks.ts";
@@ -15,13 +17,13 @@ import type { DataDeps } from "../deps.ts";
 import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
 import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
-import { CheckResults, isSameCopy } from "./check-results.ts";
+import { CheckResults, emptyTally, isSameCopy } from "./check-results.ts";
 import { allRows, exposureOf, rowsOf } from "./check-rows.ts";
 import { CheckRuns, type Reach } from "./check-runs.ts";
 import { checkOnSchedule } from "./check-schedule.ts";
 import { SoundBlocksGuard } from "./comparison-guard.ts";
 import { resolveConflicts } from "./conflicts.ts";
-import { copiesOnHost, liveDisksOf } from "./host-copies.ts";
+import { copiesOnHost, layersCopy, liveDisksOf } from "./host-copies.ts";
 import { acceptDamaged } from "./live-check.ts";
 import { fetchMatching } from "./matching-blocks.ts";
 import type { Answers } from "./requests.ts";
@@ -62,12 +64,10 @@ export class Checks implements CheckSide {
 
   /** Starts the check schedule. From now on, a read that hits damage also triggers a check. */
   start(): void {
-    const { domains, log } = this.#deps;
-    domains.vbds.sums.onDamage = (domain) =>
-      void this.#checkSoon(domain).catch((error: unknown) =>
-        log.warn("a check could not begin", { domain, error }),
-      );
-    for (const { domain, arrival } of this.#deps.results.all()) if (arrival) void this.#checkLive(domain);
+    const { domains, results } = this.#deps;
+    domains.vbds.sums.onDamage = (domain) => void this.#checkSoon(domain, () => this.#copiesOf(domain));
+    for (const { domain, arrival } of results.all())
+      if (arrival) void this.#checkSoon(domain, async () => [await liveDisksOf(this.#deps, domain)]);
     this.#scheduling = checkOnSchedule(this.#deps, this.#stopping.signal);
   }
 
@@ -85,6 +85,10 @@ export class Checks implements CheckSide {
 
   list(domain?: string): Promise<CopyCheck[]> {
     return domain === undefined ? allRows(this.#deps) : rowsOf(this.#deps, domain);
+  }
+
+  replicaFindings(domain: string): readonly Finding[] {
+    return this.#deps.results.of({ domain, kind: "replica" })?.last?.findings ?? [];
   }
 
   async everywhere(
@@ -148,19 +152,29 @@ export class Checks implements CheckSide {
     return { ...resolved, resolvedBytes: resolved.resolvedBytes + acceptedBytes };
   }
 
-  /** Starts checking a VM that has arrived here, if some blocks were not read during the move. Never rejects. */
-  arrived(domain: string): Promise<void> {
+  /** Starts checking a VM that has arrived here: its layers, and its disks unless the move has read them. Never rejects. */
+  arrived(domain: string, { areDisksSound = false } = {}): Promise<void> {
     const { domains, results, runs } = this.#deps;
-    return this.#checkLive(domain, async (live) => {
-      await runs.end(domain, "the VM has moved to this host");
-      const { generation, state } = await domains.mine(domain);
-      const anew = {
-        last: undefined,
-        failure: undefined,
-        position: undefined,
-        exposed: exposureOf(results.of(live)),
-      };
-      await results.update(live, { ...anew, arrival: { generation, hasRun: !isOffState(state) } });
+    return this.#checkSoon(domain, async () => {
+      const record = await domains.mine(domain);
+      const live = areDisksSound ? undefined : await liveDisksOf(this.#deps, domain);
+      const layers = layersOf(record).length > 0 ? layersCopy(this.#deps, record) : undefined;
+      if (live || layers) await runs.end(domain, "the VM has moved to this host");
+      if (live !== undefined)
+        await results.update(live, {
+          last: undefined,
+          failure: undefined,
+          position: undefined,
+          exposed: exposureOf(results.of(live)),
+          arrival: { generation: record.generation, hasRun: !isOffState(record.state) },
+        });
+      // A stored position keeps the check due across a restart.
+      if (layers !== undefined)
+        await results.update(layers, {
+          failure: undefined,
+          position: { disk: "", block: 0, tally: emptyTally() },
+        });
+      return [live, layers];
     });
   }
 
@@ -177,22 +191,15 @@ export class Checks implements CheckSide {
     );
   }
 
-  async #checkLive(domain: string, before?: (live: StoredCopy) => Promise<void>): Promise<void> {
+  /** Begins a check of these copies, unless one of the VM is running. Never rejects. */
+  async #checkSoon(domain: string, find: () => Promise<(StoredCopy | undefined)[]>): Promise<void> {
     const { runs, log } = this.#deps;
     try {
-      const live = await liveDisksOf(this.#deps, domain);
-      if (live === undefined) return;
-      await before?.(live);
-      if (runs.of(domain)?.isOver !== false) runs.begin(domain, [live]);
+      const copies = (await find()).filter((copy) => copy !== undefined);
+      if (copies.length > 0 && runs.of(domain)?.isOver !== false) runs.begin(domain, copies);
     } catch (error) {
       log.warn("a check could not begin", { domain, error });
     }
-  }
-
-  async #checkSoon(domain: string): Promise<void> {
-    const { runs } = this.#deps;
-    const copies = await this.#copiesOf(domain);
-    if (runs.of(domain)?.isOver !== false) runs.begin(domain, copies);
   }
 
   /** Lists this host's copies of the VM, and deletes the results of copies that no longer exist. */

@@ -13,7 +13,7 @@ import { ReplicaCheck, type ReplicaCheckDeps } from "./replica-check.ts";
 import type { Pass, StoredCopy } from "./stored-copy.ts";
 
 export type HostCopiesDeps = ReplicaCheckDeps &
-  FetchingDeps & { points: Pick<IncomingPoints, "list" | "shelves"> };
+  FetchingDeps & { points: Pick<IncomingPoints, "list" | "shelves" | "sealAside"> };
 
 /** The layers that were mended while a guest had the damaged files open. */
 const staleLayers = new WeakMap<Attachment, string[]>();
@@ -53,7 +53,7 @@ export async function liveDisksOf(deps: LiveCheckDeps, domain: string): Promise<
   return { domain, kind: "live", dataBytes, check: (pass) => new LiveCheck(deps, record, pass).run() };
 }
 
-function layersCopy(deps: HostCopiesDeps, record: DomainRecord): StoredCopy {
+export function layersCopy(deps: HostCopiesDeps, record: DomainRecord): StoredCopy {
   const check = async ({ tally, signal, onRead, holders }: Pass): Promise<void> => {
     const hosts = (await holders()).hosts.filter((host) => host !== deps.self);
     const guest = deps.domains.vbds.attachment(record.id);

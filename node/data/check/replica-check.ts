@@ -24,7 +24,7 @@ import { ReplicaEdits } from "./replica-edits.ts";
 import { REGION_BLOCKS, SLICE_BLOCKS_MAX } from "./slice.ts";
 import { type CheckedDisk, SliceCheck, type SliceOutcome } from "./slice-check.ts";
 import type { Pass } from "./stored-copy.ts";
-import { checkUndoLog } from "./undo-check.ts";
+import { checkUndoLog, type InheritedDamage } from "./undo-check.ts";
 
 export type ReplicaCheckDeps = KeepingDeps &
   DataDeps<"self" | "metadata"> & { domains: HostDomains; points: Pick<IncomingPoints, "pin"> };
@@ -191,8 +191,10 @@ export class ReplicaCheck {
         });
         if (answer === undefined || "count" in answer) return answer;
         const note = `not compared with the VM: ${answer.reason}`;
-        if (answer.isPassing && mayRepeat && !tally.notes.includes(note)) throw new Overtaken(note);
-        return void addNote(tally, note);
+        if (answer.isPassing && mayRepeat && tally.problem !== note) throw new Overtaken(note);
+        if (answer.isPassing) tally.problem = note;
+        else addNote(tally, note);
+        return undefined;
       },
       resend: async (blocks) => void (await links.ask(owner, "resend", { domain, disk, blocks })),
     };
@@ -223,6 +225,7 @@ export class ReplicaCheck {
     const { tally } = this.#pass;
     // An interrupted check may have come this far already.
     tally.findings = tally.findings.filter(({ point }) => point === undefined);
+    const inherited: InheritedDamage = new Map();
     for (const { undo, ...place } of await domains.locks.points.run(id, () => this.#logPlaces())) {
       const path = paths.undoLog(id, place.disk, undo);
       const open = () =>
@@ -231,7 +234,7 @@ export class ReplicaCheck {
           const isNeeded = (await this.#logPlaces()).some((each) => each.undo === undo);
           return isNeeded && place.point !== undefined ? "missing" : "dropped";
         });
-      if (!(await checkUndoLog(this.#pass, { ...place, path, open }))) return;
+      if (!(await checkUndoLog(this.#pass, { ...place, path, open }, inherited))) return;
     }
   }
 

@@ -2,6 +2,7 @@
 
 import { open } from "node:fs/promises";
 import { setImmediate } from "node:timers/promises";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { linuxCalls } from "../../../storage/files/linux.ts";
@@ -22,10 +23,14 @@ export type CheckedLog = Subject & {
   open(): Promise<SharedLog | "dropped" | "missing">;
 };
 
-/** Returns false if the log is unusable. Older points need it too, so their logs need no check then. */
+/** By disk: the damaged blocks of the point that was checked last. An older point has them too, unless its log has its own. */
+export type InheritedDamage = Map<string, BlockBitmap>;
+
+/** Call this for the newest log first. Returns false if the log is unusable: all older points are lost with it. */
 export async function checkUndoLog(
   pass: Pass,
   { path, blocksMin, open, ...subject }: CheckedLog,
+  inherited: InheritedDamage,
 ): Promise<boolean> {
   const lost = (how: string): false => {
     const reason = `its undo log ${how}, so this point and all older ones are lost`;
@@ -37,7 +42,14 @@ export async function checkUndoLog(
     const shared = await open();
     if (typeof shared === "string") return shared === "dropped" || lost("is missing");
     try {
-      await checkBlocks(pass, shared.log, subject);
+      const damaged = await damagedBlocks(pass, shared.log);
+      const { blocks: own } = shared.log;
+      const newer = inherited.get(subject.disk) ?? new BlockBitmap(0);
+      // An empty log does not know the disk's size.
+      damaged.grow(Math.max(damaged.blockCount, newer.blockCount), { isSet: false });
+      for (const block of newer) if (block >= own.blockCount || !own.has(block)) damaged.add(block);
+      inherited.set(subject.disk, damaged);
+      addFinding(pass.tally.findings, { kind: "damaged", ...subject }, damaged);
       await shared.log.verify(blocksMin);
       return true;
     } finally {
@@ -53,23 +65,24 @@ export async function checkUndoLog(
   }
 }
 
-async function checkBlocks({ tally, onRead }: Pass, log: UndoLog, subject: Subject): Promise<void> {
+async function damagedBlocks({ tally, onRead }: Pass, log: UndoLog): Promise<BlockBitmap> {
   const buffer = Buffer.allocUnsafe(REGION_BYTES);
-  const reason = "older points may have the same damage";
+  const damaged = new BlockBitmap(log.blocks.blockCount);
   for (let run = log.blocks.nextRun(0, REGION_BLOCKS); run !== undefined; ) {
     const { start, count } = run;
+    // The log of an arriving point may have grown meanwhile.
+    damaged.grow(log.blocks.blockCount, { isSet: false });
     const contents = buffer.subarray(0, count * BLOCK_SIZE_BYTES);
     log.read(run, contents);
     const found = sumsOf(contents);
-    const damaged = [...log.sums(run)].flatMap((sum, at) =>
-      sum === SUM_UNKNOWN || sum === found[at] ? [] : [start + at],
-    );
-    addFinding(tally.findings, { kind: "damaged", ...subject, reason }, damaged);
+    for (const [at, sum] of log.sums(run).entries())
+      if (sum !== SUM_UNKNOWN && sum !== found[at]) damaged.add(start + at);
     tally.readBytes += contents.length;
     await onRead(contents.length);
     await setImmediate();
     run = log.blocks.nextRun(start + count, REGION_BLOCKS);
   }
+  return damaged;
 }
 
 /** A cached page would hide damage on the disk. */

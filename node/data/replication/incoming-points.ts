@@ -8,6 +8,7 @@ import { nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
@@ -21,7 +22,7 @@ import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
 import { KeptPoints } from "./kept-points.ts";
-import { discardReplica, leftOverPoints, unwantedOf } from "./left-over-points.ts";
+import { discardReplica, type LeftOverDeps, leftOverPoints, unwantedOf } from "./left-over-points.ts";
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
@@ -29,6 +30,7 @@ import { SetAsidePoints, type Shelf } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
+  Pick<LeftOverDeps, "findingsOf"> &
   WithLanes & {
     domains: Pick<HostDomains, "hypervisor" | "jobs">;
     control: Pick<ControlSide, "isPointLost">;
@@ -131,6 +133,10 @@ export class IncomingPoints {
     return this.#aside.shelves(domain);
   }
 
+  sealAside(shelf: Shelf, disk: string, seal: SumSeal): Promise<void> {
+    return this.#aside.seal(shelf, disk, seal);
+  }
+
   /** Like `pin`, for a point that was set aside. Undefined if there is none of that name, or the replica has it too. */
   async pinSetAside(domain: string, request: PinRequest): Promise<PinnedPoint | undefined> {
     if (request.point === undefined || (await this.list(domain)).some(({ name }) => name === request.point))
@@ -202,7 +208,7 @@ export class IncomingPoints {
   /** Deletes what `leftOver` lists of the VM. Returns the files that it leaves, because Sojourn did not create them. */
   async removeLeftOver(domain: string): Promise<string[]> {
     await this.#aside.remove(domain);
-    const { isGivenUp, whole, cutShort } = await unwantedOf(this.#deps, domain);
+    const { isGivenUp, damaged, whole, cutShort } = await unwantedOf(this.#deps, domain);
     if (whole !== undefined) {
       const left = await this.#jobs.run({ id: domain }, "rollback", async () => {
         // Check again: a recovery point may have become complete meanwhile.
@@ -211,6 +217,8 @@ export class IncomingPoints {
       });
       if (left !== undefined) return left;
     }
+    // The held states lack those whose logs are missing, so storing them forgets these.
+    if (damaged.length > 0) await this.#deps.kept.commit(domain, {}, (held) => held);
     await this.#deps.kept.prune(domain, { isGivenUp });
     if (cutShort !== undefined) await this.fromWhole(domain, async () => undefined);
     return [];

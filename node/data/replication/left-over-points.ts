@@ -1,11 +1,12 @@
-/** Finds and deletes the recovery points that `sojourn purge` offers: those that no running replication asks for. */
+/** Finds and deletes the recovery points that `sojourn purge` offers: those that are damaged, or that no replication asks for. */
 
 import { existsSync } from "node:fs";
-import { nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
+import { isSameState, nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
-import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
+import type { Finding } from "../../contract/schemas/checks.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { removeCopy } from "../domains/copies/arriving-places.ts";
@@ -14,13 +15,20 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
 
-export type LeftOverDeps = CopyStateDeps & { kept: KeptPoints; domains: Pick<HostDomains, "hypervisor"> };
+export type LeftOverDeps = CopyStateDeps & {
+  kept: KeptPoints;
+  domains: Pick<HostDomains, "hypervisor">;
+  /** Returns what the last check of this host's replica has found. */
+  findingsOf?(domain: string): readonly Finding[];
+};
 
 /** The data of one replica that `purge` may delete. */
 export type Unwanted = {
   held: KeptPointsRecord | undefined;
   isScheduled: boolean;
   isGivenUp(state: HeldState): boolean;
+  /** The older points that a check has found damaged. `held` lacks those whose undo log is missing. */
+  damaged: readonly OlderState[];
   /** Set if nothing in the replica's own files is wanted any more. The text says why. */
   whole?: string;
   /** The name of the undo logs of a point that was interrupted, and will not be continued. */
@@ -28,7 +36,7 @@ export type Unwanted = {
 };
 
 export async function unwantedOf(
-  { metadata, self, kept, clock }: LeftOverDeps,
+  { metadata, self, kept, clock, findingsOf }: LeftOverDeps,
   domain: string,
 ): Promise<Unwanted> {
   const held = await kept.held(domain);
@@ -36,9 +44,14 @@ export async function unwantedOf(
   const isScheduled = schedule?.everyMs !== undefined;
   const keep = isScheduled ? (schedule.keep ?? 1) : 1;
   const wanted = wantedOf(held?.older ?? [], { keep, nowMs: clock.wallMs() }).map(({ atMs }) => atMs);
+  const stored = await metadata.keptPoints.get(domain);
+  const isCurrent = held !== undefined && stored !== undefined && isSameState(stored.newest, held.newest);
+  const damaged = isCurrent ? damagedAmong(stored.older, findingsOf?.(domain) ?? []) : [];
   const isGivenUp = (state: HeldState): boolean =>
-    state.ownEndUntilMs !== undefined || !wanted.includes(state.atMs);
-  const older = { held, isScheduled, isGivenUp };
+    state.ownEndUntilMs !== undefined ||
+    !wanted.includes(state.atMs) ||
+    damaged.some((each) => isSameState(each, state));
+  const older = { held, isScheduled, isGivenUp, damaged };
   if (held?.newest.ownEndUntilMs !== undefined && held.older.length === 0)
     return { ...older, whole: reasonOf(held.newest, isScheduled) };
   const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
@@ -47,11 +60,20 @@ export async function unwantedOf(
   return { ...older, whole: "an incomplete first replica; its replication has ended" };
 }
 
+/** A finding without blocks is about a whole undo log, which all older points need too. */
+function damagedAmong(older: readonly OlderState[], findings: readonly Finding[]): OlderState[] {
+  const about = (state: OlderState): Finding[] =>
+    findings.filter(({ point }) => point === nameOfState(state));
+  const firstLost = older.findIndex((state) => about(state).some(({ bytes }) => bytes === 0));
+  return older.filter((state, index) => about(state).length > 0 || (firstLost >= 0 && index > firstLost));
+}
+
 export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promise<LeftOver[]> {
   const { paths } = deps;
-  const { held, isScheduled, isGivenUp, whole, cutShort } = await unwantedOf(deps, domain);
+  const { held, isScheduled, isGivenUp, damaged, whole, cutShort } = await unwantedOf(deps, domain);
   const found: Omit<LeftOver, "domain" | "bytes">[] = [];
   for (const state of held?.older.filter(isGivenUp) ?? []) {
+    if (damaged.some((each) => isSameState(each, state))) continue;
     const facts = { generation: generationOf(state), reason: reasonOf(state, isScheduled) };
     for (const { vbd } of state.logs) found.push({ path: paths.undoLog(domain, vbd, state.undo), ...facts });
   }
@@ -70,9 +92,19 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
       found.push({ path: paths.undoLog(domain, name, cutShort!), generation: 0, reason });
     }
   }
-  return found
-    .filter(({ path }) => existsSync(path))
-    .map((file) => ({ domain, ...file, bytes: occupiedBytes(file.path) }));
+  // List a damaged point even if its log is missing: only a purge ends the reports about it.
+  const ofDamaged = damaged.flatMap((state) =>
+    state.logs.map(({ vbd }) => ({
+      path: paths.undoLog(domain, vbd, state.undo),
+      generation: generationOf(state),
+      reason: `point ${nameOfState(state)}, which is damaged`,
+    })),
+  );
+  return [...found.filter(({ path }) => existsSync(path)), ...ofDamaged].map((file) => ({
+    domain,
+    ...file,
+    bytes: existsSync(file.path) ? occupiedBytes(file.path) : 0,
+  }));
 }
 
 /**

@@ -46,7 +46,7 @@ export type PinnedPoint = {
    */
   readonly rollBacks: number;
   /** The error of the first read that has met damage. */
-  readonly damage: Error | undefined;
+  readonly damage: NodeError | undefined;
   /** A warning for the user: the point lacks a disk, or another program may have changed its disks. */
   readonly warning?: string | undefined;
   /** Opens a disk as it was at the point. A read of a damaged block fails with REPLICA_DAMAGED. */
@@ -95,7 +95,7 @@ export class Pin implements PinnedPoint {
   readonly warning: string | undefined;
   rollBacks = 0;
   isReleased = false;
-  damage: Error | undefined;
+  damage: NodeError | undefined;
   readonly #deps: PinDeps;
   #logs: readonly (readonly SharedLog[])[] = [];
 

@@ -218,6 +218,19 @@ export class SetAsidePoints {
     });
   }
 
+  /** Stores the new seal of a disk in the folder, unless that was deleted meanwhile. */
+  seal({ folder, held }: Shelf, disk: string, seal: SumSeal): Promise<void> {
+    return this.#lock.run(held.domain, async () => {
+      const shelf = (await this.shelves(held.domain)).find((each) => each.folder === folder);
+      if (shelf === undefined) return;
+      const { folder: _folder, seals, ...manifest } = shelf;
+      await replaceFile(
+        join(folder, MANIFEST),
+        checkedJson({ ...manifest, seals: { ...seals, [disk]: seal } }),
+      );
+    });
+  }
+
   /** Lists the folders of all VMs, for `sojourn purge`. */
   async leftOver(): Promise<LeftOver[]> {
     const found: LeftOver[] = [];
@@ -399,14 +412,15 @@ async function shelveSums({ name, sizeBytes, sums, segments }: PinnedVbd, image:
   }
 }
 
-/** Opens the sums of a disk in the folder for reading. They are unknown if they have no seal. */
+/** Opens the sums of a disk in the folder. They are unknown if they have no seal. */
 export function sumsOfShelf(
   { folder, seals }: Shelf,
   { name, sizeBytes }: DomainRecord["vbds"][number],
+  { readOnly = true } = {},
 ): SumFile {
   const [path, seal] = [sumsIn(folder, name), seals[name]];
-  if (seal?.sizeBytes === sizeBytes) return SumFile.open(path, seal, { readOnly: true });
-  return SumFile.create(path, { sizeBytes, readOnly: true });
+  if (seal?.sizeBytes === sizeBytes) return SumFile.open(path, seal, { readOnly });
+  return SumFile.create(path, { sizeBytes, readOnly });
 }
 
 export function logIn(folder: string, vbd: string, undo: string): string {

@@ -116,7 +116,11 @@ export class Trial extends Reading<TrialOutcome> {
     const ms = Math.round(this.#deps.clock.nowMs() - this.#beganMs);
     // A guest may boot although one of its reads has failed.
     const damage = this.#snapshot?.damage?.();
-    return this.end(damage ? { verdict: "failed", reason: damage.message, ms } : { verdict, reason, ms });
+    return this.end(
+      damage
+        ? { verdict: "failed", reason: `${damage.message}; ${damage.remedy}`, ms }
+        : { verdict, reason, ms },
+    );
   }
 
   /** A libvirt test boot cannot use the usual adapter, which starts only VMs that are defined in libvirt. */

@@ -63,8 +63,8 @@ export type DestinationDeps = {
   openCopies(domain: DomainDescription, choices: readonly SyncChoice[]): Promise<Copies>;
   /** Returns the old copies whose unchanged blocks are reused without comparison. Call this after `openCopies`. */
   trustedCopies?(): readonly TrustedCopy[];
-  /** Called when the VM has all its blocks, if some of them are unchecked or damaged. Never rejects. */
-  checkLater?(): Promise<void>;
+  /** Called when the VM has all its blocks. `areDisksSound`: none is unchecked or damaged. Never rejects. */
+  checkLater?(known: { areDisksSound: boolean }): Promise<void>;
   closeCopies(copies: Copies | undefined): Promise<void>;
   /** This host's other disks. The source sends hashes first, and blocks that are found here need not be sent. */
   knownDisks(): Promise<KnownDisks>;

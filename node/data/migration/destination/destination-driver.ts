@@ -317,7 +317,7 @@ export class DestinationDriver {
     if (record.phase === "owner") await faults.point("destination-handover-received");
     if (record.phase === "synchronised") await faults.point("destination-before-synchronised-persist");
     await this.#deps.persist(record, this.#prepared);
-    if (record.phase === "synchronised" && !this.#scan.isSound) void this.#deps.checkLater?.();
+    if (record.phase === "synchronised") void this.#deps.checkLater?.({ areDisksSound: this.#scan.isSound });
     if (record.phase === "prepared") await faults.point("destination-after-prepared-persist");
     if (record.phase === "owner") await faults.point("destination-owner-persisted");
   }

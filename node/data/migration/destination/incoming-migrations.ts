@@ -47,7 +47,7 @@ export type IncomingDeps = CopiesDeps &
     thawed(domain: string): Promise<void> | undefined;
     points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside">;
     replication: Pick<Replication, "lacking">;
-    checkArrival(domain: string): Promise<void>;
+    checkArrival(domain: string, known: { areDisksSound: boolean }): Promise<void>;
   };
 
 /** At most this many sessions may be open without having sent their first message. */
@@ -318,7 +318,7 @@ export class IncomingMigrations {
         examine: () => this.#examineFor(reception, incoming, over.signal),
         ...resourcesOf(reception),
         trustedCopies: () => reception.trusted,
-        checkLater: () => deps.checkArrival(domain.id),
+        checkLater: (known) => deps.checkArrival(domain.id, known),
         persist: async (record, state) => {
           prepared = state;
           // A migration that was restored as completed is too late: the disks may have been changed since.

@@ -189,11 +189,12 @@ test("an image without checksums is compared with the VM, and blocks that differ
   writeFileSync(pathOf("backup.json"), JSON.stringify({ ...listOf(), sums: undefined }));
   flipBit(pathOf("root.raw"), 5000);
   const former = readFileSync(pathOf("root.raw")).subarray(4096, 8192);
-  expect(await reportOn(folder)).toMatchObject({ ok: true, isComplete: false });
+  expect(await reportOn(folder)).toMatchObject({ ok: false, isComplete: false, damage: [] });
   expect((await restored()).notes).toEqual([expect.stringContaining("have no checksums")]);
   vm.write("root", 8192, 4096);
   expect((await vm.backUp(folder))[1]).toContain("(bytes 4096-8191) differed from the VM");
   expect(readFileSync(pathOf("root.raw.differed-20260101T000000")).subarray(16, -16)).toEqual(former);
+  expect((await reportOn(folder)).differed).toEqual(["root.raw.differed-20260101T000000"]);
   await expectSound();
 });
 

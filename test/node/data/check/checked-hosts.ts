@@ -111,6 +111,15 @@ export class CheckedHosts extends TwoHosts {
     return (await this.check()).find(({ hostName }) => hostName === "beta")!;
   }
 
+  /** Purges the VM's left-over points on beta. Returns the reasons that were listed. */
+  async purgeBeta(): Promise<string[]> {
+    const findingsOf = (domain: string) => this.checks.get(this.beta)!.replicaFindings(domain);
+    const points = new IncomingPoints({ ...this.beta.parts, findingsOf });
+    const listed = await points.leftOver();
+    await points.removeLeftOver(ID);
+    return [...new Set(listed.map(({ reason }) => reason))];
+  }
+
   linksOf(host: PointHost): CheckLinks {
     return new CheckLinks(host.parts, {} as Answers, new AbortController().signal);
   }

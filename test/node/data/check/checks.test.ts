@@ -13,7 +13,7 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
-import { isFine, problemsOf } from "../../../../node/contract/check-words.ts";
+import { isFine, isProved, problemsOf } from "../../../../node/contract/check-words.ts";
 import type { Resolution } from "../../../../node/contract/schemas/checks.ts";
 import { stampOf, writeList } from "../../../../node/data/backup/backup-list.ts";
 import { checkFolder } from "../../../../node/data/backup/folder-check.ts";
@@ -287,23 +287,64 @@ describe("a check", () => {
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
   });
 
-  test.each(["saved damage", "flipped", "cut", "deleted"])(
-    "names an older point whose log has: %s",
-    async (how) => {
-      await start({ keep: 2 });
-      if (how === "saved damage") await hosts.rot(beta, 3);
-      await hosts.write(0, 3, 1);
-      await hosts.point();
-      const folder = beta.paths.domainFolder(ID);
-      const log = join(folder, readdirSync(folder).find((name) => name.startsWith("root.undo-"))!);
-      if (how === "flipped") flipBit(log, readFileSync(log).indexOf(Buffer.alloc(100, 8)));
-      if (how === "cut") truncateSync(log, 1000);
-      if (how === "deleted") rmSync(log);
-      expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "damaged", point: "3.1" }]);
-      await hosts.point();
-      expect((await listed(beta)).findings).toEqual([]);
-    },
-  );
+  test.each(
+    ["saved damage", "flipped", "cut", "deleted"].flatMap((how) => [
+      [how, "point"],
+      [how, "purge"],
+    ]),
+  )("names an older point whose log has: %s, until a %s", async (how, end) => {
+    await start({ keep: 2 });
+    if (how === "saved damage") await hosts.rot(beta, 3);
+    await hosts.write(0, 3, 1);
+    await hosts.point();
+    const folder = beta.paths.domainFolder(ID);
+    const log = join(folder, readdirSync(folder).find((name) => name.startsWith("root.undo-"))!);
+    if (how === "flipped") flipBit(log, readFileSync(log).indexOf(Buffer.alloc(100, 8)));
+    if (how === "cut") truncateSync(log, 1000);
+    if (how === "deleted") rmSync(log);
+    expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "damaged", point: "3.1" }]);
+    if (end === "point") await hosts.point();
+    else expect(await hosts.purgeBeta()).toEqual(["point 3.1, which is damaged"]);
+    expect((await listed(beta)).findings).toEqual([]);
+  });
+
+  test("names each older point with a damaged block, and a purge spares the others", async () => {
+    await start({ keep: 5 });
+    await hosts.write(0, 3, 1);
+    await hosts.point();
+    await hosts.point();
+    await hosts.rot(beta, 3);
+    await hosts.write(0, 3, 2);
+    await hosts.point();
+    expect((await hosts.checkBeta()).findings).toMatchObject([{ point: "3.3" }, { point: "3.2" }]);
+    await hosts.purgeBeta();
+    expect(await hosts.points.list(ID)).toMatchObject([{ name: "3.4" }, { name: "3.1" }]);
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+  });
+
+  test("names a replica that has no complete point", async () => {
+    await start();
+    truncateSync(fileOf(beta), 5 * BLOCK);
+    beta.steps.on = (step) => {
+      if (step === "destination-point-before-whole") throw new Error("interrupted");
+    };
+    await hosts.point().catch(() => hosts.replication.stop());
+    expect(await hosts.checkBeta()).toMatchObject({
+      verdict: "not-checked",
+      problem: "it has no complete recovery point yet",
+    });
+  });
+
+  test("gives set-aside points the sums that they lack", async () => {
+    await start({ keep: 2 });
+    await hosts.point();
+    await hosts.points.setAside(ID, signal);
+    const { folder, seals: _seals, ...manifest } = (await hosts.points.shelves(ID))[0]!;
+    writeFileSync(join(folder, "points.json"), JSON.stringify(manifest));
+    expect(isProved((await hosts.check()).at(-1)!)).toBe(false);
+    flipBit(join(folder, "root.raw"), 3 * BLOCK);
+    expect((await hosts.check()).at(-1)).toMatchObject({ verdict: "mended", unknownBytes: 0 });
+  });
 
   test.each(["have no sums", "are damaged in a sampled block"])(
     "finds damage in set-aside points that %s",
