@@ -80,6 +80,7 @@ async function withDaemons(build: Build, fillBytes: number): Promise<Figures> {
     figures[`${name}, s`] = (performance.now() - startMs) / 1000;
     figures[`${name}, machine's CPU s`] = machineCpuSeconds() - machineBefore;
     figures[`${name}, daemons' CPU s`] = cpu() - before;
+    process.stderr.write(`${hasSums ? "now" : "before"}: ${name}, ${(cpu() - before).toFixed(2)} CPU s\n`);
     return result;
   };
   try {
@@ -95,9 +96,14 @@ async function withDaemons(build: Build, fillBytes: number): Promise<Figures> {
     }
     if (hasSums) await measured("check after the way back", () => untilArrivalIsChecked(alpha));
     await new WasmHypervisor({ runDir: alpha.runDir }).suspend(id);
-    await nextPoint(alpha, HOUR_MS);
-    await Promise.all([overwriteQuarter(alpha, fillBytes), pause(EVERY_MS)]);
-    await measured("point of a quarter of the data", () => nextPoint(alpha, EVERY_MS));
+    await alpha.call("protect", { domain, host: "beta", everyMs: HOUR_MS });
+    const first = await pointAfter(alpha, undefined);
+    await overwriteQuarter(alpha, fillBytes);
+    // The next point is due one interval from now.
+    const nearlyDue = pause(EVERY_MS - 100);
+    await alpha.call("protect", { domain, host: "beta", everyMs: EVERY_MS });
+    await nearlyDue;
+    await measured("point of a quarter of the data", () => pointAfter(alpha, first));
     if (!hasSums) return figures;
     const before = loopbackBytes();
     await measured("sojourn check", () => checkSound(alpha));
@@ -116,7 +122,8 @@ async function checkOfSparseDisk(gib: number): Promise<string> {
   const alpha = cluster.host("alpha");
   try {
     await createFilled(alpha, { sizeBytes: gib * 2 ** 30, fillBytes: 16 * MIB });
-    await nextPoint(alpha, HOUR_MS);
+    await alpha.call("protect", { domain, host: "beta", everyMs: HOUR_MS });
+    await pointAfter(alpha, undefined);
     const startMs = performance.now();
     await checkSound(alpha);
     const seconds = ((performance.now() - startMs) / 1000).toFixed(1);
@@ -154,15 +161,13 @@ async function untilArrivalIsChecked(owner: ClusterHost): Promise<void> {
   while ((await owner.call("checks", {})).some(({ checkedAt, problem }) => !checkedAt && !problem));
 }
 
-/** Sets the interval of the replication to beta, and waits for the next point. */
-async function nextPoint(owner: ClusterHost, everyMs: number): Promise<void> {
-  const newest = async () => (await owner.call("points", { domain }))[0]?.point?.name;
-  const last = await newest();
-  await owner.call("protect", { domain, host: "beta", everyMs });
-  await until("a recovery point", async () => {
+/** Waits for another point than `last`, and returns its name. */
+function pointAfter(owner: ClusterHost, last: string | undefined): Promise<string> {
+  return until("a recovery point", async () => {
     // Ask seldom: the answers count as CPU time.
     await pause(250);
-    return (await newest()) !== last || undefined;
+    const name = (await owner.call("points", { domain }))[0]?.point?.name;
+    return name === last ? undefined : name;
   });
 }
 
