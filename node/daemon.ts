@@ -18,6 +18,7 @@ import { learnMissedEvents } from "./api/events/missed-events.ts";
 import { HttpInterface } from "./api/http/http-interface.ts";
 import { TokenFile } from "./api/http/token-file.ts";
 import { Visitors } from "./api/http/visitors.ts";
+import { isReturn } from "./api/labels/ruled-migrations.ts";
 import { apiHandlers } from "./api/methods.ts";
 import { BusyRestarts } from "./api/migrations/busy-restarts.ts";
 import { MigrationBook } from "./api/migrations/migration-book.ts";
@@ -210,6 +211,7 @@ function buildDeps(host: Host): DaemonDeps {
           .catch((error) =>
             log.error("a VM's move could not be written to the audit log", { domain, error }),
           );
+        void gossip.labels.follow(domain);
         failover.changed(domain);
         links.changed(domain);
         networks.changed();
@@ -320,6 +322,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       return clock.startedAtMs;
     },
     data: () => data.service(),
+    labels: gossip.labels,
     reach: gossip.reach,
     narrowPaths: () => data.narrowPaths(),
     portsProblem: () => built.ports?.problem,
@@ -355,6 +358,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     dispatcher,
     nowMs: systemClock.nowMs,
     nameOf: nameOfHost,
+    isReturn: (peer, params) => isReturn(deps, peer, params),
     hostOf: async (domain) => (await domainElsewhere(deps, domain))?.host,
   });
   const restarts = new BusyRestarts({ ...deps, dispatcher, links: gossip.links });

@@ -33,6 +33,7 @@ export const LONG_TESTS = [
   "test/simulation/membership/scenarios.test.ts",
   "test/node/control/placement/hostile.test.ts",
   "test/node/control/placement/host-placements.test.ts",
+  "test/node/control/labels/*.test.ts",
   "test/model/model.test.ts",
   "test/page/page.test.ts",
   "test/node/network/{keyed-admission,libp2p-network,gossip,native-tls,strangers}.test.ts",
@@ -62,6 +63,7 @@ export const LONG_TESTS = [
 export const LONGEST_TESTS = [
   "test/e2e/damaged-copies.test.ts",
   "test/e2e/check.test.ts",
+  "test/e2e/host-choice.test.ts",
   "test/e2e/{sums,damaged-data-folder}.test.ts",
   "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
   "test/node/test-guest/wasm-hypervisor.test.ts",

@@ -14,6 +14,7 @@ import type { CommandSender } from "../control/commands/command-sender.ts";
 import type { FarReader } from "../control/commands/far-reading.ts";
 import type { Failover } from "../control/failover/failover.ts";
 import type { HostShutdown } from "../control/host-shutdown.ts";
+import type { ClusterLabels } from "../control/labels/cluster-labels.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { HostNetworks } from "../control/networks/host-networks.ts";
@@ -47,6 +48,7 @@ export type ApiDeps = {
   isHidden(host: string): boolean;
   clock: Pick<ClusterClock, "isSet" | "ahead">;
   placements: HostPlacements;
+  labels: ClusterLabels;
   recovery: Pick<
     Recovery,
     | "recover"

@@ -19,10 +19,13 @@ import { domainHandlers } from "./domains/domain-methods.ts";
 import { rowOf } from "./domains/domain-rows.ts";
 import { readingHandlers } from "./domains/reading-methods.ts";
 import { travellingHandlers } from "./domains/travelling-methods.ts";
+import { drainHandlers } from "./drain/drain-methods.ts";
 import { exportHandlers } from "./export/export-methods.ts";
 import { failoverHandlers } from "./failover/failover-methods.ts";
 import { ClusterHealth } from "./health/cluster-health.ts";
 import { knownCheckHandlers, OwnChecks } from "./health/known-checks.ts";
+import { labelHandlers } from "./labels/label-methods.ts";
+import { withRules } from "./labels/ruled-migrations.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
@@ -33,7 +36,7 @@ import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
-  const own = { ...domainHandlers(deps), ...migrationHandlers(deps) };
+  const own = { ...domainHandlers(deps), ...withRules(deps, migrationHandlers(deps)) };
   const travelling = travellingHandlers(deps, own);
   const health = new ClusterHealth(deps);
   const tried = new TriedCopies(deps, () => health.refresh());
@@ -54,6 +57,8 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...exportHandlers(deps),
     ...failoverHandlers(deps, rowOf),
     ...allowHandlers(deps),
+    ...labelHandlers(deps),
+    ...drainHandlers(deps),
     ...backupHandlers(deps),
     ...checkHandlers(deps),
     ...restoreHandlers(deps, replicationHandlers(deps)),

@@ -185,8 +185,12 @@ export const COMMAND_GROUPS: readonly Group[] = [
         load: async () => (await import("./drain.ts")).addDrain,
       },
       undrain: {
-        line: "start the VMs that `drain` shut down",
+        line: "end the maintenance; start or fetch the VMs of a drain",
         load: async () => (await import("./undrain.ts")).addUndrain,
+      },
+      label: {
+        line: "label VMs and hosts, and say where a VM belongs",
+        load: async () => (await import("./label.ts")).addLabel,
       },
       leave: {
         line: "announce that this host goes offline, and stop its daemon",

@@ -5,16 +5,33 @@
 
 import type { Command } from "commander";
 import type { ControlClient } from "../contract/client.ts";
-import { type DrainPlan, HostDrain } from "../contract/drain.ts";
+import { type DrainPlan, HostDrain, setMaintenance } from "../contract/drain.ts";
 import { namedHost } from "../contract/named-host.ts";
+import { dependingOn } from "../contract/network-dependence.ts";
 import { NodeError } from "../errors/errors.ts";
 import { type BusyCliOptions, busyParamsOf, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
-import { type DrainedHost, drainedHost, isUnitStopping, printRows } from "./drained-host.ts";
+import { formatMoves, plannedMoves } from "./drain-plan.ts";
+import {
+  attempt,
+  type DrainedHost,
+  drainedHost,
+  isUnitStopping,
+  printNoted,
+  printRows,
+} from "./drained-host.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { UsageError } from "./output.ts";
 
-export type DrainOptions = ApiOptions & BusyCliOptions & { to?: string; nearest?: boolean; all?: boolean };
+export type DrainOptions = ApiOptions &
+  BusyCliOptions & {
+    to?: string;
+    nearest?: boolean;
+    all?: boolean;
+    dryRun?: boolean;
+    measure?: boolean;
+    allOrNone?: boolean;
+  };
 
 /**
  * Maximum number of concurrent migration requests. These and the shutdown requests together stay below the daemon's
@@ -33,7 +50,13 @@ export function addDrain(program: Command): void {
     .option(
       "--all",
       "also move the VMs that are off, which stay off, and those that are shut down because they cannot move",
-    );
+    )
+    .option(
+      "--dry-run",
+      "only print where each VM would go, and at what cost; exit code 1 if one cannot move",
+    )
+    .option("--measure", "with --dry-run: first measure the links, for 2 s each")
+    .option("--all-or-none", "change nothing unless every VM can move, and shut none down");
   withBusyOptions(command).action((host: string | undefined, options: DrainOptions) =>
     withClient(options, async (client) => drain(await planned(client, host, options))),
   );
@@ -60,6 +83,10 @@ export async function planned(
     throw new UsageError("--nearest cannot be combined with --to, and drains only this host");
   if (all && !nearest && query === undefined)
     throw new UsageError("--all moves every VM: say where, with --to or --nearest");
+  if (options.allOrNone && !nearest && query === undefined)
+    throw new UsageError("--all-or-none moves the VMs: say where, with --to or --nearest");
+  if (options.measure && !options.dryRun) throw new UsageError("--measure needs --dry-run");
+  if (options.dryRun && isUnitStopping()) throw new UsageError("--dry-run would let the VMs lose power");
   const from = await drainedHost(client, host);
   if (query === undefined) return { client, from, options };
   // If the daemon cannot list the hosts, `migrate` itself will find a wrong name.
@@ -95,20 +122,42 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     nearest: options.nearest === true,
     all: options.all === true,
     busy: busyParamsOf(options),
-    stopsUnmovable: true,
+    // A VM that runs on while its host shuts down would lose power.
+    stopsUnmovable: isHostStopping || !options.allOrNone,
     includesSuspended: true,
     isHostStopping,
     // The daemon puts the migrations into a queue. One of an earlier version has no queue, so ask it for one at a time.
     movesAtOnce: from.hasQueue ? MOVES_AT_ONCE : 1,
     noteStopped: ({ id, name }) => from.notes.add({ domain: id, name }),
   };
+  if (options.dryRun || !plan.stopsUnmovable) {
+    const moves = await plannedMoves(plan, { own: from.own, measure: options.measure === true });
+    const isStuck = moves.domains.some(({ obstacle }) => obstacle !== undefined);
+    if (isStuck) process.exitCode = 1;
+    if (options.dryRun || isStuck) {
+      const text = moves.domains.length === 0 ? from.none : formatMoves(moves, plan);
+      return printNoted(options, { ...moves, notes: await networkNotes(plan) }, text);
+    }
+    plan.planned = moves;
+  }
   const work = new HostDrain(plan, from.listed);
   if (!isHostStopping && work.vms.length > 0) await refuseLostDestination(plan);
+  // Go on after a failure: a host with a full disk must still be emptied.
+  const failure = await attempt(() => setMaintenance(plan.call, from, true));
+  const unmarked = failure
+    ? [`${from.hostName} is not in maintenance, and may get VMs again: ${failure.message}`]
+    : [];
   await tellingWhatGoesOn(
     () =>
       "the daemon goes on with the VMs that it was asked to move or to shut down, and the others stay as they are: " +
       "`sojourn list` shows them all, and the same `sojourn drain` continues with the rest",
     () => work.run(),
   );
-  printRows(options, work.vms, from.none);
+  printRows(options, work.vms, { none: from.none, notes: [...unmarked, ...(await networkNotes(plan))] });
+}
+
+/** Names the networks that suffer when the host goes down. A daemon of an earlier version has none. */
+async function networkNotes({ call, from }: DrainPlan): Promise<string[]> {
+  const networks = await call("networks", {}).catch(() => []);
+  return dependingOn(networks, from.host).map(({ says, remedy }) => (remedy ? `${says}; ${remedy}` : says));
 }

@@ -14,7 +14,7 @@ import { printable } from "./output.ts";
 export type Row = {
   domain: string;
   name: string;
-  outcome: DrainedVm["outcome"] | "started" | "left";
+  outcome: DrainedVm["outcome"] | "started" | "left" | "returned";
   reason?: string;
 };
 
@@ -80,13 +80,27 @@ export async function attempt(work: () => Promise<unknown>): Promise<ApiError | 
   }
 }
 
-export function printRows(options: ApiOptions, rows: readonly Row[], none: string): void {
+export function printRows(
+  options: ApiOptions,
+  rows: readonly Row[],
+  { none, notes }: { none: string; notes: readonly string[] },
+): void {
   if (rows.some(({ outcome }) => outcome === "failed")) process.exitCode = 1;
-  printResult(options, { domains: rows }, () => rows.map(lineOf).join("") || none);
+  printNoted(options, { domains: rows, notes }, rows.map(lineOf).join("") || none);
+}
+
+/** Prints a result. Without --json, its notes go to stderr, because scripts read one line for each VM. */
+export function printNoted(
+  options: ApiOptions,
+  { domains, notes }: { domains: readonly object[]; notes: readonly string[] },
+  text: string,
+): void {
+  printResult(options, { domains, ...(notes.length > 0 && { notes }) }, () => text);
+  if (!options.json) for (const note of notes) process.stderr.write(`${printable(note)}\n`);
 }
 
 function lineOf({ name, outcome, reason }: Row): string {
-  return `${outcome.padEnd(8)}${printable(name)}${reason === undefined ? "" : `: ${printable(reason)}`}\n`;
+  return `${outcome.padEnd(7)} ${printable(name)}${reason === undefined ? "" : `: ${printable(reason)}`}\n`;
 }
 
 /** Reads and changes the notes about the VMs that `drain` has shut down. */

@@ -39,7 +39,7 @@ export function addMembers(program: Command): void {
 function formatStatus({ conflicts, isTwice = false, ...row }: MemberRow): string {
   const loud = conflicts === undefined ? "" : `; CONFLICT about ${conflicts.join(", ")}`;
   const twice = isTwice ? "; CONFLICT: two daemons run as this host" : "";
-  return `${formatState(row)}${twice}${loud}`;
+  return `${formatState(row)}${row.maintenance ? ", in maintenance" : ""}${twice}${loud}`;
 }
 
 function formatState({ state, stateSeconds, accusers, revoked }: MemberRow): string {

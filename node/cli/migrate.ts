@@ -12,6 +12,7 @@ import { replicationNotes } from "../contract/replication-notes.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
+import { chosenHost } from "./chosen-host.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { formatCount, formatDuration, formatExpected, formatOrdinal, formatPercent } from "./format.ts";
 import { EXIT_INTERRUPTED } from "./interrupted.ts";
@@ -24,6 +25,7 @@ import { type Done, forSeveral } from "./several.ts";
 type MigrateCliOptions = ApiOptions &
   BusyCliOptions & {
     to?: string;
+    auto?: boolean;
     check?: boolean;
     detach?: boolean;
     first?: boolean;
@@ -75,6 +77,7 @@ export function addMigrate(program: Command): void {
       integer({ min: 1, max: 1000 }),
     )
     .option("--to <host>", "the same as the last argument")
+    .option("--auto", "choose the host, and say why")
     .option("--force-cpu", "Xen: ignore missing CPU features; the guest may crash")
     .option("--live", "accepted and ignored: every migration is live")
     .addHelpText(
@@ -91,6 +94,7 @@ Ctrl-C detaches: the migration goes on. The VM may be on any host that lets this
     )
     .action(() => {
       const options = command.opts<MigrateCliOptions>();
+      if (options.auto) return migrateToChosen(command.args, options);
       const { names, to } = splitArguments(command.args, options);
       const domain = onlyName(names);
       if (to === undefined)
@@ -111,6 +115,27 @@ function splitArguments(
   return last !== undefined && last === (to ?? last)
     ? { names: words.slice(0, -1), to: last }
     : { names: words, to };
+}
+
+async function migrateToChosen(names: readonly string[], options: MigrateCliOptions): Promise<void> {
+  const hosts = await withClient(options, (client) => client.call("hosts", {}));
+  if (
+    options.to !== undefined ||
+    (names.length > 1 && hosts.some(({ hostName }) => hostName === names.at(-1)))
+  )
+    throw new UsageError("--auto chooses the host: name none");
+  const wishFor = async (client: ControlClient, domain: string): Promise<Wish> => {
+    return { domain, to: await chosenHost(client, { domain, purpose: "migration" }, options), options };
+  };
+  const only = onlyName(names);
+  if (only !== undefined)
+    return withClient(options, async (client) => migrate(client, await wishFor(client, only)));
+  await forSeveral(names, options, {
+    past: options.detach ? "on the way or arrived" : "arrived",
+    // Each choice has to see the moves before it.
+    atOnce: 1,
+    run: async (client, vm) => migrateAmongOthers(client, vm, await wishFor(client, vm.id)),
+  });
 }
 
 /** So many migrations are requested at a time. Each VM's host queues those that exceed its own limit. */

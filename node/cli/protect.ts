@@ -5,6 +5,7 @@ import { toType } from "../../protocol/command-text.ts";
 import type { BandwidthRule, Protected } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
+import { chosenHost } from "./chosen-host.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import {
   addRestartOptions,
@@ -21,6 +22,7 @@ import { type Done, forSeveral } from "./several.ts";
 type ProtectOptions = ApiOptions &
   RestartOptions & {
     on?: string;
+    auto?: boolean;
     off?: string;
     every?: number;
     bandwidth?: BandwidthRule[];
@@ -37,6 +39,7 @@ export function addProtect(program: Command): void {
   })
     .argument("[vm...]", "name or id")
     .option("--on <host>", "the host that keeps the replica: name or id")
+    .option("--auto", "choose that host, and say why")
     .option(
       "--every <duration>",
       "how often the replica gets a recovery point, from 10s (default: 1m)",
@@ -73,7 +76,10 @@ With --failover nobody has to type that.
 }
 
 function checkOptions(domain: string, options: ProtectOptions): void {
-  const { on, off } = options;
+  const { auto, off } = options;
+  if (auto && (options.on ?? off) !== undefined)
+    throw new UsageError("--auto cannot be combined with --on or --off");
+  const on = options.on ?? auto;
   checkRestartOptions(options);
   if (options.failover !== undefined) {
     if (off !== undefined) throw new UsageError("--off cannot be combined with --failover or --no-failover");
@@ -89,7 +95,10 @@ function checkOptions(domain: string, options: ProtectOptions): void {
     throw new UsageError("--off cannot be combined with --every, --keep, --quiesce or --bandwidth");
 }
 
-async function change(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
+async function change(client: ControlClient, domain: string, typed: ProtectOptions): Promise<Done> {
+  const options = typed.auto
+    ? { ...typed, on: await chosenHost(client, { domain, purpose: "replica" }, typed) }
+    : typed;
   const { on, off } = options;
   if (options.failover !== undefined) return restart(client, domain, options);
   const result =

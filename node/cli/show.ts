@@ -7,6 +7,7 @@ import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { restartFields } from "./failover.ts";
 import { formatDuration, formatSeen } from "./format.ts";
+import { labelFields } from "./label.ts";
 import { formatLastBackup } from "./last-backup.ts";
 import { checkFields } from "./last-checks.ts";
 import { formatReplicas } from "./list.ts";
@@ -41,6 +42,7 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
   return `${printable(detail.name)} (${printable(detail.id)})\n${formatFields([
     ["state", detail.stateDetail === undefined ? detail.state : `${detail.state}: ${detail.stateDetail}`],
     ["host", detail.hostName],
+    ...labelFields(detail),
     ["generation", detail.generation.toString()],
     ["hypervisor", detail.hypervisor],
     ["memory", formatSize(detail.memoryBytes)],

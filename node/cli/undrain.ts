@@ -1,6 +1,6 @@
 /**
- * `sojourn undrain`: starts the VMs that `drain` has shut down, unless a user has started or stopped them since. The
- * daemon refuses to start a VM that another host has taken over in the meantime.
+ * `sojourn undrain`: ends a host's maintenance, and starts the VMs that `drain` has shut down, unless a user has started
+ * or stopped them since. The daemon refuses to start a VM that another host has taken over in the meantime.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -8,23 +8,27 @@ import type { Command } from "commander";
 import type { DrainNote } from "../config/drained-file.ts";
 import { findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
-import { targetOf } from "../contract/drain.ts";
+import { type Call, setMaintenance, targetOf } from "../contract/drain.ts";
+import { fetchBack } from "../contract/way-back.ts";
+import { nodeErrorOf } from "../errors/told-errors.ts";
 import { duration } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
 import { attempt, type DrainedHost, drainedHost, printRows, type Row } from "./drained-host.ts";
+import { formatCount } from "./format.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 
-type UndrainOptions = ApiOptions & { crashed?: boolean; wait?: number };
+type UndrainOptions = ApiOptions & { back?: boolean; crashed?: boolean; wait?: number };
 
 const POLL_MS = 250;
 const ELSEWHERE = new Set(["DOMAIN_ELSEWHERE", "DOMAIN_UNKNOWN", "NOT_OWNER"]);
 
 export function addUndrain(program: Command): void {
   addApiCommand(program, "undrain", {
-    summary: "start the VMs that `drain` shut down, if they still belong to the host",
+    summary: "end a host's maintenance, and start the VMs that `drain` shut down, if they are still there",
     example: "sojourn undrain",
   })
     .argument("[host]", "name or id (default: this host)")
+    .option("--back", "also fetch the VMs that `drain` has moved away, from wherever they are")
     .option("--crashed", "also start VMs that ended unexpectedly, as in a power cut")
     .option("--wait <duration>", "wait at most this long for the daemon, such as 90s", duration)
     .action(async (host: string | undefined, options: UndrainOptions) => {
@@ -38,7 +42,10 @@ async function undrain(
   host: string | undefined,
   options: UndrainOptions,
 ): Promise<void> {
-  const { own, notes, self } = await drainedHost(client, host);
+  const home = await drainedHost(client, host);
+  const { own, notes, self } = home;
+  const call: Call = (method, params, how) => client.call(method, params, how);
+  const lasting = await endMaintenance(call, home);
   const crashed = own.filter(({ state }) => options.crashed === true && state === "crashed");
   const wanted = new Map<string, DrainNote>();
   for (const note of await notes.all()) {
@@ -57,7 +64,30 @@ async function undrain(
       for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, self }));
     },
   );
-  printRows(options, rows, "no VM is to be started\n");
+  const isFetching = options.back === true && lasting === undefined;
+  if (isFetching)
+    await tellingWhatGoesOn(
+      () => "the migrations that have begun go on; the same `sojourn undrain --back` fetches the other VMs",
+      async () => void rows.push(...(await fetchBack({ call, home }))),
+    );
+  const away = home.listed.filter((row) => row.home?.host === home.host && row.state !== "gone").length;
+  const hint = `\`sojourn undrain --back\` on ${home.hostName} fetches the ${formatCount(away, "VM")} that left it`;
+  printRows(options, rows, {
+    none: `no VM is to be started${isFetching ? " or fetched" : ""}\n`,
+    notes: lasting === undefined ? (away > 0 && !isFetching ? [hint] : []) : [lasting],
+  });
+}
+
+/** Returns why the host stays in maintenance, if it does. Never rejects, because its VMs must start in any case. */
+async function endMaintenance(call: Call, host: DrainedHost): Promise<string | undefined> {
+  const stays = `${host.hostName} stays in maintenance, and fetches no VM`;
+  try {
+    const { maintenance } = await setMaintenance(call, host, false);
+    return maintenance && `${stays}: the rolling maintenance does that when it has checked the host`;
+  } catch (error) {
+    process.exitCode = 1;
+    return `${stays}: ${nodeErrorOf(error).message}`;
+  }
 }
 
 /** Starts a VM that `drain` has shut down, and removes the note about it. */

@@ -72,7 +72,9 @@ async function warn(given: readonly string[], problem: Error): Promise<void> {
   const value = process.env[variable] ?? words.join(" ");
   const reason =
     problem instanceof CommanderError ? `these are not options of \`${command}\`` : problem.message;
-  const right = isDrain ? await rightOptions(value, words) : "--crashed";
+  const right = isDrain
+    ? await rightOptions(value, words)
+    : `--crashed${value.includes("back") ? " --back" : ""}`;
   printWarning({
     found: `${variable}, which ${SETTINGS_FILE} sets to ${JSON.stringify(value)}, cannot be used: ${reason}`,
     costs: isDrain

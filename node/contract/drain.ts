@@ -12,9 +12,11 @@ import { Lanes } from "../../storage/turns.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
-import type { Api, ApiEvent, ApiMethod, DomainRow, Drain, MigrationSummary } from "./api.ts";
+import type { Api, ApiEvent, ApiMethod, DomainRow, Drain, MigrationSummary, PlannedMoves } from "./api.ts";
+import { DrainDestinations } from "./drain-destinations.ts";
 import type { BusyOptions } from "./fields.ts";
-import { HOSTS_ASKED_MAX, isOfOneHost, nearestFirst, planNearest } from "./nearest-host.ts";
+import { HOSTS_ASKED_MAX, isOfOneHost } from "./nearest-host.ts";
+import { replicationNotes } from "./replication-notes.ts";
 
 /** Calls an RPC method of the daemon. Rejects with an ApiError. */
 export type Call = <M extends ApiMethod>(
@@ -32,6 +34,10 @@ export type DrainPlan = {
   to: { query: string; hostName: string } | undefined;
   /** Each VM goes to the host to which the least data has to be sent. */
   nearest: boolean;
+  /** With `nearest`: the destinations to try first. By default the drain asks for a plan when it begins. */
+  planned?: PlannedMoves;
+  /** With `nearest`: the ids of hosts that get no VM. */
+  without?: readonly string[];
   /** The VMs that are off move, too. */
   all: boolean;
   /** The options of each migration. */
@@ -43,6 +49,7 @@ export type DrainPlan = {
   /** The host is shutting down, so any VM left running would lose power. */
   isHostStopping: boolean;
   movesAtOnce: number;
+  onProgress?(progress: MigrationSummary): void;
   /** Notes a VM for `undrain`. Only called if the daemon is too old to do that itself. */
   noteStopped?(row: DomainRow): Promise<void>;
 };
@@ -91,13 +98,13 @@ export class HostDrain {
   readonly #jobs: Job[] = [];
   readonly #moves: Lanes;
   readonly #stops = new Lanes(STOPS_AT_ONCE);
-  /** For each host: how many VMs this drain has sent there. */
-  readonly #given = new Map<string, number>();
+  readonly #destinations: DrainDestinations;
   #isCancelled = false;
 
   /** `rows`: the result of `list`. */
   constructor(plan: DrainPlan, rows: readonly DomainRow[]) {
     this.#plan = plan;
+    this.#destinations = new DrainDestinations(plan);
     this.#moves = new Lanes(plan.movesAtOnce);
     this.#addJobs(rows, { hasArrived: false });
   }
@@ -105,8 +112,13 @@ export class HostDrain {
   /** Resolves when no VM is `waiting` any more. Rejects only if the daemon does not list its VMs. */
   async run(): Promise<void> {
     let jobs: readonly Job[] = [...this.#jobs];
+    if (this.#plan.nearest && jobs.length > 0) await this.#destinations.prepare();
     for (let round = 1; jobs.length > 0 && round <= ROUNDS_MAX; round++) {
-      await Promise.all(jobs.map(async (job) => finish(job, await this.#empty(job))));
+      const { first = [], last = [] } = Object.groupBy(jobs, ({ row }) =>
+        this.#destinations.isLast(row) ? "last" : "first",
+      );
+      for (const some of [first, last])
+        await Promise.all(some.map(async (job) => finish(job, await this.#empty(job))));
       if (this.#isCancelled) return;
       jobs = this.#addJobs(await this.#plan.call("list", {}), { hasArrived: true });
     }
@@ -191,15 +203,15 @@ export class HostDrain {
 
   /**
    * Whether to shut down a VM after a failed migration. False if it already runs at the destination. While this host
-   * stays up, also false for a wrong or unreachable destination and for an undecided owner.
+   * stays up, also false for a wrong, unreachable or drained destination and for an undecided owner.
    */
-  #mayStop({ code, exitCode }: ApiError): boolean {
+  #mayStop({ code, exitCode, detail }: ApiError): boolean {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
     if (this.#isCancelled || exitCode === EXIT_UNFINISHED) return false;
     if (this.#isMoveAskedFor && !stopsUnmovable) return false;
     // A daemon of an earlier version refuses the options for busy guests. The user can do without them.
     const isMistyped = (to !== undefined && NO_SUCH_HOST.has(code)) || code === "CONTROL_BAD_PARAMS";
-    const isOut = this.#isMoveAskedFor && HOST_IS_OUT.has(code);
+    const isOut = this.#isMoveAskedFor && (HOST_IS_OUT.has(code) || detail?.areHostsOut === true);
     return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped && !isOut);
   }
 
@@ -257,16 +269,17 @@ export class HostDrain {
     if (to !== undefined) return this.#migrate(job, row, to);
     if (row.migration !== undefined)
       throw new NodeError("MIGRATION_BUSY", { domain: row.name, migration: row.migration.migration });
-    let refusal: unknown = new NodeError("USAGE", { reason: `no other host would take ${row.name}` });
-    const plan = await planNearest(this.#plan, { domain: row.id, nearest: HOSTS_ASKED_MAX });
-    if (plan.length > 0 && !plan.some(({ reachable }) => reachable))
-      throw new NodeError("PEER_UNREACHABLE", { host: plan[0]!.hostName, reason: "no other host answers" });
-    for (const { host, hostName } of nearestFirst(plan, this.#given)) {
-      this.#given.set(host, (this.#given.get(host) ?? 0) + 1);
+    const tried: string[] = [];
+    let refusal: unknown;
+    while (tried.length < HOSTS_ASKED_MAX) {
+      const { host, hostName } = await this.#destinations.next(row, tried).catch((error: unknown) => {
+        throw refusal ?? error;
+      });
+      tried.push(host);
       try {
         return await this.#migrate(job, row, { query: host, hostName });
       } catch (error) {
-        if (!isOfOneHost(nodeErrorOf(error).code)) throw error;
+        if (!isOfOneHost(nodeErrorOf(error))) throw error;
         refusal = error;
       }
     }
@@ -285,6 +298,7 @@ export class HostDrain {
     const watch = new LinkWatch(row, to.hostName, () => call("cancel", this.#target(row)));
     const onEvent = (progress: MigrationSummary): void => {
       vm.migration = progress.migration;
+      this.#plan.onProgress?.(progress);
       if (!isPatient) watch.see(progress);
     };
     const params = {
@@ -292,16 +306,16 @@ export class HostDrain {
       to: to.query,
       ...(Object.keys(busy).length > 0 && { options: busy }),
     };
-    const { wasRestarted, bootNotes = [] } = await watch
-      .around(call("migrate", params, { onEvent }))
-      .catch(async (error: unknown) => {
-        const { code, message: reason } = nodeErrorOf(error);
-        if (!isPatient || code !== "MIGRATION_FAILED" || !(await this.#isSilent(row, to.hostName)))
-          throw error;
-        throw new NodeError("PEER_UNREACHABLE", { host: to.hostName, reason }, { cause: error });
-      });
-    if (!wasRestarted) return undefined;
-    return ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes].join("; ");
+    const report = await watch.around(call("migrate", params, { onEvent })).catch(async (error: unknown) => {
+      const { code, message: reason } = nodeErrorOf(error);
+      if (!isPatient || code !== "MIGRATION_FAILED" || !(await this.#isSilent(row, to.hostName))) throw error;
+      throw new NodeError("PEER_UNREACHABLE", { host: to.hostName, reason }, { cause: error });
+    });
+    const { wasRestarted, bootNotes = [] } = report;
+    const restart = wasRestarted
+      ? ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes]
+      : [];
+    return [...restart, ...replicationNotes(report)].join("; ") || undefined;
   }
 
   /** Whether the VM's host cannot reach `hostName` right now. Gossip would take some seconds to notice. */
@@ -435,6 +449,20 @@ class LinkWatch {
   #clear(): void {
     clearTimeout(this.#timer);
     this.#timer = undefined;
+  }
+}
+
+/** Begins or ends a host's maintenance, and returns its state. A daemon of an earlier version has none. */
+export async function setMaintenance(
+  call: Call,
+  { host }: DrainedHost,
+  on: boolean,
+): Promise<Api["maintenance"]["result"]> {
+  try {
+    return await call("maintenance", { host, on });
+  } catch (error) {
+    if (nodeErrorOf(error).code === "CONTROL_UNKNOWN_METHOD") return {};
+    throw error;
   }
 }
 

@@ -5,6 +5,7 @@ import { backupMethods } from "./methods/backups.ts";
 import { checkMethods } from "./methods/checks.ts";
 import { clusterMethods } from "./methods/cluster.ts";
 import { domainMethods } from "./methods/domains.ts";
+import { drainMethods } from "./methods/drain.ts";
 import { exportMethods } from "./methods/export.ts";
 import { failoverMethods } from "./methods/failover.ts";
 import { hostMethods } from "./methods/host.ts";
@@ -20,6 +21,7 @@ export const METHODS = {
   ...clusterMethods,
   ...exportMethods,
   ...domainMethods,
+  ...drainMethods,
   ...hostMethods,
   ...migrationMethods,
   ...networkMethods,

@@ -1,5 +1,6 @@
 /** When a host is emptied, chooses to which other host each of its VMs goes. */
 
+import type { ApiError } from "../errors/control-errors.ts";
 import type { Api, HostDifference, PlanRow } from "./api.ts";
 
 /**
@@ -11,14 +12,18 @@ export const HOSTS_ASKED_MAX = 5;
 /** Errors that are caused by the destination, so that another host may still accept the VM. */
 const OF_ONE_HOST: ReadonlySet<string> = new Set([
   "DESTINATION_FULL",
+  "DESTINATION_MEMORY",
   "HOST_DEAD",
+  "HOST_TWICE",
+  "MIGRATION_FAILED",
   "HOST_UNFIT",
   "MIGRATION_REFUSED",
   "PEER_UNREACHABLE",
 ]);
 
-export function isOfOneHost(code: string | undefined): boolean {
-  return code !== undefined && OF_ONE_HOST.has(code);
+/** A guest that is too busy for one link would be slowed again for each other host, and probably in vain. */
+export function isOfOneHost({ code, detail }: ApiError): boolean {
+  return OF_ONE_HOST.has(code) && detail?.busyRemedy === undefined;
 }
 
 /** Whether one of the differences between two hosts keeps the VM from running at the destination. */

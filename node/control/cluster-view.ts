@@ -14,6 +14,8 @@ import { hostSigner, hostVerifier } from "../network/host-signer.ts";
 import type { Identity } from "../network/identity.ts";
 import { verifyByHost } from "../network/signing.ts";
 import type { Log } from "../system/log.ts";
+import { ClusterLabels } from "./labels/cluster-labels.ts";
+import { LABELS_PURPOSE } from "./labels/signed-labels.ts";
 import type { GossipClock } from "./membership/cluster-clock.ts";
 import { HostMembership } from "./membership/host-membership.ts";
 import { HostDialBack } from "./peers/dial-back.ts";
@@ -46,6 +48,7 @@ export class ClusterView {
   readonly links: Links;
   readonly membership: HostMembership;
   readonly placements: HostPlacements;
+  readonly labels: ClusterLabels;
   readonly peers: Peers;
   readonly dialBack: HostDialBack;
   readonly redial: Redial;
@@ -89,6 +92,7 @@ export class ClusterView {
       },
       { exchangeEveryMs: config.membership.placementExchangeMs, openTimeoutMs: dialTimeoutMs },
     );
+    this.labels = this.#buildLabels(deps);
     const members = (): string[] => this.peers.views().map(({ host }) => host);
     this.reach = new Reach(
       {
@@ -149,6 +153,7 @@ export class ClusterView {
   async serve(): Promise<void> {
     await this.membership.serve();
     await this.placements.serve();
+    await this.labels.start();
     await this.reach.serve();
   }
 
@@ -165,5 +170,20 @@ export class ClusterView {
     this.reach.stop();
     await this.membership.stop();
     await this.placements.stop();
+    await this.labels.stop();
+  }
+
+  #buildLabels({ identity, network, metadata, clock, log }: GossipDeps): ClusterLabels {
+    return new ClusterLabels({
+      self: identity.hostId,
+      sign: hostSigner(identity.privateKey, LABELS_PURPOSE),
+      metadata,
+      network,
+      log,
+      links: this.links,
+      membership: this.membership,
+      wallMs: () => clock.wallMs(),
+      ownerOf: (domain) => this.placements.view(domain)?.claim.host,
+    });
   }
 }

@@ -265,6 +265,12 @@ const DOMAINS_AND_HOSTS = {
     ({ host, reasons }) => `the VM cannot run on ${host}: ${reasons.join("; ")}`,
     ({ host }) => `set up what is missing on ${host}, or choose another host; nothing was copied`,
   ),
+  NO_HOST_FITS: entry<{ domain: string; reason: string; areHostsOut?: boolean }>(
+    1,
+    "Sojourn was to choose a host for the VM, and none can take it.",
+    ({ domain, reason }) => `no other host would take ${domain} (${reason})`,
+    ({ domain }) => `${toType`sojourn plan ${domain} --all`} lists the hosts, with what each lacks`,
+  ),
   RELEASE_REFUSED: entry<{ domain: string; reason: string; remedy: string }>(
     1,
     "The VM cannot run without Sojourn as it is.",

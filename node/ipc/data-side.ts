@@ -38,12 +38,16 @@ import type { SeedingSide } from "./seeding-side.ts";
  */
 export type Candidate = { domain: DomainDescription; generation: number; bytesNeeded: number };
 
+/** How much of a host's memory or storage (`pool`) a VM would take, and how much of it is spare now. */
+export type RoomNeed = { pool: string; bytes: number; spareBytes: number };
+
 /** A host's answer on whether it would accept a VM: the disk copies it already has, or why it refuses. */
 export type Probe =
   | {
       copies: readonly CopyAtDestination[];
       /** The SHA-256 of each layer that the host lacks; missing if it lacks none. */
       layers?: readonly string[];
+      room?: readonly RoomNeed[];
     }
   | { refusal: string };
 
@@ -54,6 +58,9 @@ export type PlannedProbe = Probe & { exact?: { host: string; point: PointName } 
 
 /** A possible destination of a migration, with what would be sent of each virtual disk. */
 export type Way = { host: string; roundTripMs?: number; vbds: readonly PlanVbd[] };
+
+/** `isUnwatched`: the forecast rests on earlier measurements, and the guest is not watched for it. */
+export type ForecastOptions = BusyOptions & { isUnwatched?: boolean };
 
 export type Foretold = Pick<PlanRow, "memoryBytes" | "forecast" | "accuracy">;
 
@@ -313,7 +320,7 @@ export type PlanSide = {
   /** Returns what a migration of the VM would send to each host that has answered a probe. */
   plan(query: string, probes: readonly PlannedProbe[]): Promise<(readonly PlanVbd[])[]>;
   /** Returns how long a migration of the VM to each host would take. `vbds` in each `Way` says what it would send. */
-  forecast(query: string, ways: readonly Way[], options?: BusyOptions): Promise<Foretold[]>;
+  forecast(query: string, ways: readonly Way[], options?: ForecastOptions): Promise<Foretold[]>;
   /**
    * Returns how long the migrations from this host to another one took, the newest first. That host uses them to
    * forecast a migration back to this host.

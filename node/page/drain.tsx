@@ -2,7 +2,7 @@
 
 import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { Drain } from "../contract/api.ts";
+import type { Drain, MemberRow } from "../contract/api.ts";
 import { ask, type List, part } from "./client.ts";
 import { AskingButton } from "./commands.tsx";
 import { useRefusal } from "./far.tsx";
@@ -109,6 +109,36 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
         <p class="quiet after">On the command line, a VM that cannot move is shut down.</p>
       )}
     </>
+  );
+}
+
+/** Says that a host is in maintenance, and offers to end that, unless a rolling maintenance will. */
+export function InMaintenance({ host: { hostName, maintenance } }: { host: MemberRow }) {
+  if (maintenance === undefined) return null;
+  return (
+    <p>
+      It is in maintenance, and is chosen for no VM.{" "}
+      {maintenance.run === undefined && (
+        <AskingButton
+          label="End maintenance"
+          isSmall
+          asks={() => ({
+            title: `Let ${hostName} take VMs again?`,
+            text: (
+              <p>
+                This starts and moves no VM. <code>sojourn undrain --back</code> on {hostName} does.
+              </p>
+            ),
+            yes: "Take VMs again",
+            no: "Not now",
+            run: async () => {
+              await ask(`/hosts/${part(hostName)}/end-maintenance`, { method: "POST", body: {} });
+              return undefined;
+            },
+          })}
+        />
+      )}
+    </p>
   );
 }
 

@@ -3,7 +3,7 @@
 import { commandLine } from "../../protocol/command-text.ts";
 import type { HostDetail, HostHears, MemberRow, Migration } from "../contract/api.ts";
 import { type List, part } from "./client.ts";
-import { DrainButton, LastDrain } from "./drain.tsx";
+import { DrainButton, InMaintenance, LastDrain } from "./drain.tsx";
 import { Mark } from "./marks.tsx";
 import { MIGRATIONS } from "./migrations.ts";
 import { now, useResource } from "./resources.ts";
@@ -41,6 +41,7 @@ export function Host({ name }: { name: string }) {
         </div>
         {!silent && running > 0 && <Drain host={host} domains={running} />}
       </div>
+      {!silent && <InMaintenance host={host} />}
       <LastDrain hostName={hostName} />
       <h2>{silent ? `If ${hostName} is lost` : `If ${hostName} died now`}</h2>
       {ifItDied.length === 0 ? (

@@ -72,6 +72,8 @@ export const KEYSPACES = {
   guard: "18",
   /** One Invitation for each VM on which this host has agreed to vote. The key has the VM's id. */
   invitation: "19",
+  /** The signed label records of all hosts. The key has the id of the VM or host, and the id of the signing host. */
+  labels: "30",
 } as const;
 
 export type Keyspace = keyof typeof KEYSPACES;

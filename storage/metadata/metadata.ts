@@ -15,6 +15,7 @@ import { GenerationRepository } from "./generation-repository.ts";
 import { GuardRepository } from "./guard-repository.ts";
 import { GuardSeal } from "./guard-seal.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
+import { LabelRepository } from "./label-repository.ts";
 import { LevelStore } from "./level-store.ts";
 import { HistoryRepository } from "./migration-history.ts";
 import { JournalRepository } from "./migration-journal.ts";
@@ -47,6 +48,7 @@ export class StoredMetadata {
   readonly generations: GenerationRepository;
   readonly replicas: ReplicaRepository;
   readonly placements: PlacementRepository;
+  readonly labels: LabelRepository;
   readonly history: HistoryRepository;
   readonly custody: CustodyRepository;
   readonly guards: GuardRepository;
@@ -70,6 +72,7 @@ export class StoredMetadata {
     this.generations = new GenerationRepository(store);
     this.replicas = new ReplicaRepository(store);
     this.placements = new PlacementRepository(store);
+    this.labels = new LabelRepository(store);
     this.history = new HistoryRepository(store);
     this.custody = new CustodyRepository(store);
     this.guards = new GuardRepository(store, seal);
@@ -94,6 +97,7 @@ export class StoredMetadata {
       this.generations,
       this.replicas,
       this.placements,
+      this.labels,
       this.history,
       this.custody,
       this.journal,

@@ -211,7 +211,10 @@ test("`drain` moves a guarded domain to the host that would take over", async ()
   await untilShown(alpha, isReady);
   const untried = (await alpha.call("metrics", {})).find(({ name }) => name.endsWith("restart_copy_untried"));
   expect(untried?.samples).toEqual([{ labels: { domain: "web", host: "beta" }, value: 1 }]);
-  expect(await sojourn(alpha, "drain")).toMatchObject({ code: 0, stdout: "moved   web\n" });
+  expect(await sojourn(alpha, "drain")).toMatchObject({
+    code: 0,
+    stdout: "moved   web: the VM is now replicated to alpha instead of beta\n",
+  });
   await expectUnharmed(beta, "web");
 }, 120_000);
 

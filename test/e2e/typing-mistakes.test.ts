@@ -144,6 +144,7 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["drain --to alpha", ""],
     ["drain beta --to beta", ""],
   ],
+  "label vm": [["label wbe tier=front", "web"]],
   "undrain host": [["undrain betta", "beta"]],
 };
 

@@ -85,6 +85,9 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     await page.getByText("sojourn drain --to ams").waitFor();
     await page.getByRole("button", { name: "Drain", exact: true }).click();
     await page.getByText("moved to ams").waitFor({ timeout: 120_000 });
+    await page.getByRole("button", { name: "End maintenance" }).click();
+    await page.getByRole("button", { name: "Take VMs again" }).click();
+    await page.getByText("It is in maintenance").waitFor({ state: "detached" });
     await expectUnharmed(ams!, "db");
     await ams!.call("migrate", { domain: "db", to: "lis" });
     expect(complaints).toEqual([]);

@@ -57,6 +57,8 @@ export class Model {
   isReleased = false;
   /** The owner's data folder is older than the VM's arrival there. No host may run the VM until one adopts it. */
   isInDoubt = false;
+  /** The hosts that may be in maintenance. */
+  readonly drained: Set<string> = new Set();
   /** The hosts that have no power. */
   readonly down: Set<string> = new Set();
   /** Those of them whose disk is gone, so that they never come back. */

@@ -7,6 +7,7 @@ import type { MemberRow, Revocation, WatchEvent } from "../../contract/api.ts";
 import type { MemberView } from "../../control/membership/host-membership.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import type { ApiDeps } from "../deps.ts";
+import { hostLabelFields } from "../label-rows.ts";
 import { hostNameOf } from "../names.ts";
 import { wayTo } from "../ways/way-rows.ts";
 import { placedState } from "./placed-rows.ts";
@@ -24,6 +25,7 @@ export async function memberRows(deps: ApiDeps): Promise<MemberRow[]> {
     freeBytes: await deps.freeBytes(),
     incarnation: membership.incarnation,
     ...twiceFacts(membership, self),
+    ...hostLabelFields(deps, self),
     seenBy: hostName,
     ageSeconds: 0,
   };
@@ -34,7 +36,14 @@ export async function memberRows(deps: ApiDeps): Promise<MemberRow[]> {
 function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): MemberRow {
   const { hostName, membership } = deps;
   const { host, hostName: name, addresses } = peer;
-  const common = { host, hostName: name, self: false, seenBy: hostName, addresses };
+  const common = {
+    host,
+    hostName: name,
+    self: false,
+    seenBy: hostName,
+    addresses,
+    ...hostLabelFields(deps, host),
+  };
   if (view === undefined) {
     // This daemon has not heard of the host since it started.
     const stateSeconds = Math.max(0, (Date.now() - deps.startedAtMs) / 1000);

@@ -14,6 +14,7 @@ import {
 } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withRestart } from "../failover/failover-rows.ts";
+import { domainLabelFields } from "../label-rows.ts";
 import { hostNameOf } from "../names.ts";
 import { replicationRows } from "../replication/replication-rows.ts";
 import { reportsOf, type SeenDomain } from "./domain-reports.ts";
@@ -44,6 +45,7 @@ export async function placedRow(deps: ApiDeps, view: DomainView): Promise<Domain
     generation: claim.generation,
     memoryBytes: claim.memoryBytes,
     vbds: claim.vbds,
+    ...domainLabelFields(deps, claim.domain, claim.host),
     replicas: placedReplicas(deps, claim),
     ...(migration !== undefined && { migration }),
     ...conflictOf(deps, view),
@@ -112,6 +114,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(isPlaced && lastStateOf(deps, placement)),
     memoryBytes,
     vbds,
+    ...domainLabelFields(deps, record.id, host),
     // Only the VM's host knows how many writes each replica (copy on another host) lacks. If the VM is on another host,
     // use the record that this other host has published.
     replicas: isPlaced

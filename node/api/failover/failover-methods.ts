@@ -82,12 +82,16 @@ async function copyHost(
   record: DomainRecord,
   { scheduled, witnesses }: { scheduled: readonly string[]; witnesses: readonly string[] },
 ): Promise<string> {
-  const { failover, metadata, membership } = deps;
+  const { failover, metadata, membership, labels } = deps;
   const hasCopy = (await metadata.replicas.list(record.id)).map(({ host }) => host);
   const rank = (host: string): number => (witnesses.includes(host) ? 2 : hasCopy.includes(host) ? 0 : 1);
   const free = (host: string): number => membership.view(host)?.freeBytes ?? 0;
-  const others = livingOf(deps).toSorted((a, b) => rank(a) - rank(b) || free(b) - free(a));
-  const reasons: string[] = [];
+  const drawback = (host: string): number => labels.drawbackOf(record.id, host);
+  const others = livingOf(deps)
+    .filter((host) => !labels.isInMaintenance(host))
+    .toSorted((a, b) => drawback(a) - drawback(b) || rank(a) - rank(b) || free(b) - free(a));
+  const drained = scheduled.length > 0 ? [] : livingOf(deps).filter((host) => labels.isInMaintenance(host));
+  const reasons = drained.map((host) => `${hostNameOf(deps, host)} is in maintenance`);
   const accepts = async (host: string): Promise<boolean> => {
     const name = hostNameOf(deps, host);
     try {
@@ -127,9 +131,14 @@ async function votersOf(
   const voters = new Set(needed);
   const count = Math.max(voters.size, least) > 3 ? VOTERS_MAX : 3;
   const living = livingOf(deps);
+  const drained = (host: string): number =>
+    Number(!preferred.includes(host) && deps.labels.isInMaintenance(host));
   const spare = new Set([...preferred.filter((host) => living.includes(host)), ...living]);
   const reasons: string[] = [];
-  for (const host of [...spare].filter((each) => !voters.has(each)).slice(0, ASKED_MAX)) {
+  for (const host of [...spare]
+    .filter((each) => !voters.has(each))
+    .sort((a, b) => drained(a) - drained(b))
+    .slice(0, ASKED_MAX)) {
     if (voters.size === count) break;
     const silence = await deps.failover.whyNoVoter(host, record.id);
     if (silence === undefined) voters.add(host);

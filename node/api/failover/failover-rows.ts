@@ -10,10 +10,17 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { named, roughly } from "../words.ts";
 
-type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "failover" | "membership" | "placements">;
+type Deps = Pick<
+  ApiDeps,
+  "self" | "hostName" | "peers" | "failover" | "membership" | "placements" | "labels"
+>;
 type Row = Pick<DomainRow, "id" | "name" | "state" | "memoryBytes" | "protection">;
 type Told = Omit<Restart, "voters" | "patience" | "term">;
-type About = Pick<FailoverStatus, "claim" | "promises"> & { row: Row; nameOf(host: string): string };
+type About = Pick<FailoverStatus, "claim" | "promises"> & {
+  row: Row;
+  labels: Deps["labels"];
+  nameOf(host: string): string;
+};
 
 const STOPPED: Told = { state: "stopped", says: "it was shut down, and stays off if its host is lost" };
 const PAUSED: Told = {
@@ -29,7 +36,13 @@ export function withRestart<R extends Row>(deps: Deps, row: R): R & Pick<DomainR
   const look = deps.failover.look(row.id);
   if (look === undefined || row.state === "gone") return row;
   const { claim, promises } = look;
-  const about = { row, claim, promises, nameOf: (host: string) => hostNameOf(deps, host) };
+  const about = {
+    row,
+    claim,
+    promises,
+    labels: deps.labels,
+    nameOf: (host: string) => hostNameOf(deps, host),
+  };
   const voters = claim.guard.voters.map((host) => ({
     host,
     hostName: about.nameOf(host),
@@ -122,7 +135,7 @@ function successorOf({ fitness }: HolderStatus, about: About): Told {
     else if (refusal !== undefined) reasons.push(refusal);
     else ages.set(host, point.ageSeconds);
   }
-  const first = firstToTakeOver([...ages.keys()], promises);
+  const first = firstToTakeOver([...ages.keys()], promises, about.labels);
   if (first !== undefined) {
     const losesSeconds = ages.get(first.host)!;
     const { freeMemoryBytes } = fitness.get(first.host) ?? {};
@@ -168,6 +181,7 @@ function atWatcher({ self, membership, placements }: Deps, look: WatcherStatus, 
     const first = firstToTakeOver(
       claim.copies.filter((_, index) => refusals[index] === undefined),
       promises,
+      about.labels,
     );
     if (first !== undefined) return ready(first, about, ` from ${owner}`);
     return { state: "no-copy", says: `no host could take over now: ${refusals.join("; ")}` };

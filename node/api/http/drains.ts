@@ -4,10 +4,11 @@ import { randomUUID } from "node:crypto";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { MemberRow } from "../../contract/api.ts";
-import { type Call, HostDrain } from "../../contract/drain.ts";
+import { type Call, HostDrain, setMaintenance } from "../../contract/drain.ts";
 import { busyOptions } from "../../contract/fields.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { Drain } from "../../contract/schemas/http.ts";
+import { HostLabelFields } from "../../contract/schemas/labels.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import type { NodeError } from "../../errors/errors.ts";
 import { listOf } from "./lists.ts";
@@ -95,6 +96,18 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
         return { status: 200, body: drain };
       },
     }),
+    route({
+      verb: "post",
+      path: "/hosts/{host}/end-maintenance",
+      role: "operate",
+      answers: { 200: HostLabelFields },
+      summary: "Let a drained host be chosen for VMs again; starts and moves no VM",
+      body: z.strictObject({}),
+      run: async ({ path, call }) => ({
+        status: 200,
+        body: await call("maintenance", { host: path.host!, on: false }),
+      }),
+    }),
   ];
 }
 
@@ -147,6 +160,9 @@ async function drainFor(
     ...(nearest && { nearest }),
     domains: work.vms,
   };
+  await setMaintenance(detached(call), drained, true).catch((error: unknown) => {
+    drain.problem = `${drained.hostName} is not in maintenance, and may get VMs again: ${messageOf(error)}`;
+  });
   return { drain, work };
 }
 

@@ -5,7 +5,7 @@
 
 import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
-import type { HostDifference } from "../../ipc/data-side.ts";
+import type { HostDifference, Needy } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { withoutSecrets } from "../domains/without-secrets.ts";
 import { networkDifferences } from "../networks/network-outlook.ts";
@@ -30,24 +30,28 @@ export async function differencesOf(
   if (record === undefined) return async () => [];
   const { name, hypervisor, memoryBytes, vbds } = record;
   const config = withoutSecrets(record);
-  const ofHypervisor = async (
-    host: string,
-    asked?: Promise<HostAsker>,
-  ): Promise<readonly HostDifference[]> => {
-    if (needs === undefined) return [];
-    try {
-      const asker = await (asked ?? peers.ask(host));
-      const domain = { id, name, hypervisor, memoryBytes, config, vbds };
-      const signal = AbortSignal.timeout(ANSWER_MS);
-      return await asker.differences({ domain, needs }, signal).catch((error: unknown) => {
-        if (layersOf(domain).length === 0) throw error;
-        // A host of an earlier version gets the VM without the layers of its CDs and kernels.
-        return asker.differences({ domain: withoutFileLayers(domain), needs }, signal);
-      });
-    } catch {
-      return [];
-    }
+  const domain = { id, name, hypervisor, memoryBytes, config, vbds };
+  return async (host, asked) => {
+    const ofHypervisor =
+      needs === undefined ? [] : hypervisorDifferences(asked ?? peers.ask(host), { domain, needs });
+    return (await Promise.all([networkDifferences(deps, record, host), ofHypervisor])).flat();
   };
-  return async (host, asked) =>
-    (await Promise.all([networkDifferences(deps, record, host), ofHypervisor(host, asked)])).flat();
+}
+
+/** Asks what the host's hypervisor lacks. Returns nothing if the host cannot be asked. */
+export async function hypervisorDifferences(
+  asked: Promise<HostAsker>,
+  { domain, needs }: Needy,
+): Promise<readonly HostDifference[]> {
+  try {
+    const asker = await asked;
+    const signal = AbortSignal.timeout(ANSWER_MS);
+    return await asker.differences({ domain, needs }, signal).catch((error: unknown) => {
+      if (layersOf(domain).length === 0) throw error;
+      // A host of an earlier version gets the VM without the layers of its CDs and kernels.
+      return asker.differences({ domain: withoutFileLayers(domain), needs }, signal);
+    });
+  } catch {
+    return [];
+  }
 }

@@ -55,17 +55,15 @@ export type PlanOptions = BusyOptions & {
   nearest?: number | undefined;
 };
 
-/** Forecasts a migration of the VM to each host, or to the nearest ones. */
-export async function plan(
+/** Describes a VM of this host as it is now, for a request to other hosts. */
+export async function candidateOf(
   deps: ApiDeps,
   id: string,
-  { measure = false, nearest, ...busy }: PlanOptions = {},
-): Promise<PlanRow[]> {
-  const { metadata, membership } = deps;
+): Promise<{ candidate: Candidate; state: string }> {
   const { name, hypervisor, memoryBytes, config, vbds, generation, state } = await deps
     .data()
     .domains.fitting(id);
-  const files = filesOf({ vbds }, await metadata.vbds.list(id));
+  const files = filesOf({ vbds }, await deps.metadata.vbds.list(id));
   const candidate = {
     domain: { id, name, hypervisor, memoryBytes, config: withoutSecrets({ hypervisor, config }), vbds },
     generation,
@@ -75,13 +73,28 @@ export async function plan(
       0,
     ),
   };
+  return { candidate, state };
+}
+
+/** Forecasts a migration of the VM to each host, or to the nearest ones. */
+export async function plan(
+  deps: ApiDeps,
+  id: string,
+  { measure = false, nearest, ...busy }: PlanOptions = {},
+): Promise<PlanRow[]> {
+  const { metadata, membership } = deps;
+  const { candidate, state } = await candidateOf(deps, id);
   const differencesAt = await differencesOf(deps, id);
   const replications = await metadata.replications.list(id);
   const answers = await askInTurn(deps, { candidate, nearest }, async (peer) => {
     const asked = deps.peers.ask(peer.host);
     const [answer, differences] = await Promise.all([
-      ask(deps, { ...peer, asked }, { candidate, state }),
+      answerOf({ ...peer, asked }, { candidate, state }),
       differencesAt(peer.host, asked),
+      asked.then(
+        (asker) => learnMoves(deps, asker),
+        () => undefined,
+      ),
     ]);
     return { ...(await withPoints(deps, answer, { asked, replications })), differences };
   });
@@ -89,7 +102,7 @@ export async function plan(
     id,
     answers.map(({ probe }) => probe),
   );
-  const lacked = answers.map(({ probe }) => lackedLayers(config, probe));
+  const lacked = answers.map(({ probe }) => lackedLayers(candidate.domain.config, probe));
   const unmeasured = measure ? await measureLinks(deps, answers) : new Map<string, string>();
   const foretold = await deps.data().plans.forecast(
     id,
@@ -129,7 +142,7 @@ export async function plan(
 }
 
 /** Adds the recovery point of the host's replica to its answer, and what a migration would change of the replication. */
-async function withPoints(
+export async function withPoints(
   deps: ApiDeps,
   answer: Answer,
   { asked, replications }: { asked: Promise<HostAsker>; replications: readonly ReplicationRecord[] },
@@ -164,14 +177,13 @@ async function askInTurn(
   return answers.sort((a, b) => (a.hostName < b.hostName ? -1 : 1));
 }
 
-async function ask(
-  deps: ApiDeps,
-  { host, hostName, asked }: PeerView & { asked: Promise<HostAsker> },
+/** Asks whether the host would take the VM. Never rejects. */
+export async function answerOf(
+  { host, hostName, asked }: Pick<PeerView, "host" | "hostName"> & { asked: Promise<HostAsker> },
   request: { candidate: Candidate; state: string },
 ): Promise<Answer> {
   try {
-    const asker = await asked;
-    const [probe] = await Promise.all([probeWithLayers(asker, request), learnMoves(deps, asker)]);
+    const probe = await probeWithLayers(await asked, request);
     const told = "refusal" in probe ? { refusal: wordsOf(hostName, probe.refusal) } : probe;
     return { host, hostName, probe: told, reachable: true };
   } catch (error) {
@@ -251,7 +263,7 @@ function withReason(
 }
 
 /** Returns the VM's layers (base images, CDs, kernels) that the probed host lacks, without duplicates. */
-function lackedLayers(config: string, probe: Probe): PlanLayer[] {
+export function lackedLayers(config: string, probe: Probe): PlanLayer[] {
   const lacked = "copies" in probe ? new Set(probe.layers) : [];
   return [...lacked].flatMap((sha256) => {
     const layer = layersOf({ config }).find((each) => each.sha256 === sha256);
@@ -260,7 +272,7 @@ function lackedLayers(config: string, probe: Probe): PlanLayer[] {
 }
 
 /** Represents a layer in the forecast as a disk of the same size that must be sent in full. */
-function asWholeDisk({ name, use, bytes }: PlanLayer): PlanVbd {
+export function asWholeDisk({ name, use, bytes }: PlanLayer): PlanVbd {
   return { name, rung: "allocated", reason: use, blocks: blockCountOf(bytes), bytes };
 }
 

@@ -35,6 +35,12 @@ export function knownNetworkDifferences(deps: ApiDeps, domain: Domain, host: str
   return usedBy(deps, domain).flatMap((used) => lackOf(deps, used, host) ?? []);
 }
 
+/** Like `knownNetworkDifferences`, with a warning for each bridge that may be another LAN there. */
+export function networkWarnings(deps: ApiDeps, domain: Domain, host: string): HostDifference[] {
+  const bridges = onOtherBridges(deps, domain, host).map(({ says }) => ({ text: says, isFatal: false }));
+  return [...knownNetworkDifferences(deps, domain, host), ...bridges];
+}
+
 /** Says for each bridge of the VM whether it would keep its address there. Call `networkDifferences` first. */
 export async function networkOutlook(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNetwork[]> {
   return [...(await onNetworks(deps, domain, host)), ...onOtherBridges(deps, domain, host)];

@@ -36,6 +36,8 @@ const UNTOLD: ReadonlySet<WantCode> = new Set([
   "DOMAIN_CRASHED",
   "HOST_SILENT",
   "COPY_MISSING",
+  // Each host finds this in the label records.
+  "RULE_BROKEN",
   // Finding this problem would need requests to further hosts.
   "COPY_NOT_TRIED",
 ]);

@@ -24,6 +24,7 @@ import { checkProblems } from "../health/check-problems.ts";
 import type { ToldHealth } from "../health/cluster-health.ts";
 import { lateCopies } from "../health/late-replicas.ts";
 import { toldProblems } from "../health/told-problems.ts";
+import { brokenRules, hostsInMaintenance } from "../labels/label-problems.ts";
 import { networkProblems } from "../networks/network-problems.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
@@ -199,6 +200,8 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       members: members.filter(({ host }) => clock?.ahead.every((each) => each.host !== host) ?? true),
     }),
   networkProblems,
+  brokenRules,
+  hostsInMaintenance,
   missingWays,
   takenPort,
   troubledMigrations,

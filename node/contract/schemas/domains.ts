@@ -5,6 +5,7 @@ import { LastBackup } from "./backups.ts";
 import { CopyCheck } from "./checks.ts";
 import { Restart } from "./failover.ts";
 import { Revocation } from "./hosts.ts";
+import { DomainLabelFields } from "./labels.ts";
 import { HopReport, MigrationSummary } from "./migrations.ts";
 import { Protection } from "./replication.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Seen, Time } from "./values.ts";
@@ -63,6 +64,7 @@ export const DomainRow = z.strictObject({
       }),
     )
     .readonly(),
+  ...DomainLabelFields.shape,
   replicas: z.array(ReplicaSummary).readonly(),
   protection: z
     .array(Protection)

@@ -1,6 +1,7 @@
 /** Schemas of the cluster's hosts, and of this host's daemon. */
 
 import { z } from "zod";
+import { HostLabelFields } from "./labels.ts";
 import { Bytes, Count, Milliseconds, Seconds, Seen, Time } from "./values.ts";
 
 export const HostInfo = z.strictObject({
@@ -50,6 +51,7 @@ export const HostRow = z.strictObject({
   freeBytes: Bytes.exactOptional(),
   roundTripMs: Milliseconds.exactOptional(),
   way: Way.describe("absent if the host is not alive, or was not dialled yet").exactOptional(),
+  ...HostLabelFields.shape,
   ...Seen,
 });
 export type HostRow = z.infer<typeof HostRow>;

@@ -50,6 +50,8 @@ export const WantCode = z.enum([
   "NETWORK_LACKING",
   "DOMAIN_WAITS_FOR_DISK",
   "HEALTH_UNKNOWN",
+  "HOST_IN_MAINTENANCE",
+  "RULE_BROKEN",
 ]);
 export type WantCode = z.infer<typeof WantCode>;
 

@@ -176,6 +176,12 @@ function* itemsOf(
   }
 }
 
+/** A large set returns the same array of ids until it changes, so that its summary is computed once. */
+const SUMMARIES = new WeakMap<readonly string[], Buffer>();
+
 function summaryOf(ids: readonly string[]): Buffer {
-  return sha256(encodeSummaryFields(ids.filter((id) => id.length === 2 * ITEM_ID_SIZE)));
+  const summary =
+    SUMMARIES.get(ids) ?? sha256(encodeSummaryFields(ids.filter((id) => id.length === 2 * ITEM_ID_SIZE)));
+  SUMMARIES.set(ids, summary);
+  return summary;
 }

@@ -24,6 +24,8 @@ export type CommandTakerDeps = {
   nameOf(host: string): string;
   /** Returns the other host that has the VM; undefined if none is known to have it. */
   hostOf(domain: string): Promise<string | undefined>;
+  /** Whether a `migrate` with these parameters only fetches a VM that has left `peer` for maintenance. */
+  isReturn(peer: string, params: unknown): Promise<boolean>;
   nowMs(): number;
 };
 
@@ -62,6 +64,7 @@ const RIGHTS: Readonly<Record<TravellingMethod, readonly HostCommand[]>> = {
   cancel: ["cancel"],
   bandwidth: ["migrate"],
   drained: ["start"],
+  maintenance: ["migrate"],
   try: ["start", "migrate"],
   "end-try": ["start", "migrate"],
   "try-every": ["start", "migrate"],
@@ -153,10 +156,10 @@ export class CommandTaker {
   }
 
   async #carryOut({ method, params, by }: Do, ticket: Ticket): Promise<Said> {
-    const { allowed, dispatcher, nameOf, hostOf } = this.#deps;
+    const { dispatcher, nameOf, hostOf } = this.#deps;
     const { peer, listeners } = ticket;
     const from = nameOf(peer);
-    const lacked = RIGHTS[method].find((right) => !allowed.allows(peer, right));
+    const lacked = await this.#lackedRight(peer, { method, params });
     const refusal = lacked && this.#refusal(from, lacked);
     if (refusal !== undefined && !this.#refusals.take(peer)) return { say: "error", error: refusal.toBody() };
     const answer = await dispatcher.answer(
@@ -178,6 +181,19 @@ export class CommandTaker {
     const isAway = error.code === "DOMAIN_ELSEWHERE" && typeof params.domain === "string";
     const movedTo = isAway ? await hostOf(params.domain as string).catch(() => undefined) : undefined;
     return { say: "error", error, ...(movedTo !== undefined && { movedTo }) };
+  }
+
+  async #lackedRight(
+    peer: string,
+    { method, params }: Pick<Do, "method" | "params">,
+  ): Promise<HostCommand | undefined> {
+    const { allowed, isReturn } = this.#deps;
+    const lacked = RIGHTS[method].find((right) => !allowed.allows(peer, right));
+    if (lacked === undefined) return undefined;
+    // A host that may stop and start the VMs can drain this host without any migration.
+    if (method === "maintenance" && allowed.allows(peer, params.on === true ? "stop" : "start"))
+      return undefined;
+    return method === "migrate" && (await isReturn(peer, params).catch(() => false)) ? undefined : lacked;
   }
 
   #refusal(from: string, command: HostCommand): NodeError {

@@ -45,7 +45,7 @@ export function answerReading(network: Pick<Network, "handle">, deps: ReadingAns
   const { dispatcher, nameOf, signal } = deps;
   const allowance = new Allowance(METHODS);
   return answerOn(network, { protocol: READING_PROTOCOL, question: Question }, async (peer, question) => {
-    if (!allowance.take(peer, question.method === "plan" ? PLAN_COST : 1)) {
+    if (!allowance.take(peer, ["plan", "drain-plan"].includes(question.method) ? PLAN_COST : 1)) {
       return {
         error: controlError({ code: "CONTROL_TOO_MANY_REQUESTS", requestsMax: METHODS.burst }).toBody(),
       };

@@ -23,7 +23,15 @@ const TEXT_LENGTH_MAX = 4096;
 const Text = z.string().max(TEXT_LENGTH_MAX);
 
 /** The methods of the control API that a host carries out for another one. */
-export const TRAVELLING = [...HOST_COMMANDS, "bandwidth", "drained", "try", "end-try", "try-every"] as const;
+export const TRAVELLING = [
+  ...HOST_COMMANDS,
+  "bandwidth",
+  "drained",
+  "maintenance",
+  "try",
+  "end-try",
+  "try-every",
+] as const;
 export type TravellingMethod = (typeof TRAVELLING)[number];
 
 /** The request that carries a command. `by` is the user who gave the command on the asking host. */

@@ -23,6 +23,7 @@ export type FailoverDeps = PointsDeps &
     /** This host takes over no VM until it has been up for this long. */
     afterBootMs: number;
     shutdown: Pick<HostShutdown, "obstacle">;
+    labels: Pick<ClusterView["labels"], "drawbackOf" | "obstacleHere" | "isInMaintenance">;
     data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
     leases(): LeaseSide;
     nameOf(host: string): string;
@@ -52,7 +53,8 @@ export function failoverDeps(
     peers,
     placements,
     membership,
-  }: Pick<ClusterView, "links" | "peers" | "placements" | "membership">,
+    labels,
+  }: Pick<ClusterView, "labels" | "links" | "peers" | "placements" | "membership">,
   { identity: { hostId: self, privateKey }, hostName, ...deps }: LocalDeps,
 ): FailoverDeps {
   const owners = new PublishedOwners(placements, uptimeMs);
@@ -60,6 +62,7 @@ export function failoverDeps(
     ...deps,
     self,
     links,
+    labels,
     sign: hostSigner(privateKey),
     nowMs: uptimeMs,
     nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),

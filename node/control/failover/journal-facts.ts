@@ -26,7 +26,10 @@ const MISSED_MAX = 3;
  */
 const SHORT_INTERVAL_MS = 60_000;
 
-export async function readFacts({ metadata, self }: FailoverDeps, domain: string): Promise<JournalFacts> {
+export async function readFacts(
+  { metadata, self, labels }: FailoverDeps,
+  domain: string,
+): Promise<JournalFacts> {
   // Read the migrations first: if one ends between the two reads, the VM's record already shows its result.
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
   const record = await metadata.domains.get(domain);
@@ -42,7 +45,9 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
   );
   const { schedules = [] } = (replications.length > 1 ? await metadata.terms.get(domain) : undefined) ?? {};
   const archives = schedules.filter(({ keep = 1 }) => keep > 1).map(({ host }) => host);
-  const copies = [...new Set([...sources, ...bestFirst(replications, archives)])].filter(
+  const drawbackOf = (host: string): number =>
+    replications.length > 1 ? labels.drawbackOf(domain, host) : 0;
+  const copies = [...new Set([...sources, ...bestFirst(replications, archives, drawbackOf)])].filter(
     (host) => host !== self,
   );
   return {
@@ -58,10 +63,15 @@ export async function readFacts({ metadata, self }: FailoverDeps, domain: string
 /**
  * Sorts the hosts with a replica into takeover order: the shortest replication interval first. Hosts in `archives` keep
  * older recovery points, which a takeover may destroy, so they come after others that would lose about as few writes.
+ * Hosts with a drawback, such as maintenance, come after those too.
  * The order ignores which host has the newest point, because every change of the order costs a synced write on all
  * voters. `OwnCopies` compares the points when the owner is lost.
  */
-export function bestFirst(replications: readonly ReplicationRecord[], archives: readonly string[]): string[] {
+export function bestFirst(
+  replications: readonly ReplicationRecord[],
+  archives: readonly string[],
+  drawbackOf: (host: string) => number = () => 0,
+): string[] {
   const newestMs = Math.max(0, ...replications.map(({ point }) => point?.atMs ?? 0));
   const ranked = replications.flatMap(({ host, everyMs, point }) => {
     if (everyMs === undefined) return [];
@@ -70,12 +80,20 @@ export function bestFirst(replications: readonly ReplicationRecord[], archives: 
         host,
         everyMs,
         lossMs: Math.max(everyMs, SHORT_INTERVAL_MS),
+        drawback: drawbackOf(host),
         keeps: Number(archives.includes(host)),
         late: newestMs - (point?.atMs ?? 0) > MISSED_MAX * everyMs ? 1 : 0,
       },
     ];
   });
   return ranked
-    .toSorted((a, b) => a.late - b.late || a.lossMs - b.lossMs || a.keeps - b.keeps || a.everyMs - b.everyMs)
+    .toSorted(
+      (a, b) =>
+        a.late - b.late ||
+        a.lossMs - b.lossMs ||
+        a.drawback - b.drawback ||
+        a.keeps - b.keeps ||
+        a.everyMs - b.everyMs,
+    )
     .map(({ host }) => host);
 }

@@ -30,6 +30,10 @@ const VALID_MS = 10_000;
  * normal between two replicas, and would make it a matter of chance which host takes over.
  */
 export const NEWER_BY_MS = 30_000;
+/** The same for a host in maintenance. It only takes over in place of another host to save this many writes. */
+const DRAINED_NEWER_BY_MS = 3 * 60_000;
+
+type Drained = Pick<FailoverDeps["labels"], "isInMaintenance">;
 
 export class OwnCopies {
   readonly #deps: OwnCopiesDeps;
@@ -79,7 +83,8 @@ export class OwnCopies {
   async fitness(domain: FailoverCandidate): Promise<Fitness> {
     const { leases, data, restarts, shutdown } = this.#deps;
     if (restarts.look(domain.id).isUnable) return { obstacle: "it has recently failed to boot the VM" };
-    const obstacle = shutdown.obstacle ?? (await leases().obstacle(domain));
+    const obstacle =
+      shutdown.obstacle ?? this.#deps.labels.obstacleHere(domain.id) ?? (await leases().obstacle(domain));
     if (obstacle !== undefined) return { obstacle };
     const freeMemoryBytes = await data().migrations.freeMemory(domain.hypervisor);
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
@@ -181,7 +186,7 @@ export class OwnCopies {
         generation === undefined ? undefined : await datedCopy(this.#deps, domain, { host, generation });
       if (copy === undefined) return undefined;
       if (isPassedOver(copy, own)) return void damaged.push(host);
-      if (!yieldsTo(own, copy)) return undefined;
+      if (!yieldsTo(own, copy, this.#deps.labels)) return undefined;
       // That host makes the same check, but never asks back: a host only asks those with a better replica.
       const outlook = await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined);
       return outlook?.mayTakeOver ? copy : undefined;
@@ -199,26 +204,29 @@ export class OwnCopies {
 }
 
 /** Whether the host with the replica `own` lets the one with `other` take over. */
-function yieldsTo(own: Copy, other: Copy): boolean {
-  return !isPassedOver(other, own) && (isPassedOver(own, other) || isMuchNewer(other, own));
+function yieldsTo(own: Copy, other: Copy, labels: Drained): boolean {
+  const marginMs = labels.isInMaintenance(other.host) ? DRAINED_NEWER_BY_MS : NEWER_BY_MS;
+  return !isPassedOver(other, own) && (isPassedOver(own, other) || isMuchNewer(other, own, marginMs));
 }
 
 /** Returns the host that would take over. `hosts`: those without an obstacle, in the order in which they stand. */
 export function firstToTakeOver(
   hosts: readonly string[],
   promises: ReadonlyMap<string, TakeoverPromise>,
+  labels: Drained,
 ): { host: string; waitsMs: number } | undefined {
   const all = hosts.map((host) => ({ host, waitsMs: 0, replica: undefined, ...promises.get(host) }));
   const soonestMs = Math.min(...all.map(({ waitsMs }) => waitsMs));
   const soonest = all.filter(({ waitsMs }) => waitsMs === soonestMs);
-  const yields = (own: Copy): boolean => soonest.some(({ replica }) => replica && yieldsTo(own, replica));
+  const yields = (own: Copy): boolean =>
+    soonest.some(({ replica }) => replica && yieldsTo(own, replica, labels));
   return soonest.find(({ replica }) => replica === undefined || !yields(replica)) ?? soonest[0];
 }
 
-/** Whether `other` is newer than `own` by more than NEWER_BY_MS. */
-function isMuchNewer(other: Copy, own: Copy): boolean {
+/** Whether `other` is newer than `own` by more than `marginMs`. */
+function isMuchNewer(other: Copy, own: Copy, marginMs: number): boolean {
   const { point } = other;
-  const earlier = typeof point === "object" ? { point: { ...point, atMs: point.atMs - NEWER_BY_MS } } : {};
+  const earlier = typeof point === "object" ? { point: { ...point, atMs: point.atMs - marginMs } } : {};
   return compareCopies({ ...other, ...earlier }, own) > 0;
 }
 

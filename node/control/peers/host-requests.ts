@@ -8,13 +8,14 @@ import { LAYERS_MAX, layersOf, maskedHash, withHashes } from "../../../protocol/
 import { HOSTS_PROTOCOL, NAME_LENGTH_MAX, PROTOCOL_VERSION, VBDS_MAX } from "../../../protocol/limits.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
 import { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
+import { Lanes } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Candidate, HostDifference, Needy, Probe } from "../../ipc/data-side.ts";
 import { HeldPoints } from "../../ipc/held-points.ts";
 import { NONCE_LENGTH } from "../../network/dial-back.ts";
 import type { Network } from "../../network/network.ts";
 import type { Links } from "./links.ts";
-import { answerOn, askHost, DomainDescribed, IdText } from "./request.ts";
+import { Answer, answerOf, answerOn, askHost, DomainDescribed, IdText } from "./request.ts";
 
 const HostFacts = z.strictObject({
   host: IdText,
@@ -59,7 +60,7 @@ export type Heard = z.infer<typeof Heard>;
 /** How many of the newest migrations are sent. They are enough to forecast how long a migration back would take. */
 const MOVES_MAX = 8;
 
-const Question = z.discriminatedUnion("ask", [
+const Single = z.discriminatedUnion("ask", [
   z.strictObject({ ask: z.literal("facts") }),
   z.strictObject({ ask: z.literal("hears") }),
   /**
@@ -85,7 +86,21 @@ const Question = z.discriminatedUnion("ask", [
   z.strictObject({ ask: z.literal("points"), domain: IdText }),
   DialBack,
 ]);
+type Single = z.infer<typeof Single>;
+
+export const BATCH_MAX = 512;
+const BATCH_ANSWERS_BYTES_MAX = 900 << 10;
+const ANSWERED_AT_ONCE = 8;
+
+/** A batch has the requests of a plan for many VMs. Each is checked and answered as if it had come alone. */
+const Question = z.discriminatedUnion("ask", [
+  ...Single.options,
+  z.strictObject({ ask: z.literal("batch"), questions: z.array(z.unknown()).max(BATCH_MAX) }),
+]);
 export type Question = z.infer<typeof Question>;
+
+export const BatchAnswers = z.array(Answer).max(BATCH_MAX);
+export type BatchAnswers = z.infer<typeof BatchAnswers>;
 
 const ProbeAnswer = z.union([
   z.strictObject({ refusal: z.string().max(4096) }),
@@ -100,6 +115,10 @@ const ProbeAnswer = z.union([
       )
       .max(VBDS_MAX),
     layers: z.array(z.string().max(64)).max(LAYERS_MAX).exactOptional(),
+    room: z
+      .array(z.object({ pool: z.string().max(256), bytes: z.number().min(0), spareBytes: z.number() }))
+      .max(8)
+      .exactOptional(),
   }),
 ]);
 
@@ -122,26 +141,47 @@ export type HostAnswers = {
 
 /** Answers other hosts' requests. An invalid request gets an error as its answer. */
 export function serveRequests(network: Network, answers: HostAnswers): Promise<void> {
+  const lanes = new Lanes(ANSWERED_AT_ONCE);
   return answerOn(network, { protocol: HOSTS_PROTOCOL, question: Question }, async (peer, question) => {
-    switch (question.ask) {
-      case "facts":
-        return answers.facts();
-      case "hears":
-        return answers.hears().slice(0, HEARD_MAX);
-      case "moves":
-        return (await answers.moves(peer)).slice(0, MOVES_MAX);
-      case "probe":
-        return answers.probe(peer, question);
-      case "differences":
-        return answers.differences(question);
-      case "machines":
-        return answers.machines();
-      case "points":
-        return answers.points(question.domain);
-      case "dial-back":
-        return answers.dialBack(peer, question);
-    }
+    if (question.ask === "probe") return withoutRoom(await answers.probe(peer, question));
+    if (question.ask !== "batch") return answerTo(answers, peer, question);
+    const all = question.questions.map((each) =>
+      lanes.run(() => answerOf(() => answerTo(answers, peer, Single.parse(each)))),
+    );
+    let bytes = 0;
+    return (await Promise.all(all)).filter((answer) => {
+      bytes += Buffer.byteLength(JSON.stringify(answer));
+      return bytes <= BATCH_ANSWERS_BYTES_MAX;
+    });
   });
+}
+
+/** Earlier versions refuse an answer with `room`. They send no batches. */
+function withoutRoom(probe: Probe): Probe {
+  if ("refusal" in probe) return probe;
+  const { room: _, ...known } = probe;
+  return known;
+}
+
+async function answerTo(answers: HostAnswers, peer: string, question: Single): Promise<unknown> {
+  switch (question.ask) {
+    case "facts":
+      return answers.facts();
+    case "hears":
+      return answers.hears().slice(0, HEARD_MAX);
+    case "moves":
+      return (await answers.moves(peer)).slice(0, MOVES_MAX);
+    case "probe":
+      return answers.probe(peer, question);
+    case "differences":
+      return answers.differences(question);
+    case "machines":
+      return answers.machines();
+    case "points":
+      return answers.points(question.domain);
+    case "dial-back":
+      return answers.dialBack(peer, question);
+  }
 }
 
 /** Sends requests to one peer, over the control connection that gossip uses, too. */
@@ -155,7 +195,7 @@ export class HostAsker {
   }
 
   async facts(signal: AbortSignal): Promise<HostFacts> {
-    const told = HostFacts.parse(await this.#ask({ ask: "facts" }, signal));
+    const told = HostFacts.parse(await this.request({ ask: "facts" }, signal));
     if (told.host !== this.host)
       throw new Error(`the host ${this.host} answered with a different id, ${told.host}`);
     const facts = { ...told, hostName: hostNameOrId(told.host, told.hostName) };
@@ -177,7 +217,7 @@ export class HostAsker {
     return z
       .array(Heard)
       .max(HEARD_MAX)
-      .parse(await this.#ask({ ask: "hears" }, signal));
+      .parse(await this.request({ ask: "hears" }, signal));
   }
 
   /**
@@ -188,12 +228,12 @@ export class HostAsker {
     return z
       .array(ToldMove)
       .max(MOVES_MAX)
-      .parse(await this.#ask({ ask: "moves" }, signal));
+      .parse(await this.request({ ask: "moves" }, signal));
   }
 
   async probe({ domain, ...facts }: Candidate, signal: AbortSignal): Promise<Probe> {
     const answer = ProbeAnswer.parse(
-      await this.#ask({ ask: "probe", domain: forAnyMember(domain), ...facts }, signal),
+      await this.request({ ask: "probe", domain: forAnyMember(domain), ...facts }, signal),
     );
     if (!("copies" in answer) || answer.layers === undefined) return answer;
     const hashes = new Map(layersOf(domain).map(({ sha256 }) => [maskedHash(sha256), sha256]));
@@ -206,7 +246,7 @@ export class HostAsker {
    */
   async differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
     return Differences.parse(
-      await this.#ask({ ask: "differences", domain: forAnyMember(domain), needs }, signal),
+      await this.request({ ask: "differences", domain: forAnyMember(domain), needs }, signal),
     );
   }
 
@@ -215,7 +255,7 @@ export class HostAsker {
    * earlier version, which lacks this RPC method.
    */
   async machines(signal: AbortSignal): Promise<readonly string[]> {
-    return Machines.parse(await this.#ask({ ask: "machines" }, signal));
+    return Machines.parse(await this.request({ ask: "machines" }, signal));
   }
 
   /**
@@ -223,15 +263,15 @@ export class HostAsker {
    * method.
    */
   async points(domain: string, signal: AbortSignal): Promise<HeldPoints> {
-    return HeldPoints.parse(await this.#ask({ ask: "points", domain }, signal));
+    return HeldPoints.parse(await this.request({ ask: "points", domain }, signal));
   }
 
   /** Asks the peer to dial another host, or to forward that request. Resolves when the dial has succeeded. */
   async dialBack(request: DialBack, signal: AbortSignal): Promise<void> {
-    await this.#ask(request, signal);
+    await this.request(request, signal);
   }
 
-  #ask(question: Question, signal: AbortSignal): Promise<unknown> {
+  protected request(question: Question, signal: AbortSignal): Promise<unknown> {
     return askHost(this.#links, { host: this.host, protocol: HOSTS_PROTOCOL }, question, signal);
   }
 }

@@ -12,6 +12,7 @@ import { atRelay, nowhere } from "../../network/dial-back.ts";
 import { ipOf, portOf } from "../../network/own-addresses.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
+import { BatchingAsker } from "./batching-asker.ts";
 import { type DialBack, HostAsker, type HostFacts } from "./host-requests.ts";
 import type { Links } from "./links.ts";
 
@@ -189,6 +190,12 @@ export class Peers {
       const reason = messageOf(error);
       throw new NodeError("PEER_UNREACHABLE", { host: peer.hostName, reason }, { cause: error });
     }
+  }
+
+  /** Like `ask`, for a plan with many VMs. */
+  async askInBatches(host: string): Promise<BatchingAsker> {
+    await this.ask(host);
+    return new BatchingAsker(this.#links, host);
   }
 
   /** Asks the host for its current description of itself. Throws PEER_UNREACHABLE, PEER_VERSION. */

@@ -31,7 +31,7 @@ export class HostRefusal extends Error {
   override readonly name = "HostRefusal";
 }
 
-const Answer = z
+export const Answer = z
   .strictObject({ answer: z.unknown() })
   .or(z.strictObject({ error: z.string().max(ERROR_LENGTH_MAX) }));
 
@@ -42,13 +42,8 @@ export async function answerOn<Question>(
   answer: (peer: string, asked: Question) => Promise<unknown>,
 ): Promise<void> {
   await network.handle(protocol, async (channel) => {
-    const reply = async (frame: Uint8Array): Promise<unknown> => {
-      try {
-        return { answer: (await answer(channel.peer, question.parse(decodeJson(frame)))) ?? null };
-      } catch (error) {
-        return { error: messageOf(error).slice(0, ERROR_LENGTH_MAX) };
-      }
-    };
+    const reply = (frame: Uint8Array): Promise<unknown> =>
+      answerOf(() => answer(channel.peer, question.parse(decodeJson(frame))));
     for await (const frame of channel.frames()) {
       // Mask the names of layer files: any member may ask, and they can appear in any plan, event or error.
       const text = withMaskedNames(JSON.stringify(await reply(frame)));
@@ -56,6 +51,15 @@ export async function answerOn<Question>(
     }
     await channel.close();
   });
+}
+
+/** Returns the result of `work`, or its error, as the answer to a request. */
+export async function answerOf(work: () => Promise<unknown>): Promise<z.infer<typeof Answer>> {
+  try {
+    return { answer: (await work()) ?? null };
+  } catch (error) {
+    return { error: messageOf(error).slice(0, ERROR_LENGTH_MAX) };
+  }
 }
 
 /**

@@ -15,7 +15,7 @@ export type MigrationServiceDeps = CopiesDeps & {
   domains: HostDomains;
   migrations: Migrations;
   points: IncomingPoints;
-  room: Pick<ReceptionRoom, "freeMemoryBytes">;
+  room: Pick<ReceptionRoom, "freeMemoryBytes" | "needsOf">;
   progress(domain: string, progress: MigrationSummary): void;
 };
 
@@ -64,12 +64,13 @@ export class MigrationService implements MigrationSide {
       const hypervisor = this.#deps.domains.hypervisorFor(domain);
       const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
       await this.#deps.points.refuseToLose(domain);
-      const { copies } = await examineCopies(this.#deps, request);
+      const { copies, need } = await examineCopies(this.#deps, request);
       // Answer with the same hash form as the request: earlier versions send full hashes, not masked ones.
       const told = new Set(layersOf(asked).map(({ sha256 }) => sha256));
       const lacked = await this.#deps.domains.layers.lackedBy(domain);
       const layers = lacked.map(({ sha256 }) => (told.has(sha256) ? sha256 : maskedHash(sha256)));
-      return { copies, ...(layers.length > 0 && { layers }) };
+      const room = await this.#deps.room.needsOf(need, hypervisor);
+      return { copies, room, ...(layers.length > 0 && { layers }) };
     } catch (error) {
       return { refusal: refusalOf(error).reason };
     }

@@ -3,8 +3,15 @@
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
 import type { PlanVbd } from "../../contract/api.ts";
-import type { BusyOptions } from "../../contract/fields.ts";
-import type { Foretold, PlannedProbe, PlanSide, VbdLanes, VbdPart, Way } from "../../ipc/data-side.ts";
+import type {
+  ForecastOptions,
+  Foretold,
+  PlannedProbe,
+  PlanSide,
+  VbdLanes,
+  VbdPart,
+  Way,
+} from "../../ipc/data-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
 import { VbdMaps, type VbdMapsDeps } from "../plan/vbd-maps.ts";
@@ -25,9 +32,14 @@ export class PlanService implements PlanSide {
     return planVbds(this.#deps, query, probes);
   }
 
-  async forecast(query: string, ways: readonly Way[], options?: BusyOptions): Promise<Foretold[]> {
+  async forecast(
+    query: string,
+    ways: readonly Way[],
+    { isUnwatched, ...options }: ForecastOptions = {},
+  ): Promise<Foretold[]> {
     const { domains, forecasts } = this.#deps;
     const record = await domains.mine(query);
+    if (isUnwatched) return forecasts.ofWays(record, ways, options);
     void forecasts.watch(record, () =>
       domains.exclusive(record.id, async () => {
         const attachment = domains.vbds.attachment(record.id);

@@ -4,13 +4,14 @@
  * really arrives is measured. Some space always stays free, because this host's own guests and journal need it.
  */
 
-import { existsSync, statfsSync } from "node:fs";
+import { existsSync, statfsSync, statSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { type Reserve, reserveBytesOf, reservesOf, SpaceMeter } from "../../../storage/files/free-space.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
+import type { RoomNeed } from "../../ipc/data-side.ts";
 
 /** The free disk space is checked again each time that a migration has brought this much. */
 const LOOK_EVERY_BYTES = 32 << 20;
@@ -25,9 +26,14 @@ export type ReceptionRoomDeps = {
 
 /**
  * The disk space and memory that an arriving VM needs. `diskBytes` does not include the space of copies that are here
- * already. `folder`: where its new files are created, if not in the data folder.
+ * already. `folder`: where its new files are created, if not in the data folder. `volumes`: its new logical volumes.
  */
-export type Need = { diskBytes: number; memoryBytes: number; folder?: string | undefined };
+export type Need = {
+  diskBytes: number;
+  memoryBytes: number;
+  folder?: string | undefined;
+  volumes?: RoomNeed;
+};
 
 type Arrival = Need & {
   /** The files that the migration writes to, and the space that they had before. */
@@ -51,6 +57,26 @@ export class ReceptionRoom {
   async refuse({ diskBytes, memoryBytes, folder }: Need, hypervisor: Hypervisor): Promise<void> {
     if (diskBytes > 0) await this.#refuseSpace(diskBytes, [...this.#arrivals.values()], folder);
     await this.refuseMemory(memoryBytes, hypervisor);
+  }
+
+  /** Says what the VM would take and what is spare, so that a plan can add up several VMs. */
+  async needsOf(
+    { diskBytes, memoryBytes, folder, volumes }: Need,
+    hypervisor: Hypervisor,
+  ): Promise<RoomNeed[]> {
+    const others = this.#others();
+    const { vbds, dataDir } = this.#deps.paths;
+    const deviceOf = (path = vbds): number => statSync(existsSync(path) ? path : dataDir).dev;
+    const pool =
+      folder === undefined || deviceOf(folder) === deviceOf() ? "disk space" : "space for libvirt's disks";
+    const disk = { pool, bytes: diskBytes, spareBytes: spareOf(this.#space(others, folder)) };
+    const freeBytes = memoryBytes === 0 ? undefined : await this.freeMemoryBytes(hypervisor);
+    const reservedBytes = sumOf(others.map((other) => other.memoryBytes));
+    const memory =
+      freeBytes === undefined
+        ? []
+        : [{ pool: "memory", bytes: memoryBytes, spareBytes: freeBytes - reservedBytes }];
+    return [...memory, disk, ...(volumes ? [volumes] : [])].filter(({ bytes }) => bytes > 0);
   }
 
   /** Reserves the space and memory for the migration, until `leave`. */

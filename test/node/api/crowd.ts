@@ -86,6 +86,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     ...known,
     self: alpha.id,
     dataDir: ".",
+    labels: alpha.labels,
     metadata,
     startedAtMs: Date.now(),
     cluster: { list: () => undefined },

@@ -4,6 +4,7 @@ import { domainRows } from "../../../node/api/domains/domain-rows.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
+import { NO_LABELS } from "../control/labels/no-labels.ts";
 import { progress } from "./samples.ts";
 
 /**
@@ -48,6 +49,7 @@ async function stage(published: object = {}, status = "alive") {
       },
     }),
     failover: { look: () => undefined },
+    labels: NO_LABELS,
   } as unknown as ApiDeps;
   const moving = async () =>
     (await domainRows(deps)).flatMap(({ name, migration }) => (migration === undefined ? [] : [name]));

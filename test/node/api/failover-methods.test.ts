@@ -11,6 +11,7 @@ import type { Protection, Restarting } from "../../../node/contract/api.ts";
 import type { FailoverRequest } from "../../../node/control/failover/failover-changes.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
+import { NO_LABELS } from "../control/labels/no-labels.ts";
 
 const GIB = 2 ** 30;
 const WEB = domainRecord({ id: "web", name: "web", owner: "alpha", memoryBytes: 2 * GIB });
@@ -49,6 +50,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
       }),
     },
     reach: { wayTo: () => undefined },
+    labels: NO_LABELS,
   } as unknown as ApiDeps;
 }
 

@@ -15,6 +15,7 @@ import type { ReportRequest } from "../../../node/ipc/data-side.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { CountingStore } from "../../storage/blocks/counting-store.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
+import { NO_LABELS } from "../control/labels/no-labels.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
 import { type Crowd, crowdHandlers, USER_CALL } from "./crowd.ts";
 import { published } from "./published.ts";
@@ -90,6 +91,7 @@ test.each(["own", "away"])(
         peers: { nameOf: (host: string) => host },
         placements: published(() => []),
         failover: { look: () => undefined, claims: new Map() },
+        labels: NO_LABELS,
       } as unknown as ApiDeps;
       const rows = await domainRows(deps);
       expect(rows).toHaveLength(count);
@@ -127,6 +129,7 @@ test.each(["web", "db"])(
         failover: { look: () => undefined, claims: new Map() },
         recovery: { cameFrom: async () => undefined },
         data: () => ({ status: { reportAll: async () => [{ hypervisorState: "running", lacking: [] }] } }),
+        labels: NO_LABELS,
       } as unknown as ApiDeps;
       const show: ApiHandlers["show"] = ({ domain }) => showDomain(deps, domain);
       const handlers = withTypedNames(deps, { show } as ApiHandlers);

@@ -110,7 +110,13 @@ test("`migrate --detach` queues more migrations than one connection may have ope
 
 test("`check` fails if one VM's check finds damage", async () => {
   await using daemon = await daemonWith({
-    check: ({ domain }) => ({ domain, name: domain, ok: domain !== "id-of-web", copies: [] }),
+    check: ({ domain }) => ({
+      domain,
+      name: domain,
+      ok: domain !== "id-of-web",
+      isComplete: true,
+      copies: [],
+    }),
   });
   const { code, stdout } = await type(daemon, "check web db");
   expect([code, stdout.split("\n").at(-2)]).toEqual([1, "1 of 2 VMs passed the check; failed: web"]);

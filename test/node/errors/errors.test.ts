@@ -91,6 +91,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   HOST_TWICE: { host: "alpha" },
   DOMAIN_OUTDATED: { domain: "web", states: "beta has a newer replica" },
   HOST_UNKNOWN: { query: "charlie" },
+  NO_HOST_FITS: { domain: "web", reason: "beta: it is down" },
   HOST_UNFIT: { host: "beta", reasons: ["it has no bridge lan"] },
   RELEASE_REFUSED: { domain: "web", reason: "a file is in the way", remedy: "move it out of the way" },
   HOST_DEAD: { host: "beta", status: "dead", seconds: 12 },

@@ -26,6 +26,7 @@ test("the numbers of the keyspaces have not changed, so that stored data can sti
     exported: "17",
     guard: "18",
     invitation: "19",
+    labels: "30",
     terms: "21",
   });
 });

@@ -20,9 +20,11 @@ async function drainHost(operator: Operator, step: Step, env: Record<string, str
   const { model } = operator;
   const { vm } = model;
   const { host } = step;
+  model.drained.add(host);
   if (!model.isRunning || host !== vm.owner) return void (await operator.type(step, { mustWork: true, env }));
   const takesOver = (await operator.show(host)).restart?.takesOver;
-  const goals = step.words.includes("--nearest") ? model.others : [optionOf(step, "--to") ?? takesOver];
+  const open = model.others.filter((other) => !model.drained.has(other));
+  const goals = step.words.includes("--nearest") ? open : [optionOf(step, "--to") ?? takesOver];
   const mustMove =
     model.isWell(host) && goals.some((goal) => goal !== undefined && goal !== host && model.isWell(goal));
   const { code, text } = await operator.type(step, { mustWork: mustMove, env });
@@ -42,8 +44,9 @@ async function drainHost(operator: Operator, step: Step, env: Record<string, str
 async function undrainHost(operator: Operator, step: Step): Promise<void> {
   const { model } = operator;
   const { vm } = model;
-  if (!(await operator.succeeds(step, { mustWork: model.isWell(step.host) })) || step.host !== vm.owner)
-    return;
+  if (!(await operator.succeeds(step, { mustWork: model.isWell(step.host) }))) return;
+  model.drained.delete(step.host);
+  if (step.host !== vm.owner) return;
   if (vm.isDrained || (vm.state === "crashed" && step.words.includes("--crashed"))) vm.state = "running";
   vm.isDrained = false;
 }
@@ -110,6 +113,7 @@ const outage: Action = {
       HOSTS.map(async (host) => {
         await site.powerOn(host);
         await operator.type(command(host, "undrain --crashed"));
+        model.drained.delete(host);
       }),
     );
     await untilMembersAgree(operator);

@@ -13,6 +13,7 @@ import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { VolumeStore } from "../../../hypervisors/volume-stores.ts";
+import type { RoomNeed } from "../../../ipc/data-side.ts";
 
 type Managed = Pick<Hypervisor, "manager">;
 type Host = { hypervisor: Managed; paths: Pick<HostPaths, "vbdFile"> };
@@ -69,29 +70,29 @@ export async function removeCopy(hypervisors: Iterable<Managed>, copy: Copy): Pr
 
 /**
  * Throws DESTINATION_FULL if the volumes that are still to be created do not fit. `dataBytes`: the space that all disks
- * take at the source. Returns the most space that the other disks can take in files.
+ * take at the source. Returns the most space that the other disks can take in files, and what the new volumes take.
  */
 export async function refuseFullStore(
   hypervisor: Managed,
   copies: readonly (Copy & { sizeBytes: number })[],
   { hostName, dataBytes }: { hostName: string; dataBytes: number },
-): Promise<number> {
+): Promise<{ fileBytesMax: number; volumes?: RoomNeed }> {
   const store = hypervisor.manager?.volumes;
   const volumes = copies.filter((copy) => isOwnVolume([hypervisor], copy));
-  if (store === undefined || volumes.length === 0) return Infinity;
+  if (store === undefined || volumes.length === 0) return { fileBytesMax: Infinity };
   const sizeOf = (some: typeof copies): number => some.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
   const newBytes = sizeOf(volumes.filter(({ path }) => !existsSync(path)));
-  if (newBytes > 0) {
-    const { freeBytes, isThin } = await store.state();
-    const neededBytes = isThin ? Math.min(newBytes, dataBytes) : newBytes;
-    if (neededBytes > freeBytes)
-      throw new NodeError("DESTINATION_FULL", {
-        host: `${store.title} of ${hostName}`,
-        neededBytes,
-        freeBytes,
-      });
-  }
-  return sizeOf(copies) - sizeOf(volumes);
+  const fileBytesMax = sizeOf(copies) - sizeOf(volumes);
+  if (newBytes === 0) return { fileBytesMax };
+  const { freeBytes, isThin } = await store.state();
+  const neededBytes = isThin ? Math.min(newBytes, dataBytes) : newBytes;
+  if (neededBytes > freeBytes)
+    throw new NodeError("DESTINATION_FULL", {
+      host: `${store.title} of ${hostName}`,
+      neededBytes,
+      freeBytes,
+    });
+  return { fileBytesMax, volumes: { pool: "space for volumes", bytes: neededBytes, spareBytes: freeBytes } };
 }
 
 function storeOf(hypervisors: Iterable<Managed>, { domain, name, path }: Copy): VolumeStore | undefined {

@@ -104,7 +104,7 @@ async function examineFiles(
     places.push({ vbd, record, path });
   }
   const folder = hypervisor.manager && dirname(hypervisor.manager.arrivingFile(domain.id, ""));
-  const fileBytesMax = await refuseFullStore(
+  const { fileBytesMax, ...inStore } = await refuseFullStore(
     hypervisor,
     places.map(({ vbd, path }) => ({ ...vbd, domain: domain.id, path })),
     { hostName, dataBytes: bytesNeeded },
@@ -119,7 +119,7 @@ async function examineFiles(
     : undefined;
   if (doubt !== undefined) {
     refuseFixedPlaces(present, { domain, host: hostName, doubt });
-    const need = { diskBytes: Math.min(bytesNeeded, fileBytesMax), memoryBytes, folder };
+    const need = { diskBytes: Math.min(bytesNeeded, fileBytesMax), memoryBytes, folder, ...inStore };
     return { copies: places.map(() => ({ kind: "none" })), need, doubt };
   }
   const copies: CopyAtDestination[] = [];
@@ -133,7 +133,12 @@ async function examineFiles(
     copies.push(await examineCopy(place, { domain, replica, hostName, repairsEnds }));
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
-  const need = { diskBytes: Math.min(bytesNeeded - presentBytes, fileBytesMax), memoryBytes, folder };
+  const need = {
+    diskBytes: Math.min(bytesNeeded - presentBytes, fileBytesMax),
+    memoryBytes,
+    folder,
+    ...inStore,
+  };
   return { copies, need };
 }
 

@@ -220,6 +220,7 @@ test("the HTTP interface has no route for commands that belong to the control so
     "post /domains/{domain}/checks",
     "post /drains",
     "post /drains/{drain}/cancel",
+    "post /hosts/{host}/end-maintenance",
     "post /migrations",
     "post /migrations/{migration}/cancel",
     "post /networks",

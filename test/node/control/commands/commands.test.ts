@@ -213,6 +213,7 @@ describe("when another host sends commands", () => {
   }
 
   const travelling = [
+    "maintenance",
     "start",
     "stop",
     "migrate",

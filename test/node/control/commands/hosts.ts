@@ -122,6 +122,7 @@ export class CommandHost {
       dispatcher: this.dispatcher,
       nameOf: (host: string) => host,
       nowMs: () => systemClock.nowMs() + this.aheadMs,
+      isReturn: async () => false,
       hostOf: async (domain) => (await domainElsewhere(this.#deps, domain))?.host,
     });
     const handle = async (_: string, handler: ChannelHandler): Promise<void> =>

@@ -4,6 +4,7 @@ import { expect, test } from "vitest";
 import { firstToTakeOver, OwnCopies, type OwnCopy } from "../../../../node/control/failover/own-copies.ts";
 import type { Claim } from "../../../../protocol/guard/claim.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
+import { NO_LABELS } from "../labels/no-labels.ts";
 
 const GIB = 2 ** 30;
 const CLAIM: Claim = {
@@ -71,6 +72,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
     }),
     pointsOf: async () => ({ points: [] }),
     shutdown: { obstacle: undefined },
+    labels: NO_LABELS,
     ...otherParts,
   };
   return new OwnCopies(deps as unknown as ConstructorParameters<typeof OwnCopies>[0]);
@@ -134,17 +136,26 @@ test.each([
       },
     ] as const;
   const promises = new Map([promiseOf("beta", ofBeta), promiseOf("gamma", {})]);
-  expect(firstToTakeOver(["beta", "gamma"], promises)?.host).toBe(host);
+  expect(firstToTakeOver(["beta", "gamma"], promises, NO_LABELS)?.host).toBe(host);
+});
+
+test("a host does not start its copy if it lacks a label that the VM requires", async () => {
+  const copies = copiesWith({}, { labels: { obstacleHere: () => "it lacks the label" } });
+  expect(await copies.now("web", CLAIM)).toEqual({ obstacle: "it lacks the label" });
 });
 
 /** beta's point is of second 100. gamma has a replica, too. */
-function betaBeside(gamma: { name: string; atMs: number; mayTakeOver: boolean }, clock = { nowMs: 300_000 }) {
+function betaBeside(
+  gamma: { name: string; atMs: number; mayTakeOver: boolean; isDrained?: boolean },
+  clock = { nowMs: 300_000 },
+) {
   const points = { beta: { name: "3.4", atMs: 100_000 }, gamma };
   const copies = copiesWith(
     {},
     {
       nowMs: () => clock.nowMs,
       living: () => ["gamma"],
+      labels: { obstacleHere: () => undefined, isInMaintenance: () => gamma.isDrained },
       replicaOn: async () => Number.parseInt(gamma.name, 10),
       link: { outlook: async () => ({ isBound: false, mayTakeOver: gamma.mayTakeOver }) },
       pointsOf: async (host: "beta" | "gamma") => ({ points: [points[host]] }),
@@ -157,6 +168,16 @@ test.each([
   ["a much newer point", { name: "3.9", atMs: 131_000, mayTakeOver: true }, true],
   ["a point of a later generation", { name: "4.1", atMs: 100_000, mayTakeOver: true }, true],
   ["the end of the generation", { name: "3.end", atMs: 100_000, mayTakeOver: true }, true],
+  [
+    "a much newer point, in maintenance",
+    { name: "3.9", atMs: 280_000, mayTakeOver: true, isDrained: true },
+    false,
+  ],
+  [
+    "a far newer point, in maintenance",
+    { name: "3.9", atMs: 281_000, mayTakeOver: true, isDrained: true },
+    true,
+  ],
   ["a slightly newer point", { name: "3.5", atMs: 130_000, mayTakeOver: true }, false],
   ["a much newer point that it cannot start", { name: "3.9", atMs: 900_000, mayTakeOver: false }, false],
 ])("a host compares its replica with that of another host, which has %s", async (_, gamma, yields) => {

@@ -6,6 +6,8 @@ import { join } from "node:path";
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import type { Ed25519PrivateKey } from "@libp2p/interface";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
+import { ClusterLabels } from "../../../../node/control/labels/cluster-labels.ts";
+import { LABELS_PURPOSE } from "../../../../node/control/labels/signed-labels.ts";
 import { ClusterClock } from "../../../../node/control/membership/cluster-clock.ts";
 import { HostMembership } from "../../../../node/control/membership/host-membership.ts";
 import { Links } from "../../../../node/control/peers/links.ts";
@@ -54,6 +56,7 @@ export class GossipHost {
   readonly links: Links;
   readonly membership: HostMembership;
   readonly placements: HostPlacements;
+  readonly labels: ClusterLabels;
   /** The host's disk. It outlives a restart of the host. */
   readonly store: MemoryStore;
   readonly metadata: MemoryMetadata;
@@ -108,11 +111,20 @@ export class GossipHost {
       },
       { exchangeEveryMs: 500, openTimeoutMs: 1000 },
     );
+    this.labels = new ClusterLabels({
+      ...common,
+      metadata: this.metadata,
+      membership: this.membership,
+      sign: hostSigner(privateKey, LABELS_PURPOSE),
+      wallMs: machineClock.wallMs,
+      ownerOf: (domain) => this.placements.view(domain)?.claim.host,
+    });
   }
 
   async listen(): Promise<void> {
     await this.membership.serve();
     await this.placements.serve();
+    await this.labels.start();
     await this.network.start();
   }
 
@@ -171,6 +183,7 @@ export class GossipHost {
     this.#isStopped = true;
     await this.membership.stop();
     await this.placements.stop();
+    await this.labels.stop();
     await this.network.stop();
   }
 

@@ -46,6 +46,18 @@ test("disk space is promised to one arriving domain only, and is free again when
   await room.refuse(need(300), PLENTY);
 });
 
+test("a plan is told the room that the arriving domains leave", async () => {
+  const room = roomOf(500 * MIB);
+  room.promise("first", need(300, 30));
+  const volumes = { pool: "space for volumes", bytes: 1, spareBytes: 2 };
+  expect(await room.needsOf({ ...need(100, 10), volumes }, withMemory(100))).toEqual([
+    { pool: "memory", bytes: 10, spareBytes: 70 },
+    { pool: "disk space", bytes: 100 * MIB, spareBytes: 200 * MIB },
+    volumes,
+  ]);
+  expect(await room.needsOf(need(-1), PLENTY)).toEqual([]);
+});
+
 test("memory kept of other domains is deleted before an arriving domain is refused for lack of space", async () => {
   const file = join(vbds, "kept");
   writeFileSync(file, Buffer.alloc(100 * MIB));

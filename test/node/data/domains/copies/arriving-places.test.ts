@@ -89,7 +89,9 @@ it("a store that is too small or missing is named, and volumes need no space in 
       { domain: "d", name: "vda", path: volume, sizeBytes },
       { domain: "d", name: "vdb", path: file, sizeBytes: MIB },
     ];
-    return refuseFullStore(hypervisor, copies, { hostName: "beta", dataBytes: MIB });
+    return refuseFullStore(hypervisor, copies, { hostName: "beta", dataBytes: MIB }).then(
+      ({ fileBytesMax }) => fileBytesMax,
+    );
   };
   expect(await fits(8 * MIB)).toBe(MIB);
   await expect(fits(9 * MIB)).rejects.toThrow("the ZFS dataset tank/vms of beta");

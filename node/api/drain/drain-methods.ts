@@ -1,0 +1,118 @@
+/** The control API's methods that choose hosts for VMs, and that find the VMs of a drained host. */
+
+import { Turns } from "../../../storage/turns.ts";
+import type { Api, ApiHandlers, DomainRow, PlannedMove, PlannedMoves } from "../../contract/api.ts";
+import { TellsNothing } from "../../control/commands/far-reading.ts";
+import { HostRefusal } from "../../control/peers/request.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { ApiDeps } from "../deps.ts";
+import { domainRows } from "../domains/domain-rows.ts";
+import { groupsOf } from "../labels/ruled-migrations.ts";
+import { domainElsewhere, domainHere, hostCalled, hostNameOf } from "../names.ts";
+import { moveOf, planDrain } from "./drain-plan.ts";
+import { chooseHosts } from "./host-choice.ts";
+import { type HostOffer, type Offered, Offers } from "./offers.ts";
+
+const PLAN_TIMEOUT_MS = 120_000;
+
+export function drainHandlers(
+  deps: ApiDeps,
+): Pick<ApiHandlers, "drain-plan" | "choose-host" | "away-from-home"> {
+  const forMembers = new Turns();
+  const hostOf = (query: string | undefined): string =>
+    query === undefined ? deps.self : hostCalled(deps, query).host;
+  return {
+    "drain-plan": ({ host, ...request }, { caller }) =>
+      // Any member may ask. So make one such plan at a time, and send no data to measure a link.
+      caller.kind === "host"
+        ? forMembers.run(
+            () => planDrain(deps, { ...request, measure: false }),
+            AbortSignal.timeout(PLAN_TIMEOUT_MS),
+          )
+        : planOn(deps, hostOf(host), request),
+    "choose-host": async ({ domain, purpose }) => {
+      const move = await (purpose === "replica" ? replicaHost(deps, domain) : destination(deps, domain));
+      const { name, to, why = "", obstacle = "" } = move;
+      if (to === undefined) throw new NodeError("NO_HOST_FITS", { domain: name, reason: obstacle });
+      return { ...move, to, why };
+    },
+    "away-from-home": ({ host }) => awayFrom(deps, hostOf(host)),
+  };
+}
+
+async function planOn(
+  deps: ApiDeps,
+  host: string,
+  params: Api["drain-plan"]["params"],
+): Promise<PlannedMoves> {
+  if (host === deps.self) return planDrain(deps, params);
+  const hostName = hostNameOf(deps, host);
+  if (params.measure) throw new NodeError("USAGE", { reason: `--measure only works on ${hostName} itself` });
+  try {
+    return await deps.reader.read(host, { method: "drain-plan", params }, PLAN_TIMEOUT_MS);
+  } catch (error) {
+    if (!(error instanceof TellsNothing || (error as Error).cause instanceof HostRefusal)) throw error;
+    const reason = `${hostName} runs an earlier version, which makes no such plan; \`sojourn plan VM\` lists a VM's hosts`;
+    throw new NodeError("USAGE", { reason });
+  }
+}
+
+async function destination(deps: ApiDeps, query: string): Promise<PlannedMove> {
+  const { id, host } = (await domainElsewhere(deps, query)) ?? {
+    id: await domainHere(deps, query),
+    host: deps.self,
+  };
+  const [move] = (await planOn(deps, host, { domains: [id], forecast: false })).domains;
+  if (move !== undefined) return move;
+  throw new NodeError("NO_HOST_FITS", {
+    domain: query,
+    reason: `it has just left ${hostNameOf(deps, host)}`,
+  });
+}
+
+/**
+ * Chooses a host that could run the VM, preferably at another site. Keeps a host that gets the VM's recovery points
+ * already, so that a repeated command adds no replica.
+ */
+async function replicaHost(deps: ApiDeps, query: string): Promise<PlannedMove> {
+  const { labels, membership, self } = deps;
+  const offers = new Offers(deps);
+  const vm = await offers.describe(await domainHere(deps, query));
+  const kept = vm.replications.find(
+    ({ host, everyMs }) => everyMs !== undefined && membership.isMember(host),
+  );
+  if (kept !== undefined) {
+    const to = { host: kept.host, hostName: hostNameOf(deps, kept.host) };
+    return {
+      domain: vm.id,
+      name: vm.name,
+      to,
+      why: "it has the replica already",
+      bytes: 0,
+      readBytes: 0,
+      notes: [],
+    };
+  }
+  const { site } = labels.ofHost(self).labels;
+  const choices = await chooseHosts<Offered, HostOffer>(
+    {
+      hosts: await offers.destinations(),
+      groups: groupsOf(deps),
+      labelsOf: (host) => labels.ofHost(host),
+      isPreferred: (host) => site !== undefined && (labels.ofHost(host).labels.site ?? site) !== site,
+      ask: (offered, host) => offers.ask(offered, host),
+    },
+    [vm],
+  );
+  return moveOf(vm, choices.get(vm.id)!);
+}
+
+async function awayFrom(deps: ApiDeps, home: string): Promise<DomainRow[]> {
+  const away = async (): Promise<DomainRow[]> =>
+    (await domainRows(deps)).filter((row) => row.home?.host === home && row.state !== "gone");
+  // A host that has just booted has not heard yet what became of its VMs.
+  await deps.recovery.knowPlacements();
+  const owners = new Set((await away()).map(({ host }) => host));
+  await Promise.all([...owners].map((host) => deps.labels.compareWith(host)));
+  return away();
+}

@@ -1,0 +1,29 @@
+/** Returns labels, rules and maintenance as fields of the control API's rows. Empty ones are left out. */
+
+import type { DomainLabelFields, HostLabelFields } from "../contract/api.ts";
+import type { ApiDeps } from "./deps.ts";
+import { hostNameOf } from "./names.ts";
+
+export function hostLabelFields(deps: ApiDeps, host: string): HostLabelFields {
+  const { labels, maintenance } = deps.labels.ofHost(host);
+  const fields = Object.keys(labels).length > 0 ? { labels } : {};
+  if (maintenance === undefined) return fields;
+  const { sinceMs, ...begun } = maintenance;
+  return { ...fields, maintenance: { since: new Date(sinceMs).toISOString(), ...begun } };
+}
+
+export function domainLabelFields(deps: ApiDeps, domain: string, owner: string): DomainLabelFields {
+  const { labels, requires, group, home } = deps.labels.ofDomain(domain, owner);
+  return {
+    ...(Object.keys(labels).length > 0 && { labels }),
+    ...(Object.keys(requires).length > 0 && { requires }),
+    ...(group !== undefined && { group }),
+    ...(home && {
+      home: {
+        host: home.host,
+        hostName: hostNameOf(deps, home.host),
+        until: new Date(home.untilMs).toISOString(),
+      },
+    }),
+  };
+}

@@ -1,0 +1,98 @@
+/** Tests the choice of hosts on real daemons: after a failure, in a failover, and beside 0.4.0. */
+
+import { readFileSync } from "node:fs";
+import { expect, onTestFinished, test } from "vitest";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
+import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/processes.ts";
+import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
+import { releasedProgram, whyMissing } from "./released-program.ts";
+
+const PATIENT = { timeout: 90_000, interval: 250 };
+
+async function threeHosts(options: Partial<ClusterOptions>) {
+  const cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], ...options });
+  onTestFinished(() => cluster.stop());
+  const [alpha, beta, gamma] = cluster.hosts as [ClusterHost, ClusterHost, ClusterHost];
+  await createDomain(alpha, "web", { fillBytes: 2 ** 20, workload: "idle" });
+  return { cluster, alpha, beta, gamma };
+}
+
+test("a drain tries the next host, `--auto` says why, and a failover avoids a host in maintenance", async () => {
+  const { alpha, beta, gamma } = await threeHosts({ config: { restart: { afterBootMs: 0 } } });
+  await alpha.call("label", { domain: "web", requires: { rack: "1" } });
+  await refusal(alpha, ["migrate", "web", "--auto"], "NO_HOST_FITS");
+  await beta.call("label-host", { labels: { rack: "1", site: "berlin" } });
+  expect((await sojourn(alpha, "migrate", "web", "--auto")).stderr).toContain(
+    "chose beta for web: no other host can take the VM",
+  );
+  await alpha.call("label-host", { labels: { rack: "1", site: "rome" } });
+  await gamma.call("label-host", { labels: { rack: "1", site: "berlin" } });
+
+  expect((await sojourn(beta, "drain", "--nearest", "--dry-run")).stdout).toMatch(/^web +alpha /m);
+  await beta.call("arm-fault", { point: "source-memory-copy", action: "throw" });
+  expect(await sojourn(beta, "drain", "--nearest")).toMatchObject({ code: 0, stdout: "moved   web\n" });
+  await expectUnharmed(gamma, "web");
+  expect((await sojourn(beta, "undrain")).stderr).toContain("undrain --back");
+
+  for (const why of ["it is at another site", "it has the replica already"])
+    expect(await sojourn(gamma, "protect", "web", "--auto", "--every", "10s")).toMatchObject({
+      code: 0,
+      stderr: `chose alpha for web: ${why}\n`,
+    });
+  await gamma.call("protect", { domain: "web", host: "beta", everyMs: 20_000 });
+  await gamma.call("guard", { domain: "web" });
+  const takesOver = async (host: ClusterHost) =>
+    (await host.call("show", { domain: "web" })).restart?.takesOver;
+  await expect.poll(() => takesOver(gamma), PATIENT).toBe("alpha");
+  await sojourn(alpha, "drain");
+  for (const host of [gamma, alpha, beta]) await expect.poll(() => takesOver(host), PATIENT).toBe("beta");
+  await gamma.kill9();
+  for (const pid of processesOf(gamma.dataDir)) killQuietly(pid);
+  await removeFuse(fencingFolder(gamma.dataDir));
+  await expect
+    .poll(() => beta.call("show", { domain: "web" }), PATIENT)
+    .toMatchObject({ hostName: "beta", state: "running", requires: { rack: "1" } });
+}, 240_000);
+
+test.skipIf(whyMissing("b772e3d4"))(
+  "a VM keeps its labels and its home across a host of 0.4.0, which objects to no gossip",
+  async () => {
+    const { cluster, alpha, beta, gamma } = await threeHosts({ build: await releasedProgram("b772e3d4") });
+    for (const host of [alpha, gamma]) host.install("sources");
+    await Promise.all([alpha.restart(), gamma.restart()]);
+    await cluster.formed();
+    await alpha.call("label", { domain: "web", labels: { tier: "front" } });
+    await gamma.call("maintenance", { on: true });
+    expect((await beta.call("status", {})).isFine).toBe(true);
+    expect((await sojourn(alpha, "drain", "--nearest", "--dry-run")).stdout).toContain(
+      "web to beta: it runs an earlier version",
+    );
+    expect(await sojourn(alpha, "drain", "--nearest")).toMatchObject({ code: 0, stdout: "moved   web\n" });
+    expect(await sojourn(alpha, "undrain", "--back")).toMatchObject({
+      code: 1,
+      stdout: expect.stringContaining("`sojourn allow alpha` on beta"),
+    });
+    expect((await sojourn(alpha, "drain", "beta", "--to", "gamma", "--dry-run")).stderr).toContain(
+      "beta runs an earlier version",
+    );
+    expect(await alpha.call("maintenance", { host: "beta", on: true })).toEqual({});
+
+    // This version's command line drains the earlier daemon, which asks the updated hosts for its plan.
+    expect((await beta.call("plan", { domain: "web" })).map((row) => row.refusal)).toEqual([
+      undefined,
+      undefined,
+    ]);
+    expect(await sojourn(beta, "drain", "--to", "gamma")).toMatchObject({ code: 0, stderr: "" });
+    expect(await sojourn(alpha, "undrain", "--back")).toMatchObject({ code: 0, stdout: "returned web\n" });
+    expect((await alpha.call("show", { domain: "web" })).labels).toEqual({ tier: "front" });
+    await expect.poll(async () => (await beta.call("list", {}))[0]?.hostName).toBe("alpha");
+    expect(readFileSync(beta.logPath, "utf8")).not.toContain("offence");
+
+    alpha.install(await releasedProgram("b772e3d4"));
+    await alpha.restart();
+    await expectUnharmed(alpha, "web");
+  },
+  240_000,
+);
