@@ -69,7 +69,7 @@ export const LONGEST_TESTS = [
   "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
   "test/e2e/damaged-backups.test.ts",
-  "test/e2e/trip.test.ts",
+  "test/e2e/{trip,libvirt-trip}.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{checks,cluster,failover}.test.ts",
 ];

@@ -26,10 +26,15 @@ export type Disk = {
   hasBase?: boolean;
 };
 
-export type Stage = { libvirt: LibvirtHosts; alpha: ClusterHost; beta: ClusterHost; stop(): Promise<void> };
+export type Stage = {
+  libvirt: LibvirtHosts;
+  cluster: Cluster;
+  alpha: ClusterHost;
+  beta: ClusterHost;
+  stop(): Promise<void>;
+};
 
-export async function startStage(): Promise<Stage> {
-  const names = ["alpha", "beta"];
+export async function startStage(names = ["alpha", "beta"]): Promise<Stage> {
   const libvirt = await LibvirtHosts.start(names, RELEASE);
   const cluster = await Cluster.start({
     names,
@@ -41,7 +46,7 @@ export async function startStage(): Promise<Stage> {
     libvirt.reload(name);
   }
   const stop = (): Promise<void> => cluster.stop().finally(() => libvirt.stop());
-  return { libvirt, alpha: cluster.host("alpha"), beta: cluster.host("beta"), stop };
+  return { libvirt, cluster, alpha: cluster.host("alpha"), beta: cluster.host("beta"), stop };
 }
 
 export type Stall = { reached(): Promise<unknown>; release(): Promise<unknown> };

@@ -418,9 +418,9 @@ export class Failover {
       domain.tick();
       if (!this.#changing.has(domain.id)) restarts.tend(domain);
       upkeep.tend(domain);
-      promises.tend(domain);
       this.#yieldToOperator(domain);
     }
+    promises.tend(active);
     if (feed.hasMarks || active.some(({ isHolder, isHeir }) => isHolder || isHeir)) void feed.feed();
     else if (active.length === 0 && this.#changing.size === 0) return;
     this.#wake();

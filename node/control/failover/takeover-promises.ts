@@ -40,16 +40,21 @@ export class TakeoverPromises {
     return new Map([...answers.byHost].map(([host, promise]) => [host, aged(promise)]));
   }
 
-  /** Asks again in the background if this host owns the VM, and that is due. */
-  tend(domain: FailoverDomain): void {
-    if (!domain.isHolder || this.#asking.has(domain)) return;
-    const answers = this.#answers.get(domain);
-    if (answers?.about === this.#aboutOf(domain)) {
-      const isHindered = [...answers.byHost.values()].some((promise) => "obstacle" in promise);
-      if (this.#deps.nowMs() - answers.atMs < (isHindered ? AFTER_OBSTACLE_MS : EVERY_MS)) return;
+  /** Asks again in the background, for each VM of this host for which that is due. */
+  tend(domains: readonly FailoverDomain[]): void {
+    const living = this.#deps.living();
+    for (const domain of domains) {
+      if (!domain.isHolder || this.#asking.has(domain) || !this.#isDue(domain, living)) continue;
+      this.#asking.add(domain);
+      void this.ask(domain).finally(() => this.#asking.delete(domain));
     }
-    this.#asking.add(domain);
-    void this.ask(domain).finally(() => this.#asking.delete(domain));
+  }
+
+  #isDue(domain: FailoverDomain, living: readonly string[]): boolean {
+    const answers = this.#answers.get(domain);
+    if (answers?.about !== this.#aboutOf(domain, living)) return true;
+    const isHindered = [...answers.byHost.values()].some((promise) => "obstacle" in promise);
+    return this.#deps.nowMs() - answers.atMs >= (isHindered ? AFTER_OBSTACLE_MS : EVERY_MS);
   }
 
   /** Never rejects. */
@@ -69,9 +74,8 @@ export class TakeoverPromises {
   }
 
   /** Changes when earlier answers are void: with the VM's owner, each replica's first point, and a host's loss or return. */
-  #aboutOf({ state, read }: FailoverDomain): string {
+  #aboutOf({ state, read }: FailoverDomain, living = this.#deps.living()): string {
     const { generation, since, copies = [] } = state.record?.claim ?? {};
-    const living = this.#deps.living();
     return `${generation} ${since} ${copies.map((host) => [host, read?.pointsOf.get(host), living.includes(host)])}`;
   }
 }

@@ -1,0 +1,47 @@
+/** Tests that the replica of a libvirt VM gets each write of a trip by bitmaps, whoever has tracked it. */
+
+import { expect, onTestFinished, test } from "vitest";
+import { LACK, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
+
+test.skipIf(LACK !== undefined)(
+  "a replica gets the writes from while no daemon ran, and from a move to a third host",
+  async () => {
+    const stage = await startStage(["alpha", "beta", "gamma"]);
+    onTestFinished(() => stage.stop());
+    const { cluster, alpha, beta } = stage;
+    const gamma = cluster.host("gamma");
+    const vm = new Vm(stage, "web", [
+      { name: "vda", format: "raw" },
+      { name: "vdb", format: "qcow2", hasBase: true },
+    ]);
+    await vm.start();
+    await vm.register();
+    await alpha.call("protect", { domain: "web", host: "beta", everyMs: 3_600_000 });
+    await vm.expectReplica(beta);
+    await vm.write();
+    await alpha.stop();
+    await vm.write();
+    await alpha.start();
+    await cluster.formed();
+
+    const stalls = [await stallAt(alpha, "source-precopy"), await stallAt(alpha, "source-memory-copy")];
+    const moved = vm.migrate(gamma);
+    for (const stall of stalls) {
+      await stall.reached();
+      await vm.write();
+      await stall.release();
+    }
+    await moved;
+    await vm.write();
+    await gamma.kill9();
+    await vm.write();
+    await gamma.start();
+    await cluster.formed();
+
+    const report = await gamma.call("migrate", { domain: "web", to: "beta" });
+    vm.host = beta;
+    await vm.expectWrites();
+    expect(report).toMatchObject({ rung: "bitmaps", comparedBytes: 0 });
+  },
+  600_000,
+);
