@@ -1,6 +1,7 @@
 /** Tests that the replica of a libvirt VM gets each write of a trip by bitmaps, whoever has tracked it. */
 
 import { expect, onTestFinished, test } from "vitest";
+import { until } from "../../testnet/waiting.ts";
 import { LACK, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 test.skipIf(LACK !== undefined)(
@@ -42,6 +43,20 @@ test.skipIf(LACK !== undefined)(
     vm.host = beta;
     await vm.expectWrites();
     expect(report).toMatchObject({ rung: "bitmaps", comparedBytes: 0 });
+
+    // A guest that is restarted while no daemon runs writes without a tracker.
+    await until(
+      "a point on gamma",
+      async () => (await beta.call("show", { domain: "web" })).protection?.[0]?.point,
+    );
+    await beta.stop();
+    await vm.virsh("destroy web; start web");
+    await vm.write();
+    await beta.start();
+    await cluster.formed();
+    expect(await beta.call("migrate", { domain: "web", to: "gamma" })).toMatchObject({ rung: "hashes" });
+    vm.host = gamma;
+    await vm.expectWrites();
   },
   600_000,
 );

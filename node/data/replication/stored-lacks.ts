@@ -72,8 +72,8 @@ export class StoredLacks {
   }
 
   /**
-   * Returns what the replicas lack now. `written`: the blocks of the present generation. It has every block of a disk
-   * whose writes were not all tracked, and so has the result.
+   * Returns what the replicas lack now. `written`: the blocks of the present generation, from disks that are open or have
+   * just been. Only opening them finds the writes that were not tracked.
    */
   async of(record: DomainRecord, written: readonly BlockBitmap[]): Promise<Lack[]> {
     if (!fits(written, record)) return [];
@@ -83,10 +83,7 @@ export class StoredLacks {
       await read(this.#deps.paths.lacks(record.id), Stored),
       written,
     );
-    const resumed = await this.resumed(record);
-    for (const [vbd, all] of written.entries())
-      if (all.population === all.blockCount) for (const { blocks } of resumed) blocks[vbd]!.union(all);
-    return [...arrived, ...resumed];
+    return [...arrived, ...(await this.resumed(record))];
   }
 
   /** The VMs that have sets from the last daemon. */
@@ -94,7 +91,7 @@ export class StoredLacks {
     return [...this.#resumed.keys()];
   }
 
-  /** Returns the last daemon's sets, to be stored again. Unlike `of`, ignores writes that were not tracked. */
+  /** Returns the last daemon's sets plus the writes since, as far as those are known. */
   async resumed(record: DomainRecord): Promise<Lack[]> {
     const since = this.#deps.domains.vbds.followers.get(record.id)?.untaken;
     return since === undefined ? [] : this.#decoded(record, this.#resumed.get(record.id), since);

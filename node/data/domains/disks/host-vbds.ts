@@ -144,6 +144,7 @@ export class HostVbds {
   async abandon(record: DomainRecord, reason: string): Promise<void> {
     const { id, generation } = record;
     this.#abandoned.set(id, reason);
+    this.followers.get(id)?.lose();
     await this.close(id);
     for (const { name, sizeBytes } of record.vbds) {
       const options = { generation, bootId: this.bootId, blockCount: blockCountOf(sizeBytes) };
@@ -281,6 +282,8 @@ export class HostVbds {
       },
     });
     const attachment = await attaching.catch((error: unknown) => {
+      // An untrusted log may have been made anew, and the next attempt would trust it.
+      followed?.lose();
       files.close();
       throw error;
     });

@@ -161,21 +161,22 @@ describe.each([
     expect(await lacking()).toBeUndefined();
     await expectEqualAfterPoint();
   });
+});
 
-  test("a log that was given up counts every block", async () => {
-    await change();
-    await hosts.alpha.domains.vbds.abandon(await record(), "its guest ended");
-    await replication.lacking.closeAll();
-    newDaemon();
-    await replication.lacking.resume();
-    // The next daemon knows no reason to distrust the log.
-    const { followers } = hosts.alpha.domains.vbds;
-    const follower = followers.get(ID);
-    followers.clear();
-    await hosts.openDisks();
-    if (follower !== undefined) followers.set(ID, follower);
-    expect(await lacking()).toHaveLength(64);
-  });
+test("disks that were abandoned leave no sets for the next daemon", async () => {
+  await restart();
+  await hosts.alpha.domains.vbds.abandon(await record(), "its guest ended");
+  await replication.lacking.closeAll();
+  expect(existsSync(hosts.alpha.paths.lacksAtStop)).toBe(false);
+});
+
+test("untracked writes from before the point do not matter after a restart", async () => {
+  await hosts.alpha.domains.vbds.abandon(await record(), "its guest ended");
+  await hosts.openDisks();
+  await copyAhead();
+  await hosts.write(0, 5, 5);
+  await restart();
+  expect(await lacking()).toEqual([5]);
 });
 
 test("a copy ahead starts no schedule, and keeps one that there is", async () => {
