@@ -54,6 +54,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/fields.ts",
   "node/contract/named-host.ts",
   "node/contract/nearest-host.ts",
+  "node/contract/replication-notes.ts",
   "node/contract/network-words.ts",
   "node/contract/network-dependence.ts",
   "node/contract/replication-notes.ts",

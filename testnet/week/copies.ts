@@ -75,7 +75,8 @@ export async function untilPoint(operator: Operator, host: string, sinceMs: numb
 /** Takes the VM's settings from its host, after they have come from a copy or from a restored folder. */
 export async function adoptSettings(operator: Operator): Promise<void> {
   const { vm, wasThrottled } = operator.model;
-  const { name, memoryBytes, protection = [], restart } = await operator.show(vm.owner);
+  const { name, generation, memoryBytes, protection = [], restart } = await operator.show(vm.owner);
+  await operator.model.choices.adopt(operator.site.host(vm.owner), { id: operator.domain, generation });
   // Only `list` has the size that the guest sees of a qcow2 image.
   const rows = await operator.site.call(vm.owner, "list", {});
   const { vbds } = rows.find(({ id }) => id === operator.domain)!;

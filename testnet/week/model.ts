@@ -1,5 +1,6 @@
 /** What the operator may believe after each step. The actions keep it up to date; the checks compare the hosts with it. */
 
+import { Choices } from "./choices.ts";
 import { History, type State } from "./history.ts";
 import type { Chain } from "./layers.ts";
 
@@ -50,6 +51,7 @@ export type Rescued = {
 
 export class Model {
   readonly history: History;
+  readonly choices = new Choices();
   /** The files below the VM's first disk; undefined if the VM has no layers. */
   bases: Chain["bases"] | undefined;
   vm: Vm;
@@ -176,6 +178,7 @@ export class Model {
 
   /** Notes that a new machine has the name of a lost host. */
   installed(host: string): void {
+    this.choices.revoked(host);
     for (const hosts of [this.down, this.lost, this.revoked, this.vm.schedules]) hosts.delete(host);
     this.deletedCopy(host);
   }
@@ -188,13 +191,13 @@ export class Model {
   }
 
   /**
-   * Notes that the VM is on `host` now. If that host had a replica, the former owner takes its place. Call it while the
+   * Notes that the VM is on `host` now. Its schedules may move, too. Call it while the
    * history's present state is still that of the former owner.
    */
   movedTo(host: string): void {
     const { vm } = this;
-    const schedule = vm.schedules.get(host);
-    if (schedule !== undefined && host !== vm.owner) vm.schedules.set(vm.owner, schedule);
+    const nextOf = this.choices.moved(vm.schedules.keys(), { from: vm.owner, to: host });
+    vm.schedules = new Map([...vm.schedules].map(([keeper, schedule]) => [nextOf(keeper), schedule]));
     vm.schedules.delete(host);
     this.leftOn.set(vm.owner, this.history.present);
     this.leftOn.delete(host);

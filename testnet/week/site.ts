@@ -20,7 +20,7 @@ import { join } from "node:path";
 import type { Api, ApiMethod } from "../../node/contract/api.ts";
 import { ControlClient } from "../../node/contract/client.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
-import { Cluster, type Place } from "../cluster.ts";
+import { Cluster, type ClusterHost, type Place } from "../cluster.ts";
 import { environmentOf } from "../executable.ts";
 import { editConfig, type HostPlan, initHost, joinHost } from "../forming.ts";
 import { argumentsOf, isRunning, killQuietly, processesOf } from "../processes.ts";
@@ -109,6 +109,10 @@ export class Site {
 
   type(host: string, args: readonly string[], env?: Record<string, string>): Promise<Output> {
     return this.#terminal!.type({ args, address: this.#cluster!.host(host).socketPath }, env);
+  }
+
+  host(name: string): ClusterHost {
+    return this.#cluster!.host(name);
   }
 
   /** Returns what the command of this name prints with `--json`. The answer of an older version may lack new fields. */

@@ -18,7 +18,7 @@ const Choices = z.array(
   z.object({ generation: z.int(), host: z.string(), chosen: z.string(), home: z.string() }),
 );
 
-export function choicesOf(deps: ChoicesDeps, { id, generation }: Stay): Choice[] {
+export function choicesOf(deps: DataDeps<"paths">, { id, generation }: Stay): Choice[] {
   const all = fileOf(deps, id).read();
   return all.flatMap(({ generation: of, ...choice }) => (of === generation ? [choice] : []));
 }
@@ -43,6 +43,6 @@ export async function changeChoices(
   });
 }
 
-function fileOf({ paths }: ChoicesDeps, id: string): JsonFile<z.infer<typeof Choices>> {
+function fileOf({ paths }: DataDeps<"paths">, id: string): JsonFile<z.infer<typeof Choices>> {
   return new JsonFile(paths.replicaChoices(id), { schema: Choices, empty: [], onDamage: () => undefined });
 }

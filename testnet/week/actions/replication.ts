@@ -51,6 +51,7 @@ const protect: Action = {
     if (on === undefined)
       return step.words.some((word) => FAILOVER_ON.includes(word)) ? adoptSettings(operator) : undefined;
     const isThrottled = step.words.includes("--bandwidth");
+    model.choices.chose(on);
     vm.schedules.set(on, {
       everySeconds: parseDuration(optionOf(step, "--every") ?? "1m")! / 1000,
       isThrottled,

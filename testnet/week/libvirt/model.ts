@@ -1,6 +1,7 @@
 /** The expected state of a libvirt VM after each step. */
 
 import { randomUUID } from "node:crypto";
+import { Choices } from "../choices.ts";
 import type { Contents } from "../contents.ts";
 import { History, type State } from "../history.ts";
 import { HOSTS } from "../model.ts";
@@ -33,6 +34,7 @@ export class Model {
   disksSinceMs = 0;
   /** The hosts that get recovery points. */
   replicas: Set<string> = new Set();
+  readonly choices = new Choices();
   /** The time of each host's recovery point that was last compared with the history. */
   readonly checkedPoints: Map<string, string> = new Map();
   readonly backups: Map<string, State> = new Map();
@@ -89,9 +91,9 @@ export class Model {
     this.job = undefined;
   }
 
-  /** If the VM's new host had a replica, the former host takes its place. */
   movedTo(host: string): void {
-    if (this.replicas.delete(host)) this.replicas.add(this.owner);
+    const nextOf = this.choices.moved(this.replicas, { from: this.owner, to: host });
+    this.replicas = new Set([...this.replicas].map(nextOf));
     this.owner = host;
     this.checkpoint = undefined;
   }

@@ -36,7 +36,8 @@ export async function goneBack(operator: Operator, host: string): Promise<Conten
   model.checkpoint = undefined;
   model.isRunning = site.hostsWithGuest().includes(host);
   model.uuid = await site.hosts.virsh(host, "domuuid", NAME);
-  const { protection = [] } = await operator.show(host);
+  const { id, generation, protection = [] } = await operator.show(host);
+  await model.choices.adopt(site.cluster.host(host), { id, generation });
   model.replicas = new Set(protection.map(({ hostName }) => hostName));
   return readImages(operator, host, await listDisks(operator));
 }

@@ -159,6 +159,7 @@ const protect: Action = {
     const output = await operator.type(typed, { mustWork: model.job === undefined });
     if (output.code !== 0) return output;
     model.replicas.add(host);
+    model.choices.chose(host);
     if (model.job === undefined) await untilPoint(operator, host, 0);
     return output;
   },
