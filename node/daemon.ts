@@ -19,6 +19,7 @@ import { HttpInterface } from "./api/http/http-interface.ts";
 import { TokenFile } from "./api/http/token-file.ts";
 import { Visitors } from "./api/http/visitors.ts";
 import { isReturn } from "./api/labels/ruled-migrations.ts";
+import { HostWork } from "./api/maintain/host-work.ts";
 import { apiHandlers } from "./api/methods.ts";
 import { BusyRestarts } from "./api/migrations/busy-restarts.ts";
 import { MigrationBook } from "./api/migrations/migration-book.ts";
@@ -48,6 +49,7 @@ import { DataProcess } from "./control/data-process.ts";
 import { Failover } from "./control/failover/failover.ts";
 import { failoverDeps } from "./control/failover/failover-deps.ts";
 import { HostShutdown } from "./control/host-shutdown.ts";
+import { HostMaintain } from "./control/maintain/host-maintain.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
 import { heardBy } from "./control/membership/heard.ts";
 import { HostNetworks } from "./control/networks/host-networks.ts";
@@ -104,6 +106,7 @@ type DaemonDeps = {
   recovery: Recovery;
   failover: Failover;
   networks: HostNetworks;
+  maintain: HostMaintain;
   commands: CommandSender;
   reader: FarReader;
   /** Resolved by `buildApi`, because restarting a busy VM needs the API's handlers. */
@@ -227,7 +230,9 @@ function buildDeps(host: Host): DaemonDeps {
     },
   );
   placements.measureWith(async (domain, generations) => data.service().status.lacking(domain, generations));
-  const { recovery, failover } = buildOwnership(host, { gossip, data });
+  const maintain = new HostMaintain({ identity, network, gossip, clock, log }, config);
+  host.shutdown.isServiced = () => maintain.isGoingDown(hostId);
+  const { recovery, failover } = buildOwnership(host, { gossip, data, maintain });
   const nameOf = (member: string): string => peers.nameOf(member);
   const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
   const reader = new FarReader({ links: gossip.links, nameOf });
@@ -247,7 +252,7 @@ function buildDeps(host: Host): DaemonDeps {
     config,
   );
   const counts = { freeBytes, domainCount };
-  const far = { commands, reader, restarts, recovery, failover, networks };
+  const far = { commands, reader, restarts, recovery, failover, networks, maintain };
   return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
@@ -257,13 +262,19 @@ function buildDeps(host: Host): DaemonDeps {
  */
 function buildOwnership(
   { config, names, identity, metadata, clock, log, shutdown }: Host,
-  { gossip, data }: Pick<DaemonDeps, "gossip" | "data">,
+  { gossip, data, maintain }: Pick<DaemonDeps, "gossip" | "data" | "maintain">,
 ): Pick<DaemonDeps, "recovery" | "failover"> {
   const local = { ...names, identity, metadata, log, data: () => data.service() };
   const recovery = Recovery.over(gossip, { ...local, clock, failover: () => failover });
   const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases() };
   const failover: Failover = new Failover(
-    failoverDeps(gossip, { ...local, ...leasing, shutdown, mayRun: (id) => recovery.mayRun(id) }),
+    failoverDeps(gossip, {
+      ...local,
+      ...leasing,
+      shutdown,
+      mayRun: (id) => recovery.mayRun(id),
+      isExpectedBack: (member) => maintain.isExpectedBack(member),
+    }),
   );
   return { recovery, failover };
 }
@@ -331,6 +342,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     domainCount,
     failover,
     networks: built.networks,
+    maintain: built.maintain,
     shutdown: host.shutdown,
     audit: host.audit,
     log,
@@ -363,15 +375,18 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   });
   const restarts = new BusyRestarts({ ...deps, dispatcher, links: gossip.links });
   built.restarts.resolve(restarts);
+  const work = new HostWork(deps, dispatcher);
   return {
     serve: async () => {
       await restarts.serve(network);
       await taker.serve(network);
+      await built.maintain.serve((member) => work.objectionsTo(member));
       await answerReading(network, { dispatcher, nameOf: nameOfHost, signal: stopping.signal });
     },
     start: async () => {
       await restarts.start();
       await socket.start();
+      built.maintain.start(work);
       await http.start({
         handlers,
         audit,
@@ -384,6 +399,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       });
     },
     stop: async () => {
+      await built.maintain.stop();
       restarts.stop();
       commands.stop();
       taker.stop();

@@ -4,6 +4,7 @@
  */
 export const LONG_TESTS = [
   "test/simulation/points/points.test.ts",
+  "test/simulation/maintain/maintain.test.ts",
   "test/e2e/*.test.ts",
   "test/fuzz/*.test.ts",
   "test/interop/*.test.ts",
@@ -61,6 +62,7 @@ export const LONG_TESTS = [
 
 /** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
 export const LONGEST_TESTS = [
+  "test/e2e/maintain.test.ts",
   "test/e2e/damaged-copies.test.ts",
   "test/e2e/check.test.ts",
   "test/e2e/host-choice.test.ts",

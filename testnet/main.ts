@@ -2,6 +2,7 @@
 
 import { runClusterScenario } from "./cluster-scenario.ts";
 import { JOURNEY_OPTIONS, runJourney } from "./journey/journey.ts";
+import { NIGHT_OPTIONS, runNight } from "./night/night.ts";
 import { runPageScenario } from "./page-scenario.ts";
 import { runPartitionScenario } from "./partition-scenario.ts";
 import { RESTARTS_OPTIONS, runRestartsScenario } from "./restarts/scenario.ts";
@@ -17,6 +18,7 @@ const SCENARIOS: Record<string, Scenario> = {
   },
   domains: { options: SCALE_OPTIONS, run: runScaleScenario },
   journey: { options: JOURNEY_OPTIONS, run: runJourney },
+  night: { options: NIGHT_OPTIONS, run: runNight },
   page: { options: "[--settle 60] [--rest 60]", run: runPageScenario },
   partition: {
     options: "[--hosts 20] [--seconds 120] [--shape halves|three-way|one-way] [--json]",

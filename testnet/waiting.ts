@@ -11,14 +11,14 @@ const WAIT_MAX_MS = 120_000;
 export async function until<T>(
   what: string,
   look: () => T | undefined | Promise<T | undefined>,
-  { timeoutMs = WAIT_MAX_MS }: { timeoutMs?: number } = {},
+  { timeoutMs = WAIT_MAX_MS, everyMs = POLL_MS }: { timeoutMs?: number; everyMs?: number } = {},
 ): Promise<T> {
   const deadline = performance.now() + timeoutMs;
   for (;;) {
     const found = await look();
     if (found !== undefined) return found;
     if (performance.now() > deadline) throw new Error(`${what}: not within ${timeoutMs} ms`);
-    await pause(POLL_MS);
+    await pause(everyMs);
   }
 }
 

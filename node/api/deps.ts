@@ -15,6 +15,7 @@ import type { FarReader } from "../control/commands/far-reading.ts";
 import type { Failover } from "../control/failover/failover.ts";
 import type { HostShutdown } from "../control/host-shutdown.ts";
 import type { ClusterLabels } from "../control/labels/cluster-labels.ts";
+import type { HostMaintain } from "../control/maintain/host-maintain.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { HostNetworks } from "../control/networks/host-networks.ts";
@@ -64,6 +65,7 @@ export type ApiDeps = {
   failover: Failover;
   networks: HostNetworks;
   shutdown: HostShutdown;
+  maintain: HostMaintain;
   audit: Pick<AuditLog, "read">;
   /** The list of hosts that may run commands on this one. */
   allowed: AllowedHosts;

@@ -26,6 +26,7 @@ import { ClusterHealth } from "./health/cluster-health.ts";
 import { knownCheckHandlers, OwnChecks } from "./health/known-checks.ts";
 import { labelHandlers } from "./labels/label-methods.ts";
 import { withRules } from "./labels/ruled-migrations.ts";
+import { maintainHandlers, sparingServicedHosts } from "./maintain/maintain-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
@@ -36,7 +37,10 @@ import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
-  const own = { ...domainHandlers(deps), ...withRules(deps, migrationHandlers(deps)) };
+  const own = sparingServicedHosts(deps, {
+    ...domainHandlers(deps),
+    ...withRules(deps, migrationHandlers(deps)),
+  });
   const travelling = travellingHandlers(deps, own);
   const health = new ClusterHealth(deps);
   const tried = new TriedCopies(deps, () => health.refresh());
@@ -68,5 +72,6 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...withBackups,
     ...knownCheckHandlers({ checks, health }, { ...own, ...withBackups, ...checkHandlers(deps) }),
     ...accessHandlers(deps),
+    ...maintainHandlers(deps),
   });
 }

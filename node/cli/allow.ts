@@ -1,6 +1,6 @@
 /** `sojourn allow`: decides which other hosts may command the VMs of this one. */
 
-import { type Command, InvalidArgumentError } from "commander";
+import { type Command, InvalidArgumentError, Option } from "commander";
 import type { AllowedHost, HostCommand } from "../contract/api.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
@@ -8,7 +8,7 @@ import { printable, UsageError } from "./output.ts";
 
 const COMMANDS: readonly HostCommand[] = ["start", "stop", "migrate", "cancel"];
 
-type AllowOptions = ApiOptions & { only?: HostCommand[]; withdraw?: boolean };
+type AllowOptions = ApiOptions & { only?: HostCommand[]; maintain?: true; withdraw?: boolean };
 
 export function addAllow(program: Command): void {
   addApiCommand(program, "allow", {
@@ -17,6 +17,11 @@ export function addAllow(program: Command): void {
   })
     .argument("[host]", "name or id")
     .option("--only <commands>", `these alone, separated by commas: ${COMMANDS.join(", ")}`, commands)
+    .addOption(
+      new Option("--maintain", "let it reboot or service this host with `sojourn maintain`").conflicts(
+        "withdraw",
+      ),
+    )
     .option("--withdraw", "take it back")
     .addHelpText(
       "after",
@@ -36,11 +41,15 @@ function commands(text: string): HostCommand[] {
   });
 }
 
-async function allow(host: string | undefined, { only, withdraw, ...options }: AllowOptions): Promise<void> {
+async function allow(
+  host: string | undefined,
+  { only, maintain, withdraw, ...options }: AllowOptions,
+): Promise<void> {
   if (withdraw && only !== undefined)
     throw new UsageError("--withdraw removes all permissions, and cannot be combined with --only");
   if (host === undefined && (withdraw || only !== undefined))
     throw new UsageError("--withdraw and --only need the name of a host");
+  if (host === undefined && maintain) throw new UsageError("--maintain needs the name of a host");
   await withClient(options, async (client) => {
     if (host === undefined) printResult(options, await client.call("allowed", {}), formatAllowed);
     else if (withdraw) {
@@ -51,9 +60,17 @@ async function allow(host: string | undefined, { only, withdraw, ...options }: A
         ({ hostName }) => `${printable(hostName)} may no longer run commands on this host\n`,
       );
     } else {
-      const row = await client.call("allow", { host, ...(only !== undefined && { only }) });
-      printResult(options, row, ({ hostName, commands: all }) => {
-        return `${printable(hostName)} may ${all.join(", ")} this host's VMs\n`;
+      const row = await client.call("allow", {
+        host,
+        ...(only !== undefined && { only }),
+        ...(maintain && { maintain }),
+      });
+      printResult(options, row, ({ hostName, commands: all, mayMaintain }) => {
+        const rights = [
+          all.length > 0 && `${all.join(", ")} this host's VMs`,
+          mayMaintain && "have this host serviced or rebooted",
+        ];
+        return `${printable(hostName)} may ${rights.filter(Boolean).join(", and ")}\n`;
       });
     }
   });
@@ -64,7 +81,7 @@ function formatAllowed(rows: readonly AllowedHost[]): string {
   return formatFittingTable(
     [
       { title: "HOST", cell: ({ hostName }) => hostName },
-      { title: "MAY", cell: ({ commands: all }) => all.join(", ") },
+      { title: "MAY", cell: (row) => [...row.commands, ...(row.mayMaintain ? ["maintain"] : [])].join(", ") },
       { title: "SINCE", rank: 2, cell: ({ since }) => since },
       { title: "ALLOWED BY", rank: 1, cell: ({ by }) => by },
     ],

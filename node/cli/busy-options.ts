@@ -8,14 +8,13 @@ import { UsageError } from "./output.ts";
 
 export type BusyCliOptions = { maxDowntime?: number; ifBusy?: IfBusy[] };
 
-export function withBusyOptions(command: Command): Command {
+export function withBusyOptions(
+  command: Command,
+  choices = "slow (the default), restart, slow,restart or stay",
+): Command {
   return command
     .option("--max-downtime <time>", "longest pause, such as 500ms; else the VM stays", downtime)
-    .option(
-      "--if-busy <choices>",
-      "if its pause would be too long: slow (the default), restart, slow,restart or stay",
-      ifBusy,
-    );
+    .option("--if-busy <choices>", `if its pause would be too long: ${choices}`, ifBusy);
 }
 
 /** Returns only the options that were typed, because daemons of earlier versions refuse them. */

@@ -180,6 +180,10 @@ export const COMMAND_GROUPS: readonly Group[] = [
         line: "stop the daemon; only VMs without failover keep running",
         load: async () => (await import("./down.ts")).addDown,
       },
+      maintain: {
+        line: "reboot or service all hosts in turn, while their VMs run on",
+        load: async () => (await import("./maintain.ts")).addMaintain,
+      },
       drain: {
         line: "move or shut down all VMs of a host, for maintenance",
         load: async () => (await import("./drain.ts")).addDrain,

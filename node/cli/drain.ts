@@ -120,7 +120,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     from,
     to,
     nearest: options.nearest === true,
-    all: options.all === true,
+    all: options.all === true && !(isHostStopping && (await isInTurn(client))),
     busy: busyParamsOf(options),
     // A VM that runs on while its host shuts down would lose power.
     stopsUnmovable: isHostStopping || !options.allOrNone,
@@ -154,6 +154,12 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     () => work.run(),
   );
   printRows(options, work.vms, { none: from.none, notes: [...unmarked, ...(await networkNotes(plan))] });
+}
+
+/** Whether `sojourn maintain` reboots this host. It will be back soon, so the VMs that are off need not move. */
+async function isInTurn(client: ControlClient): Promise<boolean> {
+  const members = await client.call("members", {}).catch(() => []);
+  return members.some(({ self, maintenance }) => self && maintenance?.run !== undefined);
 }
 
 /** Names the networks that suffer when the host goes down. A daemon of an earlier version has none. */

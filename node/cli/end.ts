@@ -28,6 +28,7 @@ const ENDINGS: readonly Ending[] = [
     words: (domain, host?) => ["try", "--off", ...(host === undefined ? [] : [`--on=${host}`]), "--", domain],
   },
   { names: ["drain"], usage: ["[HOST]"], words: (...host) => ["undrain", "--", ...host] },
+  { names: ["maintain"], usage: [], words: () => ["maintain", "--end"] },
   { names: ["network"], usage: ["NAME"], words: (name) => ["network", "--", "remove", name] },
   { names: ["allow"], usage: ["HOST"], words: (host) => ["allow", "--withdraw", "--", host] },
   { names: ["invitation", "invite"], usage: ["ID"], words: (id) => ["invite", `--withdraw=${id}`] },

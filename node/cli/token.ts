@@ -42,7 +42,11 @@ export function addToken(program: Command): void {
       "create, list or remove a token; sessions lists the browsers, and end signs one out",
     )
     .argument("[name]", "the token's name, for create and remove; the session, or all, for end")
-    .option("--role <role>", "what a new token may do: view, or operate to move and stop VMs", "view")
+    .option(
+      "--role <role>",
+      "what a new token may do: view, operate to move and stop VMs, or maintain to reboot hosts too",
+      "view",
+    )
     .action((action: string, name: string | undefined, options: TokenOptions) => {
       if (action === "list") return list(options);
       if (action === "sessions") return sessions(options);
@@ -60,8 +64,8 @@ export function addToken(program: Command): void {
 }
 
 function create(name: string, { role, ...options }: TokenOptions): Promise<void> {
-  if (role !== "view" && role !== "operate")
-    throw new UsageError(`--role must be view or operate, not ${role}`);
+  if (role !== "view" && role !== "operate" && role !== "maintain")
+    throw new UsageError(`--role must be view, operate or maintain, not ${role}`);
   return withClient(options, async (client) => {
     const created = await client.call("token-create", { name, role });
     printResult(options, created, ({ token }) => `${token}\n`);

@@ -17,10 +17,13 @@ export function addUi(program: Command): void {
     example: "sojourn ui --open",
   })
     .option("--view", "only look: the page can start, stop and move nothing")
+    .option("--maintain", "the page may also start a maintenance run, which reboots hosts")
     .option("--open", "open the link in this machine's browser")
-    .action((options: ApiOptions & { view?: boolean; open?: boolean }) =>
+    .action((options: ApiOptions & { view?: boolean; maintain?: boolean; open?: boolean }) =>
       withClient(options, async (client) => {
-        const link = await client.call("page-link", { role: options.view ? "view" : "operate" });
+        const link = await client.call("page-link", {
+          role: options.view ? "view" : options.maintain ? "maintain" : "operate",
+        });
         printResult(options, link, (made) => formatLink(made, process.env.SSH_CONNECTION));
         if (options.open) openSecretLink(link.url);
       }),

@@ -19,9 +19,11 @@ export const HOOKS = {
   "post-migrate": "at the source, once the VM needs nothing of it any more",
   failed: "at the source, when a migration ended before the handover: the VM runs on there",
 } as const;
-export type HookName = keyof typeof HOOKS;
+/** The hooks of `sojourn maintain`. `setup` does not list them, because that would outdate the README on every host. */
+const HOST_HOOKS = ["maintain", "reboot"] as const;
+export type HookName = keyof typeof HOOKS | (typeof HOST_HOOKS)[number];
 
-const NAMES = Object.keys(HOOKS) as HookName[];
+const NAMES = [...Object.keys(HOOKS), ...HOST_HOOKS] as HookName[];
 
 export function hooksFolder({ dataDir, hooks }: Pick<NodeConfig, "dataDir" | "hooks">): string {
   return hooks.folder ?? hostPaths(dataDir).hooks;
@@ -34,6 +36,7 @@ const MEANT: readonly (readonly [HookName, RegExp])[] = [
   ["post-resume", /^(?:post|after)(?:resum|start|unfreez)/],
   ["post-migrate", /^(?:post|after)migrat/],
   ["failed", /^(?:migrat(?:e|ion))?fail/],
+  ["maintain", /^maint(?:ain|enance)/],
 ];
 
 /** Files that have been set aside on purpose, and the README that `sojourn setup` writes. */

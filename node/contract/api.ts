@@ -27,6 +27,7 @@ export type * from "./schemas/failover.ts";
 export type * from "./schemas/hosts.ts";
 export type * from "./schemas/http.ts";
 export type * from "./schemas/labels.ts";
+export type * from "./schemas/maintain.ts";
 export type * from "./schemas/metrics.ts";
 export type * from "./schemas/migrations.ts";
 export type * from "./schemas/networks.ts";

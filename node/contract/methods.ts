@@ -9,6 +9,7 @@ import { drainMethods } from "./methods/drain.ts";
 import { exportMethods } from "./methods/export.ts";
 import { failoverMethods } from "./methods/failover.ts";
 import { hostMethods } from "./methods/host.ts";
+import { maintainMethods } from "./methods/maintain.ts";
 import { migrationMethods } from "./methods/migrations.ts";
 import { networkMethods } from "./methods/networks.ts";
 import { replicationMethods } from "./methods/replication.ts";
@@ -23,6 +24,7 @@ export const METHODS = {
   ...domainMethods,
   ...drainMethods,
   ...hostMethods,
+  ...maintainMethods,
   ...migrationMethods,
   ...networkMethods,
   ...replicationMethods,

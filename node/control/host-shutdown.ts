@@ -4,10 +4,13 @@
  */
 
 export class HostShutdown {
+  /** Whether a maintenance run may reboot this host at any moment. */
+  isServiced: () => boolean = () => false;
   readonly #drains = new Set<AbortSignal>();
 
   /** Why this host takes no VM now; undefined if it is not shutting down. */
   get obstacle(): string | undefined {
+    if (this.isServiced()) return "it is being serviced, and may reboot";
     return this.#drains.size > 0 ? "it is shutting down" : undefined;
   }
 

@@ -10,6 +10,7 @@ import { FAILOVER_ERRORS } from "./failover-errors.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { LAYER_ERRORS } from "./layer-errors.ts";
 import { LEASE_ERRORS } from "./lease-errors.ts";
+import { MAINTAIN_ERRORS } from "./maintain-errors.ts";
 import { MIGRATION_ERRORS } from "./migration-errors.ts";
 import { NETWORK_ERRORS } from "./network-errors.ts";
 import { PEER_ERRORS } from "./peer-errors.ts";
@@ -436,6 +437,7 @@ export const NODE_ERRORS = {
   ...FAILOVER_ERRORS,
   ...SEEDING_ERRORS,
   ...NETWORK_ERRORS,
+  ...MAINTAIN_ERRORS,
   ...PEER_ERRORS,
   ...HOST_ERRORS,
   ...BACKUP_ERRORS,

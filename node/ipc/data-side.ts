@@ -401,6 +401,8 @@ export type StatusSide = {
    * generations. Only the VM's host knows this.
    */
   lacking(id: string, generations: readonly number[]): Promise<(number | undefined)[]>;
+  /** Returns the ids of the VMs that are being restored here, and of those that a backup, export or test boot reads. */
+  transfers(): Promise<{ restored: string[]; read: string[] }>;
   /** Returns how much memory and CPU time the data process uses. */
   usage(): Promise<ProcessUsage>;
 };

@@ -145,6 +145,8 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["drain beta --to beta", ""],
   ],
   "label vm": [["label wbe tier=front", "web"]],
+  "maintain host": [["maintain betta --yes", "beta"]],
+  "maintain --without": [["maintain --without betta --yes", "beta"]],
   "undrain host": [["undrain betta", "beta"]],
 };
 

@@ -9,6 +9,7 @@
  * - `npm run sim -- churn [--days N]` shows what hosts still keep after a week in which hosts and domains come and go
  *   (`churn/run.ts`).
  * - `npm run sim -- points [--seeds N]` simulates protected domains, their points and adoptions (`points/run.ts`).
+ * - `npm run sim -- maintain [--seeds N]` simulates rolling maintenance and its lock (`maintain/run.ts`).
  *
  * The exit code is 0 if all is well, or depends on how the first failing seed failed (`verdict.ts`). It is 2 for
  * invalid options.
@@ -27,7 +28,7 @@ type Report = { seeds: number; failures: Failure[]; outcome: Outcome };
 
 const USAGE = `usage: npm run sim -- [--seeds 2000] [--from SEED] [--until-failure] [--json]
        npm run sim -- --seed SEED [--guest]
-       npm run sim -- membership|churn|guard|points [options]`;
+       npm run sim -- membership|churn|guard|points|maintain [options]`;
 
 /** Number of seeds after which a worker reports its progress. */
 const SEEDS_PER_REPORT = 100;
@@ -50,9 +51,9 @@ if (process.argv[2] === "guard") {
   process.exit(code);
 }
 
-if (process.argv[2] === "points") {
-  process.argv.splice(2, 1);
-  await import("./points/run.ts");
+if (process.argv[2] === "points" || process.argv[2] === "maintain") {
+  const [name] = process.argv.splice(2, 1);
+  await (name === "points" ? import("./points/run.ts") : import("./maintain/run.ts"));
   process.exit();
 }
 

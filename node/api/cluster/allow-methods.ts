@@ -22,14 +22,17 @@ export function allowHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       ...row,
       hostName: peers.nameOf(row.host),
       commands: HOST_COMMANDS.filter((command) => commands.includes(command)),
+      ...(commands.includes("maintain") && { mayMaintain: true as const }),
     }));
   return {
-    allow: async ({ host: query, only = HOST_COMMANDS }, { caller }) => {
+    allow: async ({ host: query, only, maintain }, { caller }) => {
       const { host } = hostCalled(deps, query);
       if (host === self)
         throw new NodeError("USAGE", { reason: `${hostName} is this host, which needs no permission` });
       const since = new Date().toISOString();
-      await allowed.allow({ host, commands: [...new Set(only)], since, by: callerName(caller) });
+      const before = allowed.all().find((row) => row.host === host)?.commands ?? [];
+      const commands = maintain ? [...(only ?? before), "maintain"] : (only ?? [...HOST_COMMANDS, ...before]);
+      await allowed.allow({ host, commands: [...new Set(commands)], since, by: callerName(caller) });
       return rows().find((row) => row.host === host)!;
     },
     allowed: rows,

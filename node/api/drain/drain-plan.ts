@@ -6,6 +6,7 @@ import { Lanes } from "../../../storage/turns.ts";
 import type { Api, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { Groups } from "../../control/labels/groups.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
+import { isOlderXenText } from "../../hypervisors/xen/xen-versions.ts";
 import type { ForecastOptions } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { groupsOf } from "../labels/ruled-migrations.ts";
@@ -26,7 +27,7 @@ const BUSY = {
 };
 
 export async function planDrain(deps: ApiDeps, request: Request): Promise<PlannedMoves> {
-  const { to, all, domains, without, forecast = true, measure = false, ...busy } = request;
+  const { to, all, domains, without, isRoundTrip, forecast = true, measure = false, ...busy } = request;
   const records = await leavingDomains(deps, request);
   const choices = await choicesFor(deps, records, request);
   const chosen = new Set([...choices.values()].flatMap((choice) => ("to" in choice ? [choice.to.host] : [])));
@@ -60,7 +61,7 @@ async function leavingDomains(
 async function choicesFor(
   deps: ApiDeps,
   records: readonly DomainRecord[],
-  { to, without = [] }: Request,
+  { to, without = [], isRoundTrip }: Request,
 ): Promise<Map<string, Choice<HostOffer>>> {
   const only = to === undefined ? undefined : hostCalled(deps, to).host;
   const offers = new Offers(deps);
@@ -73,13 +74,20 @@ async function choicesFor(
     ),
   );
   const [hosts] = await Promise.all([offers.destinations(), ...described]);
+  const spared = new Map<string, string[]>();
+  for (const vm of isRoundTrip ? vms : []) spared.set(vm.id, await reliedOn(deps, vm));
   const choices = await chooseHosts<Offered, HostOffer>(
     {
       hosts: hosts.filter(({ host }) => (only ?? host) === host && !without.includes(host)),
       groups: vms.some(({ group }) => group !== undefined) ? groupsOf(deps) : new Groups(),
       labelsOf: (host) =>
         host === only ? { labels: deps.labels.ofHost(host).labels } : deps.labels.ofHost(host),
-      ask: (vm, host) => offers.ask(vm, host),
+      ask: async (vm, host) => {
+        const answer = await offers.ask(vm, host);
+        const refusal = isRoundTrip && "warnings" in answer && answer.warnings.find(isOlderXenText);
+        return refusal ? { refusal } : answer;
+      },
+      isPreferred: (host, vm) => !spared.get(vm.id)?.includes(host),
     },
     vms,
   );
@@ -89,6 +97,14 @@ async function choicesFor(
     if (deps.labels.isInMaintenance(only)) choice.warnings.push("it is in maintenance");
   }
   return new Map([...stuck, ...choices]);
+}
+
+/** Returns the hosts with a replica for failover, or with older points. A move there would reverse the replication. */
+async function reliedOn({ failover, metadata }: ApiDeps, { id, replications }: Offered): Promise<string[]> {
+  if (failover.look(id) !== undefined)
+    return replications.filter(({ everyMs }) => everyMs !== undefined).map(({ host }) => host);
+  const { schedules = [] } = (await metadata.terms.get(id)) ?? {};
+  return schedules.filter(({ keep = 1 }) => keep > 1).map(({ host }) => host);
 }
 
 export function moveOf(

@@ -40,7 +40,7 @@ export type ChoiceDeps<Vm, Made> = {
   /** All calls of a round are made at once. Must not reject. */
   ask(vm: Vm, host: Destination): Promise<Made | Refusal>;
   /** These hosts come before others that would have to get less data. */
-  isPreferred?(host: string): boolean;
+  isPreferred?(host: string, vm: Vm): boolean;
 };
 
 export type Choice<Made> =
@@ -134,7 +134,7 @@ class HostChoice<Vm extends Traveller, Made extends Offer> {
         const rank = [
           draft.groups.beside(vm, to.host).length,
           Number(offer !== undefined && offer.warnings.length > 0),
-          Number(isPreferred?.(to.host) === false),
+          Number(isPreferred?.(to.host, vm) === false),
           offer?.bytes ?? (copy < 0 ? Number.MAX_SAFE_INTEGER : copy),
           offer === undefined ? 1 + Number(to.freeBytes < vm.diskBytes) : 0,
           draft.countOn(to.host),

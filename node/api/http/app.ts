@@ -149,14 +149,17 @@ function tokenOf(c: Asking): string {
   return /^Bearer ([\w-]{1,256})$/i.exec(c.env.incoming.headers.authorization ?? "")?.[1] ?? "";
 }
 
+/** Each role includes those before it. */
+const ROLES: readonly Route["role"][] = ["none", "view", "operate", "maintain"];
+
 async function answer(c: Asking, lines: readonly Route[], deps: AppDeps): Promise<Response> {
   const isOpen = lines.every(({ role }) => role === "none");
   const visitor = isOpen ? NOBODY : visitorOf(c, deps);
   const verb = c.req.method === "HEAD" ? "get" : c.req.method.toLowerCase();
   const line = lines.find((each) => each.verb === verb);
   if (line === undefined) throw new NoSuchMethod(lines);
-  if (line.role === "operate" && visitor.role !== "operate") {
-    const remedy = "`sojourn ui`, or a token of the role operate, may do this";
+  if (ROLES.indexOf(visitor.role) < ROLES.indexOf(line.role)) {
+    const remedy = `${line.role === "maintain" ? "`sojourn ui --maintain`" : "`sojourn ui`"}, or a token of the role ${line.role}, may do this`;
     const error = new HttpError(
       "HTTP_ROLE",
       `${callerName(visitor.caller)} has the role ${visitor.role}`,

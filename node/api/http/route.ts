@@ -46,7 +46,7 @@ export type Route = {
   /** The path below `/api/v1`. `{domain}` matches one part of a path, and the handler gets it under that name. */
   path: string;
   /** The role that a visitor needs. `none`: the route needs no token. */
-  role: "none" | "view" | "operate";
+  role: "none" | "view" | "operate" | "maintain";
   summary: string;
   query?: z.ZodObject;
   body?: z.ZodType;

@@ -20,6 +20,7 @@ import { commandRoutes } from "./commands.ts";
 import { limitConnections } from "./connections.ts";
 import { drainRoutes } from "./drains.ts";
 import { Feed } from "./feed.ts";
+import { maintenanceRoutes } from "./maintenance.ts";
 import { networkRoutes } from "./networks.ts";
 import { openApi } from "./openapi.ts";
 import { HttpError, problemOf, problemResponse } from "./problem.ts";
@@ -88,6 +89,7 @@ export class HttpServer {
       ...readingRoutes({ hostName, now }),
       ...commandRoutes({ apiPath: API_PATH }),
       ...checkRoutes(),
+      ...maintenanceRoutes(),
       ...replicationRoutes({ hostName, now }),
       ...networkRoutes(),
       ...drainRoutes({ hostName, apiPath: API_PATH, now }),

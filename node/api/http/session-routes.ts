@@ -9,7 +9,7 @@ import type { Visitors } from "./visitors.ts";
 
 const Session = z.strictObject({
   token: z.string().describe("send it as Authorization: Bearer TOKEN"),
-  role: z.enum(["view", "operate"]),
+  role: z.enum(["view", "operate", "maintain"]),
   expiresAt: z.iso.datetime(),
 });
 

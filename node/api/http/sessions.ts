@@ -4,7 +4,7 @@ import { createHash, randomBytes } from "node:crypto";
 import type { BrowserSession, Caller } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
 
-export type Role = "view" | "operate";
+export type Role = "view" | "operate" | "maintain";
 
 /**
  * A program or a person that uses the HTTP interface. `caller` names the program's token, or the user who ran

@@ -10,7 +10,7 @@ import type { Log } from "../../system/log.ts";
 
 const TokenRecord = z.strictObject({
   name: z.string(),
-  role: z.enum(["view", "operate"]),
+  role: z.enum(["view", "operate", "maintain"]),
   sha256: z.string().length(64),
   createdAt: z.iso.datetime(),
   lastUsedAt: z.iso.datetime().exactOptional(),

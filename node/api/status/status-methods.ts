@@ -18,6 +18,7 @@ import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
 import { brief, worstFirst } from "../health/check-problems.ts";
 import { type ClusterHealth, partOfHealth } from "../health/cluster-health.ts";
 import type { OwnChecks } from "../health/known-checks.ts";
+import { runFacts, runRows } from "../maintain/run-rows.ts";
 import { Metrics } from "../metrics/metrics.ts";
 import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
@@ -111,6 +112,7 @@ async function status(
     doubts: await deps.doubts(),
     tried: await tried.all(),
     networks: networkRows(deps),
+    runs: runRows(runFacts(deps)),
     weakWays: await weakWays(),
     checks: [...ownChecks, ...told.checks],
     told,

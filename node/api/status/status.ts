@@ -6,6 +6,7 @@ import type { Doubt } from "../../config/config-doubts.ts";
 import type {
   CopyCheck,
   DomainRow,
+  MaintenanceRun,
   MemberRow,
   Migration,
   NetworkRow,
@@ -25,6 +26,7 @@ import type { ToldHealth } from "../health/cluster-health.ts";
 import { lateCopies } from "../health/late-replicas.ts";
 import { toldProblems } from "../health/told-problems.ts";
 import { brokenRules, hostsInMaintenance } from "../labels/label-problems.ts";
+import { runProblems } from "../maintain/run-rows.ts";
 import { networkProblems } from "../networks/network-problems.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
@@ -68,6 +70,7 @@ export type StatusFacts = {
   /** The last check of each stored copy, on all hosts. */
   checks?: readonly CopyCheck[];
   networks?: readonly NetworkRow[];
+  runs?: readonly MaintenanceRun[];
   /** This host's id. */
   self?: string;
   /** Other hosts' reports on their VMs. */
@@ -129,6 +132,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         remedy: `${toType`sojourn recover ${name}`} says how to choose a copy`,
       };
     }),
+  ({ runs = [] }) => runProblems(runs),
   ({ members }) =>
     members.flatMap(({ hostName, isTwice, twinAddresses = [] }) => {
       if (isTwice !== true) return [];

@@ -31,7 +31,7 @@ export async function singleRelays(deps: Deps, domains: readonly string[]): Prom
 }
 
 /** Returns the only relay that reaches the host; undefined if no relay is needed or there are several. */
-async function onlyRelayTo({ reach }: Deps, host: string): Promise<string | undefined> {
+export async function onlyRelayTo({ reach }: Deps, host: string): Promise<string | undefined> {
   const way = reach.wayTo(host);
   if (way?.kind !== "relayed") return undefined;
   return (await reach.relaysTo(host)).every((relay) => relay === way.relay) ? way.relay : undefined;

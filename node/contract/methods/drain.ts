@@ -25,6 +25,12 @@ export const drainMethods = {
       all: z.boolean().describe("also the VMs that are off").exactOptional(),
       domains: z.array(reference).readonly().describe("only the VMs with these ids").exactOptional(),
       without: z.array(reference).readonly().describe("ids of hosts that get no VM").exactOptional(),
+      isRoundTrip: z
+        .boolean()
+        .describe(
+          "the host will reboot: VMs with failover or older points avoid their replicas' hosts, and none moves to an older Xen",
+        )
+        .exactOptional(),
       forecast: z.boolean().describe("false leaves out the times, which is faster").exactOptional(),
       measure: z.boolean().describe("first measure the links to the chosen hosts").exactOptional(),
       ...busyOptions.shape,

@@ -41,9 +41,16 @@ export const hostMethods = {
    * Allows another host to run commands on this one. `only` lists the allowed commands; without it, all are allowed.
    */
   allow: method({
-    params: z.strictObject({ host: reference, only: z.array(HostCommand).min(1).exactOptional() }),
+    params: z.strictObject({
+      host: reference,
+      only: z.array(HostCommand).min(1).exactOptional(),
+      maintain: z
+        .literal(true)
+        .describe("also the right to have this host serviced; without `only`, the commands stay as they are")
+        .exactOptional(),
+    }),
     result: AllowedHost,
-    audited: ["host", "only"],
+    audited: ["host", "only", "maintain"],
   }),
   /** Lists the hosts that may run commands on this one. */
   allowed: method({

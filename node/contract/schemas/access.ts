@@ -4,7 +4,7 @@ import { z } from "zod";
 import { Caller } from "./audit.ts";
 import { Time } from "./values.ts";
 
-export const Role = z.enum(["view", "operate"]);
+export const Role = z.enum(["view", "operate", "maintain"]);
 
 export const AccessToken = z.strictObject({
   name: z.string(),

@@ -8,6 +8,9 @@ export const HOST_COMMANDS = ["start", "stop", "migrate", "cancel"] as const;
 export const HostCommand = z.enum(HOST_COMMANDS);
 export type HostCommand = z.infer<typeof HostCommand>;
 
+/** `maintain` is not among the commands, so that a plain `allow` does not give it. */
+export type HostRight = HostCommand | "maintain";
+
 /**
  * The methods of the control API that also work for a VM on another host. A host that may migrate a VM may also limit
  * the speed of its migration.
@@ -19,6 +22,10 @@ export const AllowedHost = z.strictObject({
   host: z.string(),
   hostName: z.string(),
   commands: z.array(HostCommand).readonly(),
+  mayMaintain: z
+    .literal(true)
+    .describe("it may have this host run its maintain hook, or reboot")
+    .exactOptional(),
   since: Time,
   by: z.string().describe("who allowed it"),
 });

@@ -8,7 +8,7 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { HostCommand } from "../../contract/api.ts";
+import type { HostRight } from "../../contract/api.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
@@ -47,7 +47,7 @@ export class AllowedHosts {
     return this.#file.read().hosts;
   }
 
-  allows(host: string, command: HostCommand): boolean {
+  allows(host: string, command: HostRight): boolean {
     return this.all().some((allowed) => allowed.host === host && allowed.commands.includes(command));
   }
 

@@ -7,7 +7,7 @@
 import { randomUUID } from "node:crypto";
 import { explainIssues } from "../../../protocol/issue-words.ts";
 import type { Answerer } from "../../contract/answerer.ts";
-import type { HostCommand } from "../../contract/api.ts";
+import type { HostRight } from "../../contract/api.ts";
 import { controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { NetworkError } from "../../network/errors.ts";
@@ -57,7 +57,7 @@ const RECORDED_REFUSALS = { burst: 20, perSecond: 1 / 60 };
  * for this list before it starts them. A test boot starts a guest and shows its console, so it is only for hosts that
  * may also take a VM's data away.
  */
-const RIGHTS: Readonly<Record<TravellingMethod, readonly HostCommand[]>> = {
+const RIGHTS: Readonly<Record<TravellingMethod, readonly HostRight[]>> = {
   start: ["start"],
   stop: ["stop"],
   migrate: ["migrate"],
@@ -68,6 +68,7 @@ const RIGHTS: Readonly<Record<TravellingMethod, readonly HostCommand[]>> = {
   try: ["start", "migrate"],
   "end-try": ["start", "migrate"],
   "try-every": ["start", "migrate"],
+  "maintain-order": ["maintain"],
 };
 
 export class CommandTaker {
@@ -186,7 +187,7 @@ export class CommandTaker {
   async #lackedRight(
     peer: string,
     { method, params }: Pick<Do, "method" | "params">,
-  ): Promise<HostCommand | undefined> {
+  ): Promise<HostRight | undefined> {
     const { allowed, isReturn } = this.#deps;
     const lacked = RIGHTS[method].find((right) => !allowed.allows(peer, right));
     if (lacked === undefined) return undefined;
@@ -196,7 +197,9 @@ export class CommandTaker {
     return method === "migrate" && (await isReturn(peer, params).catch(() => false)) ? undefined : lacked;
   }
 
-  #refusal(from: string, command: HostCommand): NodeError {
+  #refusal(from: string, command: HostRight): NodeError {
+    if (command === "maintain")
+      return new NodeError("MAINTAIN_NOT_ALLOWED", { host: this.#deps.hostName, from });
     return new NodeError("COMMANDS_NOT_TAKEN", { host: this.#deps.hostName, from, command });
   }
 }

@@ -31,6 +31,7 @@ export const TRAVELLING = [
   "try",
   "end-try",
   "try-every",
+  "maintain-order",
 ] as const;
 export type TravellingMethod = (typeof TRAVELLING)[number];
 

@@ -29,6 +29,8 @@ export type FailoverDeps = PointsDeps &
     nameOf(host: string): string;
     /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
     replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
+    /** Whether a maintenance run has taken the host down, and still waits for it. */
+    isExpectedBack?(host: string): boolean;
     /** The other members that are alive. */
     living(): readonly string[];
     /** Returns the hosts that announce to the cluster that they own the VM. */
@@ -41,7 +43,7 @@ export type FailoverDeps = PointsDeps &
 
 type LocalDeps = Pick<
   FailoverDeps,
-  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "mayRun"
+  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "mayRun" | "isExpectedBack"
 > & {
   identity: Identity;
   hostName: string;

@@ -57,7 +57,8 @@ export class FailoverUpkeep {
     const claim = domain.state.record?.claim;
     const heldMs = nowMs() - (this.#kept.get(domain.id)?.heldSinceMs ?? nowMs());
     if (claim === undefined || claim.wish === "ended" || heldMs < REPLACE_AFTER_MS) return;
-    const isLost = (host: string): boolean => domain.silenceOf(host).ms >= REPLACE_AFTER_MS;
+    const isLost = (host: string): boolean =>
+      domain.silenceOf(host).ms >= REPLACE_AFTER_MS && !this.#deps.isExpectedBack?.(host);
     const others = living().toSorted(() => Math.random() - 0.5);
     const voters = withoutLost(claim.guard, {
       isLost,

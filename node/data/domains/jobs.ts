@@ -24,6 +24,8 @@ export class Jobs {
   migrationOf: (domain: string) => string | undefined = () => undefined;
   /** Ends all readers of the VM's recovery points. `KeptPoints` tracks them itself, under the `points` lock. */
   endPins: (domain: string, reason: string) => Promise<void> = async () => undefined;
+  /** Returns the VMs whose recovery points are being read, except by a check. */
+  pinned: () => string[] = () => [];
   /** Called when a job of the VM has finished. */
   onFinish: (domain: string) => void = () => undefined;
   readonly #deps: DataDeps<"hostName" | "metadata">;

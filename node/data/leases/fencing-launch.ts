@@ -1,10 +1,10 @@
 /** Starts the host's fencing process (`sojourn-fuse`), and says where it keeps its socket and its deadlines. */
 
 import { spawn } from "node:child_process";
-import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";
 import { fileURLToPath } from "node:url";
 import { messageOf } from "../../../protocol/errors.ts";
+import { isService } from "../../system/own-unit.ts";
 import { adminPath, runProgram, SLOW_MS } from "../../system/run.ts";
 import { runFolder } from "../../system/run-folder.ts";
 
@@ -47,10 +47,6 @@ export function launchFuse(folder: string, dataDir: string): Promise<string | un
   const script = import.meta.url.endsWith(".ts") ? "../../fencing/fuse.ts" : "./fuse.js";
   const args = [...NODE_FLAGS, fileURLToPath(new URL(script, import.meta.url)), folder, dataDir];
   return isService() ? asUnit(args) : asChild(args);
-}
-
-function isService(): boolean {
-  return /\/sojourn\.service$/m.test(readFileSync("/proc/self/cgroup", "utf8"));
 }
 
 function asUnit(args: readonly string[]): Promise<string | undefined> {

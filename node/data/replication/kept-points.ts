@@ -46,6 +46,7 @@ export class KeptPoints {
   readonly logs: OpenUndoLogs;
   readonly #deps: KeptPointsDeps;
   readonly #pins = new Map<string, Pin[]>();
+  readonly #ofChecks = new WeakSet<Pin>();
 
   constructor(deps: KeptPointsDeps) {
     this.#deps = deps;
@@ -87,6 +88,7 @@ export class KeptPoints {
       );
       const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
       await pin.follow(held, arriving).catch((error: unknown) => this.#refuseUnreadable(pin, error));
+      if (isForCheck) this.#ofChecks.add(pin);
       this.#pins.set(domain, [...this.#pinsOf(domain), pin]);
       return pin;
     });
@@ -145,6 +147,11 @@ export class KeptPoints {
       "a VM was taken over from an older state than a recovery point on this host; that point is kept",
       { domain, point },
     );
+  }
+
+  /** Returns the VMs with a pin. A check does not count: it goes on after a reboot. */
+  pinned(): string[] {
+    return [...this.#pins.keys()].filter((id) => this.#pinsOf(id).some((pin) => !this.#ofChecks.has(pin)));
   }
 
   async endPins(domain: string, reason: string): Promise<void> {

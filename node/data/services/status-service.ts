@@ -105,6 +105,12 @@ export class StatusService implements StatusSide {
     return this.#lacking.of(await this.#deps.domains.mine(id), generations);
   }
 
+  async transfers(): Promise<{ restored: string[]; read: string[] }> {
+    const { jobs } = this.#deps.domains;
+    const restored = jobs.list(["restore", "import"]).map(({ id }) => id);
+    return { restored, read: [...jobs.list(["backup", "export"]).map(({ id }) => id), ...jobs.pinned()] };
+  }
+
   async usage(): Promise<ProcessUsage> {
     return processUsage();
   }

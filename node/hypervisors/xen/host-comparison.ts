@@ -10,7 +10,7 @@ import type { HostDifference } from "../../ipc/data-side.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
 import { type CpuWords, cpuWordsOf, missingFeatures, offeredPart, vendorOf } from "./processor-features.ts";
-import { isOlder, isTooNew, newerSettings } from "./xen-versions.ts";
+import { isOlder, isTooNew, newerSettings, olderXenText } from "./xen-versions.ts";
 import type { Xl } from "./xl.ts";
 
 const NETWORK_FOLDER = "/sys/class/net";
@@ -78,7 +78,7 @@ export async function differencesHere(
     ...obstacles,
     ...(lack === undefined ? [] : [{ text: isStrict ? `${lack} (${remedy})` : lack, isFatal: isStrict }]),
     ...(theirs !== undefined && ours !== undefined && isOlder(ours, theirs)
-      ? [warning(`its Xen is ${ours}, and one older than ${theirs} may be unable to load the VM's memory`)]
+      ? [warning(olderXenText(ours, theirs))]
       : []),
     ...filesMissing(config, host),
   ];

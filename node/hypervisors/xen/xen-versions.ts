@@ -40,6 +40,15 @@ export function newerSettings({ options, vifs }: XenConfig): [setting: string, s
   return [...SINCE].filter(([setting]) => used.some(([key]) => key === setting));
 }
 
+export function olderXenText(ours: string, theirs: string): string {
+  return `its Xen is ${ours}, and one older than ${theirs} may be unable to load the VM's memory`;
+}
+
+/** Hosts send each other their differences as texts alone. */
+export function isOlderXenText(text: string): boolean {
+  return text.replaceAll(/\d+\.\d+/g, "N") === olderXenText("N", "N");
+}
+
 export function isOlder(version: string, than: string): boolean {
   const [major = 0, minor = 0] = version.split(".").map(Number);
   const [otherMajor = 0, otherMinor = 0] = than.split(".").map(Number);

@@ -104,6 +104,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     reach: { wayTo: () => undefined },
     isHidden: () => false,
     portsProblem: () => undefined,
+    maintain: { store: { records: new Map() }, wallMs: Date.now },
     networks: { all: () => [] },
     data: () => ({ status: { problemOf: async () => undefined } }),
   };

@@ -321,7 +321,7 @@ describe("when a user asks for help", () => {
     expect(code).toBe(0);
     const commands = [...stdout.matchAll(/^ {2}([a-z][a-z-]+)(?:\|| )/gm)].map((match) => match[1]!);
     expect(commands.sort().join(" ")).toBe(
-      "allow audit backup bandwidth cancel check completion console create destroy doctor down drain end export help history hosts import info init invite join label leave list logs members " +
+      "allow audit backup bandwidth cancel check completion console create destroy doctor down drain end export help history hosts import info init invite join label leave list logs maintain members " +
         "migrate nbd-serve network operator-key plan points protect purge reboot recover release repair replicas resize restore revoke rotate-secret set setup show start status stop " +
         "token try ui undrain up verify version watch",
     );

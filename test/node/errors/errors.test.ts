@@ -22,6 +22,10 @@ import { MetadataError, type MetadataErrorDetail } from "../../../storage/metada
 const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   USAGE: { reason: "one host is needed" },
   HTTP_OFF: {},
+  HOST_SERVICED: { host: "beta" },
+  MAINTAIN_BUSY: { host: "beta" },
+  MAINTAIN_NOT_ALLOWED: { host: "beta", from: "alpha" },
+  MAINTAIN_REFUSED: { reason: "beta does not answer", remedy: "bring beta up" },
   NETWORK_UNKNOWN: { network: "ofice", nearest: "office" },
   NETWORK_EXISTS: { network: "office" },
   NETWORK_UNCHANGED: {

@@ -42,6 +42,8 @@ const CHANGES = [
   "unguard",
   "acknowledge",
   "check",
+  "maintain",
+  "end-maintain",
   "create-network",
   "attach-network",
   "detach-network",
@@ -79,6 +81,7 @@ function handlers(changes: ApiMethod[]): Partial<ApiHandlers> {
     checks: () => [],
     points: () => [],
     networks: () => [],
+    "maintenance-runs": () => [],
     tried: () => [],
     events: () => [],
     migrations: () => [],
@@ -191,7 +194,7 @@ test("a token with the role view can read everything, and change nothing", async
     const address = path.replaceAll(/\{\w+\}/g, "web");
     for (const body of verb === "get" ? [undefined] : bodies) {
       const { status } = await http.ask(address, { method: verb.toUpperCase(), body, role: "view" });
-      if (role === "operate") {
+      if (role === "operate" || role === "maintain") {
         expect(status, `${verb} ${path}`).toBe(403);
         const change = `${verb.toUpperCase()} ${path.replace("/api/v1", "")}`;
         const caller = { kind: "token", name: "grafana" };
@@ -203,6 +206,17 @@ test("a token with the role view can read everything, and change nothing", async
     }
   }
   expect(changes).toEqual([]);
+});
+
+test("only the role maintain starts a maintenance run, and it includes the role operate", async () => {
+  const changes: ApiMethod[] = [];
+  await using http = await startTestHttp(handlers(changes));
+  const post = { method: "POST", body: {} };
+  expect((await http.ask("/api/v1/maintenance", { ...post, role: "operate" })).status).toBe(403);
+  const headers = { authorization: `Bearer ${await http.visitors.createToken("patches", "maintain")}` };
+  await http.ask("/api/v1/maintenance", { ...post, headers });
+  await http.ask("/api/v1/maintenance/end", { ...post, headers });
+  expect(changes).toEqual(["maintain", "end-maintain"]);
 });
 
 test("the HTTP interface has no route for commands that belong to the control socket alone", async () => {
@@ -221,6 +235,9 @@ test("the HTTP interface has no route for commands that belong to the control so
     "post /drains",
     "post /drains/{drain}/cancel",
     "post /hosts/{host}/end-maintenance",
+    "post /maintenance",
+    "post /maintenance/end",
+    "post /maintenance/plan",
     "post /migrations",
     "post /migrations/{migration}/cancel",
     "post /networks",

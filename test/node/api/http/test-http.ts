@@ -26,7 +26,7 @@ export type Ask = {
   headers?: Record<string, string>;
   /** The request's body. Texts and bytes are sent as they are, objects as JSON. */
   body?: unknown;
-  role?: Role | "none";
+  role?: Exclude<Role, "maintain"> | "none";
 };
 
 export type TestHttp = AsyncDisposable & {
@@ -37,7 +37,7 @@ export type TestHttp = AsyncDisposable & {
   meter: HttpMeter;
   logged: readonly unknown[];
   clock: { nowMs: number };
-  tokens: Record<Role, string>;
+  tokens: Record<Exclude<Role, "maintain">, string>;
   tokenPath: string;
   migrations: MigrationBook;
   audit: AuditLog;

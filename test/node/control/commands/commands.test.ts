@@ -82,6 +82,17 @@ describe("if a domain is on another host", () => {
     }
   });
 
+  test("the right to all commands does not include the right to give a maintenance order", async () => {
+    const beta = await hosts.start("beta", { handlers: { "maintain-order": () => ({}) } });
+    const alpha = await hosts.start("alpha");
+    const give = () =>
+      alpha.sender.send("beta", { method: "maintain-order", params: { order: "1" }, by: "anna" });
+    await beta.allow(alpha);
+    await expect(give()).rejects.toMatchObject({ code: "MAINTAIN_NOT_ALLOWED" });
+    await beta.allowed.allow({ ...beta.allowed.all()[0]!, commands: ["maintain"] });
+    expect(await give()).toEqual({});
+  });
+
   test("a command is carried out once, even if the connection is lost before the answer", async () => {
     const { alpha, asked, ended, begun } = await stage();
     const answer = alpha.type("migrate", move);
@@ -223,6 +234,7 @@ describe("when another host sends commands", () => {
     "try",
     "end-try",
     "try-every",
+    "maintain-order",
   ];
 
   test.each(["try", "end-try", "try-every"])(

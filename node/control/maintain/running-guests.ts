@@ -1,0 +1,49 @@
+/** Lists the guests that really run on this machine, whether Sojourn knows them or not. */
+
+import { readdir, readFile, readlink } from "node:fs/promises";
+import { basename } from "node:path";
+import { xenRole } from "../../hypervisors/xen/dom0.ts";
+import { parseXlList } from "../../hypervisors/xen/xl-list.ts";
+import { QUICK_MS, runProgram } from "../../system/run.ts";
+
+const QEMU = /^(?:qemu-system-\w+|qemu-kvm|kvm)$/;
+/** Xen's own helpers: stub domains for device models, and the store. */
+const XEN_HELPER = /-dm$|^Xenstore$/;
+
+/** Returns the guests' names. `xl` is the path of that program. */
+export async function runningGuests(xl: string): Promise<string[]> {
+  return [...(await qemuGuests()), ...(xenRole() === "dom0" ? await xenGuests(xl) : [])];
+}
+
+async function xenGuests(xl: string): Promise<string[]> {
+  const list = await runProgram(xl, ["list", "-v"], { timeoutMs: QUICK_MS, closesDescriptors: true });
+  return parseXlList(list)
+    .filter(({ domid, name, isDying }) => domid !== 0 && !isDying && !XEN_HELPER.test(name))
+    .map(({ name }) => name);
+}
+
+/** A process in another network namespace belongs to a container, or to another host of a test cluster. */
+async function qemuGuests(): Promise<string[]> {
+  const network = await readlink("/proc/self/ns/net");
+  const names: string[] = [];
+  for (const pid of (await readdir("/proc")).filter((name) => /^\d+$/.test(name))) {
+    const words = (await readFile(`/proc/${pid}/cmdline`, "utf8").catch(() => "")).split("\0");
+    const name = guestNameIn(words, pid);
+    if (name !== undefined && (await readlink(`/proc/${pid}/ns/net`).catch(() => network)) === network)
+      names.push(name);
+  }
+  return names;
+}
+
+/** Returns undefined unless the command line is that of a QEMU with a guest of its own. */
+export function guestNameIn([program = "", ...args]: readonly string[], pid: string): string | undefined {
+  const option = (name: string): string | undefined => args.find((_, index) => args[index - 1] === name);
+  // libvirt examines QEMU with the machine type `none`.
+  if (!QEMU.test(basename(program)) || args.includes("-xen-domid") || option("-machine")?.startsWith("none"))
+    return undefined;
+  return (
+    option("-name")
+      ?.replace(/^guest=|,.*/g, "")
+      .slice(0, 64) ?? `QEMU process ${pid}`
+  );
+}
