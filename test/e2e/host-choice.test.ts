@@ -48,12 +48,13 @@ test("a drain tries the next host, `--auto` says why, and a failover avoids a ho
   await expect.poll(() => takesOver(gamma), PATIENT).toBe("alpha");
   await sojourn(alpha, "drain");
   for (const host of [gamma, alpha, beta]) await expect.poll(() => takesOver(host), PATIENT).toBe("beta");
+  await gamma.call("label", { domain: "web", group: "late" });
   await gamma.kill9();
   for (const pid of processesOf(gamma.dataDir)) killQuietly(pid);
   await removeFuse(fencingFolder(gamma.dataDir));
   await expect
     .poll(() => beta.call("show", { domain: "web" }), PATIENT)
-    .toMatchObject({ hostName: "beta", state: "running", requires: { rack: "1" } });
+    .toMatchObject({ hostName: "beta", state: "running", group: "late", requires: { rack: "1" } });
 }, 240_000);
 
 test.skipIf(whyMissing("b772e3d4"))(

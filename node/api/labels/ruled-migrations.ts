@@ -51,8 +51,11 @@ export async function isReturn(deps: ApiDeps, peer: string, params: unknown): Pr
   const { domain, to, generation: _, options = {}, ...others } = asked.data;
   const isPlain = Object.keys({ ...others, ...options }).every((option) => RETURN_OPTIONS.has(option));
   if (!isPlain || options.ifBusy?.includes("restart") || hostCalled(deps, to).host !== peer) return false;
+  const isHome = (): boolean => deps.labels.ofDomain(domain, deps.self).home?.host === peer;
   await deps.labels.follow(domain);
-  return deps.labels.ofDomain(domain, deps.self).home?.host === peer;
+  // If the VM has just come from a host of an earlier version, only its ownership history leads to its record.
+  if (!isHome()) await deps.recovery.knowCustody(domain);
+  return isHome();
 }
 
 /** Finds where the running VMs of each group are. A VM that migrates counts for its destination. */

@@ -17,12 +17,13 @@ import {
   newestOf,
   RETURN_WITHIN_MS,
 } from "../../../protocol/labels.ts";
+import { sourceOfArrival } from "../../../storage/metadata/arrival-source.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { KeyedLock } from "../../../storage/turns.ts";
 import { LabelRecords, type LabelRecordsDeps } from "./label-records.ts";
 
 export type ClusterLabelsDeps = Omit<LabelRecordsDeps, "isObsolete" | "onChange"> & {
-  metadata: Pick<Metadata, "labels" | "domains" | "custody">;
+  metadata: Pick<Metadata, "labels" | "domains" | "custody" | "journal" | "replicas">;
   wallMs(): number;
   /** Returns the VM's host by the placement records; undefined if no host has it. */
   ownerOf(domain: string): string | undefined;
@@ -138,7 +139,7 @@ export class ClusterLabels {
       const vm = await metadata.domains.get(domain);
       if (vm?.owner !== self) return false;
       const { generation } = vm;
-      const handovers = (await metadata.custody.list(domain)).map(({ certificate }) => certificate);
+      const handovers = await this.#handoversOf(domain, generation);
       const last = inheritedRecord(this.#about(domain), { self, handovers });
       const before = last?.ofDomain ?? PLAIN_DOMAIN;
       // The right of return ends on arrival. In the same generation, the VM has yet to leave.
@@ -204,6 +205,15 @@ export class ClusterLabels {
     if (owner === undefined) return true;
     const present = this.#about(record.domain).find(({ host }) => host === owner);
     return present !== undefined && compareRevisions(present.revision, record.revision) >= 0;
+  }
+
+  /** The last move is not in the ownership history yet, if the source went down right after it. */
+  async #handoversOf(domain: string, generation: number): Promise<{ from: string; generation: number }[]> {
+    const { self, metadata } = this.#deps;
+    const known = (await metadata.custody.list(domain)).map(({ certificate }) => certificate);
+    if (generation === 1 || known.at(-1)?.generation === generation) return known;
+    const from = await sourceOfArrival(metadata, { self, domain, generation });
+    return from === undefined ? known : [...known, { from, generation }];
   }
 
   #noteGroup(record: LabelRecord): void {

@@ -14,6 +14,7 @@ import {
   verifyChain,
 } from "../../../protocol/custody.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { sourceOfArrival } from "../../../storage/metadata/arrival-source.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { countersigned, custodyCrypto } from "../../network/certificates.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
@@ -24,6 +25,8 @@ import { SignatureChecks } from "./signature-checks.ts";
 export type CustodyKeeperDeps = ControlDeps<"self" | "metadata" | "log"> & {
   asker: Pick<RecoveryAsker, "chain" | "signed">;
   sign: HostSigner;
+  /** Called when this host has learnt a VM's former owners. */
+  onFetched?(domain: string): Promise<void>;
 };
 
 /** Another host's copy of a VM's signed ownership history. `crypto` knows which of its signatures are valid. */
@@ -154,7 +157,8 @@ export class CustodyKeeper {
     if (generation === undefined) return true;
     const chain = await this.chain(domain);
     if (chain.at(-1)?.certificate.generation === generation) return true;
-    const source = await this.#sourceOf(domain, generation);
+    const { metadata, self } = this.#deps;
+    const source = await sourceOfArrival(metadata, { self, domain, generation });
     return source !== undefined && (await this.#fetch(domain, source, chain));
   }
 
@@ -189,6 +193,7 @@ export class CustodyKeeper {
       chain.filter((certificate) => !old.has(certificate)),
       { sync: true },
     );
+    await this.#deps.onFetched?.(domain);
     return true;
   }
 
@@ -223,21 +228,5 @@ export class CustodyKeeper {
       log.debug("a countersignature was not heard", { peer, reason: messageOf(error) });
       return false;
     }
-  }
-
-  async #sourceOf(domain: string, generation: number): Promise<string | undefined> {
-    const { metadata, self } = this.#deps;
-    for (const { role, domain: of, record } of await metadata.journal.list()) {
-      if (
-        role === "destination" &&
-        of === domain &&
-        "source" in record &&
-        record.generation === generation - 1
-      ) {
-        return record.source;
-      }
-    }
-    const replicas = await metadata.replicas.list(domain);
-    return replicas.find((replica) => replica.host !== self && replica.generation === generation - 1)?.host;
   }
 }

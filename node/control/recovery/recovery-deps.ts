@@ -50,7 +50,8 @@ export function recoveryParts(
     peers,
     placements,
     membership,
-  }: Pick<ClusterView, "links" | "peers" | "placements" | "membership">,
+    labels,
+  }: Pick<ClusterView, "labels" | "links" | "peers" | "placements" | "membership">,
   { identity, ...deps }: LocalDeps,
 ): RecoveryDeps {
   const { hostName, metadata, log } = deps;
@@ -65,7 +66,14 @@ export function recoveryParts(
     ...deps,
     self,
     asker,
-    custody: new CustodyKeeper({ self, metadata, asker, sign: hostSigner(privateKey), log }),
+    custody: new CustodyKeeper({
+      self,
+      metadata,
+      asker,
+      sign: hostSigner(privateKey),
+      log,
+      onFetched: (domain) => labels.follow(domain),
+    }),
     nameOf: (host) => (host === self ? hostName : peers.nameOf(host)),
     isMember: (host) => membership.isMember(host),
     members,

@@ -13,7 +13,7 @@ import {
   type LabelRecord,
   RETURN_WITHIN_MS,
 } from "../../../../protocol/labels.ts";
-import { domainRecord } from "../../../contract/metadata-records.ts";
+import { domainRecord, replicaRecord } from "../../../contract/metadata-records.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
 const all = new GossipHosts();
@@ -100,6 +100,14 @@ test("a new record reaches the other hosts by gossip", async () => {
   const heard = [beta, gamma].map(({ labels }) => new Promise((resolve) => labels.onChange(resolve)));
   await alpha.labels.changeDomain("web", () => RULED);
   expect(await Promise.all(heard)).toMatchObject([{ ofDomain: RULED }, { ofDomain: RULED }]);
+});
+
+test("a VM keeps its rules if its source goes down before it has sent the ownership history", async () => {
+  await label(alpha, "web", RULED);
+  await beta.metadata.replicas.put(replicaRecord({ domain: "web", host: alpha.id, generation: 1 }), UNSYNCED);
+  await own(beta, "web", 2);
+  await beta.labels.follow("web");
+  expect(beta.labels.ofDomain("web", beta.id)).toEqual(RULED);
 });
 
 test("a daemon that ended at a VM's arrival continues its record at the next start", async () => {

@@ -16,6 +16,7 @@ import type { Testimony } from "../../../../protocol/recovery.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { CountingStore } from "../../../storage/blocks/counting-store.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { NO_LABELS } from "../labels/no-labels.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
 const all = new GossipHosts({ dialTimeoutMs: 60_000 });
@@ -86,14 +87,17 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
     },
     recovery: { testify: async () => ({ host: alpha.id, guest: "none" }) },
   } as unknown as DataSide;
-  recovery = Recovery.over({ links, membership, placements, peers } as Parameters<typeof Recovery.over>[0], {
-    hostName: "alpha",
-    metadata,
-    clock,
-    log: NO_LOG,
-    data: () => data,
-    identity: { privateKey: alpha.privateKey, hostId: alpha.id },
-  });
+  recovery = Recovery.over(
+    { links, membership, placements, peers, labels: NO_LABELS } as Parameters<typeof Recovery.over>[0],
+    {
+      hostName: "alpha",
+      metadata,
+      clock,
+      log: NO_LOG,
+      data: () => data,
+      identity: { privateKey: alpha.privateKey, hostId: alpha.id },
+    },
+  );
   // The time for the first answer includes no dial then.
   await links.connect(beta.id, RECOVERY_PROTOCOL, AbortSignal.timeout(60_000));
   store.reads = 0;
