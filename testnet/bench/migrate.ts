@@ -15,7 +15,6 @@ import { integer, size } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
-import { copyImage } from "../../node/data/domains/changes/vbd-image.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
@@ -24,7 +23,6 @@ import type { Cluster, ClusterHost } from "../cluster.ts";
 import { processesOf, withDescendants } from "../processes.ts";
 import { BeatListener } from "../qemu/beat-listener.ts";
 import { GuestConsole } from "../qemu/guest-console.ts";
-import { fillSumOf, makeFileSystem } from "../qemu/guest-disk.ts";
 import { guestConfig } from "../qemu/guest-journey.ts";
 import { migrateWhole } from "../qemu/mirror-migration.ts";
 import { DOWNTIME_LIMIT_MS, PlainGuest } from "../qemu/plain-guest.ts";
@@ -33,6 +31,7 @@ import { pauseOf } from "../qemu/stages.ts";
 import { CIPHER, tlsArguments } from "../qemu/tls-keys.ts";
 import { StatusLine } from "../status-line.ts";
 import { pause } from "../waiting.ts";
+import { hasFill, makeFilledDisk } from "./filled-disk.ts";
 import { ProcessMeter } from "./process-meter.ts";
 import { formatSettings, type Settings } from "./settings.ts";
 
@@ -114,16 +113,15 @@ export async function runMigrate(argv: readonly string[]): Promise<boolean> {
   const beats = await BeatListener.listen(netPath);
   const bench = new Bench({ cluster, options, netPath, status });
   try {
-    const image = await bench.makeImage();
     const { executable } = deps.packages;
     const rows: Row[] = [];
     if (options.way.includes("sojourn")) {
-      rows.push(...(await bench.ours(image, "sojourn")));
-      if (options.warm) rows.push(...(await bench.ours(image, "sojourn, warm")));
+      rows.push(...(await bench.ours("sojourn")));
+      if (options.warm) rows.push(...(await bench.ours("sojourn, warm")));
     }
-    if (options.way.includes("qemu")) rows.push(...(await bench.qemusOwn(image, executable, "QEMU")));
-    if (options.way.includes("multifd")) rows.push(...(await bench.qemusOwn(image, executable, "multifd")));
-    if (options.way.includes("rsync") && !options.memoryAlone) rows.push(...(await bench.rsync(image)));
+    if (options.way.includes("qemu")) rows.push(...(await bench.qemusOwn(executable, "QEMU")));
+    if (options.way.includes("multifd")) rows.push(...(await bench.qemusOwn(executable, "multifd")));
+    if (options.way.includes("rsync") && !options.memoryAlone) rows.push(...(await bench.rsync()));
     status.end();
     const settings = Object.fromEntries(options.way.map((way) => [way, SETTINGS[way]]));
     if (options.json) process.stdout.write(`${JSON.stringify({ rows, settings, errors: bench.errors })}\n`);
@@ -145,7 +143,6 @@ class Bench {
   readonly #status: StatusLine;
   #guest: PlainGuest | undefined;
   #domains = 0;
-  #fillSum = 0;
 
   constructor({
     cluster,
@@ -164,16 +161,15 @@ class Bench {
     this.#status = status;
   }
 
-  async makeImage(): Promise<string> {
-    this.#status.update("making the guest's file system");
-    const path = join(this.#cluster.folder, "root.img");
-    await makeFileSystem(path, this.#options.diskSize, { fillBytes: this.#options.fill });
-    this.#fillSum = await fillSumOf(path, this.#options.fill);
+  async #makeDisk(path: string): Promise<string> {
+    this.#status.update("making the guest's disk");
+    await makeFilledDisk(path, this.#options);
     return path;
   }
 
-  async ours(image: string, whose: string): Promise<Row[]> {
+  async ours(whose: string): Promise<Row[]> {
     const name = `linux-${++this.#domains}`;
+    const path = await this.#makeDisk(join(this.#cluster.folder, `${name}.img`));
     const [a, b] = [this.#cluster.host("A"), this.#cluster.host("B")];
     this.#status.update("the guest boots under our daemons");
     const { domain } = await a.call("create", {
@@ -181,7 +177,7 @@ class Bench {
       hypervisor: "qemu",
       memoryBytes: this.#options.memory,
       vbds: [
-        { name: "root", image },
+        { name: "root", path },
         { name: "second", sizeBytes: SECOND_BYTES },
       ],
       config: JSON.stringify(this.#config()),
@@ -207,17 +203,20 @@ class Bench {
     }
     await this.#verify(whose, consoleOf(a));
     await a.call("destroy", { domain: name });
-    for (const { dataDir } of [a, b]) await this.#compare(whose, hostPaths(dataDir).vbdFile(domain, "root"));
+    for (const copy of [path, hostPaths(b.dataDir).vbdFile(domain, "root")]) await this.#compare(whose, copy);
+    // Otherwise the daemons would check these copies while the next way is measured.
+    for (const host of [b, a]) await host.call("purge", { domain, onlyCopy: true });
+    await rm(path, { force: true });
     return rows;
   }
 
-  async qemusOwn(image: string, executable: string, whose: "QEMU" | "multifd"): Promise<Row[]> {
+  async qemusOwn(executable: string, whose: "QEMU" | "multifd"): Promise<Row[]> {
     const isMultifd = whose === "multifd";
     const folder = join(this.#cluster.folder, whose);
     await mkdir(folder);
     const files = (place: string): { name: string; path: string }[] =>
       ["root", "second"].map((name) => ({ name, path: join(folder, `${name}-${place}.img`) }));
-    await copyImage(image, files("here")[0]!.path, { flatten: false });
+    await this.#makeDisk(files("here")[0]!.path);
     await FileBlockStore.create(files("here")[1]!.path, { sizeBytes: SECOND_BYTES }).close();
     this.#status.update("the guest boots on QEMU alone");
     const guest = await PlainGuest.boot({
@@ -263,7 +262,8 @@ class Bench {
    * Measures how long rsync takes to copy the disk of a stopped guest: first to the other host, then back with
    * changed blocks. Returns no rows if rsync is not installed.
    */
-  async rsync(image: string): Promise<Row[]> {
+  async rsync(): Promise<Row[]> {
+    const image = await this.#makeDisk(join(this.#cluster.folder, "root.img"));
     const there = join(this.#cluster.folder, "rsync.img");
     const rows: Row[] = [];
     for (const [way, from, to] of [
@@ -328,10 +328,10 @@ class Bench {
     }
   }
 
-  /** Compares the files that the disk had from the beginning. The guest verifies only what it has written itself. */
+  /** Compares the data that the disk had from the beginning. The guest verifies only what it has written itself. */
   async #compare(whose: string, path: string): Promise<void> {
     this.#status.update(`${whose}: the copy is compared`);
-    if ((await fillSumOf(path, this.#options.fill)) !== this.#fillSum)
+    if (!(await hasFill(path, this.#options)))
       this.errors.push(`${whose}: ${path} differs from the original`);
   }
 
@@ -500,11 +500,11 @@ function parse(argv: readonly string[]): Options {
   const options = new Command("migrate")
     .description("a guest with its disks, there and back: ours, QEMU's own way, rsync")
     .option("--disk-size <size>", "of the disk with the file system", size, 2 * 2 ** 30)
-    .option("--fill <size>", "files that lie on it from the beginning", size, 2 ** 30)
+    .option("--fill <size>", "data that lies on it from the beginning", size, 2 ** 30)
     .option("--memory <size>", "of the guest (default: enough for --memory-in-use)", size)
     .option("--memory-in-use <size>", "that the guest fills, and writes to", size, MEMORY_IN_USE_BYTES)
     .addOption(
-      new Option("--large", "8 GiB of files and 2 GiB of memory in use; needs 50 GiB of space").implies(
+      new Option("--large", "8 GiB of data and 2 GiB of memory in use; needs 30 GiB of space").implies(
         LARGE,
       ),
     )

@@ -37,24 +37,6 @@ export async function makeFileSystem(
   }
 }
 
-/** Returns a checksum of the random files that `makeFileSystem` has made. The guest never touches them, and may run. */
-export async function fillSumOf(path: string, fillBytes: number): Promise<number> {
-  const folder = await mkdtemp(join(tmpdir(), "sojourn-fill-"));
-  const file = join(folder, "file");
-  try {
-    let sum = 0;
-    for (let at = 0; at < fillBytes; at += FILL_FILE_BYTES) {
-      // With `-c`, debugfs does not read the allocation bitmaps, which a running guest leaves inconsistent.
-      await tool("debugfs", ["-c", "-R", `dump /fill${at / FILL_FILE_BYTES} ${file}`, path]);
-      sum = crc32(await readFile(file), sum);
-      await rm(file);
-    }
-    return sum;
-  } finally {
-    await rm(folder, { recursive: true, force: true });
-  }
-}
-
 /** Creates the guest's two disks in a new folder, as files for a QEMU without Sojourn. */
 export async function makeDisks(
   folder: string,
