@@ -4,11 +4,13 @@
  * arguments: it is found as a child of its control process.
  */
 
-import { readdirSync, readFileSync, readlinkSync } from "node:fs";
+import { closeSync, openSync, readdirSync, readlinkSync, readSync } from "node:fs";
 import { sep } from "node:path";
 
 /** The unit of the kernel's CPU times, USER_HZ. It is the same on every machine. */
 export const TICKS_PER_SECOND = 100;
+
+const scratch = Buffer.alloc(16 << 10);
 
 export function processesOf(folder: string): number[] {
   const prefix = folder + sep;
@@ -149,10 +151,18 @@ function statOf(pid: number, tid?: number): string[] | undefined {
   return stat?.slice(stat.lastIndexOf(")") + 2).split(" ");
 }
 
+/** Reads a file of /proc. `readFileSync` would allocate 64 KiB for each, which disturbs a measurement. */
 function read(path: string): string | undefined {
+  let fd: number | undefined;
   try {
-    return readFileSync(path, "latin1");
+    fd = openSync(path, "r");
+    let text = "";
+    for (let count = readSync(fd, scratch); count > 0; count = readSync(fd, scratch))
+      text += scratch.toString("latin1", 0, count);
+    return text;
   } catch {
     return undefined;
+  } finally {
+    if (fd !== undefined) closeSync(fd);
   }
 }

@@ -11,6 +11,11 @@ import { readFileSync } from "node:fs";
 import { type CpuAccount, cpuAccountOf, TICKS_PER_SECOND, threadsOf, withDescendants } from "../processes.ts";
 
 const SAMPLE_EVERY_MS = 50;
+/**
+ * A search reads all processes of the machine, and would take a core from those that are measured. So the meter
+ * searches only in this many samples after a process or thread was started.
+ */
+const SEARCHES = 2;
 /** The names of QEMU's vCPU threads begin with this text, if QEMU has the option `debug-threads=on`. */
 const VCPU_THREAD = "CPU ";
 
@@ -26,11 +31,13 @@ export class ProcessMeter {
   readonly #threads = new Map<number, { pid: number; startSeconds: number; seconds: number }>();
   readonly #startSeconds: number;
   #hasFoundProcess = false;
+  #newestId = "";
+  #searchesLeft = 0;
   readonly #timer: NodeJS.Timeout;
 
   /**
-   * `roots` returns the processes to measure. It is called for each sample, so a process that starts during the
-   * measurement is included from its start.
+   * `roots` returns the processes to measure. It is called again when any process has started, so one that starts
+   * during the measurement is included from its start.
    */
   constructor(roots: () => readonly number[]) {
     this.#roots = roots;
@@ -45,6 +52,7 @@ export class ProcessMeter {
    */
   end({ mayBeNone = false } = {}): number {
     clearInterval(this.#timer);
+    this.#searchesLeft = 1;
     const seconds = this.#sample() - this.#startSeconds;
     if (!this.#hasFoundProcess && !mayBeNone)
       throw new Error("the CPU meter has found no process to measure");
@@ -60,7 +68,8 @@ export class ProcessMeter {
   /** Reads the counters, and returns the time of all measured processes since their starts. */
   #sample(): number {
     const before = this.#processes;
-    this.#processes = accountsOf(withDescendants([...this.#roots(), ...before.keys()]));
+    const known = [...before.keys()];
+    this.#processes = accountsOf(this.#isSearchDue() ? withDescendants([...this.#roots(), ...known]) : known);
     this.#hasFoundProcess ||= this.#processes.size > 0;
     for (const [pid, account] of before)
       if (!this.#processes.has(pid) && !this.#isInherited(account, before))
@@ -68,6 +77,13 @@ export class ProcessMeter {
     for (const pid of this.#processes.keys()) this.#sampleThreads(pid);
     const running = sum([...this.#processes.values()].map(totalOf));
     return running + this.#endedSeconds - sum([...this.#vcpuSeconds.values()]);
+  }
+
+  #isSearchDue(): boolean {
+    const newestId = readFileSync("/proc/loadavg", "latin1").split(" ").at(-1)!;
+    if (newestId !== this.#newestId) this.#searchesLeft = SEARCHES;
+    this.#newestId = newestId;
+    return this.#searchesLeft-- > 0;
   }
 
   /** True if the time of a process that has ended went to an ancestor that is still measured. */
