@@ -15,9 +15,9 @@ const BUFFER_BYTES = 1 << 20;
  * By default, a pipe holds 64 KiB and a socket 208 KiB: less than one chunk of the memory stream. The writer and the reader
  * would take turns, and wake each other several times for each chunk. Does nothing if the system refuses.
  */
-export function enlargeWriteBuffer(socket: Socket | number, bytes = BUFFER_BYTES): void {
+export function enlargeWriteBuffer(socket: Socket, bytes = BUFFER_BYTES): void {
   const calls = bufferCalls();
-  const fd = typeof socket === "number" ? socket : descriptorOf(socket);
+  const fd = descriptorOf(socket);
   if (calls === undefined || calls.control(fd, F_SETPIPE_SZ, bytes) >= 0) return;
   const value = Int32Array.of(bytes);
   // Only root may exceed `net.core.wmem_max`.

@@ -59,17 +59,26 @@ export class MemoryPieces implements Receiver {
   received(bytes: Buffer, length: number): void {
     const gathers = this.#isFirstPass && this.#isFast(length) && length >= LONG_READ_BYTES;
     if (this.#length + length > (gathers ? LONG_CHUNK_SIZE_MAX : MEMORY_CHUNK_SIZE_MAX)) this.#endFrame();
-    if (this.#length + length > this.#frame.length) {
-      const frame = Buffer.allocUnsafeSlow(gathers ? LONG_CHUNK_SIZE_MAX : this.#length + length);
-      this.#frame.copy(frame, 0, 0, this.#length);
-      this.#frame = frame;
-    }
-    this.#length += bytes.copy(this.#frame, this.#length, 0, length);
+    if (this.#length + length > this.#frame.length)
+      this.#enlarge(gathers ? LONG_CHUNK_SIZE_MAX : this.#length + length);
+    // The bytes are elsewhere if there was no `room`, or if that frame has ended since.
+    if (bytes.buffer !== this.#frame.buffer || bytes.byteOffset !== this.#length)
+      bytes.copy(this.#frame, this.#length, 0, length);
+    this.#length += length;
     const address = this.#finder.push(bytes.subarray(0, length)).at(-1)?.address ?? this.#lastAddress;
     if (address < this.#lastAddress) this.#isFirstPass = false;
     this.#lastAddress = address;
     if (!gathers) this.#endFrame();
     else this.#gathering = this.#gathering?.refresh() ?? setTimeout(() => this.#gathered(), GATHER_MS);
+    if (LONG_CHUNK_SIZE_MAX - this.#length >= LONG_READ_BYTES) return;
+    this.#endFrame();
+    this.#enlarge(LONG_CHUNK_SIZE_MAX);
+  }
+
+  /** While reads are gathered, they go straight into their frame. */
+  room(): Buffer | undefined {
+    if (this.#frame.length < LONG_CHUNK_SIZE_MAX) return undefined;
+    return this.#frame.subarray(this.#length, this.#length + READ_BYTES);
   }
 
   /** Yields frames until QEMU ends its stream or `destroy` is called. */
@@ -92,6 +101,12 @@ export class MemoryPieces implements Receiver {
 
   destroy(): void {
     this.#socket.destroy();
+  }
+
+  #enlarge(bytes: number): void {
+    const frame = Buffer.allocUnsafeSlow(bytes);
+    this.#frame.copy(frame, 0, 0, this.#length);
+    this.#frame = frame;
   }
 
   /** Counts bytes that were read, and returns whether the stream flows fast. */

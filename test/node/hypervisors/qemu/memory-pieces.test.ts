@@ -1,3 +1,4 @@
+import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import { connect, createServer, type Socket } from "node:net";
@@ -93,6 +94,30 @@ describe("QEMU's memory stream in frames", () => {
     expect(Math.max(...first)).toBeGreaterThan(3 * MEMORY_CHUNK_SIZE_MAX);
     expect(Math.max(...first)).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);
     expect(Math.max(...second)).toBeLessThanOrEqual(MEMORY_CHUNK_SIZE_MAX);
+  });
+
+  it("reads that go straight into a frame keep their bytes, also after a short read or a silence", async () => {
+    const stream = qemuStreamOf(
+      Array.from({ length: 9000 }, (_, number) => ({ number, page: randomBytes(4096) })),
+    );
+    const reader = pieces.frames();
+    const frames: Uint8Array[] = [];
+    let straightBytes = 0;
+    for (let from = 0, count = 1; from < stream.length; count++) {
+      const room = pieces.room();
+      // The timer ends the frame, although the next read has its place in it already.
+      if (count % 23 === 0)
+        while ((pieces.room()?.byteOffset ?? 0) > 8192) frames.push((await reader.next()).value);
+      const target = room ?? Buffer.alloc(130_000);
+      const length = stream.copy(target, 0, from, from + (count % 31 === 0 ? 100 : 130_000));
+      pieces.received(target, length);
+      from += length;
+      if (room !== undefined) straightBytes += length;
+    }
+    qemu.end();
+    for await (const frame of reader) frames.push(frame);
+    expect(dataIn(Buffer.concat(frames)).equals(stream)).toBe(true);
+    expect(straightBytes).toBeGreaterThan(8 << 20);
   });
 
   it("a slow stream has short frames", async () => {
