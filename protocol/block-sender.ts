@@ -227,7 +227,7 @@ export class BlockSender {
       if (shipment === undefined) break;
       shipments.push(shipment);
     }
-    const roomMin = Math.min(messageBlocksMax, BLOCKS_PER_MESSAGE_MAX, Math.ceil(inFlightBlocksMax / 4));
+    const roomMin = Math.min(messageBlocksMax, Math.ceil(inFlightBlocksMax / 4));
     while (this.#inFlightBlocks + roomMin <= inFlightBlocksMax) {
       const allowance = inFlightBlocksMax - this.#inFlightBlocks;
       const shipment = this.#takeNext(Math.min(allowance, messageBlocksMax));
@@ -294,7 +294,7 @@ export class BlockSender {
     for (let turn = 0; turn <= this.toSend.length; turn++) {
       const vbd = (this.#cursor.vbd + turn) % this.toSend.length;
       const from = turn === 0 ? this.#cursor.block : 0;
-      const runs = this.#gather(vbd, from, Math.min(allowance, BLOCKS_PER_MESSAGE_MAX));
+      const runs = this.#gather(vbd, from, allowance);
       if (runs.length === 0) continue;
       const last = runs[runs.length - 1]!;
       this.#cursor = { vbd, block: last.start + last.count };

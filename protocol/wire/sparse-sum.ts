@@ -28,7 +28,7 @@ const summedWords = new DataView(summed.buffer);
 /**
  * Returns the bytes of a frame that its sparse checksum covers: type and flags (`head`), the body's length, and the
  * body's first `WHOLE_BYTES`. A longer body also gives one word every `STEP_BYTES`, aligned so that its last word is
- * included.
+ * included. A wide body gives none, because its lane sums every byte.
  *
  * `parts` are the body, split in any way. The next call overwrites the result.
  */
@@ -44,7 +44,8 @@ export function sampleOf(head: Uint8Array, parts: readonly Uint8Array[]): Uint8A
     summed.set(piece, to);
     to += piece.length;
   }
-  return summed.subarray(0, sizeBytes > WHOLE_BYTES ? gatherWords(parts, sizeBytes, to) : to);
+  const isSampled = sizeBytes > WHOLE_BYTES && sizeBytes <= FRAME_BODY_SIZE_MAX;
+  return summed.subarray(0, isSampled ? gatherWords(parts, sizeBytes, to) : to);
 }
 
 /** Copies one word every `STEP_BYTES` of the body into `summed`, from offset `to` on. Returns the offset after them. */

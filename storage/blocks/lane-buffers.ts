@@ -5,15 +5,16 @@
  * A buffer has one owner at a time. When it moves on, all older views of it become empty, so they never show other data.
  */
 
-import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
+import { FRAME_BODY_SIZE_MAX, WIDE_DATA_SIZE_MAX } from "../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 
 /** The data begins here. Headers are put just before it. */
 export const DATA_AT = 8 << 10;
-export const DATA_BYTES_MAX = FRAME_BODY_SIZE_MAX;
-export const BUFFER_BYTES = DATA_AT + DATA_BYTES_MAX;
-
-const SPARES_MAX = 24;
+export const DATA_BYTES_MAX = WIDE_DATA_SIZE_MAX;
+/** The two sizes of buffers that are used again. */
+const BUFFER_BYTES = { usual: DATA_AT + FRAME_BODY_SIZE_MAX, wide: DATA_AT + DATA_BYTES_MAX } as const;
+/** A thread keeps at most this much in unused buffers of each size. */
+const SPARE_BYTES_MAX = 32 << 20;
 /** A shorter read or write takes less time than passing it to a thread. */
 const THREAD_BYTES_MIN = 64 << 10;
 
@@ -21,11 +22,18 @@ const THREAD_BYTES_MIN = 64 << 10;
 type Contents = { dataBytes: number; sums?: Uint32Array };
 
 const inUse = new WeakMap<ArrayBufferLike, Contents>();
-const spares: ArrayBuffer[] = [];
+/** Unused buffers by their size. Each thread has its own. */
+const spares = new Map<number, ArrayBuffer[]>(Object.values(BUFFER_BYTES).map((bytes) => [bytes, []]));
+
+/** Returns a spare or new buffer with room for this much data. */
+export function bufferFor(dataBytes: number): ArrayBuffer {
+  const bytes = DATA_AT + dataBytes <= BUFFER_BYTES.usual ? BUFFER_BYTES.usual : BUFFER_BYTES.wide;
+  return takeSpare(bytes) ?? new ArrayBuffer(bytes);
+}
 
 /** Returns a buffer for data to send on a lane (a parallel connection). */
 export function takeBuffer(dataBytes: number): Buffer<ArrayBuffer> {
-  const buffer = spares.pop() ?? new ArrayBuffer(BUFFER_BYTES);
+  const buffer = bufferFor(dataBytes);
   inUse.set(buffer, { dataBytes });
   return Buffer.from(buffer, DATA_AT, dataBytes);
 }
@@ -68,13 +76,14 @@ export function recycle({ buffer }: Uint8Array): void {
 }
 
 export function addSpare(buffer: ArrayBuffer): void {
-  if (buffer.byteLength === BUFFER_BYTES && spares.length < SPARES_MAX) spares.push(buffer);
+  const alike = spares.get(buffer.byteLength);
+  if (alike !== undefined && (alike.length + 1) * buffer.byteLength <= SPARE_BYTES_MAX) alike.push(buffer);
 }
 
-export function takeSpare(): ArrayBuffer | undefined {
-  return spares.pop();
+export function takeSpare(bufferBytes: number): ArrayBuffer | undefined {
+  return spares.get(bufferBytes)?.pop();
 }
 
 export function dropSpares(): void {
-  spares.length = 0;
+  for (const alike of spares.values()) alike.length = 0;
 }

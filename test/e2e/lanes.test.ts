@@ -8,6 +8,7 @@ import { formatReport } from "../../node/cli/migrate.ts";
 import { POINTS_PROTOCOL, RESTORE_PROTOCOL } from "../../protocol/limits.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
+import { guestIsFilled } from "../../testnet/guest.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed, FILL_BYTES, sha256, sojournJson, vbdPath } from "./hosts.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
@@ -36,6 +37,24 @@ test("a migration goes on after a cut lane, keeps its limit, and reports its con
   expect(report.totalMs).toBeGreaterThan((FILL_BYTES / options.bandwidthMaxBytesPerSecond) * 900);
   expect(formatReport(report)).toContain("3 connections for the disks, 3 for the memory; limited by the");
   await beta.call("destroy", { domain: "web" });
+});
+
+test("a busy guest's disk and memory arrive in wide messages, although a lane is cut among them", async () => {
+  await alpha.call("create", {
+    name: "wide",
+    hypervisor: "wasm",
+    memoryBytes: 48 * MIB,
+    vbds: [{ name: "root", sizeBytes: 128 * MIB }],
+    config: JSON.stringify({ workload: "web", fillBytes: 96 * MIB, touchedMemoryBytes: 32 * MIB }),
+  });
+  await guestIsFilled(alpha, { domain: "wide", onFigures: () => undefined });
+  const log = new FaultLog(alpha);
+  // The first 16 messages are queued before there is a lane, so they are not wide.
+  await alpha.call("arm-fault", { point: "lane-sending", action: "throw:22" });
+  await alpha.call("migrate", { domain: "wide", to: "beta" });
+  await log.laneLost();
+  await expectUnharmed(beta, "wide");
+  await beta.call("destroy", { domain: "wide" });
 });
 
 test("a stalled lane holds up neither a cancel nor the daemon's exit", async () => {

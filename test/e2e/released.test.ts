@@ -223,6 +223,26 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       await machineWorks(alpha);
     });
 
+    test.runIf(version === "b772e3d4")(
+      "a guest with more memory than a released host's page cache moves there and back over a slow link",
+      async () => {
+        const config = JSON.stringify({ workload: "web", fillBytes: 1 << 20, touchedMemoryBytes: 2 << 20 });
+        const vbds = [{ name: "root", sizeBytes: 16 << 20 }];
+        await alpha.call("create", {
+          name: "large",
+          hypervisor: "wasm",
+          memoryBytes: 300 << 20,
+          vbds,
+          config,
+        });
+        const options = { bandwidthMaxBytesPerSecond: 8 << 20 };
+        await alpha.call("migrate", { domain: "large", to: "beta", options });
+        await beta.call("migrate", { domain: "large", to: "alpha", options });
+        await expectUnharmed(alpha, "large");
+        await alpha.call("destroy", { domain: "large" });
+      },
+    );
+
     test("the last host is upgraded while a domain arrives there, and the domain runs", async () => {
       await beta.call("arm-fault", { point: "destination-owner-persisted", action: "kill" });
       const arrival = alpha.call("migrate", { domain: "visitor", to: "beta" });

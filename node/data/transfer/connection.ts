@@ -79,8 +79,8 @@ export class BulkConnection {
     return this.#lanes?.receiving(channel, this.connection) ?? channel;
   }
 
-  get lanes(): Readonly<Pick<SendingChannel, "hasLanes" | "lanesMax" | "load">> {
-    return this.#sending ?? { hasLanes: false, lanesMax: 0, load: 0 };
+  get lanes(): Readonly<Pick<SendingChannel, "hasLanes" | "wideLanes" | "lanesMax" | "load">> {
+    return this.#sending ?? { hasLanes: false, wideLanes: 0, lanesMax: 0, load: 0 };
   }
 
   /** Allocates a buffer for a frame's data. A lane sends it without copying, which leaves the buffer empty. */

@@ -175,7 +175,7 @@ export class IncomingMigrations {
         },
         misfit: ({ message }) => ({ type: "refuse", code: "PEER_VERSION", reason: message }),
       },
-      { decoder: codec.decodeSource() },
+      { decoder: codec.decodeSource({ takesWide: true }) },
     );
     const patience = setTimeout(
       () => session.end(new Error("the source sent no message")),

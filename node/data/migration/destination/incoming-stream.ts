@@ -85,7 +85,7 @@ export class IncomingStream {
   }
 
   async #read(frames: AsyncIterable<Uint8Array>, unpacking: UnpackingStream): Promise<void> {
-    const decoder = codec.decodeSource();
+    const decoder = codec.decodeSource({ takesWide: true });
     // True after a page was not found, until the source sends the stream again from there.
     let isBehind = false;
     for await (const frame of frames) {

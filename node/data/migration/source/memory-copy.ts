@@ -20,7 +20,7 @@ import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { agreedBanks, banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
-import type { Session } from "../session.ts";
+import type { PackFrame, Session } from "../session.ts";
 import { ChangesChoice } from "./changes-choice.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
@@ -315,11 +315,12 @@ export class MemoryCopy {
       const way = { pace: () => paceFrom(bulk.pace(), this.#link.pace) };
       stream.gauge.interrupted();
       stream.judge.goOn();
-      void stream.relay.sendOn(channel, offset, async (frame, options) => {
+      const pack: PackFrame = async (frame, options) => {
         const packed = await packer.pack(frame, way, options);
         stream.gauge.sent(lengthOf(packed));
         return packed;
-      });
+      };
+      void stream.relay.sendOn(channel, offset, pack, () => bulk.lanes.wideLanes > 0);
     } catch (error) {
       // A session cannot go on without its memory stream. End the session; the next one tries again.
       session.end(toError(error));

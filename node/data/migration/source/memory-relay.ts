@@ -4,7 +4,12 @@
  * waits; the guest runs on.
  */
 
-import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import {
+  LONG_CHUNK_SIZE_MAX,
+  MEMORY_CHUNK_SIZE_MAX,
+  WIDE_DATA_SIZE_MAX,
+} from "../../../../protocol/limits.ts";
+import { takeBuffer } from "../../../../storage/blocks/lane-buffers.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
@@ -20,6 +25,8 @@ import type { MemoryPages } from "./memory-pages.ts";
  * link, at most this much is sent again.
  */
 const RETAINED_BYTES_MAX = 16 << 20;
+/** With this much in flight, lanes have work, so the next message can wait until it is wide. */
+const BUSY_BYTES = RETAINED_BYTES_MAX / 4;
 
 /**
  * Before a freeze, the bytes in flight are limited to what the link carries in this time. With a lower limit, the
@@ -72,6 +79,7 @@ export class MemoryRelay {
   /** Present limit of the bytes that are kept. When it is reached, the hypervisor's stream has to wait. */
   #window = RETAINED_BYTES_MAX;
   #isNarrow = false;
+  #isFirstPass = true;
   /** How fast the destination's hypervisor takes the stream: the best of the latest measurements. */
   #rate = { sinceMs: 0, bytes: 0, bytesPerMs: 0 };
   /** The stream's length so far: how many bytes the hypervisor has produced. */
@@ -142,9 +150,14 @@ export class MemoryRelay {
 
   /**
    * Sends the stream from `offset` on, until the channel is lost or a newer one replaces it. `pack` returns what to
-   * send instead of a frame.
+   * send instead of a frame. `takesWide` says whether the channel takes wide messages now.
    */
-  async sendOn(channel: Channel, offset: number, pack: PackFrame = async (frame) => frame): Promise<void> {
+  async sendOn(
+    channel: Channel,
+    offset: number,
+    pack: PackFrame = async (frame) => frame,
+    takesWide = (): boolean => false,
+  ): Promise<void> {
     const packing = new PackingStream();
     this.#channel = channel;
     this.forget(offset);
@@ -153,7 +166,8 @@ export class MemoryRelay {
     let sending = Promise.resolve();
     try {
       while (this.#channel === channel && !this.#stopped) {
-        const chunk = this.#nextChunk();
+        const isWide = this.#isFirstPass && this.#pages?.mayLeaveOut() !== true && takesWide();
+        const chunk = isWide ? this.#nextWideChunk() : this.#nextChunk();
         if (chunk === undefined) {
           await Promise.all([this.#change(), sending]);
           continue;
@@ -186,6 +200,8 @@ export class MemoryRelay {
    * flight.
    */
   shorten(): void {
+    this.#isFirstPass = false;
+    this.#wakeUp();
     if (!this.#isNarrow) this.#window = Math.min(RETAINED_BYTES_MAX, this.#standstillBytes());
   }
 
@@ -292,6 +308,20 @@ export class MemoryRelay {
     }
     const whole = { offset: part.offset, data: parts.length === 1 ? part.data : Buffer.concat(parts) };
     return { ...whole, data: whole.data.subarray(0, this.#pages.lengthOf(whole)) };
+  }
+
+  /** Joins the unsent chunks in a lane's buffer. A lane needs that copy anyway, because the chunks are kept. */
+  #nextWideChunk(): Chunk | undefined {
+    const offset = this.#sent;
+    const length = Math.min(this.#produced - offset, WIDE_DATA_SIZE_MAX);
+    if (length < WIDE_DATA_SIZE_MAX && offset - this.#taken >= BUSY_BYTES) return undefined;
+    if (length < MEMORY_CHUNK_SIZE_MAX) return this.#nextChunk();
+    const data = takeBuffer(length);
+    for (const chunk of this.#retained) {
+      const [from, to] = [Math.max(offset, chunk.offset), Math.min(offset + length, endOf(chunk))];
+      if (from < to) data.set(chunk.data.subarray(from - chunk.offset, to - chunk.offset), from - offset);
+    }
+    return { offset, data };
   }
 
   #measure(): void {

@@ -38,6 +38,7 @@ import type { Refusal } from "./refusal.ts";
 import type { SourceDeps, SourceOptions, SourceRun } from "./source-deps.ts";
 import { SourceMeter } from "./source-figures.ts";
 import { TravellingReplication } from "./travelling-replication.ts";
+import { wideWindow } from "./wide-window.ts";
 
 /** With fewer blocks, a message would compress badly. */
 const MESSAGE_BLOCKS_MIN = 16;
@@ -109,7 +110,7 @@ export class SourceDriver {
     return this.#machine.state;
   }
 
-  /** Returns the context, adapted to the phase, to the present bandwidth limit and to the deadline. */
+  /** Returns the context, adapted to the phase, to the lanes, to the present bandwidth limit and to the deadline. */
   #contextIn({ phase }: SourceState): SourceContext {
     const { pieceBytesMax } = this.#limiter;
     const { writeSlowdownMax = 0 } = this.context;
@@ -120,9 +121,11 @@ export class SourceDriver {
       const { inFlightBlocksMax, messageBlocksMax } = this.#pushes;
       return { ...this.context, inFlightBlocksMax, messageBlocksMax: Math.min(blocks, messageBlocksMax) };
     }
-    if (!isSlowed && !areSmall) return this.context;
+    const lanes = phase === "pre-copy" ? (this.#link.connection?.lanes.wideLanes ?? 0) : 0;
+    if (!isSlowed && !areSmall && lanes === 0) return this.context;
     return {
       ...this.context,
+      ...(lanes > 0 && wideWindow(this.context.inFlightBlocksMax, lanes)),
       ...(areSmall && { messageBlocksMax: blocks }),
       ...(isSlowed && { writeSlowdownMax: this.#writeSlowdown }),
     };

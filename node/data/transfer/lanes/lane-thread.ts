@@ -6,7 +6,7 @@
 import { Socket } from "node:net";
 import { connect, createServer, type TLSSocket } from "node:tls";
 import { parentPort, workerData } from "node:worker_threads";
-import { BUFFER_BYTES, DATA_AT, DATA_BYTES_MAX } from "../../../../storage/blocks/lane-buffers.ts";
+import { addSpare, bufferFor, DATA_AT, DATA_BYTES_MAX } from "../../../../storage/blocks/lane-buffers.ts";
 import { crc32, encodeSums, sumsOf } from "../../../../storage/sums/block-sum.ts";
 import { readInto } from "../../../network/tls-reading.ts";
 import {
@@ -29,6 +29,9 @@ const NO_CERTIFICATES = { ca: [], rejectUnauthorized: true, checkServerIdentity:
 const BEAT_MS = 200;
 /** The receiver stops reading while the main thread has not taken this many frames. */
 const UNTAKEN_MAX = 4;
+const SHORT_BYTES = 256 << 10;
+/** Node encrypts a whole write before it sends any of it. This much stays in the processor's cache meanwhile. */
+const WRITE_BYTES = 528 << 10;
 
 const port = parentPort!;
 const { role, fd, key, stallTimeoutMs } = workerData as ThreadStart;
@@ -101,8 +104,9 @@ class Sender {
   /** Writes one thing at a time, because Node would copy waiting writes together. */
   #write(bytes: Buffer, written?: () => void): void {
     this.#isWriting = true;
-    this.#tls.write(bytes, (error) => {
+    this.#tls.write(bytes.subarray(0, WRITE_BYTES), (error) => {
       if (error) return;
+      if (bytes.length > WRITE_BYTES) return this.#write(bytes.subarray(WRITE_BYTES), written);
       this.#isWriting = false;
       written?.();
       this.#sendNext();
@@ -117,7 +121,6 @@ function bareHeader(kind: number): Buffer {
 class Receiver {
   readonly #tls: TLSSocket;
   readonly #header = Buffer.alloc(HEADER_BYTES);
-  readonly #spares: ArrayBuffer[] = [];
   /** Undefined while a header arrives. */
   #frame: LaneFrame | undefined;
   /** The part of the header or frame that has not arrived yet. */
@@ -157,10 +160,7 @@ class Receiver {
       return;
     }
     // Give a short frame a short buffer: consumers limit their memory by frame length, not by buffer size.
-    const buffer =
-      dataBytes < DATA_BYTES_MAX / 4
-        ? new ArrayBuffer(DATA_AT + dataBytes)
-        : (this.#spares.pop() ?? new ArrayBuffer(BUFFER_BYTES));
+    const buffer = dataBytes < SHORT_BYTES ? new ArrayBuffer(DATA_AT + dataBytes) : bufferFor(dataBytes);
     this.#frame = { ...announced, buffer };
     this.#room = bytesOf(this.#frame);
   }
@@ -173,7 +173,7 @@ class Receiver {
   }
 
   #taken(spare: ArrayBuffer | undefined): void {
-    if (spare !== undefined) this.#spares.push(spare);
+    if (spare !== undefined) addSpare(spare);
     if (--this.#untaken < UNTAKEN_MAX) this.#tls.resume();
   }
 

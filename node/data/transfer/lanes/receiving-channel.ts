@@ -2,8 +2,9 @@
 
 import { toError } from "../../../../protocol/errors.ts";
 import { ReceivingOrder } from "../../../../protocol/lane-order.ts";
-import { BUFFER_BYTES, noteReceived, takeSpare } from "../../../../storage/blocks/lane-buffers.ts";
+import { noteReceived, takeSpare } from "../../../../storage/blocks/lane-buffers.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
+import { ANNOUNCEMENT_BYTES, FrameJoiner } from "./cut-frames.ts";
 import type { Lane } from "./lane.ts";
 import { LanedChannel, MARK_BYTES, POSITION_BYTES } from "./laned-channel.ts";
 import { bytesOf } from "./wire.ts";
@@ -13,6 +14,8 @@ export class ReceivingChannel extends LanedChannel {
   readonly #streamFrames = this.stream.frames();
   #streamState: "idle" | "reading" | "ended" | Error = "idle";
   #mark: Buffer | undefined;
+  /** Set while the pieces of a wide frame arrive on the stream. */
+  #joiner: FrameJoiner | undefined;
 
   add(lane: Lane, mark: Buffer): void {
     this.#mark ??= mark;
@@ -47,14 +50,13 @@ export class ReceivingChannel extends LanedChannel {
       const next = this.#order.take();
       if (next !== undefined) {
         const { frame, lane } = next;
-        lane?.post({
-          type: "taken",
-          spare: frame.buffer.byteLength === BUFFER_BYTES ? takeSpare() : undefined,
-        });
+        lane?.post({ type: "taken", spare: takeSpare(frame.buffer.byteLength) });
         yield frame;
         continue;
       }
       if (this.#streamState instanceof Error) throw this.#streamState;
+      if (this.#streamState === "ended" && this.#joiner !== undefined)
+        throw this.lost("the connection ended within a frame");
       if (this.#streamState === "ended") return;
       if (!this.#order.isStreamAhead) this.#readStream();
       else if (this.lanes.size === 0) throw this.lost("a frame was lost with its connection");
@@ -79,10 +81,18 @@ export class ReceivingChannel extends LanedChannel {
   }
 
   #fromStream(frame: Uint8Array): void {
-    const isSkip =
-      frame.length === MARK_BYTES + POSITION_BYTES && this.#mark?.equals(frame.subarray(0, MARK_BYTES));
-    if (isSkip) this.#order.skipTo(Buffer.from(frame).readUIntBE(MARK_BYTES, POSITION_BYTES));
-    else this.#order.fromStream({ frame });
+    const isMarked = (length: number): boolean =>
+      frame.length === length && this.#mark?.equals(frame.subarray(0, MARK_BYTES)) === true;
+    if (isMarked(MARK_BYTES + POSITION_BYTES)) {
+      this.#order.skipTo(Buffer.from(frame).readUIntBE(MARK_BYTES, POSITION_BYTES));
+    } else if (isMarked(ANNOUNCEMENT_BYTES)) {
+      this.#joiner = new FrameJoiner(Buffer.from(frame));
+    } else {
+      const whole = this.#joiner === undefined ? frame : this.#joiner.add(frame);
+      if (whole === undefined) return;
+      this.#joiner = undefined;
+      this.#order.fromStream({ frame: whole });
+    }
   }
 
   #arrive(note: () => void): void {

@@ -17,7 +17,9 @@ import type { FaultPoints } from "../../../errors/fault-points.ts";
 import { sizeOf } from "../../../network/framing.ts";
 import type { Channel, Connection, Pace } from "../../../network/network.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
+import { compressionFor } from "../packing/level.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
+import { cutFrame, STREAM_FRAME_BYTES_MAX } from "./cut-frames.ts";
 import type { Lane } from "./lane.ts";
 import { LanedChannel, MARK_BYTES, POSITION_BYTES } from "./laned-channel.ts";
 import { FAST_BYTES_PER_SECOND, type LanePolicy, lanesWanted, WORTH } from "./policy.ts";
@@ -86,6 +88,20 @@ export class SendingChannel extends LanedChannel {
     return this.#carriers.size > 0 && this.isOpen && this.#deps.transfer.isUrgent?.() !== true;
   }
 
+  /**
+   * How many lanes would take wide messages now, which cost the main thread less. They are never compressed, so this
+   * is 0 while compression would save time.
+   */
+  get wideLanes(): number {
+    if (!this.hasLanes) return 0;
+    const { policy, transfer, cores } = this.#deps;
+    const pace = policy.isForced ? undefined : (this.pace() ?? this.#connection.pace());
+    const linkBytesPerSecond = Math.min(pace?.bytesPerSecond ?? Infinity, transfer.limiter.bytesPerSecond);
+    if (linkBytesPerSecond < FAST_BYTES_PER_SECOND) return 0;
+    const compression = compressionFor({ linkBytesPerSecond, spareCores: cores.count, slowness: 1 });
+    return compression === undefined ? this.#carriers.size : 0;
+  }
+
   /** Returns the best recent total speed of the lanes, so that a briefly busy host does not look like a slow link. */
   pace(): Pace | undefined {
     const paces = this.#reviews.flatMap(({ pace }) => pace ?? []);
@@ -99,7 +115,8 @@ export class SendingChannel extends LanedChannel {
       signal?.throwIfAborted();
       if (this.#fitsLane(parts) && (await this.#sendOnLane(parts))) return;
       await this.#skip();
-      await this.stream.send(parts);
+      const isWide = this.lanesMax > 0 && sizeOf(parts) > STREAM_FRAME_BYTES_MAX;
+      for (const piece of isWide ? cutFrame(parts, this.#mark) : [parts]) await this.stream.send(piece);
       this.#order.onStream();
     }, signal);
   }

@@ -25,7 +25,7 @@ test.each([
   const connection = {
     pace: () => ({ bytesPerSecond: 1e9, isNear: seen.isNear }),
     bytesSent: () => 0,
-    lanes: { hasLanes: true, lanesMax: 2, load: seen.laneLoad },
+    lanes: { wideLanes: 0, hasLanes: true, lanesMax: 2, load: seen.laneLoad },
   };
   expect(causeOf({ ...seen, connection }, seen)).toBe(cause);
 });

@@ -94,6 +94,30 @@ test.each([false, true])(
   },
 );
 
+test("a wide frame arrives whole, also if it can no longer take a lane", async () => {
+  let isUrgent = false;
+  const { open } = await twoHosts(forced(1));
+  const { sender, frames, pass } = await open({ transfer: { ...LARGE, isUrgent: () => isUrgent } });
+  expect(sender.wideLanes).toBe(0);
+  await pass();
+  const wide = [Buffer.from("head"), randomBytes(4 * MIB)];
+  for (isUrgent of [false, true, false]) {
+    expect(sender.wideLanes).toBe(isUrgent ? 0 : 1);
+    const [{ value }] = await Promise.all([frames.next(), sender.send(wide)]);
+    expect(Buffer.concat(wide).equals(value)).toBe(true);
+  }
+});
+
+test.each([1e6, 200e6])(
+  "messages are not wide at %d B/s, where compression saves time",
+  async (bytesPerSecond) => {
+    const { open } = await twoHosts(forced(1));
+    const { sender, pass } = await open({ transfer: { ...LARGE, limiter: { bytesPerSecond } } });
+    await pass();
+    expect([sender.hasLanes, sender.wideLanes]).toEqual([true, 0]);
+  },
+);
+
 test("a buffer moves without a copy, and arrives with its sums; idle lanes end, and come again", async () => {
   const { open, near, far } = await twoHosts(forced(1));
   const { sender, frames, pass } = await open();
@@ -217,7 +241,7 @@ test("a certificate does not replace the key, whatever the environment says", as
 
 test.each([
   { dataBytes: 4096, reason: /wrong checksum/ },
-  { dataBytes: 2 * MIB, reason: /a frame of/ },
+  { dataBytes: 4 * MIB + 1, reason: /a frame of/ },
 ])("a bad frame ends its lane, and is not passed on: $reason", async ({ dataBytes, reason }) => {
   const [socket, far] = await socketPair();
   const lane = new Lane(far, { ...KEYED, role: "receiver" });
