@@ -74,8 +74,12 @@ type Row = {
   /** The most memory that a data process of the two daemons has had since its start. */
   daemonBytes?: number;
   /** The CPU time of each host's busiest thread, in a daemon or in QEMU. */
-  busiestSeconds?: { source: number; destination: number };
+  busiestSeconds?: ByHost;
+  /** The same among the processes' main threads, whose work further lanes do not share. */
+  mainSeconds?: ByHost;
 };
+
+type ByHost = { source: number; destination: number };
 
 type Figures = Omit<Row, "way" | "guestSpeed" | "cpuSeconds">;
 
@@ -309,11 +313,12 @@ class Bench {
     const figures = await work();
     const cpuSeconds = meter.end();
     const [end] = await workOf(after(), 0);
-    const busiestSeconds = {
-      source: meter.busiestSeconds((pid) => source.includes(pid)),
-      destination: meter.busiestSeconds((pid) => !source.includes(pid)),
-    };
-    return { way, ...figures, busiestSeconds, guestSpeed: speedOf(start, end) / usualSpeed, cpuSeconds };
+    const busiest = (counts: (pid: number, tid: number) => boolean): ByHost => ({
+      source: meter.busiestSeconds((pid, tid) => source.includes(pid) && counts(pid, tid)),
+      destination: meter.busiestSeconds((pid, tid) => !source.includes(pid) && counts(pid, tid)),
+    });
+    const threads = { busiestSeconds: busiest(() => true), mainSeconds: busiest((pid, tid) => pid === tid) };
+    return { way, ...figures, ...threads, guestSpeed: speedOf(start, end) / usualSpeed, cpuSeconds };
   }
 
   async #verify(whose: string, path: string): Promise<void> {
@@ -427,6 +432,11 @@ function gigabytesOf({ diskBytes, memoryBytes = 0 }: Row): number {
   return (diskBytes + memoryBytes) / 1e9;
 }
 
+function perGigabyte(row: Row, seconds: ByHost | undefined): string {
+  if (seconds === undefined) return NOTHING;
+  return [seconds.source, seconds.destination].map((each) => (each / gigabytesOf(row)).toFixed(2)).join(", ");
+}
+
 const COLUMNS: readonly Column<Row>[] = [
   { title: "WAY", cell: ({ way }) => way },
   { title: "TOTAL", align: "right", cell: ({ totalMs }) => formatDuration(totalMs) },
@@ -457,16 +467,8 @@ const COLUMNS: readonly Column<Row>[] = [
     align: "right",
     cell: ({ daemonBytes }) => (daemonBytes === undefined ? NOTHING : formatSize(daemonBytes)),
   },
-  {
-    title: "BUSIEST THREAD S/GB",
-    align: "right",
-    cell: ({ busiestSeconds: busiest, ...row }) =>
-      busiest === undefined
-        ? NOTHING
-        : [busiest.source, busiest.destination]
-            .map((seconds) => (seconds / gigabytesOf(row)).toFixed(2))
-            .join(", "),
-  },
+  { title: "BUSIEST THREAD S/GB", align: "right", cell: (row) => perGigabyte(row, row.busiestSeconds) },
+  { title: "MAIN THREAD S/GB", align: "right", cell: (row) => perGigabyte(row, row.mainSeconds) },
   {
     title: "CEILING",
     align: "right",
@@ -490,7 +492,7 @@ function report(rows: readonly Row[], settings: Settings, errors: readonly strin
     ...ratios(rows),
     formatSettings(settings),
     "the threads that run the guest's code are not counted among the processors' seconds\n",
-    "BUSIEST THREAD: of the source, and of the destination\n",
+    "BUSIEST THREAD, MAIN THREAD: of the source, and of the destination\n",
     "CEILING is calculated, not measured: the rate at which the busier of the two would fill a core\n",
     ...errors.map((error) => `${error}\n`),
   ].join("");

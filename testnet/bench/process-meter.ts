@@ -59,10 +59,10 @@ export class ProcessMeter {
     return seconds;
   }
 
-  /** Returns the CPU seconds of the busiest thread in the chosen processes. Call it after `end`. */
-  busiestSeconds(isChosen: (pid: number) => boolean): number {
-    const threads = [...this.#threads.values()].filter(({ pid }) => isChosen(pid));
-    return Math.max(0, ...threads.map(({ startSeconds, seconds }) => seconds - startSeconds));
+  /** Returns the CPU seconds of the busiest of the chosen threads. Call it after `end`. */
+  busiestSeconds(isChosen: (pid: number, tid: number) => boolean): number {
+    const threads = [...this.#threads].filter(([tid, { pid }]) => isChosen(pid, tid));
+    return Math.max(0, ...threads.map(([, { startSeconds, seconds }]) => seconds - startSeconds));
   }
 
   /** Reads the counters, and returns the time of all measured processes since their starts. */
