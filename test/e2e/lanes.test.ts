@@ -5,19 +5,26 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
 import { formatReport } from "../../node/cli/migrate.ts";
-import { POINTS_PROTOCOL, RESTORE_PROTOCOL } from "../../protocol/limits.ts";
+import { LAYERS_PROTOCOL, POINTS_PROTOCOL, RESTORE_PROTOCOL } from "../../protocol/limits.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { guestIsFilled } from "../../testnet/guest.ts";
+import { isInstalled } from "../../testnet/is-installed.ts";
 import { until } from "../../testnet/waiting.ts";
+import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { createDomain, expectUnharmed, FILL_BYTES, sha256, sojournJson, vbdPath } from "./hosts.ts";
+import { qemuImg } from "./qcow2-images.ts";
+import { CAN_RUN_QEMU } from "./sector-stage.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 
 const MIB = 1 << 20;
 
 startTwoHosts({
   env: { SOJOURN_LANES: "2" },
-  config: { migration: { reconnectDelayMs: { min: 10, max: 1000 } } },
+  config: {
+    migration: { reconnectDelayMs: { min: 10, max: 1000 } },
+    ...(CAN_RUN_QEMU && { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } }),
+  },
 });
 
 function hasReceivedOnLanes({ logPath }: ClusterHost, protocol: string): boolean {
@@ -68,6 +75,24 @@ test("a stalled lane holds up neither a cancel nor the daemon's exit", async () 
   await beta.restart();
   await expectUnharmed(alpha, "db");
   await alpha.call("destroy", { domain: "db" });
+});
+
+test.runIf(CAN_RUN_QEMU && isInstalled("qemu-img"))("a base image travels on lanes", async () => {
+  const [base, path] = [join(cluster.folder, "base.raw"), join(cluster.folder, "cloud.qcow2")];
+  writeFileSync(base, randomBytes(4 * MIB).fill(0, 0, 512));
+  await qemuImg("create", "-f", "qcow2", "-b", base, "-F", "raw", path);
+  const vbds = [{ name: "root", path }];
+  await alpha.call("create", {
+    name: "cloud",
+    hypervisor: "qemu",
+    memoryBytes: 32 * MIB,
+    config: "{}",
+    vbds,
+  });
+  await alpha.call("migrate", { domain: "cloud", to: "beta" });
+  await beta.call("destroy", { domain: "cloud" });
+  expect(hasReceivedOnLanes(beta, LAYERS_PROTOCOL)).toBe(true);
+  await qemuImg("compare", "-F", "raw", await vbdPath(beta, "cloud"), base);
 });
 
 test("recovery points keep their undo logs, and a restore brings the older point back", async () => {

@@ -506,9 +506,7 @@ function parse(argv: readonly string[]): Options {
     .option("--memory <size>", "of the guest (default: enough for --memory-in-use)", size)
     .option("--memory-in-use <size>", "that the guest fills, and writes to", size, MEMORY_IN_USE_BYTES)
     .addOption(
-      new Option("--large", "8 GiB of data and 2 GiB of memory in use; needs 30 GiB of space").implies(
-        LARGE,
-      ),
+      new Option("--large", "8 GiB of data and 2 GiB of memory in use; needs 30 GiB of space").implies(LARGE),
     )
     .option("--memory-alone", "small disks, which QEMU does not copy")
     .addOption(
