@@ -33,7 +33,14 @@ export function obstaclesIn({ self, order, records, answers, nameOf }: Poll): Ob
     if (host !== self && holdsLock(turn)) return [{ verdict: "wait", says: `${name} is being serviced` }];
     return answer.kind === "older" ? [olderVersion(name)] : answer.objections;
   });
-  return all.filter(({ risk }) => risk === undefined || !order.accepted.includes(risk));
+  return unaccepted(order, all);
+}
+
+export function unaccepted(
+  { accepted }: Pick<Order, "accepted">,
+  objections: readonly Objection[],
+): Objection[] {
+  return objections.filter(({ risk }) => risk === undefined || !accepted.includes(risk));
 }
 
 export function olderVersion(name: string): Objection {

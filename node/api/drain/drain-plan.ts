@@ -120,6 +120,7 @@ export function moveOf(
     name,
     to: { host, hostName },
     why,
+    ...(offer.losesPoints && { losesPoints: true }),
     bytes: offer.bytes,
     readBytes: compared.reduce((sum, { bytes }) => sum + bytes, 0),
     notes: [...warnings, ...offer.notes].map((note) => `${hostName}: ${note}`),

@@ -32,7 +32,7 @@ export type Offered = Traveller & {
 };
 
 /** `vbds`: what would be sent of each disk and base image. `notes` do not count against the host. */
-export type HostOffer = Offer & { vbds: readonly PlanVbd[]; notes: readonly string[] };
+export type HostOffer = Offer & { vbds: readonly PlanVbd[]; notes: readonly string[]; losesPoints: boolean };
 
 const EARLIER_VERSION =
   "it runs an earlier version: its room is not added up, and the way back needs `sojourn allow` there";
@@ -114,6 +114,7 @@ export class Offers {
       vbds,
       bytes: vbds.reduce((sum, { bytes }) => sum + bytes, 0),
       room: probe.room ?? [],
+      losesPoints: answer.effects?.pointsLost !== undefined,
       warnings: [...textsOf(differences), ...replicationNotes({ ...to, ...losses })],
       notes: [
         ...replicationNotes({ ...to, replicationChanges }),

@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Answer } from "../../../protocol/maintain/lock.ts";
+import { type Answer, unaccepted } from "../../../protocol/maintain/lock.ts";
 import type { Objection, Order, Turn } from "../../../protocol/maintain/records.ts";
 import { Lanes } from "../../../storage/turns.ts";
 import type { Answerer } from "../../contract/answerer.ts";
@@ -18,7 +18,7 @@ import type { ApiDeps } from "../deps.ts";
 import { named } from "../words.ts";
 import { isOn, memberFacts, ownOutages, ownVms, unfinishedWork } from "./member-facts.ts";
 import { objectionsTo } from "./objections.ts";
-import { neverRestarting, unmovable } from "./outlook.ts";
+import { lostPoints, neverRestarting, unmovable } from "./outlook.ts";
 
 const Travellers = z.object({ run: z.string(), domains: z.array(z.string()) });
 
@@ -92,7 +92,8 @@ export class HostWork implements TurnWork {
     const rows = await this.#call("list", {});
     const moving = new Set(rows.flatMap(({ id, migration }) => (migration === undefined ? [] : [id])));
     // The migrations of an earlier daemon go on, and their destinations refuse a second one.
-    const obstacles = unmovable(planned.domains.filter(({ domain }) => !moving.has(domain)));
+    const waiting = planned.domains.filter(({ domain }) => !moving.has(domain));
+    const obstacles = [...unmovable(waiting), ...unaccepted(order, lostPoints(waiting))];
     if (obstacles.length > 0) return obstacles;
     // A VM that another host's drain has brought here keeps its first home.
     const own = planned.domains
@@ -213,10 +214,8 @@ export class HostWork implements TurnWork {
     }
   }
 
-  async #newOutages({ accepted }: Order): Promise<Objection[]> {
-    return (await ownOutages(this.#deps, await ownVms(this.#deps))).filter(
-      ({ risk = "" }) => !accepted.includes(risk),
-    );
+  async #newOutages(order: Order): Promise<Objection[]> {
+    return unaccepted(order, await ownOutages(this.#deps, await ownVms(this.#deps)));
   }
 
   #plan(order: Order): Promise<PlannedMoves> {

@@ -63,6 +63,7 @@ async function ownTurn(
   ];
   const objections = [
     ...unmovable(moves),
+    ...lostPoints(moves),
     ...(await ownOutages(deps, vms)),
     ...(reversed.length > 0
       ? [
@@ -125,6 +126,18 @@ export function unmovable(moves: readonly Pick<PlannedMove, "name" | "obstacle">
     const remedy = `remove the cause, or shut the VM down: ${toType`sojourn stop ${name}`}`;
     return { verdict: "refuse", says: `${name} cannot move: ${obstacle}`, remedy };
   });
+}
+
+export function lostPoints(
+  moves: readonly Pick<PlannedMove, "domain" | "name" | "losesPoints">[],
+): Objection[] {
+  return moves
+    .filter(({ losesPoints }) => losesPoints)
+    .map(({ domain, name }) => ({
+      verdict: "note",
+      risk: `points ${domain}`,
+      says: `the move of ${name} would delete some of its older recovery points`,
+    }));
 }
 
 async function tripOf(

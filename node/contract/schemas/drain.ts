@@ -17,6 +17,7 @@ export const PlannedMove = z.strictObject({
   seconds: Seconds.describe("absent if the link was never measured").exactOptional(),
   pauseMs: Milliseconds.exactOptional(),
   notes: z.array(z.string()).readonly().describe("what the move would cost the VM, and other warnings"),
+  losesPoints: z.literal(true).describe("the destination would delete older recovery points").exactOptional(),
   obstacle: z.string().describe("why the VM cannot move").exactOptional(),
   obstacleKind: z
     .enum(["room", "hosts-out", "other"])

@@ -2,8 +2,10 @@
 
 import { describe, expect, test } from "vitest";
 import { type MemberFacts, type OwnVm, objectionsTo } from "../../../node/api/maintain/objections.ts";
+import { lostPoints } from "../../../node/api/maintain/outlook.ts";
 import type { MigrationSummary, Protection, Restart } from "../../../node/contract/api.ts";
-import { type Answer, obstaclesIn } from "../../../protocol/maintain/lock.ts";
+import { isOlderXenText, olderXenText } from "../../../node/hypervisors/xen/xen-versions.ts";
+import { type Answer, obstaclesIn, unaccepted } from "../../../protocol/maintain/lock.ts";
 import type { HostRecord, Order, Step } from "../../../protocol/maintain/records.ts";
 
 async function without(host: string, vm: Partial<OwnVm>, more: Partial<MemberFacts> = {}): Promise<string[]> {
@@ -66,6 +68,18 @@ describe("a member's objections", () => {
       `${waits}: the replica on c is late`,
     ]);
   });
+});
+
+test("the loss of recovery points is accepted for each VM by itself", () => {
+  const losing = (name: string) => ({ domain: name, name, losesPoints: true as const });
+  const accepted = lostPoints([losing("web"), { domain: "db", name: "db" }]).map(({ risk }) => risk!);
+  expect(unaccepted({ accepted }, lostPoints([losing("web"), losing("db")]))).toMatchObject([
+    { risk: "points db" },
+  ]);
+});
+
+test("the warning of an older Xen is told from other warnings", () => {
+  expect([olderXenText("4.17", "4.20"), "it has no kernel"].map(isOlderXenText)).toEqual([true, false]);
 });
 
 describe("the verdict of a poll", () => {
