@@ -74,8 +74,9 @@ export async function runScaleScenario(args: readonly string[]): Promise<void> {
     }
     if (LACKING === undefined) await sayPage(alpha, values.pictures);
     say("the machine's load", { figure: loadavg()[0]!.toFixed(1) });
-    await alpha.stop();
   } finally {
+    // Only an orderly stop writes the profile.
+    await alpha.stop();
     await crowd.stop();
     await cluster.stop();
   }

@@ -3,13 +3,16 @@
  * and keeps asking only while that host has an unacknowledged failover.
  */
 
+import { untilAborted } from "../../../storage/turns.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { Failover } from "./failovers.ts";
 
 type Deps = Pick<ApiDeps, "self" | "placements" | "membership" | "reader">;
 
-/** Timeout for other hosts' answers. It is short because `status` is called often. */
-const ANSWER_MS = 2_000;
+/** How long a caller waits for other hosts. It is short because `status` is called often. */
+const WAIT_MS = 2_000;
+/** A later answer is kept for the next caller. After a start, dialling hundreds of hosts takes many seconds. */
+const ANSWER_MS = 30_000;
 const ANSWERS_KEPT_MS = 2_000;
 /** A host that did not answer, or runs an earlier version, is asked again after this long. */
 const RETRY_MS = 60_000;
@@ -44,13 +47,15 @@ export class ToldFailovers {
   #ask(host: string, arrivals: string): Promise<readonly Failover[]> {
     const known = this.#answers.get(host);
     if (known?.arrivals === arrivals && performance.now() < known.againAtMs) return known.failovers;
-    const failovers = this.#deps.reader.read(host, { method: "failovers", params: {} }, ANSWER_MS).then(
+    const asked = this.#deps.reader.read(host, { method: "failovers", params: {} }, ANSWER_MS).then(
       (open) => {
         answer.againAtMs = open.length === 0 ? Infinity : performance.now() + ANSWERS_KEPT_MS;
+        answer.failovers = Promise.resolve(open);
         return open;
       },
       () => [],
     );
+    const failovers = untilAborted(asked, AbortSignal.timeout(WAIT_MS)).catch(() => []);
     const answer: Answer = { arrivals, againAtMs: performance.now() + RETRY_MS, failovers };
     this.#answers.set(host, answer);
     return failovers;

@@ -48,6 +48,8 @@ const GRACE_MS = 30_000;
 /** Callers wait this long for a request, from its start. A late answer is kept for the next caller. */
 const WAIT_MS = { status: 2_000, rows: 500 };
 const ANSWER_MS = 10_000;
+/** After a failed request, the host is asked again this soon, however large the cluster is. */
+const RETRY_MS = 5_000;
 
 /** The last request to each host. */
 type Questions = Map<string, Question>;
@@ -161,7 +163,9 @@ export class ClusterHealth {
     const isDue = ({ host, news }: Witness): boolean => {
       const last = questions.get(host);
       if (last === undefined) return true;
-      return last.open === undefined && (last.news !== news || this.#now() - last.atMs >= keptMs);
+      const hasFailed = last.answer === undefined || last.answer.atMs < last.atMs;
+      const restMs = hasFailed ? Math.min(keptMs, RETRY_MS) : keptMs;
+      return last.open === undefined && (last.news !== news || this.#now() - last.atMs >= restMs);
     };
     return witnesses.filter(isDue).sort((a, b) => askedAtMs(a) - askedAtMs(b));
   }

@@ -93,6 +93,17 @@ test("the first status among 200 hosts has the problems of the last one, and eac
   expect(await health.checks()).toEqual(checks);
 });
 
+test("in a large cluster, a failed request is repeated long before an answer would expire", async () => {
+  const { health, state } = clusterOf(200, (host) => {
+    if (host === "host-7" && state.nowMs === 0) throw new Error("timed out");
+    return {};
+  });
+  expect((await health.forStatus()).unheard).toEqual(["host-7"]);
+  state.nowMs = 5_000;
+  expect((await health.forStatus()).unheard).toEqual([]);
+  expect(state.asked.slice(200)).toEqual(["host-7"]);
+});
+
 test("the hosts of a large cluster are asked in turn, and again when a VM has changed", async () => {
   const { health, state, views } = clusterOf(292, () => ({}));
   expect((await health.forStatus()).unheard).toHaveLength(36);
