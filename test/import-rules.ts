@@ -53,6 +53,8 @@ export const CLI_MAY_IMPORT = [
   "node/contract/drain.ts",
   "node/contract/fields.ts",
   "node/contract/named-host.ts",
+  "node/contract/unlisted.ts",
+  "protocol/names.ts",
   "node/contract/nearest-host.ts",
   "node/contract/replication-notes.ts",
   "node/contract/network-words.ts",

@@ -11,10 +11,10 @@ import { addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { type Column, formatTable, printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
-import { onlyName } from "./selection.ts";
+import { labelOption, onlyName, type SelectOptions } from "./selection.ts";
 import { type Done, forSeveral } from "./several.ts";
 
-type Options = FolderOptions & { putBack?: boolean; unverified?: boolean; accept?: boolean };
+type Options = FolderOptions & SelectOptions & { putBack?: boolean; unverified?: boolean; accept?: boolean };
 
 const COLUMNS: readonly Column<CopyCheck>[] = [
   { title: "HOST", cell: ({ hostName }) => hostName },
@@ -30,20 +30,21 @@ export function addCheck(program: Command): void {
     example: "sojourn check web",
   })
     .argument("[vm...]", "name or id; not with --from")
+    .addOption(labelOption())
     .option("--put-back", "after a conflict: write the blocks that were kept aside to the stopped VM's disks")
     .option("--unverified", "with --put-back: also write blocks that no checksum shows to be sound")
     .addOption(
       new Option("--accept", "after a conflict: accept the VM's disks as they are").conflicts("putBack"),
     );
   addFolderOptions(command).action((names: string[], options: Options) => {
-    const hasVm = names.length > 0;
+    const hasVm = names.length > 0 || options.label !== undefined;
     if (options.unverified && !options.putBack) throw new UsageError("--unverified needs --put-back");
     const resolves = options.putBack || options.accept;
     if (options.from !== undefined && (hasVm || resolves))
       throw new UsageError("--from checks only a folder: leave out the VM, --put-back and --accept");
     if (options.from !== undefined || options.sample !== undefined) return checkFolder(options);
     if (!hasVm) throw new UsageError("say what to check: a VM, or --from FOLDER");
-    const only = onlyName(names);
+    const only = onlyName(names, options);
     if (only !== undefined)
       return withClient(options, (client) => (resolves ? resolve : check)(client, only, options));
     if (resolves) throw new UsageError("--put-back and --accept decide about one VM's data: name one VM");

@@ -8,7 +8,7 @@ import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
-import { onlyName } from "./selection.ts";
+import { labelOption, onlyName, type SelectOptions } from "./selection.ts";
 import { type Done, forSeveral } from "./several.ts";
 
 const VERBS = [
@@ -84,8 +84,9 @@ export function addLifecycle(program: Command): void {
   for (const verb of [start, stop]) {
     const command = add(verb)
       .argument("[vm...]", "name or id")
-      .action((names: string[], options: ApiOptions) => {
-        const only = onlyName(names);
+      .addOption(labelOption())
+      .action((names: string[], options: ApiOptions & SelectOptions) => {
+        const only = onlyName(names, options);
         if (only !== undefined) return performOne(verb, only, options);
         return forSeveral(names, options, {
           past: verb.past,

@@ -1,6 +1,7 @@
 /** `sojourn list`: every VM of the cluster, its host, and the hosts with a replica. */
 
 import { type Command, Option } from "commander";
+import { hasLabels } from "../../protocol/labels.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { DomainRow, DomainRowState, ReplicaSummary } from "../contract/api.ts";
 import { namedHost } from "../contract/named-host.ts";
@@ -13,7 +14,7 @@ import { formatSeen } from "./format.ts";
 import { type Column, printable } from "./output.ts";
 import { formatFreshness, formatSeconds } from "./points.ts";
 import { formatPhase, formatShare } from "./progress.ts";
-import { printNotice } from "./selection.ts";
+import { labelOption, printNotice, type SelectOptions } from "./selection.ts";
 
 /** Only shown if a VM has replicas that are updated by schedule. */
 const REPLICATED: Column<DomainRow> = {
@@ -52,7 +53,7 @@ export const STATES: readonly DomainRowState[] = [
   "unknown",
 ];
 
-type ListOptions = ApiOptions & { quiet?: boolean; host?: string; state?: DomainRowState[] };
+type ListOptions = ApiOptions & SelectOptions & { quiet?: boolean; host?: string; state?: DomainRowState[] };
 
 export function addList(program: Command): void {
   addApiCommand(program, "list", {
@@ -62,6 +63,7 @@ export function addList(program: Command): void {
     .aliases(["ls", "ps"])
     .option("--host <host>", "only the VMs on this host")
     .addOption(new Option("--state <state...>", "only the VMs in one of these states").choices(STATES))
+    .addOption(labelOption("only the VMs with this label; may be repeated"))
     .option("-q, --quiet", "print the names only, one on each line")
     .option("-a, --all", "as without it: the list always has VMs that are off, too")
     .action((options: ListOptions) =>
@@ -71,7 +73,10 @@ export function addList(program: Command): void {
         const members = await (options.host === undefined ? asked.catch(() => []) : asked);
         const only = options.host === undefined ? undefined : namedHost(members, options.host);
         const rows = (await client.call("list", {})).filter(
-          ({ host, state }) => host === (only?.host ?? host) && (options.state?.includes(state) ?? true),
+          ({ host, state, labels = {} }) =>
+            host === (only?.host ?? host) &&
+            (options.state?.includes(state) ?? true) &&
+            hasLabels(labels, options.label ?? {}),
         );
         printResult(options, rows, () => formatList(rows, options));
         const partial = unlistedNotice(only === undefined ? members : [only]);

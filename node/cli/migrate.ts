@@ -19,10 +19,11 @@ import { EXIT_INTERRUPTED } from "./interrupted.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
 import { differenceLines } from "./plan.ts";
 import { type ProgressPrinter, progressPrinter } from "./progress.ts";
-import { onlyName, type Selected } from "./selection.ts";
+import { labelOption, onlyName, type Selected, type SelectOptions } from "./selection.ts";
 import { type Done, forSeveral } from "./several.ts";
 
 type MigrateCliOptions = ApiOptions &
+  SelectOptions &
   BusyCliOptions & {
     to?: string;
     auto?: boolean;
@@ -77,6 +78,7 @@ export function addMigrate(program: Command): void {
       integer({ min: 1, max: 1000 }),
     )
     .option("--to <host>", "the same as the last argument")
+    .addOption(labelOption())
     .option("--auto", "choose the host, and say why")
     .option("--force-cpu", "Xen: ignore missing CPU features; the guest may crash")
     .option("--live", "accepted and ignored: every migration is live")
@@ -96,7 +98,7 @@ Ctrl-C detaches: the migration goes on. The VM may be on any host that lets this
       const options = command.opts<MigrateCliOptions>();
       if (options.auto) return migrateToChosen(command.args, options);
       const { names, to } = splitArguments(command.args, options);
-      const domain = onlyName(names);
+      const domain = onlyName(names, options);
       if (to === undefined)
         throw new UsageError(
           `to which host? ${toType`sojourn plan ${domain ?? "VM"}`} lists them, with what each would cost`,
@@ -109,9 +111,9 @@ Ctrl-C detaches: the migration goes on. The VM may be on any host that lets this
 /** The last argument is the destination, unless it is the only VM, or `--to` names another host. */
 function splitArguments(
   words: readonly string[],
-  { to }: MigrateCliOptions,
+  { to, label }: MigrateCliOptions,
 ): { names: readonly string[]; to: string | undefined } {
-  const last = words.length > 1 ? words.at(-1) : undefined;
+  const last = words.length > 1 || label !== undefined ? words.at(-1) : undefined;
   return last !== undefined && last === (to ?? last)
     ? { names: words.slice(0, -1), to: last }
     : { names: words, to };
@@ -127,7 +129,7 @@ async function migrateToChosen(names: readonly string[], options: MigrateCliOpti
   const wishFor = async (client: ControlClient, domain: string): Promise<Wish> => {
     return { domain, to: await chosenHost(client, { domain, purpose: "migration" }, options), options };
   };
-  const only = onlyName(names);
+  const only = onlyName(names, options);
   if (only !== undefined)
     return withClient(options, async (client) => migrate(client, await wishFor(client, only)));
   await forSeveral(names, options, {

@@ -16,10 +16,11 @@ import {
 } from "./failover.ts";
 import { printable, UsageError } from "./output.ts";
 import { formatProtection } from "./points.ts";
-import { onlyName } from "./selection.ts";
+import { labelOption, onlyName, type SelectOptions } from "./selection.ts";
 import { type Done, forSeveral } from "./several.ts";
 
 type ProtectOptions = ApiOptions &
+  SelectOptions &
   RestartOptions & {
     on?: string;
     auto?: boolean;
@@ -38,6 +39,7 @@ export function addProtect(program: Command): void {
     example: "sojourn protect web --on beta --every 1m",
   })
     .argument("[vm...]", "name or id")
+    .addOption(labelOption())
     .option("--on <host>", "the host that keeps the replica: name or id")
     .option("--auto", "choose that host, and say why")
     .option(
@@ -62,7 +64,7 @@ With --failover nobody has to type that.
 \`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
     )
     .action(async (names: string[], options: ProtectOptions) => {
-      const only = onlyName(names);
+      const only = onlyName(names, options);
       checkOptions(only ?? "VM", options);
       if (only === undefined)
         return forSeveral(names, options, {

@@ -1,21 +1,50 @@
 /** Finds the VMs that a command is about. */
 
+import { Option } from "commander";
+import { hasLabels, type Labels } from "../../protocol/labels.ts";
 import { ID_BEGINNING_MIN } from "../../protocol/names.ts";
 import type { DomainRow, Want } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { unlistedNotice } from "../contract/unlisted.ts";
 import { NodeError } from "../errors/errors.ts";
+import { labelList } from "./label-arguments.ts";
 import { printable, UsageError } from "./output.ts";
 
 export type Selected = Pick<DomainRow, "id" | "name">;
 
-/** Returns the name if exactly one VM was typed, and undefined for several. Throws if none was typed. */
-export function onlyName(names: readonly string[]): string | undefined {
-  if (names.length === 0) throw new UsageError("missing required argument 'vm'");
+export type SelectOptions = { label?: Labels };
+
+/** `partial`: further VMs may have the labels, but this host does not know them. */
+type Selection = { vms: readonly Selected[]; partial?: Want | undefined };
+
+export function labelOption(description = "all VMs with this label; may be repeated"): Option {
+  return new Option("--label <key=value>", description).argParser(labelList);
+}
+
+/** Returns the name if exactly one VM was typed, and undefined for several or for a label. Throws UsageError. */
+export function onlyName(names: readonly string[], { label }: SelectOptions): string | undefined {
+  if (label === undefined && names.length === 0) throw new UsageError("missing required argument 'vm'");
+  if (label !== undefined && names.length > 0) throw new UsageError("name VMs or give --label, but not both");
   return names.length === 1 ? names[0] : undefined;
 }
 
+export async function select(
+  client: ControlClient,
+  names: readonly string[],
+  { label }: SelectOptions,
+): Promise<Selection> {
+  if (label === undefined) return { vms: await namedDomains(client, names) };
+  const partial = unlistedNotice(await client.call("members", {}));
+  const vms = (await client.call("list", {}))
+    .filter(({ state, labels = {} }) => state !== "gone" && hasLabels(labels, label))
+    .sort((a, b) => (a.name < b.name ? -1 : 1));
+  if (vms.length > 0 || partial !== undefined) return { vms, partial };
+  const typed = Object.entries(label).map((pair) => pair.join("="));
+  throw new UsageError(`no VM has the label ${typed.join(" and ")}`);
+}
+
 /** Returns each named VM once. Throws DOMAIN_UNKNOWN, DOMAIN_AMBIGUOUS. */
-export async function namedDomains(client: ControlClient, names: readonly string[]): Promise<Selected[]> {
+async function namedDomains(client: ControlClient, names: readonly string[]): Promise<Selected[]> {
   const byName = Map.groupBy(await client.call("list", {}), ({ name }) => name);
   const found = new Map<string, Selected>();
   for (const query of names) {

@@ -10,7 +10,7 @@ import { type ApiOptions, printResult, withClient } from "./command.ts";
 import { formatCount } from "./format.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { describeFailure, printable, printFailure } from "./output.ts";
-import { namedDomains, type Selected } from "./selection.ts";
+import { printNotice, type Selected, type SelectOptions, select } from "./selection.ts";
 
 /** The command's outcome for one VM: `result` for --json, and `text` for people. */
 export type Done = { result?: unknown; text: string; ok?: boolean };
@@ -24,8 +24,12 @@ type Work = {
 
 type Outcome = { domain: string; name: string; ok: boolean; result?: unknown; error?: ApiErrorBody };
 
-export async function forSeveral(names: readonly string[], options: ApiOptions, work: Work): Promise<void> {
-  const vms = await withClient(options, (client) => namedDomains(client, names));
+export async function forSeveral(
+  names: readonly string[],
+  options: ApiOptions & SelectOptions,
+  work: Work,
+): Promise<void> {
+  const { vms, partial } = await withClient(options, (client) => select(client, names, options));
   const lanes = new Lanes(work.atOnce);
   const [waiting, running] = [new Set(vms), new Set<Selected>()];
   const inTurn = (vm: Selected): Promise<Outcome> =>
@@ -39,11 +43,12 @@ export async function forSeveral(names: readonly string[], options: ApiOptions, 
     () => Promise.all(vms.map(inTurn)),
   );
   const failed = domains.filter(({ ok }) => !ok);
-  const ok = failed.length === 0;
-  printResult(options, { ok, domains }, () => {
+  const ok = failed.length === 0 && partial === undefined;
+  printResult(options, { ok, domains, partial }, () => {
     const count = `${domains.length - failed.length} of ${formatCount(domains.length, "VM")} ${work.past}`;
     return `${count}${failed.length === 0 ? "" : `; failed: ${namesOf(failed)}`}\n`;
   });
+  if (partial !== undefined && !options.json) printNotice(partial);
   // Exit codes 3 and 4 say that a VM needs attention, so the highest wins. 2 would say that nothing was done.
   const codes = failed.map(({ error }) => error?.exitCode ?? 1).filter((code) => code !== 2);
   if (!ok) process.exitCode = Math.max(1, ...codes);

@@ -35,6 +35,8 @@ const SHAPING = new RegExp(
  * reasons.
  */
 export function printable(text: string): string {
+  // Most texts are plain ASCII, which is much faster to recognise.
+  if (!/[^ -~]/.test(text)) return text;
   return text.replace(DECEPTIVE, (character: string, index: number) => {
     SHAPING.lastIndex = index;
     return SHAPING.test(text) ? character : "?";

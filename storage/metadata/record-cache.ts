@@ -6,6 +6,7 @@
 import { Groups } from "../../protocol/groups.ts";
 import { Turns } from "../turns.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
+import type { StaleKeys } from "./written-keys.ts";
 
 /** Returns the value by which a record is found. Each function gets an index, so pass the same one each time. */
 export type IndexBy<T> = (record: T) => string;
@@ -17,7 +18,7 @@ export class RecordCache<T> {
   readonly #turns = new Turns();
   readonly #records = new Map<string, T>();
   readonly #indexes = new Map<IndexBy<T>, Groups<string>>();
-  #writtenKeys: (() => string[]) | undefined;
+  #stale: StaleKeys | undefined;
   #sortedKeys: string[] | undefined;
   #isLoaded = false;
 
@@ -44,12 +45,17 @@ export class RecordCache<T> {
     return this.#read(() => this.#index(by).of(value).size);
   }
 
+  /** Whether it is certain, without any reading, that there is no record with this key. */
+  lacks(key: string): boolean {
+    return this.#isLoaded && !this.#records.has(key) && this.#stale?.has(key) === false;
+  }
+
   #read<Answer>(answer: () => Answer): Promise<Answer> {
     return this.#turns.run(async () => {
-      this.#writtenKeys ??= this.#store.written.follow(this.#prefix);
-      const [keys, wasLoaded] = [this.#writtenKeys(), this.#isLoaded];
+      this.#stale ??= this.#store.written.follow(this.#prefix);
+      const [keys, wasLoaded] = [this.#stale.take(), this.#isLoaded];
       // If the reading fails, the next call loads all records again.
-      this.#isLoaded = false;
+      if (keys.length > 0) this.#isLoaded = false;
       await (wasLoaded ? this.#renew(keys) : this.#load());
       this.#isLoaded = true;
       return answer();

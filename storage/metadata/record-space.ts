@@ -36,7 +36,9 @@ export class RecordSpace<T> {
   /** Returns a record; undefined if there is none. Throws METADATA_RECORD_INVALID if it is damaged. */
   async get(...parts: KeyPart[]): Promise<T | undefined> {
     const key = keyOf(this.#keyspace, ...parts);
-    const value = await this.#store.get(key);
+    // Most news in a large cluster is about VMs that were never here. Asking for no keys costs no I/O, but a closed or
+    // damaged store still throws.
+    const value = this.cache.lacks(key) ? (await this.#store.getMany([]))[0] : await this.#store.get(key);
     return value === undefined ? undefined : this.decode(key, value);
   }
 

@@ -2,6 +2,13 @@
 
 type Follower = { readonly prefix: string; readonly written: Set<string> };
 
+/** The keys that may have changed. A write in progress may take effect at any moment, so its keys always count. */
+export type StaleKeys = {
+  has(key: string): boolean;
+  /** Returns the keys, and forgets those whose writes have ended. */
+  take(): string[];
+};
+
 export class WrittenKeys {
   readonly #followers: Follower[] = [];
   /** The keys of each write in progress. */
@@ -18,18 +25,18 @@ export class WrittenKeys {
     };
   }
 
-  /**
-   * Returns a function that lists the keys with this prefix that may have changed since its last call. A write in
-   * progress may take effect at any moment, so its keys are listed each time.
-   */
-  follow(prefix: string): () => string[] {
+  /** Collects the written keys with this prefix from now on. */
+  follow(prefix: string): StaleKeys {
     const written = new Set<string>();
     this.#followers.push({ prefix, written });
-    return () => {
-      const open = [...this.#open].flat().filter((key) => key.startsWith(prefix));
-      const keys = new Set([...written, ...open]);
-      written.clear();
-      return [...keys];
+    const open = (): string[] => [...this.#open].flat().filter((key) => key.startsWith(prefix));
+    return {
+      has: (key) => written.has(key) || open().includes(key),
+      take: () => {
+        const keys = new Set([...written, ...open()]);
+        written.clear();
+        return [...keys];
+      },
     };
   }
 }

@@ -119,6 +119,8 @@ async function sayCommands(host: ClusterHost): Promise<void> {
     sayTime(`\`${command}\`, when it has to ask all hosts`, await measure(host, () => type(command)), 0.3);
     sayTime(`\`${command}\` again`, await measure(host, () => type(command), RUNS), 0.3);
   }
+  const plan = (): Promise<unknown> => type("drain", "--nearest", "--all", "--dry-run");
+  sayTime("`drain --dry-run` for all its VMs", await measure(host, plan), 5);
 }
 
 async function sayRest(host: ClusterHost, seconds: number): Promise<void> {

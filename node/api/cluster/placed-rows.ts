@@ -53,11 +53,11 @@ export function placedAgeSeconds(
 export function placedReplicas(names: Names, { replicas, generation: present }: Placement): ReplicaSummary[] {
   return replicas.map(({ host, generation, atMs, dirtyBlocks }) => ({
     hostName: hostNameOf(names, host),
+    generation,
+    ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),
     // Only a recovery point can be of the current generation, so such a copy is a replica. The VM's host counts dirty
     // blocks only for left-over copies.
     ...(generation === present ? { kind: "replica" } : dirtyBlocks !== undefined && { kind: "left-over" }),
-    generation,
-    ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),
     ...(dirtyBlocks === undefined ? {} : { dirtyBlocks }),
   }));
 }

@@ -164,7 +164,9 @@ async function withGuestSizes(
     );
     return { ...row, vbds };
   };
-  return Promise.all(rows.map(sized));
+  const all: DomainRow[] = [];
+  for (const row of rows) all.push(own.has(row.id) ? await sized(row) : row);
+  return all;
 }
 
 /**

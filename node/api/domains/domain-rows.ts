@@ -26,32 +26,42 @@ export async function domainRows(deps: ApiDeps): Promise<DomainRow[]> {
   const rows = (await reportsOf(deps, known)).map((seen) => domainRow(deps, seen));
   const ids = new Set(known.map(({ id }) => id));
   for (const view of placements.views()) {
-    if (!ids.has(view.claim.domain)) rows.push(await placedRow(deps, view));
+    const { domain, host } = view.claim;
+    if (!ids.has(domain))
+      rows.push(host === deps.self ? await placedRow(deps, view) : publishedRow(deps, view));
   }
   return rows;
 }
 
 /** Makes the row of a VM of which this host has no record, from what the VM's host publishes. */
 export async function placedRow(deps: ApiDeps, view: DomainView): Promise<DomainRow> {
+  const { domain: id, host } = view.claim;
+  return {
+    ...publishedRow(deps, view),
+    ...(host === deps.self && (await olderRow(deps, { id, generation: 0 }))),
+  };
+}
+
+/** This runs for every VM of the cluster. The optional fields come last, because fields after a spread are slow. */
+function publishedRow(deps: ApiDeps, view: DomainView): DomainRow {
   const { claim } = view;
   const migration = askedMigration(deps, claim.domain);
   return withRestart(deps, {
     id: claim.domain,
     name: claim.name,
     state: placedState(deps, claim),
-    ...lastStateOf(deps, claim),
     host: claim.host,
     hostName: claim.host === deps.self ? deps.hostName : claim.hostName,
     generation: claim.generation,
     memoryBytes: claim.memoryBytes,
     vbds: claim.vbds,
-    ...domainLabelFields(deps, claim.domain, claim.host),
     replicas: placedReplicas(deps, claim),
-    ...(migration !== undefined && { migration }),
-    ...conflictOf(deps, view),
-    ...(claim.host === deps.self && (await olderRow(deps, { id: claim.domain, generation: 0 }))),
     seenBy: claim.hostName,
     ageSeconds: placedAgeSeconds(deps, claim),
+    ...lastStateOf(deps, claim),
+    ...domainLabelFields(deps, claim.domain, claim.host),
+    ...(migration !== undefined && { migration }),
+    ...conflictOf(deps, view),
   });
 }
 

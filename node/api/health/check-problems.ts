@@ -15,6 +15,7 @@ const RANGES_MAX = 4;
 const TEXT_LENGTH_MAX = 300;
 
 export function checkProblems({ domains, checks = [] }: Facts): Want[] {
+  if (checks.length === 0) return [];
   const owners = new Map(domains.map(({ id, hostName }) => [id, hostName]));
   return worstFirst(checks).flatMap((copy) =>
     wantsOf(brief(copy), owners.get(copy.domain)).map((want) => ({

@@ -112,14 +112,15 @@ export class ClusterHealth {
   #witnesses(): Witness[] {
     const { self, placements, membership } = this.#deps;
     const all = new Map<string, Witness>();
+    const add = (host: string, claim: Placement): void => {
+      const witness = all.get(host);
+      if (witness === undefined) return void all.set(host, { host, claims: [claim], news: claim.seq });
+      witness.claims.push(claim);
+      witness.news = Math.max(witness.news, claim.seq);
+    };
     for (const { claim } of placements.views()) {
-      if (claim.state === "gone") continue;
-      for (const { host } of [claim, ...claim.replicas]) {
-        const witness = all.get(host) ?? { host, claims: [], news: 0 };
-        witness.claims.push(claim);
-        witness.news = Math.max(witness.news, claim.seq);
-        all.set(host, witness);
-      }
+      add(claim.host, claim);
+      for (const { host } of claim.replicas) add(host, claim);
     }
     const isAsked = (host: string): boolean =>
       host !== self && all.has(host) && ["alive", "suspect"].includes(membership.statusOf(host) ?? "");
@@ -208,6 +209,7 @@ function hasReplica({ replicas, generation }: Placement): boolean {
 }
 
 function credibleWants({ wants }: Health, claims: readonly Placement[]): Health["wants"] {
+  if (wants.length === 0) return [];
   const names = new Set(claims.map(({ name }) => name));
   return wants.filter(({ domain, domains }) => names.has(domain ?? domains?.[0] ?? ""));
 }
@@ -218,6 +220,7 @@ function credibleChecks(
   claims: readonly Placement[],
   hostName: string,
 ): CopyCheck[] {
+  if (checks.length === 0) return [];
   const names = new Map(claims.map(({ domain, name }) => [domain, name]));
   return checks.flatMap((copy) => {
     const name = names.get(copy.domain);

@@ -4,7 +4,6 @@ import type { ApiHandlers, DomainRow, Protection, ReplicaSummary } from "../../c
 import type { ApiDeps } from "../deps.ts";
 import type { ClusterHealth, ToldHealth } from "../health/cluster-health.ts";
 import { domainElsewhere } from "../names.ts";
-import { pointOf } from "./replication-rows.ts";
 
 type Reporting = Pick<ApiHandlers, "list" | "show" | "points">;
 
@@ -48,5 +47,9 @@ function withToldReplicas<Row extends DomainRow>(row: Row, all: ToldHealth["repl
 
 function withPresentAge(copy: Protection): Protection {
   const { point } = copy;
-  return point === undefined ? copy : { ...copy, point: pointOf({ ...point, atMs: Date.parse(point.at) }) };
+  if (point === undefined) return copy;
+  return {
+    ...copy,
+    point: { ...point, ageSeconds: Math.max(0, (Date.now() - Date.parse(point.at)) / 1000) },
+  };
 }

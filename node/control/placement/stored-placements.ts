@@ -5,9 +5,14 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Log } from "../../system/log.ts";
 
+/** The database writes this many records as one batch. More would delay the journal, which waits in the same queue. */
+const AT_ONCE = 64;
+
 export class StoredPlacements {
   readonly #deps: { metadata: Pick<Metadata, "placements" | "domains">; log: Log };
   readonly #turns = new Turns();
+  /** The writes of placement records that have not begun, by VM and host. A later one replaces an earlier one. */
+  readonly #pending = new Map<string, () => Promise<void>>();
 
   constructor(deps: { metadata: Pick<Metadata, "placements" | "domains">; log: Log }) {
     this.#deps = deps;
@@ -17,11 +22,22 @@ export class StoredPlacements {
     const { domain, name, host, hostName, generation, state, seq, timeMs } = placement;
     const signed = Buffer.from(octets).toString("base64");
     const record = { domain, name, host, hostName, generation, state, seq, updatedAt: timeMs, from, signed };
-    this.write(() => this.#deps.metadata.placements.put(record, { sync: false }));
+    this.#gather(`${domain} ${host}`, () => this.#deps.metadata.placements.put(record, { sync: false }));
   }
 
   remove({ domain, host }: Placement): void {
-    this.write(() => this.#deps.metadata.placements.remove(domain, { host, sync: false }));
+    this.#gather(`${domain} ${host}`, () =>
+      this.#deps.metadata.placements.remove(domain, { host, sync: false }),
+    );
+  }
+
+  #gather(key: string, work: () => Promise<void>): void {
+    this.#pending.set(key, work);
+    this.write(async () => {
+      const batch = this.#pending.entries().take(AT_ONCE).toArray();
+      for (const [taken] of batch) this.#pending.delete(taken);
+      await Promise.all(batch.map(([, write]) => write()));
+    });
   }
 
   /** Handles a purged VM: marks this host's old copy of it as gone, so that no migration uses that copy. */

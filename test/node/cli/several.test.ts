@@ -16,7 +16,11 @@ function vm(name: string, more: Partial<DomainRow> = {}): DomainRow {
   return { ...domainRow, id: `id-of-${name}`, name, host: alpha.host, ...more };
 }
 
-const VMS = [vm("web"), vm("db", { state: "shutoff" }), vm("mail", { host: beta.host, state: "crashed" })];
+const VMS = [
+  vm("web", { labels: { app: "shop", tier: "front" } }),
+  vm("db", { labels: { app: "shop" }, state: "shutoff" }),
+  vm("mail", { host: beta.host, state: "crashed" }),
+];
 
 /** Starts a daemon with three VMs. `started` collects the VMs that it was asked to start. */
 async function daemonWith(handlers: Partial<ApiHandlers> = {}): Promise<TestDaemon & { started: string[] }> {
@@ -68,6 +72,9 @@ test("--json has each VM's usual result or error; for one name it is that result
 test.each([
   ["start web bd", 1, 'no VM is called "bd"'],
   ["start db id", 1, 'no VM is called "id"'],
+  ["start --label app=shpo", 2, "no VM has the label app=shpo"],
+  ["start web --label app=shop", 2, "not both"],
+  ["migrate --label app=shop", 2, "to which host"],
   ["start", 2, "missing required argument"],
   ["migrate web db betta", 1, "HOST_UNKNOWN"],
   ["migrate web alpha --to beta", 2, "two destinations"],
@@ -106,6 +113,16 @@ test("`migrate --detach` queues more migrations than one connection may have ope
     `migrate ${many.map(({ name }) => name).join(" ")} beta --detach`,
   );
   expect([code, stdout.split("\n").at(-2)]).toEqual([0, "70 of 70 VMs on the way or arrived"]);
+});
+
+test("labels select the VMs that have all of them, and a partial list is no success", async () => {
+  let members = [alpha, beta];
+  await using daemon = await daemonWith({ members: () => members });
+  expect(await type(daemon, "list -q --label app=shop")).toMatchObject({ stdout: "db\nweb\n" });
+  const line = "start --label app=shop --label tier=front";
+  expect(await type(daemon, line)).toMatchObject({ code: 0, stdout: "started web\n1 of 1 VM started\n" });
+  members = [alpha, { ...beta, unlisted: 1 }];
+  expect(await type(daemon, line)).toMatchObject({ code: 1, stderr: expect.stringContaining("partial") });
 });
 
 test("`check` fails if one VM's check finds damage", async () => {

@@ -20,6 +20,7 @@ test("after any changes, the cached list and its indexes equal those of a fresh 
       for (const [index, { id, name, owner, isRead }] of changes.entries()) {
         if (name === null) await metadata.domains.remove(id, LAZY);
         else await metadata.domains.put(domainRecord({ id, name, owner, generation: index + 1 }), LAZY);
+        expect((await metadata.domains.get(id))?.name).toBe(name ?? undefined);
         if (isRead) expect(await read(metadata)).toEqual(await read(new MemoryMetadata(store)));
       }
     }),
@@ -36,6 +37,7 @@ test("one change among 1000 VMs makes the cache read one record", async () => {
   Object.assign(store, { reads: 0, scanned: 0 });
   expect(await domains.countOwnedBy("alpha")).toBe(999);
   expect(await domains.list()).toHaveLength(999);
+  expect(await domains.get("of another host")).toBeUndefined();
   expect(store).toMatchObject({ reads: 1, scanned: 0 });
 });
 
@@ -52,7 +54,8 @@ test("a damaged record is reported each time, in place of its cached predecessor
 test("a key is read again throughout its write, and once afterwards", () => {
   const written = new WrittenKeys();
   const end = written.begin([{ key: "01/web" }, { key: "02/web" }]);
-  const keys = written.follow("01/");
+  const { take: keys, has } = written.follow("01/");
+  expect([has("01/web"), has("01/db")]).toEqual([true, false]);
   expect([keys(), keys()]).toEqual([["01/web"], ["01/web"]]);
   end();
   expect([keys(), keys()]).toEqual([["01/web"], []]);
