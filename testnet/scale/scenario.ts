@@ -8,6 +8,7 @@ import { EventEmitter, once } from "node:events";
 import { loadavg } from "node:os";
 import { join } from "node:path";
 import { parseArgs, promisify } from "node:util";
+import { KEPT_MS_PER_HOST } from "../../node/api/health/cluster-health.ts";
 import { LACKING, Visitors } from "../browser.ts";
 import { atRest } from "../cluster/resources.ts";
 import { Cluster, type ClusterHost } from "../cluster.ts";
@@ -63,9 +64,15 @@ export async function runScaleScenario(args: readonly string[]): Promise<void> {
     const env = values.profile ? { NODE_OPTIONS: `--cpu-prof --cpu-prof-dir=${values.profile}` } : {};
     sayTime("the daemon starts", await measure(alpha, () => alpha.start(env)), 3);
     sayTime("… and has heard every host", await measure(alpha, () => heardAll(alpha, many)));
-    await sayCommands(alpha);
+    const expiresAtMs = performance.now() + KEPT_MS_PER_HOST * Number(values.hosts);
+    sayTime("`list`, when it has to ask all hosts", await typed(alpha, "list"), 0.3);
+    sayTime("`list`, with their cached answers", await typed(alpha, "list", RUNS), 0.3);
+    sayTime("`status`, with their cached answers", await typed(alpha, "status", RUNS), 0.3);
+    sayTime("a drain's plan for all its VMs", await typed(alpha, "drain --nearest --all --dry-run"), 5);
     await pause(Number(values.settle) * 1000);
     await sayRest(alpha, Number(values.rest));
+    if (performance.now() > expiresAtMs)
+      sayTime("`status`, when it has to ask all hosts", await typed(alpha, "status"), 0.3);
     if (few !== undefined) {
       const now = await changeCosts(stage, 1 + CHANGES.move);
       saySame(`news of another host's VM, against ${FEW.domains} VMs`, few.news, now.news);
@@ -87,8 +94,9 @@ async function grow({ alpha, beta, crowd }: Stage, size: Size): Promise<void> {
   await Promise.all([alpha.stop(), beta.stop()]);
   await growOwn(alpha, size.own);
   crowd.grow(size.domains - size.own);
-  await Promise.all([alpha.start(), beta.start()]);
-  sayTime(`it first hears of ${size.domains} VMs`, await measure(alpha, () => listsAll(alpha)));
+  const hear = (): Promise<void> => alpha.start().then(() => listsAll(alpha));
+  const [cost] = await Promise.all([measure(alpha, hear), beta.start()]);
+  sayTime(`it starts, and first hears of ${size.domains} VMs`, cost);
 }
 
 async function listsAll(host: ClusterHost): Promise<void> {
@@ -110,17 +118,13 @@ async function heardAll(host: ClusterHost, { domains }: Size): Promise<void> {
   });
 }
 
-async function sayCommands(host: ClusterHost): Promise<void> {
-  const type = (...words: string[]): Promise<unknown> => {
-    const [command = "", ...args] = commandLine([...words, "--address", host.socketPath], { build: "built" });
-    return promisify(execFile)(command, args, { env: environmentOf("built"), maxBuffer: 64 << 20 });
-  };
-  for (const command of ["list", "status"]) {
-    sayTime(`\`${command}\`, when it has to ask all hosts`, await measure(host, () => type(command)), 0.3);
-    sayTime(`\`${command}\` again`, await measure(host, () => type(command), RUNS), 0.3);
-  }
-  const plan = (): Promise<unknown> => type("drain", "--nearest", "--all", "--dry-run");
-  sayTime("`drain --dry-run` for all its VMs", await measure(host, plan), 5);
+/** Measures a command from the shell. */
+function typed(host: ClusterHost, line: string, runs = 1): Promise<Cost> {
+  const [command = "", ...args] = commandLine([...line.split(" "), "--address", host.socketPath], {
+    build: "built",
+  });
+  const options = { env: environmentOf("built"), maxBuffer: 64 << 20 };
+  return measure(host, () => promisify(execFile)(command, args, options), runs);
 }
 
 async function sayRest(host: ClusterHost, seconds: number): Promise<void> {

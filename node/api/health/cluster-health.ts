@@ -41,7 +41,7 @@ const ASKED_MAX = 256;
 /** Up to this many hosts are asked for their whole report, which serves all callers. More are asked for one part. */
 const WHOLE_REPORTS_MAX = 16;
 /** Answers are cached for `KEPT_MS_PER_HOST * number of hosts`, which limits the request rate. */
-const KEPT_MS_PER_HOST = 250;
+export const KEPT_MS_PER_HOST = 250;
 const KEPT_MS_MIN = 1_000;
 /** How long an expired answer is still used while no newer one has arrived. */
 const GRACE_MS = 30_000;

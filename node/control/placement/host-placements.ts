@@ -24,6 +24,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
+import { fitHeapTo, LARGE_HEAP_DOMAINS_MIN } from "../../system/large-heap.ts";
 import type { ControlDeps } from "../deps.ts";
 import type { GossipClock } from "../membership/cluster-clock.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
@@ -439,6 +440,7 @@ export class HostPlacements {
     if (verdict.kind !== "news") return verdict;
     const { signed, dropped } = verdict;
     const { placement } = signed;
+    fitHeapTo(this.#table.size);
     this.#stored.keep(signed, from);
     for (const claim of dropped) this.#stored.remove(claim);
     for (const { host } of placement.state === "gone" ? [placement] : dropped) this.unlisted.changed(host);
@@ -533,6 +535,7 @@ export class HostPlacements {
 
   async #load(): Promise<void> {
     const { metadata, self, clock, log } = this.#deps;
+    fitHeapTo(await metadata.placements.count(LARGE_HEAP_DOMAINS_MIN));
     let lost = 0;
     const strangers: Placement[] = [];
     for (const { signed } of await metadata.placements.list()) {
