@@ -36,6 +36,7 @@ export const LONG_TESTS = [
   "test/node/control/placement/host-placements.test.ts",
   "test/node/control/labels/*.test.ts",
   "test/model/model.test.ts",
+  "test/page/maintenance.test.ts",
   "test/page/page.test.ts",
   "test/node/network/{keyed-admission,libp2p-network,gossip,native-tls,strangers}.test.ts",
   "test/node/api/http/feed.test.ts",
@@ -73,5 +74,5 @@ export const LONGEST_TESTS = [
   "test/e2e/damaged-backups.test.ts",
   "test/e2e/{trip,libvirt-trip}.test.ts",
   "test/interop/systemd.test.ts",
-  "test/page/{checks,cluster,failover}.test.ts",
+  "test/page/{checks,cluster,failover,maintenance}.test.ts",
 ];

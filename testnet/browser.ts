@@ -12,7 +12,7 @@ const executablePath = EXECUTABLES.find((path) => existsSync(path));
 /** The reason why tests of the page cannot run on this machine; undefined if they can. */
 export const LACKING = executablePath === undefined ? "the package chromium" : undefined;
 
-export type Look = { colorScheme?: "light" | "dark"; width?: number; role?: "view" | "operate" };
+export type Look = { colorScheme?: "light" | "dark"; width?: number; role?: "view" | "operate" | "maintain" };
 
 /**
  * A browser tab with the page of one host. `complaints` has the errors in the browser's console and the exceptions

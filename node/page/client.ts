@@ -47,11 +47,15 @@ export const contact = signal<{ atMs: number; lostSinceMs?: number }>({ atMs: Da
  */
 export async function ask<T>(
   path: string,
-  { method = "GET", body }: { method?: string; body?: unknown } = {},
+  {
+    method = "GET",
+    body,
+    timeoutMs = ASK_TIMEOUT_MS,
+  }: { method?: string; body?: unknown; timeoutMs?: number } = {},
 ) {
   const headers: Record<string, string> = { authorization: `Bearer ${session.value?.token ?? ""}` };
   if (body !== undefined) headers["content-type"] = "application/json";
-  const request = { method, headers, signal: AbortSignal.timeout(ASK_TIMEOUT_MS) };
+  const request = { method, headers, signal: AbortSignal.timeout(timeoutMs) };
   let answer: Response;
   try {
     answer = await fetch(`/api/v1${path}`, {

@@ -101,9 +101,9 @@ export function Dialog() {
 }
 
 /** Returns the reason why the user cannot change anything now; undefined if changes are possible. */
-function obstacle(): string | undefined {
+export function obstacle(): string | undefined {
   if (contact.value.lostSinceMs !== undefined) return "The host does not answer.";
-  if (session.value?.role !== "operate")
+  if ((session.value?.role ?? "view") === "view")
     return "This session is read-only. On this host, `sojourn ui` gives a link that allows changes.";
   return undefined;
 }

@@ -4,11 +4,13 @@
  */
 
 import type { HostHears } from "../contract/api.ts";
+import { found } from "./find.tsx";
 import { Mark } from "./marks.tsx";
 import { linkTo } from "./router.ts";
 import { ago, count } from "./words.ts";
 
-const COLUMNS_MAX = 16;
+/** In a large cluster, all hosts report the same dead one. A few rows and columns show that. */
+const TROUBLED_MAX = 6;
 
 type Heard = HostHears["hears"][number];
 
@@ -19,9 +21,10 @@ type Heard = HostHears["hears"][number];
 type HearsProps = { rows: readonly HostHears[]; isWhole: boolean };
 
 export function Hears({ rows, isWhole }: HearsProps) {
-  const columns = isWhole ? rows : heardBadly(rows).slice(0, COLUMNS_MAX);
-  const shown = isWhole ? rows : rows.filter((row) => row.silence || row.hears.some(isWrong));
-  if (shown.length === 0) return <p>The {rows.length} hosts that were asked hear all others.</p>;
+  const columns = isWhole ? rows : heardBadly(rows).slice(0, TROUBLED_MAX);
+  const troubled = isWhole ? rows : rows.filter((row) => row.silence || row.hears.some(isWrong));
+  const shown = isWhole ? rows : troubled.filter(({ hostName }) => found(hostName)).slice(0, TROUBLED_MAX);
+  if (troubled.length === 0) return <p>The {rows.length} hosts that were asked hear all others.</p>;
   return (
     <>
       <table class="where">
@@ -59,8 +62,13 @@ export function Hears({ rows, isWhole }: HearsProps) {
           ))}
         </tbody>
       </table>
-      {shown.length < rows.length && (
-        <p class="quiet after">{count(rows.length - shown.length, "host")} more hear all others.</p>
+      {shown.length < troubled.length && (
+        <p class="quiet after">
+          {troubled.length - shown.length} more miss a host, or do not answer. Find names them.
+        </p>
+      )}
+      {troubled.length < rows.length && (
+        <p class="quiet after">{count(rows.length - troubled.length, "host")} more hear all others.</p>
       )}
     </>
   );

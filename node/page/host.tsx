@@ -59,7 +59,7 @@ export function Host({ name }: { name: string }) {
 }
 
 function Drain({ host: { hostName, self }, domains }: { host: HostDetail; domains: number }) {
-  const members = useResource<List<MemberRow>>("/hosts?limit=64").value?.items ?? [];
+  const members = useResource<List<MemberRow>>("/hosts?limit=1000").value?.items ?? [];
   const others = members.filter((each) => each.hostName !== hostName && each.state === "alive");
   return (
     <DrainButton {...{ hostName, domains }} isSelf={self} others={others.map((each) => each.hostName)} />

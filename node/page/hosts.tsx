@@ -19,6 +19,12 @@ const MAP_WHOLE_MAX = 16;
 /** At most this many rows are shown, because more would be slow to draw. */
 const ROWS_MAX = 200;
 
+function labelsOf({ labels = {} }: MemberRow): string {
+  return Object.entries(labels)
+    .map((pair) => pair.join("="))
+    .join(" ");
+}
+
 export function Hosts() {
   const known = useResource<List<MemberRow>>("/hosts?limit=1000");
   const hosts = useResource<Status>("/status").value?.counts.hosts;
@@ -30,12 +36,11 @@ export function Hosts() {
   const rows = map.value?.items;
   const members = items.filter(({ state }) => state !== "left" && state !== "revoked");
   const silent = members.filter(isSilent);
-  const fitting = items.filter(({ hostName }) => found(hostName));
-  // If not all hosts can be shown, put the silent ones first, so that they are always seen.
-  const shown = [...fitting.filter(isSilent), ...fitting.filter((host) => !isSilent(host))].slice(
-    0,
-    ROWS_MAX,
-  );
+  const fitting = items.filter((host) => found(host.hostName) || found(labelsOf(host)));
+  // Silent hosts come first, then those in maintenance, so that a long list does not hide them.
+  const rankOf = (host: MemberRow): number => (isSilent(host) ? 0 : host.maintenance ? 1 : 2);
+  const shown = fitting.sort((a, b) => rankOf(a) - rankOf(b)).slice(0, ROWS_MAX);
+  const hasLabels = items.some(({ labels }) => labels !== undefined);
   const hasNat = items.some(({ way }) => way !== undefined && way.kind !== "direct");
   const title =
     silent.length === 0
@@ -61,6 +66,7 @@ export function Hosts() {
             <th scope="col">Host</th>
             <th scope="col">Heard</th>
             {hasNat && <th scope="col">Way</th>}
+            {hasLabels && <th scope="col">Labels</th>}
             <th scope="col">Missed by</th>
             <th scope="col" class="num">
               VMs
@@ -79,12 +85,14 @@ export function Hosts() {
               <td class={isSilent(host) ? "warn" : ""}>
                 <Mark name={isSilent(host) ? "warn" : host.state === "alive" ? "runs" : "off"} />
                 {host.state === "left" || host.state === "revoked" ? host.state : wordOf(host)}
+                {host.maintenance && <b>, in maintenance</b>}
               </td>
               {hasNat && (
                 <td class={host.way?.kind === "none" ? "warn" : ""} data-before={host.way && "way: "}>
                   {host.way?.says}
                 </td>
               )}
+              {hasLabels && <td class="quiet">{labelsOf(host)}</td>}
               <td>{host.accusers?.join(", ")}</td>
               <td class="num" data-before="VMs: ">
                 {host.domains}

@@ -12,6 +12,7 @@ import { Host } from "./host.tsx";
 import { Hosts } from "./hosts.tsx";
 import { listenToKeys, showKeys } from "./keys.tsx";
 import { showLegibly } from "./legible.ts";
+import { Maintenance } from "./maintenance.tsx";
 import { Migration } from "./migration.tsx";
 import { Overview } from "./overview.tsx";
 import { useResource } from "./resources.ts";
@@ -24,8 +25,15 @@ import { clock } from "./words.ts";
 const PLACES = [
   { view: "", title: "Overview" },
   { view: "hosts", title: "Hosts" },
+  { view: "maintenance", title: "Maintenance" },
   { view: "history", title: "History" },
 ] as const;
+
+const RIGHTS = {
+  view: "look, and change nothing",
+  operate: "look and operate",
+  maintain: "look, operate and start maintenance",
+};
 
 function Page() {
   const { view, name } = place.value;
@@ -80,6 +88,7 @@ function View() {
   if (view === "domains" && name !== undefined) return <Domain name={name} key={name} />;
   if (view === "migrations" && name !== undefined) return <Migration id={name} key={name} />;
   if (view === "hosts") return name === undefined ? <Hosts /> : <Host name={name} key={name} />;
+  if (view === "maintenance") return <Maintenance />;
   return view === "history" ? <History /> : <Overview />;
 }
 
@@ -93,11 +102,7 @@ function Footer() {
             Answered by <b>{value.hostName}</b>, {clock(atMs, { seconds: true })}
           </span>
         )}
-        {session.value && (
-          <span>
-            You may {session.value.role === "operate" ? "look and operate" : "look, and change nothing"}
-          </span>
-        )}
+        {session.value && <span>You may {RIGHTS[session.value.role]}</span>}
         <button type="button" class="link" onClick={showKeys}>
           Keys: ?
         </button>

@@ -46,6 +46,12 @@ export function Problems({ wants }: { wants: readonly Want[] }) {
 }
 
 function Act({ want: { code, domain, host } }: { want: Want }) {
+  if (code === "MAINTENANCE_RUNS" || code === "MAINTENANCE_STOPPED")
+    return (
+      <div class="act">
+        <a href={linkTo("maintenance")}>Look at the run</a>
+      </div>
+    );
   if (domain === undefined && host === undefined) return null;
   return (
     <div class="act">

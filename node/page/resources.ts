@@ -24,6 +24,8 @@ type Resource = {
 const resources = new Map<string, Resource>();
 const EVERY_MS = 4_000;
 const STREAMING_EVERY_MS = 30_000;
+/** The event stream does not report changes of this answer. */
+const UNSTREAMED = "/maintenance";
 const KEPT_MAX = 50;
 /**
  * Before an answer is read again, wait this many times as long as the last one took. In a large cluster something
@@ -133,7 +135,8 @@ function readWhatIsDue(): void {
   const isLost = contact.value.lostSinceMs !== undefined;
   for (const [path, resource] of resources) {
     const { known, viewers, everyMs, isOld, isAsking, tookMs } = resource;
-    const unaskedMs = isLost ? EVERY_MS : isStreaming.value ? Math.max(everyMs, STREAMING_EVERY_MS) : everyMs;
+    const isStreamed = isStreaming.value && path !== UNSTREAMED;
+    const unaskedMs = isLost ? EVERY_MS : isStreamed ? Math.max(everyMs, STREAMING_EVERY_MS) : everyMs;
     const waitMs = isOld && !isLost ? tookMs * REST_PER_ANSWER : unaskedMs;
     if (viewers > 0 && !isAsking && Date.now() - (known.value.atMs ?? 0) >= waitMs) void read(path, resource);
   }

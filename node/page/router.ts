@@ -9,7 +9,10 @@ export type Place = { view: string; name: string | undefined };
 
 export const place = signal(read());
 
-export function linkTo(view: "" | "hosts" | "history" | "domains" | "migrations", name?: string): string {
+export function linkTo(
+  view: "" | "hosts" | "maintenance" | "history" | "domains" | "migrations",
+  name?: string,
+): string {
   return name === undefined ? `#/${view}` : `#/${view}/${encodeURIComponent(name)}`;
 }
 

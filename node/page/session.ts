@@ -6,7 +6,7 @@
 
 import { signal } from "@preact/signals";
 
-export type Session = { token: string; role: "view" | "operate"; expiresAt: string };
+export type Session = { token: string; role: "view" | "operate" | "maintain"; expiresAt: string };
 
 const KEY = "sojourn-session";
 const OTHERS_TIMEOUT_MS = 200;

@@ -16,7 +16,9 @@ test("the VMs with a label are stopped, moved, started, replicated and checked f
   };
   await Promise.all([createDomain(alpha, "web"), createDomain(beta, "db")]);
   await Promise.all([type("label web app=shop"), type("label db app=shop", 0, beta)]);
-  await until("alpha knows both labels", async () => (await alpha.call("list", {})).filter(({ labels }) => labels).at(1));
+  await until("alpha knows both labels", async () =>
+    (await alpha.call("list", {})).filter(({ labels }) => labels).at(1),
+  );
 
   expect(await type("stop --label app=shop", 1)).toContain("1 of 2 VMs stopped; failed: db");
   await beta.call("allow", { host: "alpha" });
