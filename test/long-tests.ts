@@ -68,7 +68,7 @@ export const LONGEST_TESTS = [
   "test/e2e/check.test.ts",
   "test/e2e/host-choice.test.ts",
   "test/e2e/{sums,damaged-data-folder}.test.ts",
-  "test/e2e/{restart,qemu-conditions,domains,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
+  "test/e2e/{restart,qemu-conditions,domains,several-vms,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
   "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
   "test/e2e/damaged-backups.test.ts",

@@ -4,11 +4,12 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
+import type { ApiErrorBody } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
-import { labelOption, onlyName, type SelectOptions } from "./selection.ts";
+import { labelOption, onlyName, type Selected, type SelectOptions } from "./selection.ts";
 import { type Done, forSeveral } from "./several.ts";
 
 const VERBS = [
@@ -67,6 +68,15 @@ async function perform(client: ControlClient, { verb, past }: Verb, domain: stri
   return { result, text: `${past} ${printable(result.name)}${risk(result)}\n` };
 }
 
+/** A VM that is off counts as stopped, so the command can be repeated after a failure. */
+function performAmongOthers(client: ControlClient, verb: Verb, { id, name }: Selected): Promise<Done> {
+  return perform(client, verb, id).catch((error: Partial<ApiErrorBody>) => {
+    const isOff = error.code === "DOMAIN_STATE" && error.detail?.state === "shutoff";
+    if (verb.verb !== "stop" || !isOff) throw error;
+    return { text: `${printable(name)} is off already\n` };
+  });
+}
+
 function performOne(verb: Verb, domain: string, options: ApiOptions): Promise<void> {
   return withClient(options, async (client) => {
     const { result, text } = await tellingWhatGoesOn(
@@ -91,7 +101,7 @@ export function addLifecycle(program: Command): void {
         return forSeveral(names, options, {
           past: verb.past,
           atOnce: AT_ONCE,
-          run: (client, { id }) => perform(client, verb, id),
+          run: (client, vm) => performAmongOthers(client, verb, vm),
         });
       });
     // `xl` and `virsh` call this command `shutdown`.

@@ -96,7 +96,7 @@ function Plan(props: Planned & { onStart(): void }) {
   const { turns, objections, canStart } = props.plan;
   const trips = turns.flatMap((turn) => turn.trips);
   const all = [
-    ...objections.map((each) => ({ ...each, says: asSentence(each.says) })),
+    ...objections.map((each) => ({ ...each, says: `${each.says}.` })),
     ...turns.flatMap((turn) =>
       turn.objections.map((each) => ({ ...each, says: `${turn.hostName}: ${each.says}.` })),
     ),

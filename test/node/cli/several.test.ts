@@ -125,6 +125,14 @@ test("labels select the VMs that have all of them, and a partial list is no succ
   expect(await type(daemon, line)).toMatchObject({ code: 1, stderr: expect.stringContaining("partial") });
 });
 
+test("a VM that is off counts as stopped among several, but not alone", async () => {
+  await using daemon = await daemonWith({
+    stop: ({ domain }) =>
+      Promise.reject(new NodeError("DOMAIN_STATE", { domain, state: "shutoff", wanted: "running" })),
+  });
+  expect([(await type(daemon, "stop web db")).code, (await type(daemon, "stop db")).code]).toEqual([0, 1]);
+});
+
 test("`check` fails if one VM's check finds damage", async () => {
   await using daemon = await daemonWith({
     check: ({ domain }) => ({
