@@ -248,7 +248,7 @@ function buildDeps(host: Host): DaemonDeps {
     },
   });
   const networks = new HostNetworks(
-    { identity, network, gossip, cluster: cluster.cluster, metadata, links, log },
+    { identity, network, gossip, cluster: cluster.cluster, metadata, links, audit: host.audit, nameOf, log },
     config,
   );
   const counts = { freeBytes, domainCount };

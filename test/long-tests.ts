@@ -72,6 +72,7 @@ export const LONGEST_TESTS = [
   "test/node/test-guest/wasm-hypervisor.test.ts",
   "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
   "test/e2e/damaged-backups.test.ts",
+  "test/e2e/network-health.test.ts",
   "test/e2e/{trip,libvirt-trip}.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{checks,cluster,failover,maintenance}.test.ts",

@@ -28,6 +28,7 @@ import { labelHandlers } from "./labels/label-methods.ts";
 import { withRules } from "./labels/ruled-migrations.ts";
 import { maintainHandlers, sparingServicedHosts } from "./maintain/maintain-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
+import { withCards } from "./networks/domain-cards.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
 import { toldReplicaHandlers } from "./replication/told-replicas.ts";
@@ -38,7 +39,7 @@ import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const own = sparingServicedHosts(deps, {
-    ...domainHandlers(deps),
+    ...withCards(deps, domainHandlers(deps)),
     ...withRules(deps, migrationHandlers(deps)),
   });
   const travelling = travellingHandlers(deps, own);

@@ -6,6 +6,7 @@
 import type { Command } from "commander";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatCount } from "./format.ts";
+import { printable } from "./output.ts";
 
 export function addLeave(program: Command): void {
   addApiCommand(program, "leave", {
@@ -14,10 +15,11 @@ export function addLeave(program: Command): void {
     example: "sojourn leave",
   }).action((options: ApiOptions) =>
     withClient(options, async (client) => {
-      printResult(options, await client.call("leave", {}), ({ hostName, domains }) => {
+      printResult(options, await client.call("leave", {}), ({ hostName, domains, notes = [] }) => {
         const left = `${hostName} has left; \`sojourn up\`, or \`systemctl start sojourn\`, brings it back\n`;
-        if (domains === 0) return left;
-        return `${left}${formatCount(domains, "VM")} stays here; the cluster cannot reach it until then\n`;
+        const networks = notes.map((note) => `${printable(note)}\n`).join("");
+        if (domains === 0) return `${left}${networks}`;
+        return `${left}${formatCount(domains, "VM")} stays here; the cluster cannot reach it until then\n${networks}`;
       });
     }),
   );

@@ -5,6 +5,7 @@ import { hasLabels } from "../../protocol/labels.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { DomainRow, DomainRowState, ReplicaSummary } from "../contract/api.ts";
 import { namedHost } from "../contract/named-host.ts";
+import { addressWords } from "../contract/network-words.ts";
 import { unlistedNotice } from "../contract/unlisted.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
@@ -22,6 +23,13 @@ const REPLICATED: Column<DomainRow> = {
   rank: 1,
   cell: ({ protection = [], restart }) =>
     [protection.map(formatFreshness).join(", "), restart && "failover"].filter(Boolean).join("; "),
+};
+
+/** Only shown if a VM is on one of the cluster's networks. */
+const ADDRESS: Column<DomainRow> = {
+  title: "ADDRESS",
+  rank: 1,
+  cell: ({ cards = [] }) => cards.map(addressWords).filter(Boolean).join(", ") || "-",
 };
 
 const COLUMNS: readonly Column<DomainRow>[] = [
@@ -92,7 +100,10 @@ function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions):
     ({ protection = [], restart }) => protection.length > 0 || restart !== undefined,
   );
   return formatFittingTable(
-    isProtected ? COLUMNS : COLUMNS.filter((column) => column !== REPLICATED),
+    [
+      ...COLUMNS.filter((column) => isProtected || column !== REPLICATED),
+      ...(rows.some(({ cards }) => cards) ? [ADDRESS] : []),
+    ],
     sorted,
   );
 }

@@ -3,6 +3,7 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { DomainDetail, HistoryRow, HopReport, VbdFile } from "../contract/api.ts";
+import { cardWords } from "../contract/network-words.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { restartFields } from "./failover.ts";
@@ -47,6 +48,7 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
     ["hypervisor", detail.hypervisor],
     ["memory", formatSize(detail.memoryBytes)],
     ...detail.vbds.flatMap((vbd) => vbdFields(vbd, files.get(vbd.name))),
+    ...(detail.cards ?? []).map((card): [string, string] => [`network ${card.network}`, cardWords(card)]),
     ["replicas behind", formatReplicas(detail) || undefined],
     ...(detail.protection ?? []).map((copy): [string, string] => ["replicated to", formatProtection(copy)]),
     ...restartFields(detail.restart),

@@ -6,11 +6,12 @@
 import type { Command } from "commander";
 import type { Status } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { quotaWords } from "../contract/network-words.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatLastBackups } from "./last-backup.ts";
 import { printable, UsageError } from "./output.ts";
 
-type DomainStatus = Pick<Status, "isFine" | "sentence" | "wants" | "backups">;
+type DomainStatus = Pick<Status, "isFine" | "sentence" | "wants" | "backups" | "relays">;
 type StatusOptions = ApiOptions & { mute?: string; unmute?: string; acknowledge?: string };
 
 export function addStatus(program: Command): void {
@@ -75,10 +76,14 @@ async function endNotices(options: ApiOptions, domain: string): Promise<void> {
   });
 }
 
-export function formatStatus({ sentence, wants, backups }: DomainStatus): string {
+export function formatStatus({ sentence, wants, backups, relays = [] }: DomainStatus): string {
   const lines = wants.flatMap(({ isUrgent, says, remedy }) => [
     `${isUrgent ? "!" : "-"} ${printable(says)}`,
     ...(remedy === undefined ? [] : [`    ${printable(remedy)}`]),
   ]);
+  const unwarned = relays.filter(
+    ({ hostName }) => !wants.some(({ code, host }) => code === "RELAY_LIMIT" && host === hostName),
+  );
+  lines.push(...unwarned.map((quota) => printable(quotaWords(quota))));
   return `${[printable(sentence), ...(lines.length === 0 ? [] : ["", ...lines])].join("\n")}\n${formatLastBackups(backups)}`;
 }

@@ -229,6 +229,7 @@ const Relay = z.strictObject({
   bytesPerMonthMax: option(z.exactOptional(Size), {
     description:
       "after relaying this much in a calendar month (UTC), this host relays only control messages; unlimited unless set. " +
+      "In a cluster with networks, the last tenth is kept for their frames. " +
       "Each relayed byte counts once, though it both arrives and leaves",
     placeholder: "size",
   }),

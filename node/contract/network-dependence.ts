@@ -1,7 +1,7 @@
 /** Says which networks lose their LAN or their gateway when a host goes down. */
 
-import { toType } from "../../protocol/command-text.ts";
 import type { NetworkHost, NetworkRow } from "./api.ts";
+import { secondTieRemedy } from "./network-words.ts";
 
 /** `isCutOff`: no other host stands in, so the VMs reach only each other until the host is back. */
 export type Dependence = { network: string; isCutOff: boolean; says: string; remedy?: string };
@@ -17,7 +17,11 @@ export function dependingOn(
     if (own === undefined || domains === 0) return [];
     const { hostName, role } = own;
     const isAble = (each: NetworkHost): boolean =>
-      each !== own && each.isAlive && each.problem === undefined && !alsoDown.includes(each.host);
+      each !== own &&
+      each.isAlive &&
+      each.problem === undefined &&
+      !each.fault?.isCutOff &&
+      !alsoDown.includes(each.host);
     const able = hosts.filter(isAble);
     if (role === "gateway") {
       const fact = `${hostName} is the gateway of ${network}`;
@@ -30,11 +34,7 @@ export function dependingOn(
     }
     if (role !== "tied" || able.some((each) => each.role === "tied")) return [];
     const says = `Only ${hostName} ties ${network} to its LAN: while ${hostName} is down, the VMs on ${network} reach only each other`;
-    // The LAN of a libvirt network exists only inside its host.
-    const remedy =
-      libvirt === undefined
-        ? `run ${toType`sojourn network attach ${network} --lan BRIDGE`} on another host of that LAN`
-        : "`sojourn network create NAME` makes a network whose gateway follows its VMs";
+    const remedy = secondTieRemedy({ name: network, ...(libvirt !== undefined && { libvirt }) });
     return [{ network, isCutOff: true, says, remedy }];
   });
 }

@@ -10,7 +10,14 @@ import { parseQemuConfig } from "./qemu/config.ts";
 import { parseXenConfig } from "./xen/config.ts";
 
 /** `network` has the form of `migration.networksAllowed`, such as `bridge:br0` or `network:default`. */
-export type NetworkCard = { mac: string; network: string };
+export type NetworkCard = {
+  mac: string;
+  network: string;
+  /** The card is an isolated port of its bridge. */
+  isIsolated?: true;
+  /** The running guest does not have this card. */
+  isForNextBoot?: true;
+};
 
 /** The first byte must be even. An odd one marks a multicast address, which is invalid as a source. */
 const MAC = /^[\da-f][02468ace](:[\da-f]{2}){5}$/;
@@ -23,7 +30,11 @@ const CARDS: Readonly<Record<HypervisorKind, (config: string) => NetworkCard[]>>
   libvirt: (config) => {
     const { xml, definition } = parseLibvirtConfig(config);
     // `xml` describes the running guest, and `definition` the guest of the next start.
-    return [xml, definition].filter((text) => text !== "").flatMap(libvirtCardsOf);
+    const [present = [], next = []] = [xml, definition].filter((text) => text !== "").map(libvirtCardsOf);
+    const added = next.filter(
+      (card) => !present.some(({ mac, network }) => mac === card.mac && network === card.network),
+    );
+    return [...present, ...added.map((card) => ({ ...card, isForNextBoot: true as const }))];
   },
   wasm: () => [],
   xen: (config) =>
@@ -49,5 +60,6 @@ function libvirtCardsOf(text: string): NetworkCard[] {
   return elementsAt(domain, "devices", "interface").map((card, index) => ({
     mac: plainMac(attributeAt(card, "address", "mac")),
     network: networks[index]!,
+    ...(attributeAt(card, "isolated", "port") === "yes" && { isIsolated: true }),
   }));
 }

@@ -1,7 +1,7 @@
 /** The cluster's networks, and the state of this host's links. Shows nothing in a cluster without networks. */
 
 import type { NetworkRow } from "../contract/api.ts";
-import { exitWords, linkWords } from "../contract/network-words.ts";
+import { exitWords, linkWords, problemWords } from "../contract/network-words.ts";
 import type { List } from "./client.ts";
 import { Mark } from "./marks.tsx";
 import { useResource } from "./resources.ts";
@@ -27,7 +27,15 @@ export function Networks() {
           {known.items.map((network) => (
             <tr key={network.id}>
               <td>{network.name}</td>
-              <td>{exitWords(network)}</td>
+              <td>
+                {exitWords(network)}
+                {problemWords(network).map((problem) => (
+                  <div key={problem} class="warn">
+                    <Mark name="warn" />
+                    {problem}
+                  </div>
+                ))}
+              </td>
               <td class="num" data-before="VMs: ">
                 {network.domains}
               </td>

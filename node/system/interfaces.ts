@@ -9,6 +9,9 @@ import { addressText, subnetText } from "../../protocol/networks/subnets.ts";
 export const ALIAS_BEGINNING = "sojourn network ";
 
 const IFF_UP = 1;
+/** The state of a listening socket, and 127.x.x.x or ::1, as /proc/net writes them. */
+const LISTENING = { tcp: "0A", udp: "07" };
+const LOOPBACK = /^(?:.{6}7F|0{24}01000000)$/;
 
 export type Interface = {
   /** Changes when the interface is deleted and made anew. */
@@ -48,6 +51,16 @@ export function interfaceCalled(name: string, root = "/"): Interface | undefined
   }
 }
 
+/** Reads one of the interface's files in sysfs, such as `carrier`; undefined if it has none, or is down. */
+export function interfaceFact(name: string, file: string): string | undefined {
+  return quietly(() => readFileSync(`/sys/class/net/${name}/${file}`, "utf8").trim());
+}
+
+/** Returns the MAC address that libvirt and Sojourn give the tap of a guest's card. */
+export function tapMacOf(cardMac: string): string {
+  return `${cardMac.startsWith("fe") ? "fa" : "fe"}${cardMac.slice(2)}`;
+}
+
 /** Whether Sojourn has made the interface for one of the cluster's networks. */
 export function isNetworkInterface(name: string, root = "/"): boolean {
   const alias = quietly(() => readFileSync(join(root, "sys/class/net", name, "ifalias"), "utf8"));
@@ -79,8 +92,26 @@ export function routes(): Route[] {
 
 /** Returns a neighbour's MAC address from the ARP cache; undefined if it has no entry. */
 export function neighbourMac(address: string, interfaceName: string): string | undefined {
-  const row = rowsOf("/proc/net/arp").find((each) => each[0] === address && each[5] === interfaceName);
-  return row === undefined || Number(row[2]) === 0 ? undefined : row[3];
+  return neighbours(interfaceName).find((each) => each.address === address)?.mac;
+}
+
+/** Returns the complete entries of the ARP cache. */
+export function neighbours(interfaceName: string): { address: string; mac: string }[] {
+  return rowsOf("/proc/net/arp").flatMap(([address = "", , flags, mac = "", , device]) =>
+    device === interfaceName && Number(flags) !== 0 ? [{ address, mac }] : [],
+  );
+}
+
+/** Returns the ports on which programs of this host listen, unless they do so only on loopback. */
+export function listeners(protocol: "tcp" | "udp", root = "/"): { port: number; isWildcard: boolean }[] {
+  const rows = [protocol, `${protocol}6`].flatMap(
+    (file) => quietly(() => rowsOf(join(root, "proc/net", file))) ?? [],
+  );
+  return rows.flatMap(([, local = "", , state]) => {
+    const [address = "", port = ""] = local.split(":");
+    if (state !== LISTENING[protocol] || LOOPBACK.test(address)) return [];
+    return [{ port: Number.parseInt(port, 16), isWildcard: /^0+$/.test(address) }];
+  });
 }
 
 /** Reads a table of the kernel as rows of words, without its heading. */

@@ -15,6 +15,9 @@ export const NAMED_HOSTS_MAX = 64;
 export const NETWORK_NAME = /^(?!all$|default$)[A-Za-z][A-Za-z0-9_-]{0,14}$/;
 /** The name of an existing bridge, such as `br0` or `br0.100`. */
 export const BRIDGE_NAME = /^[A-Za-z0-9][A-Za-z0-9._-]{0,14}$/;
+export const MAC_ADDRESS = /^[\da-f]{2}(?::[\da-f]{2}){5}$/;
+/** The name that a guest gives itself by DHCP. */
+export const GUEST_NAME = /^[A-Za-z0-9][\w-]{0,62}$/;
 
 /** The part of a network that never changes. Its hash is the network's id. */
 export type NetworkDefinition = {
@@ -32,8 +35,46 @@ export type NetworkDefinition = {
 /** A host's own bridge to a LAN. `subnets` and the MAC address of the `router` tell two LANs apart. */
 export type Lan = { readonly bridge: string; readonly subnets: readonly string[]; readonly router?: string };
 
-/** A problem and its remedy. `isOtherLan`: a local bridge or libvirt network of this name leads to another LAN. */
-export type Obstacle = { readonly reason: string; readonly remedy: string; readonly isOtherLan?: true };
+/** A problem and its remedy. */
+export type Obstacle = {
+  readonly reason: string;
+  readonly remedy: string;
+  /** A local bridge or libvirt network of this name leads to another LAN. */
+  readonly isOtherLan?: true;
+  /** Nothing is wrong: the host is no gateway because it was not attached, and runs no VM on the network. */
+  readonly isUnasked?: true;
+};
+
+/** `isTotal`: no machine outside the host answers. Otherwise only the router is silent. */
+export type ExitFault = { readonly reason: string; readonly remedy: string; readonly isTotal: boolean };
+
+/** A card of the VM `name`. `address`: the one that it was seen to use. `fault`: why this card alone is cut off. */
+export type Guest = {
+  readonly name: string;
+  readonly mac: string;
+  readonly isRunning: boolean;
+  readonly address?: string;
+  readonly fault?: Obstacle;
+};
+
+/** A DHCP lease. `name` is the guest's own. */
+export type Lease = { readonly mac: string; readonly address: string; readonly name?: string };
+
+/** The gateway's `port` leads to the VM's `toPort`. */
+export type ForwardedPort = {
+  readonly protocol: "tcp" | "udp";
+  readonly port: number;
+  readonly toPort: number;
+};
+
+/** The fixed address of a card of the VM `name`. Without `address`, it was released. The highest `atMs` counts. */
+export type Reservation = {
+  readonly mac: string;
+  readonly name: string;
+  readonly address?: string;
+  readonly ports: readonly ForwardedPort[];
+  readonly atMs: number;
+};
 
 /** One host's self-reported state in one network. */
 export type Part = {
@@ -53,10 +94,29 @@ export type Part = {
   readonly obstacle?: Obstacle;
   /** How many of the host's own VMs have a card on the network. */
   readonly domains: number;
-  /** The host has a VM on the network, or keeps recovery points of one. */
+  /** The host has a VM on the network, keeps recovery points of one, or is a spare gateway. */
   readonly wantsLinks: boolean;
   /** The hosts to which a link has been down for some time. */
   readonly down: readonly HostId[];
+  /** The cards of the host's VMs. Hosts up to version 0.4.0 publish neither this field nor the following ones. */
+  readonly guests?: readonly Guest[];
+  /** The MTU of the host's LAN, or else of its bridge. */
+  readonly mtu?: number;
+  /** The IPv4 address of the host's router, if that is known to answer probes. */
+  readonly router?: string;
+  /** The address in the LAN that other hosts probe through their link to this one. */
+  readonly beacon?: string;
+  /** What is wrong with the host's own way into the LAN, or out of a gateway's network. */
+  readonly exitFault?: ExitFault;
+  /** The tied host or gateway that this host's frames reach. */
+  readonly through?: HostId;
+  /** Why this host's frames reach none. */
+  readonly cutOff?: Obstacle;
+  readonly reservations?: readonly Reservation[];
+  /** The leases of the gateway. */
+  readonly leases?: readonly Lease[];
+  /** The ports, such as `22/tcp`, that the gateway does not forward because its host uses them. */
+  readonly busyPorts?: readonly string[];
 };
 
 export type HostRecord = {

@@ -1,7 +1,7 @@
 /** Decides which hosts of a network link with each other, and which one is the gateway (NETWORKS.md). */
 
 import type { HostId } from "../messages.ts";
-import type { HostPart, NetworkView, Part } from "./records.ts";
+import type { HostPart, Lease, NetworkView, Obstacle, Part } from "./records.ts";
 
 /**
  * `isActive`: the host's daemon answers. `isThere`: the daemon answers or the link to the host is up. A host still
@@ -18,8 +18,50 @@ export function isExit(part: Part): boolean {
   return isTied(part) || part.gatewaySinceMs !== undefined;
 }
 
+/** Whether the host has lost its LAN, but cannot be untied: with a link, the cable's return would close a loop. */
+export function isStranded({ lan, definition, noExit }: Part): boolean {
+  return lan?.bridge === definition.name && noExit !== undefined;
+}
+
+/** Returns why the host lacks the network, its tie, or could not be the gateway even if it ran a VM. */
+export function hindranceOf({ obstacle, noExit }: Part): Obstacle | undefined {
+  return obstacle ?? (noExit?.isUnasked ? undefined : noExit);
+}
+
 export function needsLinks(part: Part): boolean {
-  return part.obstacle === undefined && (part.wantsLinks || isExit(part));
+  return part.obstacle === undefined && !isStranded(part) && (part.wantsLinks || isExit(part));
+}
+
+/** A gateway lets guests into its host's own LAN, so a replica is not enough. It stays while its VMs are off. */
+export function mayBeGateway({ isAttached, guests = [], gatewaySinceMs }: Part): boolean {
+  return isAttached || guests.some(({ isRunning }) => isRunning || gatewaySinceMs !== undefined);
+}
+
+/** Whether another host has a better way out than `self`, whose own has a fault. */
+export function hasStandIn(
+  { definition, parts }: NetworkView,
+  { self, isTotal }: { self: HostId; isTotal: boolean },
+  { isActive }: Liveness,
+): boolean {
+  const isAble = (part: Part): boolean =>
+    definition.subnet === undefined ? isTied(part) : needsLinks(part) && part.noExit === undefined;
+  // A host that does not probe its router may lack it just as well.
+  const isBetter = ({ exitFault, router }: Part): boolean =>
+    isTotal ? !exitFault?.isTotal : exitFault === undefined && router !== undefined;
+  return parts.some((part) => part.host !== self && isActive(part.host) && isAble(part) && isBetter(part));
+}
+
+/** Returns the smallest MTU that a host has in the LAN; undefined if none says. */
+export function lanMtuOf({ parts }: NetworkView): number | undefined {
+  const mtus = parts.flatMap(({ lan, mtu }) => (lan && mtu) ?? []);
+  return mtus.length === 0 ? undefined : Math.min(...mtus);
+}
+
+/** Returns the leases of the host that became the gateway last; undefined if no record has any. */
+export function latestLeases({ parts }: NetworkView): readonly Lease[] | undefined {
+  return parts
+    .filter(({ leases }) => leases !== undefined)
+    .sort((a, b) => (b.gatewaySinceMs ?? 0) - (a.gatewaySinceMs ?? 0))[0]?.leases;
 }
 
 /** Returns the hosts with which `self` links, if it needs links. */
@@ -41,5 +83,7 @@ export function gatewayOf({ definition, parts }: NetworkView, liveness: Liveness
   const [oldest] = able
     .filter(({ host, gatewaySinceMs }) => gatewaySinceMs !== undefined && liveness.isThere(host))
     .sort((a, b) => a.gatewaySinceMs! - b.gatewaySinceMs!);
-  return (oldest ?? able.find(({ host, wantsLinks }) => wantsLinks && liveness.isActive(host)))?.host;
+  const willing = able.filter(({ host, wantsLinks }) => wantsLinks && liveness.isActive(host));
+  // Prefer an attached host. One of an earlier version, which publishes no guests, would not know that it is preferred.
+  return (oldest ?? willing.find(({ isAttached, guests }) => isAttached && guests) ?? willing[0])?.host;
 }

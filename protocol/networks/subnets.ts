@@ -20,6 +20,11 @@ export function addressText(address: number): string {
   return [24, 16, 8, 0].map((shift) => (address >>> shift) & 255).join(".");
 }
 
+/** Returns an address of a valid subnet. The gateway has the one at offset 1. */
+export function addressAt(subnet: string, offset: number): string {
+  return addressText(parseSubnet(subnet)!.first + offset);
+}
+
 export function prefixLength({ size }: Subnet): number {
   return 32 - Math.log2(size);
 }

@@ -54,6 +54,7 @@ async function state(): Promise<unknown> {
  */
 const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][]>> = {
   "restore vm": [["restore wbe --point 1.1 --yes", "web"]],
+  "network --vm": [["network reserve lab --vm wbe", "web"]],
   "restore --on": [["restore web --point 1.1 --on betta --yes", "beta"]],
   "status --acknowledge": [["status --acknowledge wbe", "web"]],
   "revoke host": [

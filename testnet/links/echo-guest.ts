@@ -7,11 +7,13 @@ import { type GuestImage, MODE, newcArchive } from "../qemu/guest-image.ts";
 
 export const ECHO_GUEST = { mac: "52:54:00:00:00:50", ip: "192.168.1.50", port: 7 };
 
+/** The kernel passes `address` and `router` from its command line. */
 const START = `#!/bin/busybox sh
 /bin/busybox --install -s /bin
 for module in $(cat /modules/order); do insmod "/modules/$module"; done
 ip link set eth0 up
-ip addr add ${ECHO_GUEST.ip}/24 dev eth0
+ip addr add $address/24 dev eth0
+[ -z "$router" ] || { ip route add default via $router; ping -c1 -W1 $router; }
 exec nc -ll -p ${ECHO_GUEST.port} -e cat
 `;
 
@@ -26,11 +28,14 @@ export async function writeEchoGuest(folder: string, image: GuestImage): Promise
 }
 
 /** Returns the guest's settings, with a card on the bridge. */
-export function echoGuestConfig(bridge: string): string {
+export function echoGuestConfig(
+  bridge: string,
+  { mac, ip, router = "" }: { mac: string; ip: string; router?: string } = ECHO_GUEST,
+): string {
   return JSON.stringify({
     kernel: "vmlinuz",
     initrd: "initrd.img",
-    append: "console=ttyS0 rdinit=/start quiet",
-    nics: [{ mac: ECHO_GUEST.mac, backend: { type: "bridge", bridge } }],
+    append: `console=ttyS0 rdinit=/start quiet address=${ip} router=${router}`,
+    nics: [{ mac, backend: { type: "bridge", bridge } }],
   });
 }

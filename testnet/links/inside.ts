@@ -1,6 +1,7 @@
 /** Lets this process open sockets in another network namespace. They stay there afterwards. */
 
 import { closeSync, openSync } from "node:fs";
+import { resolve } from "node:path";
 import { systemCalls } from "../../node/system/libc.ts";
 import { Turns } from "../../storage/turns.ts";
 
@@ -10,13 +11,13 @@ const calls = systemCalls((libc) => ({ setns: libc.func("int setns(int fd, int k
 const turns = new Turns();
 
 /**
- * Runs `work` with the main thread in the namespace. Nothing else may open a socket or start a process until it has
- * ended, and it must not call `inside` itself.
+ * Runs `work` with the main thread in the namespace, given by name or path. Nothing else may open a socket or start a
+ * process until it has ended, and it must not call `inside` itself.
  */
 export function inside<T>(namespace: string, work: () => Promise<T>): Promise<T> {
   return turns.run(async () => {
     const home = openSync("/proc/thread-self/ns/net", "r");
-    const target = openSync(`/run/netns/${namespace}`, "r");
+    const target = openSync(resolve("/run/netns", namespace), "r");
     try {
       if (calls()?.setns(target, CLONE_NEWNET) !== 0)
         throw new Error(`cannot enter ${namespace}: are you root?`);

@@ -8,11 +8,16 @@ import { messageOf } from "../../protocol/errors.ts";
 import { buildPackage } from "../executable.ts";
 import { FAULT_SITES, faultRun, NO_WAY_SITES, noWayRun } from "./fault-run.ts";
 import { type Figure, MIB } from "./moves.ts";
+import { NETWORK_SITES } from "./network-lab.ts";
+import { type NetworkOptions, networkRun } from "./network-run.ts";
 import { leaseRun, RATE_SITES, type RateOptions, rateRun } from "./rate-run.ts";
 import { ROUTER_SITES, routerRun } from "./router-run.ts";
 import { SiteCluster, type SiteClusterOptions } from "./site-cluster.ts";
 
-type Run = { sites: SiteClusterOptions; run(cluster: SiteCluster, options: RateOptions): Promise<Figure[]> };
+type Run = {
+  sites: SiteClusterOptions;
+  run(cluster: SiteCluster, options: RateOptions & NetworkOptions): Promise<Figure[]>;
+};
 
 const RUNS: Readonly<Record<string, Run>> = {
   routers: { sites: ROUTER_SITES, run: routerRun },
@@ -20,9 +25,10 @@ const RUNS: Readonly<Record<string, Run>> = {
   leases: { sites: RATE_SITES, run: leaseRun },
   faults: { sites: FAULT_SITES, run: faultRun },
   "no-way": { sites: NO_WAY_SITES, run: noWayRun },
+  networks: { sites: NETWORK_SITES, run: networkRun },
 };
 
-export const SITES_OPTIONS = `[${Object.keys(RUNS).join("|")} …] [--mbit 400] [--fill-mib 1024] [--rounds 3]`;
+export const SITES_OPTIONS = `[${Object.keys(RUNS).join("|")} …] [--mbit 400] [--fill-mib 1024] [--rounds 3] [--seed 1] [--only FAULT,…]`;
 
 export async function runSitesScenario(args: readonly string[]): Promise<void> {
   const { values, positionals } = parseArgs({
@@ -32,12 +38,15 @@ export async function runSitesScenario(args: readonly string[]): Promise<void> {
       mbit: { type: "string", default: "400" },
       "fill-mib": { type: "string", default: "1024" },
       rounds: { type: "string", default: "3" },
+      seed: { type: "string", default: "1" },
+      only: { type: "string" },
     },
   });
   const options = {
     bitsPerSecond: Number(values.mbit) * 1e6,
     fillBytes: Number(values["fill-mib"]) * MIB,
     rounds: Number(values.rounds),
+    seed: Number(values.seed),
   };
   const names = positionals.length > 0 ? positionals : Object.keys(RUNS);
   if (
@@ -56,7 +65,7 @@ export async function runSitesScenario(args: readonly string[]): Promise<void> {
     try {
       const figures = await cluster
         .formed()
-        .then(() => run(cluster, options))
+        .then(() => run(cluster, { ...options, ...(values.only && { only: values.only.split(",") }) }))
         .catch((error): Figure[] => [
           { what: name, value: messageOf(error), limit: "no error", holds: false },
         ]);

@@ -1,10 +1,12 @@
 /** The control API's methods that list the members and their states, and report changes. */
 
 import type { ApiCall, ApiHandlers, WatchEvent } from "../../contract/api.ts";
+import { dependingOn } from "../../contract/network-dependence.ts";
 import type { ApiDeps } from "../deps.ts";
 import { refuseLeaving } from "../failover/failover-commands.ts";
 import { FarMigrations } from "../migrations/far-migrations.ts";
 import type { BookedMigration } from "../migrations/migration-book.ts";
+import { networkRows } from "../networks/network-rows.ts";
 import { hostMaps } from "./host-map.ts";
 import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
 import { placedState } from "./placed-rows.ts";
@@ -25,9 +27,12 @@ export function memberHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     leave: async () => {
       await refuseLeaving(deps);
       const domains = await deps.domainCount();
+      const notes = dependingOn(networkRows(deps), self).map(({ says, remedy }) =>
+        remedy === undefined ? says : `${says}; ${remedy}`,
+      );
       await membership.leave();
       deps.stop();
-      return { host: self, hostName, domains };
+      return { host: self, hostName, domains, ...(notes.length > 0 && { notes }) };
     },
   };
 }

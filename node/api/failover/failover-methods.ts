@@ -12,6 +12,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
+import { lanRisks } from "../networks/failover-risks.ts";
 import { singleRelays, singleRelayText } from "../ways/single-relays.ts";
 
 const EVERY_MS = 60_000;
@@ -168,6 +169,7 @@ async function restartingOf(deps: ApiDeps, { id, name, restart }: DomainRow): Pr
     const { says, remedy } = singleRelayText({ hostName: deps.hostName, relayName, domains: [name] });
     return `${says}; ${remedy}.`;
   });
+  notes.push(...lanRisks(deps, [{ id, name }]).map(({ says, remedy }) => `${name} ${says}; ${remedy}.`));
   return {
     domain: id,
     name,

@@ -59,5 +59,28 @@ export function networkRoutes(): Route[] {
         body: await call("detach-network", { network, force: query.force === "true" }, DETACHED),
       }),
     }),
+    route({
+      verb: "put",
+      path: "/networks/{network}/addresses/{domain}",
+      role: "operate",
+      summary: "Fix a VM's address, and forward further ports of the gateway to it",
+      body: METHODS["reserve-address"].params.omit({ network: true, domain: true }),
+      answers: { 200: NetworkRow },
+      run: async ({ path: { network = "", domain = "" }, body, call }) => ({
+        status: 200,
+        body: await call("reserve-address", { network, domain, ...body }, DETACHED),
+      }),
+    }),
+    route({
+      verb: "delete",
+      path: "/networks/{network}/addresses/{domain}",
+      role: "operate",
+      summary: "End a VM's fixed address and its forwarded ports",
+      answers: { 200: NetworkRow },
+      run: async ({ path: { network = "", domain = "" }, call }) => ({
+        status: 200,
+        body: await call("release-address", { network, domain }, DETACHED),
+      }),
+    }),
   ];
 }

@@ -115,7 +115,7 @@ export async function plan(
   );
   const fresh = replications.length === 0 ? [] : await protectionOf(deps, id);
   const outlooks = await Promise.all(
-    answers.map(({ host, probe }) => ("copies" in probe ? networkOutlook(deps, candidate.domain, host) : [])),
+    answers.map((answer) => ("copies" in answer.probe ? networkOutlook(deps, candidate.domain, answer) : [])),
   );
   const ways = await Promise.all(answers.map(({ host }) => dataWayTo(deps, host)));
   return answers.map(({ host, hostName, probe, reachable, differences, effects }, index) => {

@@ -1,13 +1,20 @@
 /** The control API's methods for the cluster's networks. */
 
 import type { ApiHandlers, NetworkRow } from "../../contract/api.ts";
+import type { networkMethods } from "../../contract/methods/networks.ts";
 import { NetworkCommands, type NetworkWish } from "../../control/networks/network-commands.ts";
+import { released, reserved } from "../../control/networks/reservation-edits.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
+import { reachHere } from "./network-reach.ts";
 import { networkRow, networkRows } from "./network-rows.ts";
 
-type Methods = "networks" | "create-network" | "attach-network" | "detach-network" | "remove-network";
+type Methods = keyof typeof networkMethods;
+
+/** A drain asks once for each VM, so the outcome of a tried link is kept for a moment. */
+const REACH_KEPT_MS = 3_000;
 
 export function networkHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   const { networks, self } = deps;
@@ -22,8 +29,22 @@ export function networkHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     ...(hosts && { hosts: hosts.map((query) => hostCalled(deps, query).host) }),
   });
   const rowOf = (name: string): NetworkRow => networkRow(deps, commands.called(name));
+  const reaches = new AnswerCache(REACH_KEPT_MS, () => performance.now());
   return {
     networks: () => networkRows(deps),
+    "network-reach": ({ id }) => reaches.get(id, () => reachHere(deps, id)),
+    "reserve-address": async ({ network, domain, ...wish }) => {
+      const place = await placeOf(deps, domain);
+      if (place === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: domain });
+      await commands.reserve(network, (view) => reserved(view, { ...place, ...wish }, networks.all()));
+      return rowOf(network);
+    },
+    "release-address": async ({ network, domain, ...wish }) => {
+      // A reservation outlasts its VM.
+      const place = (await placeOf(deps, domain)) ?? { name: domain, host: undefined };
+      await commands.reserve(network, (view) => released(view, { ...place, ...wish }));
+      return rowOf(network);
+    },
     "create-network": async (params) => {
       if (params.lan !== undefined && params.subnet !== undefined)
         throw new NodeError("USAGE", {
@@ -47,4 +68,14 @@ export function networkHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       return { name: params.network, pending: pending.sort() };
     },
   };
+}
+
+async function placeOf(
+  { metadata, placements, self }: ApiDeps,
+  query: string,
+): Promise<{ name: string; host: string } | undefined> {
+  const record = await metadata.domains.find(query);
+  if (record?.owner === self) return { name: record.name, host: self };
+  const claim = placements.find(query)?.claim;
+  return claim && { name: claim.name, host: claim.host };
 }

@@ -5,7 +5,7 @@ import type { LinkCounts } from "../../control/switch/link-plan.ts";
 import type { ApiDeps } from "../deps.ts";
 import { counter, gauge } from "../metric-family.ts";
 import { hostNameOf } from "../names.ts";
-import { hasExit } from "./network-problems.ts";
+import { isCutOff } from "./network-problems.ts";
 import { networkRows } from "./network-rows.ts";
 
 const DROPS = { late: "lateFrames", stale: "staleFrames", flood: "floodFrames" } as const;
@@ -25,8 +25,8 @@ export function networkFamilies(deps: ApiDeps): MetricFamily[] {
   return [
     gauge(
       "network_cut_off",
-      "1 if the network has VMs, and neither a tied host nor a gateway answers",
-      ours.map((network) => [{ network: network.name }, Number(network.domains > 0 && !hasExit(network))]),
+      "1 if a VM on the network is cut off from its LAN, or from the outside",
+      ours.map((network) => [{ network: network.name }, Number(isCutOff(network))]),
     ),
     gauge(
       "network_link_up",

@@ -1,14 +1,23 @@
 /** Predicts a migration's effect on a VM's networks: whether it keeps its address, and the added latency. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { cardsOn, type NetworkView, networksOfHost } from "../../../protocol/networks/records.ts";
-import { isExit } from "../../../protocol/networks/roles.ts";
+import {
+  cardsOn,
+  type NetworkView,
+  networksOfHost,
+  type Obstacle,
+} from "../../../protocol/networks/records.ts";
+import { hindranceOf, isExit, mayBeGateway, needsLinks } from "../../../protocol/networks/roles.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDifference, PlanNetwork } from "../../contract/api.ts";
-import { cardNetworksOf } from "../../control/networks/network-usage.ts";
+import { isolation } from "../../control/networks/guest-faults.ts";
+import { cardNetworksOf, validCardsOf } from "../../control/networks/network-usage.ts";
+import { MTU } from "../../control/networks/signed-record.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
-import { absenceOf } from "./network-rows.ts";
+import { cutOffAt } from "./guest-rows.ts";
+import { whyUnlinkable } from "./network-reach.ts";
+import { absenceOf, sightOf } from "./network-rows.ts";
 
 const ANSWER_MS = 2_000;
 
@@ -16,6 +25,7 @@ type Domain = Pick<DomainRecord, "name" | "hypervisor" | "config">;
 
 /** A network that the VM uses. `isInLan`: its card is on the host's own LAN bridge, not on Sojourn's bridge. */
 type Used = { network: NetworkView; isInLan: boolean };
+type Move = Used & { domain: Domain; host: string };
 
 /** Returns the VM's network problems on that host. A bridge of the same name in another LAN is only a warning. */
 export async function networkDifferences(
@@ -23,16 +33,22 @@ export async function networkDifferences(
   domain: Domain,
   host: string,
 ): Promise<HostDifference[]> {
-  const differences = (): HostDifference[] => knownNetworkDifferences(deps, domain, host);
-  if (host === deps.self || differences().length === 0) return [];
+  if (host === deps.self) return [];
   // This host's knowledge may be old: the other one may have been updated or attached a moment ago.
-  await deps.networks.records.compareWith(host);
-  return differences();
+  if (knownNetworkDifferences(deps, domain, host).length > 0) await deps.networks.records.compareWith(host);
+  const differences = usedBy(deps, domain).map(async (used) => {
+    const move = { ...used, domain, host };
+    return lackOf(deps, used, host) ?? differencesOn(deps, move, await triedCutOff(deps, move));
+  });
+  return (await Promise.all(differences)).flat();
 }
 
 /** Like `networkDifferences`, but from the hosts' records alone, without a request. */
 export function knownNetworkDifferences(deps: ApiDeps, domain: Domain, host: string): HostDifference[] {
-  return usedBy(deps, domain).flatMap((used) => lackOf(deps, used, host) ?? []);
+  return usedBy(deps, domain).flatMap((used) => {
+    const move = { ...used, domain, host };
+    return lackOf(deps, used, host) ?? differencesOn(deps, move, knownCutOff(deps, move));
+  });
 }
 
 /** Like `knownNetworkDifferences`, with a warning for each bridge that may be another LAN there. */
@@ -41,9 +57,87 @@ export function networkWarnings(deps: ApiDeps, domain: Domain, host: string): Ho
   return [...knownNetworkDifferences(deps, domain, host), ...bridges];
 }
 
-/** Says for each bridge of the VM whether it would keep its address there. Call `networkDifferences` first. */
-export async function networkOutlook(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNetwork[]> {
-  return [...(await onNetworks(deps, domain, host)), ...onOtherBridges(deps, domain, host)];
+function differencesOn(deps: ApiDeps, move: Move, cutOff: Obstacle | undefined): HostDifference[] {
+  const { network, domain, host } = move;
+  const { name } = network.definition;
+  const [here, there] = [deps.self, host].map(
+    (wanted) => network.parts.find((part) => part.host === wanted)!,
+  );
+  const differences: HostDifference[] = [];
+  if (cutOff !== undefined) {
+    // A VM that is off, or is cut off here too, loses nothing.
+    const isOff = here!.guests
+      ?.filter((guest) => guest.name === domain.name)
+      .every(({ isRunning }) => !isRunning);
+    const isFatal = !isOff && knownCutOff(deps, { ...move, host: deps.self }) === undefined;
+    differences.push({ text: `${cutOffWords(domain, name)}: ${cutOff.reason} (${cutOff.remedy})`, isFatal });
+  }
+  // A tied host of an earlier version does not publish its MTU. On any other, the bridge has the usual one.
+  const mtu = there!.mtu ?? (there!.lan ? MTU.max : MTU.usual);
+  if (mtu < (here!.mtu ?? 0)) {
+    const remedy =
+      there!.mtu === undefined
+        ? "update Sojourn there"
+        : "give the LAN's bridge the same MTU on all tied hosts";
+    const text = `${name} has the MTU ${mtu} there, and ${here!.mtu} here, so larger frames get lost (${remedy})`;
+    differences.push({ text, isFatal: false });
+  }
+  return differences;
+}
+
+function cutOffWords({ name }: Domain, network: string): string {
+  return `${name} would be cut off in ${network}`;
+}
+
+/** Returns why the VM would be cut off on that host, as far as the records say. */
+function knownCutOff(deps: ApiDeps, move: Move): Obstacle | undefined {
+  const { network, isInLan, domain, host } = move;
+  const part = network.parts.find((each) => each.host === host)!;
+  if (isInLan) return part.exitFault?.isTotal ? part.exitFault : undefined;
+  if (takesGateway(deps, move)) return undefined;
+  const isolated = validCardsOf(domain).find(
+    (card) => card.isIsolated && cardsOn(network.definition).includes(card.network),
+  );
+  if (isolated !== undefined && !isExit(part)) return isolation({ name: domain.name, mac: isolated.mac });
+  return cutOffAt(network, part, sightOf(deps, network));
+}
+
+/** Like `knownCutOff`, but also lets that host try to make its link. */
+async function triedCutOff(deps: ApiDeps, move: Move): Promise<Obstacle | undefined> {
+  const known = knownCutOff(deps, move);
+  if (known !== undefined || move.isInLan || takesGateway(deps, move)) return known;
+  const reason = await whyUnlinkable(deps, move.network, move.host);
+  const remedy =
+    "start that host's daemon, let a relay carry data, or forward TCP 4701 and 4702 to one of the two hosts";
+  return reason === undefined ? undefined : { reason, remedy };
+}
+
+/** Whether the gateway would follow the VM: no other host has a reason to be the gateway then. */
+function takesGateway(deps: ApiDeps, { network, domain, host }: Move): boolean {
+  if (network.definition.subnet === undefined || host === deps.self) return false;
+  const { isThere } = sightOf(deps, network);
+  return network.parts.every((part) => {
+    if (part.host === host) return hindranceOf(part) === undefined;
+    if (!isThere(part.host) || hindranceOf(part) !== undefined) return true;
+    const guests = part.guests?.filter(({ name }) => part.host !== deps.self || name !== domain.name);
+    return guests === undefined ? !needsLinks(part) : !mayBeGateway({ ...part, guests });
+  });
+}
+
+/** Says for each bridge of the VM whether it would keep its address there. `differences` are that host's. */
+export async function networkOutlook(
+  deps: ApiDeps,
+  domain: Domain,
+  { host, differences }: { host: string; differences: readonly HostDifference[] },
+): Promise<PlanNetwork[]> {
+  const outlooks = (await onNetworks(deps, domain, host)).map((outlook) => {
+    const { network } = outlook;
+    const says = cutOffWords(domain, network);
+    return differences.some(({ text }) => text.startsWith(`${says}:`))
+      ? { network, keepsAddress: false, says }
+      : outlook;
+  });
+  return [...outlooks, ...onOtherBridges(deps, domain, host)];
 }
 
 /** Warns of bridges that belong to no network, if the host is probably at another site. */
@@ -68,7 +162,7 @@ function onOtherBridges(deps: ApiDeps, domain: Domain, host: string): PlanNetwor
 function onNetworks(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNetwork[]> {
   return Promise.all(
     usedBy(deps, domain).map(async (used): Promise<PlanNetwork> => {
-      const { id, definition, parts } = used.network;
+      const { definition, parts } = used.network;
       const network = definition.name;
       if (lackOf(deps, used, host) !== undefined)
         return {
@@ -77,9 +171,14 @@ function onNetworks(deps: ApiDeps, domain: Domain, host: string): Promise<PlanNe
           says: `${domain.name} would not keep its address in ${network}`,
         };
       const keeps = { network, keepsAddress: true, says: `${domain.name} keeps its address in ${network}` };
-      const { isThere } = deps.networks.livenessIn(id);
+      const { isThere } = sightOf(deps, used.network);
       const exits = parts.filter((part) => isExit(part) && isThere(part.host)).map((part) => part.host);
       if (exits.includes(host)) return keeps;
+      if (takesGateway(deps, { ...used, domain, host }))
+        return {
+          ...keeps,
+          says: `${keeps.says}; the gateway follows it, so its connections to the outside end`,
+        };
       if (exits.length === 0)
         return { ...keeps, says: `${keeps.says}, which has no route to other networks now` };
       const { exit, roundTripMs } = await nearestOf(deps, exits, host);

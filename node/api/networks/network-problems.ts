@@ -1,15 +1,33 @@
 /** Finds what is wrong with the cluster's networks, for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
+import { portText } from "../../../protocol/networks/reservations.ts";
 import type { NetworkRow, Want } from "../../contract/api.ts";
 import { named } from "../words.ts";
 
-export function networkProblems({ networks = [] }: { networks?: readonly NetworkRow[] }): Want[] {
-  return [...namesakes(networks), ...[cutOff, linksDown, lacking].flatMap((rule) => networks.flatMap(rule))];
+/** `ownNetworkProblems`: those that only this host can know of its VMs. */
+type Facts = { networks?: readonly NetworkRow[]; ownNetworkProblems?: readonly Want[] };
+
+/** As in the schema of `Want`. */
+const DOMAINS_MAX = 100;
+
+export function networkProblems({ networks = [], ownNetworkProblems = [] }: Facts): Want[] {
+  const rules = [cutOff, faultyHosts, linksDown, lacking, busyPorts];
+  return [...namesakes(networks), ...rules.flatMap((rule) => networks.flatMap(rule)), ...ownNetworkProblems];
 }
 
-/** Whether the network's guests can reach the outside, through a live gateway or LAN-attached host. */
-export function hasExit({ hosts }: NetworkRow): boolean {
+/** Whether a VM on the network is cut off from its LAN, or from the outside. */
+export function isCutOff(network: NetworkRow): boolean {
+  return cutOff(network).length > 0;
+}
+
+/** Returns the fields with which a problem names its VMs. */
+export function about(all: readonly { name: string }[]): { domain?: string; domains: string[] } {
+  const names = [...new Set(all.map(({ name }) => name))].sort();
+  return { ...(names.length === 1 && { domain: names[0]! }), domains: names.slice(0, DOMAINS_MAX) };
+}
+
+function hasExit({ hosts }: NetworkRow): boolean {
   return hosts.some(({ role, isAlive }) => isAlive && (role === "tied" || role === "gateway"));
 }
 
@@ -29,9 +47,20 @@ function namesakes(networks: readonly NetworkRow[]): Want[] {
 }
 
 function cutOff(network: NetworkRow): Want[] {
-  const { name, subnet, domains } = network;
-  if (domains === 0 || hasExit(network)) return [];
+  const { name, subnet, domains, guests = [] } = network;
   const want = { code: "NETWORK_CUT_OFF", isUrgent: true } as const;
+  const lost = guests.filter(({ problem }) => problem !== undefined);
+  if (lost.length > 0)
+    return [...Map.groupBy(lost, ({ problem }) => problem)].map(([problem, all]) => {
+      const subject = about(all);
+      const from = subnet === undefined ? `the LAN of ${name}` : `the outside of ${name}`;
+      const says = `${named(subject.domains)} ${subject.domain ? "is" : "are"} cut off from ${from}: ${problem}`;
+      return { ...want, ...subject, host: all[0]!.hostName, says, remedy: all[0]!.remedy ?? "" };
+    });
+  // A host takes the gateway over as soon as one of its VMs starts.
+  const isAsleep =
+    subnet !== undefined && guests.length >= domains && !guests.some(({ isRunning }) => isRunning);
+  if (domains === 0 || isAsleep || hasExit(network)) return [];
   if (subnet !== undefined) {
     const says = `The network ${name} has no gateway, so its VMs reach only each other`;
     return [{ ...want, says, remedy: "`sojourn network list` says why no host takes over" }];
@@ -44,6 +73,50 @@ function cutOff(network: NetworkRow): Want[] {
       remedy: `${toType`sojourn network attach ${name} --lan BRIDGE`} on another host of that LAN`,
     },
   ];
+}
+
+/** Reports a silent router, and hosts where a VM would be cut off after its next start, migration or failover. */
+function faultyHosts({ name, hosts, guests = [] }: NetworkRow): Want[] {
+  const told = new Set(guests.map(({ problem }) => problem));
+  const faulty = hosts.filter(({ fault }) => fault !== undefined && !told.has(fault.says));
+  return [...Map.groupBy(faulty, ({ fault }) => fault!.says).values()].map((all): Want => {
+    const { says, remedy, isCutOff } = all[0]!.fault!;
+    const [host, where] = [all[0]!.hostName, named(all.map(({ hostName }) => hostName))];
+    if (isCutOff)
+      return {
+        code: "NETWORK_LACKING",
+        isUrgent: false,
+        host,
+        says: `A VM on ${name} would be cut off on ${where}: ${says}`,
+        remedy,
+      };
+    return {
+      code: "NETWORK_NO_ROUTER",
+      isUrgent: guests.some(({ isRunning }) => isRunning),
+      host,
+      says: `The VMs on ${name} may reach only nearby machines: on ${where}, ${says}`,
+      remedy,
+    };
+  });
+}
+
+function busyPorts({ name: network, hosts, fixed = [] }: NetworkRow): Want[] {
+  const host = hosts.find(({ role, isAlive }) => role === "gateway" && isAlive)?.hostName ?? "";
+  return fixed.flatMap(({ name, ports }) =>
+    ports
+      .filter(({ isBusy }) => isBusy)
+      .map(portText)
+      .map(
+        (port): Want => ({
+          code: "NETWORK_PORT_BUSY",
+          isUrgent: true,
+          domain: name,
+          host,
+          says: `Port ${port} is not forwarded to ${name}, because the gateway ${host} uses it itself`,
+          remedy: `end the program that listens there; or ${toType`sojourn network release ${network} --vm ${name} --port ${port}`}, and forward another port`,
+        }),
+      ),
+  );
 }
 
 /** Ignore a link between hosts without VMs, which only a failover would use. Silent hosts are reported elsewhere. */

@@ -2,11 +2,13 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { HostPart, NetworkView, Obstacle } from "../../../protocol/networks/records.ts";
-import { isTied } from "../../../protocol/networks/roles.ts";
-import type { NetworkHost, NetworkLink, NetworkRow } from "../../contract/api.ts";
+import { fixedLeasesOf, portText } from "../../../protocol/networks/reservations.ts";
+import { hindranceOf, isExit, isTied } from "../../../protocol/networks/roles.ts";
+import type { FixedAddress, NetworkGuest, NetworkHost, NetworkLink, NetworkRow } from "../../contract/api.ts";
 import type { LinkState } from "../../control/switch/link-plan.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
+import { cutOffAt, guestRows, type Sight } from "./guest-rows.ts";
 
 export function networkRows(deps: ApiDeps): NetworkRow[] {
   return deps.networks.all().map((network) => networkRow(deps, network));
@@ -15,21 +17,26 @@ export function networkRows(deps: ApiDeps): NetworkRow[] {
 export function networkRow(deps: ApiDeps, network: NetworkView): NetworkRow {
   const { id, definition, hosts, parts } = network;
   const { name, subnet, libvirt } = definition;
-  const { isThere } = deps.networks.livenessIn(id);
+  const sight = sightOf(deps, network);
+  const guests = guestRows(network, sight);
+  const fixed = fixedRows(network, guests, sight);
   const members = [deps.self, ...deps.peers.views().map(({ host }) => host)];
   const rows = members
     .filter((host) => hosts?.has(host) ?? true)
     .map((host): NetworkHost => {
       const part = parts.find((each) => each.host === host);
-      const hindrance = part === undefined ? absenceOf(deps, network, host) : (part.obstacle ?? part.noExit);
+      const hindrance = part === undefined ? absenceOf(deps, network, host) : hindranceOf(part);
+      const fault = part && faultOf(network, part, sight);
       return {
         host,
         hostName: hostNameOf(deps, host),
         role: roleOf(part),
-        isAlive: isThere(host),
+        isAlive: sight.isThere(host),
         ...(part?.lan && { lan: part.lan.bridge }),
         domains: part === undefined || part.obstacle ? 0 : part.domains,
         ...(hindrance && { problem: hindrance.reason, remedy: hindrance.remedy }),
+        ...(part?.mtu !== undefined && { mtu: part.mtu }),
+        ...(fault && { fault }),
         linksDown: part?.down.map((peer) => hostNameOf(deps, peer)) ?? [],
       };
     });
@@ -45,7 +52,39 @@ export function networkRow(deps: ApiDeps, network: NetworkView): NetworkRow {
       .links(id)
       .map((link) => linkRow(deps, link))
       .sort(byHostName),
+    guests,
+    ...(fixed.length > 0 && { fixed }),
   };
+}
+
+/** A host without a daemon also counts as there while another host's frames pass through it. */
+export function sightOf(deps: ApiDeps, { id, parts }: NetworkView): Sight {
+  const { isActive, isThere } = deps.networks.livenessIn(id);
+  const used = new Set(parts.filter(({ host }) => isActive(host)).map(({ through }) => through));
+  const nameOf = (host: string): string => hostNameOf(deps, host);
+  return { self: deps.self, nameOf, isActive, isThere: (host) => isThere(host) || used.has(host) };
+}
+
+function faultOf(network: NetworkView, part: HostPart, sight: Sight): NetworkHost["fault"] {
+  if (part.obstacle || !sight.isActive(part.host) || !(part.wantsLinks || isExit(part))) return undefined;
+  const cutOff = cutOffAt(network, part, sight);
+  const fault = cutOff ?? (isExit(part) ? part.exitFault : undefined);
+  return fault && { says: fault.reason, remedy: fault.remedy, isCutOff: cutOff !== undefined };
+}
+
+function fixedRows(
+  network: NetworkView,
+  guests: readonly NetworkGuest[],
+  { isThere }: Sight,
+): FixedAddress[] {
+  const busy = network.parts.flatMap(({ host, busyPorts = [] }) => (isThere(host) ? busyPorts : []));
+  return fixedLeasesOf(network).map(({ name, mac, address, ports }) => ({
+    // The VM may have been renamed since.
+    name: guests.find((guest) => guest.mac === mac)?.name ?? name,
+    mac,
+    address,
+    ports: ports.map((port) => ({ ...port, ...(busy.includes(portText(port)) && { isBusy: true }) })),
+  }));
 }
 
 /** Explains why a cluster member is not in the network. */

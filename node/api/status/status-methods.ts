@@ -24,8 +24,10 @@ import { AskedMigrations } from "../migrations/asked-migrations.ts";
 import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migration-rows.ts";
 import { rowCalled } from "../names.ts";
 import { networkRows } from "../networks/network-rows.ts";
+import { ownNetworkProblems } from "../networks/own-problems.ts";
 import { laterStates } from "../replication/later-states.ts";
 import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
+import { relayQuotas } from "../ways/relay-quotas.ts";
 import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
@@ -111,6 +113,7 @@ async function status(
     stateSeconds: since.of(domains),
     doubts: await deps.doubts(),
     tried: await tried.all(),
+    relays: await relayQuotas(deps),
     networks: networkRows(deps),
     runs: runRows(runFacts(deps)),
     weakWays: await weakWays(),
@@ -152,6 +155,7 @@ async function localFacts(
     clock: clockFacts(deps),
     later: await laterStates(deps),
     self: deps.self,
+    ownNetworkProblems: await ownNetworkProblems(deps, domains),
     narrowPaths: deps.narrowPaths(),
     portsProblem: deps.portsProblem(),
   };

@@ -10,6 +10,7 @@ import type {
   MemberRow,
   Migration,
   NetworkRow,
+  RelayQuota,
   Status,
   TriedCopy,
   Want,
@@ -30,6 +31,7 @@ import { runProblems } from "../maintain/run-rows.ts";
 import { networkProblems } from "../networks/network-problems.ts";
 import { type LaterState, newerCopies } from "../replication/later-states.ts";
 import { untriedRestarts, untrustedCopies } from "../trials/tried-copies.ts";
+import { fullRelays } from "../ways/relay-quotas.ts";
 import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
@@ -70,6 +72,8 @@ export type StatusFacts = {
   /** The last check of each stored copy, on all hosts. */
   checks?: readonly CopyCheck[];
   networks?: readonly NetworkRow[];
+  ownNetworkProblems?: readonly Want[];
+  relays?: readonly RelayQuota[];
   runs?: readonly MaintenanceRun[];
   /** This host's id. */
   self?: string;
@@ -108,7 +112,15 @@ export function statusOf(facts: StatusFacts): Status {
   if (urgent.length > 1)
     sentences.push(`${urgent.length - 1} more ${urgent.length === 2 ? "is" : "are"} urgent`);
   const sentence = `${sentences.join(". ")}.`;
-  return { isFine: urgent.length === 0, sentence, wants, counts, hostName, at: now.toISOString() };
+  return {
+    isFine: urgent.length === 0,
+    sentence,
+    wants,
+    ...(facts.relays?.length && { relays: facts.relays }),
+    counts,
+    hostName,
+    at: now.toISOString(),
+  };
 }
 
 function urgentFirst(wants: readonly Want[]): Want[] {
@@ -207,6 +219,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   brokenRules,
   hostsInMaintenance,
   missingWays,
+  fullRelays,
   takenPort,
   troubledMigrations,
   ({ hostName, doubts = [] }) =>

@@ -13,6 +13,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { endingWith } from "../backups/backup-methods.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostCalled } from "../names.ts";
+import { refuseJoinedBridge } from "../networks/trial-bridge.ts";
 import { type TriedCopies, triedHere } from "./tried-copies.ts";
 
 type Far = "try" | "end-try" | "try-every";
@@ -97,6 +98,7 @@ async function tryHere(
   { caller, emit, signal }: ApiCall<"try">,
 ): Promise<TrialReport> {
   const { hostName } = deps;
+  if (request.bridge !== undefined) await refuseJoinedBridge(deps, request.domain, request.bridge);
   const { trials } = deps.data();
   const isFar = caller.kind === "host";
   const { atMs, consoleSocket, warning, ...point } = await trials.begin({

@@ -3,21 +3,23 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
+import { addressAt } from "../../../protocol/networks/subnets.ts";
 import type { NetworkHost, NetworkRow } from "../../contract/api.ts";
 import { ControlClient } from "../../contract/client.ts";
-import { exitWords } from "../../contract/network-words.ts";
-import { blockingMs } from "../../system/interfaces.ts";
+import { dnsPortRemedy, exitWords } from "../../contract/network-words.ts";
+import { blockingMs, DEFAULT_ROUTE, listeners, routes } from "../../system/interfaces.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run } from "./finding.ts";
+import { closedTo, type Filter, filtersOf, type Packet } from "./firewall.ts";
 
 /** A network that this host belongs to. `own` is this host's entry in it. */
 export type OwnNetwork = NetworkRow & { own: NetworkHost };
 
 type Probes = { run: Run; root: string };
 
-/** A base chain of the firewall that drops whatever its rules do not accept. `rules`: all rules of its table, as text. */
-type Filter = { hook: string; name: string; rules: string };
-
-type NftChain = { family: string; table: string; name: string; hook?: string; policy?: string };
+/** libvirt's zone for firewalld admits DHCP and DNS, and forwards. */
+const LIBVIRT_ZONE = "usr/lib/firewalld/zones/libvirt.xml";
+const ANY_CONNECTION = { hook: "forward", protocol: "tcp", port: 443 } as const;
+const [DNS_PORT, DHCP_PORT] = [53, 67];
 
 /** Asks the daemon. Returns no networks if it does not answer, or is of an earlier version. */
 export async function networksAt(socketPath: string): Promise<OwnNetwork[]> {
@@ -39,22 +41,24 @@ export async function networksAt(socketPath: string): Promise<OwnNetwork[]> {
 
 export async function examineNetworks(networks: readonly OwnNetwork[], probes: Probes): Promise<Finding[]> {
   if (networks.length === 0) return [];
-  const filters = await filtersOf(probes);
+  const filters = await filtersOf(probes.run);
   const present = networks.filter(({ own }) => own.role !== "none");
   return [
     ...networks.map(examineNetwork),
+    ...present.flatMap(examineGuests),
     ...examineTaps(probes),
     ...present.flatMap((network) => examineVlans(network, probes)),
     ...present.flatMap((network) => examineSpanningTree(network, probes)),
     ...present.flatMap((network) => examineBridgeFilter(network, filters, probes)),
-    ...present.flatMap((network) => examineGatewayFilter(network, filters)),
+    ...present.flatMap((network) => examineGatewayFilter(network, filters, probes)),
+    ...present.flatMap((network) => examineDnsPort(network, probes)),
     ...(present.some(({ subnet }) => subnet !== undefined) ? await examineGatewayPrograms(probes) : []),
   ];
 }
 
 function examineNetwork(network: OwnNetwork): Finding {
   const { name, links, own } = network;
-  const { role, lan, problem, remedy = "" } = own;
+  const { role, lan, problem, fault, remedy = "" } = own;
   const what = "network";
   if (role === "none")
     return {
@@ -64,6 +68,10 @@ function examineNetwork(network: OwnNetwork): Finding {
       costs: "VMs on this network cannot move to this host",
       remedy,
     };
+  if (fault !== undefined) {
+    const costs = fault.isCutOff ? "VMs on this host are cut off" : "its VMs may reach only nearby machines";
+    return { what, state: "limited", found: `${name}: ${fault.says}`, costs, remedy: fault.remedy };
+  }
   if (problem !== undefined) {
     const costs = lan === undefined ? "this host cannot be its gateway" : "this host is not tied to the LAN";
     return { what, state: "limited", found: `${name}: ${problem}`, costs, remedy };
@@ -77,6 +85,21 @@ function examineNetwork(network: OwnNetwork): Finding {
     costs: "VMs here do not reach the VMs there, nor a LAN or gateway behind that host",
     remedy: "`sojourn hosts` shows whether that host answers",
   };
+}
+
+function examineGuests({ name: network, own, guests = [] }: OwnNetwork): Finding[] {
+  return guests.flatMap(({ name, host, problem, remedy = "" }): Finding[] => {
+    if (host !== own.host || problem === undefined || problem === own.fault?.says) return [];
+    return [
+      {
+        what: "network",
+        state: "limited",
+        found: `${network}: ${problem}`,
+        costs: `${name} is cut off`,
+        remedy,
+      },
+    ];
+  });
 }
 
 function examineTaps({ root }: Probes): Finding[] {
@@ -127,36 +150,101 @@ function examineBridgeFilter(
   const setting = join(root, "proc/sys/net/bridge/bridge-nf-call-iptables");
   if (!existsSync(setting) || readFileSync(setting, "utf8").trim() !== "1") return [];
   return [...new Set([name, own.lan ?? name])].flatMap((bridge) =>
-    closedTo(bridge, "forward", filters).map((filter): Finding => {
-      const isDocker = filter.rules.includes("DOCKER-USER");
+    closedTo([{ ...ANY_CONNECTION, from: bridge, to: bridge }], filters).map((filter): Finding => {
+      const isDocker = filter.chains.has("DOCKER-USER");
       const chain = isDocker ? "DOCKER-USER" : "FORWARD";
+      // Another zone of firewalld for the LAN's bridge would also change who reaches this host.
+      const rules = [["iifname", bridge, "oifname", bridge]];
+      const ofNft = bridge === own.lan ? undefined : nftRemedy(filter, { bridge, root, rules });
       return {
         what: "bridge filter",
         state: "missing",
-        found: `frames on ${bridge} pass ${isDocker ? "Docker's" : "the"} firewall, whose ${filter.name} drops them`,
+        found: `frames on ${bridge} pass ${isDocker ? "Docker's" : "the"} firewall, whose ${chainWords(filter)} drops them`,
         costs: `the VMs on ${name} reach no other machine`,
-        remedy: `${toType`iptables -I ${chain} -i ${bridge} -o ${bridge} -j ACCEPT`}, also with ip6tables, or the same in nftables`,
+        remedy:
+          ofNft ??
+          `${toType`iptables -I ${chain} -i ${bridge} -o ${bridge} -j ACCEPT`}, also with ip6tables, or the same in nftables`,
       };
     }),
   );
 }
 
-function examineGatewayFilter({ name, subnet }: OwnNetwork, filters: readonly Filter[]): Finding[] {
+function examineGatewayFilter(
+  { name, subnet }: OwnNetwork,
+  filters: readonly Filter[],
+  { root }: Probes,
+): Finding[] {
   if (subnet === undefined) return [];
   const about = { what: "firewall", state: "limited" } as const;
+  const guest = { from: name, source: addressAt(subnet, 2) };
+  const to = routes().find((route) => route.subnet === DEFAULT_ROUTE)?.interfaceName ?? "";
+  const outward: Packet[] = [
+    { ...ANY_CONNECTION, ...guest, to },
+    { ...ANY_CONNECTION, from: to, to: name, state: "established" },
+  ];
+  const inward: Packet[] = [
+    { hook: "input", ...guest, protocol: "udp", port: DNS_PORT },
+    { hook: "input", from: name, protocol: "udp", port: DHCP_PORT },
+  ];
+  const remedyWith = (filter: Filter, rules: string[][]) => nftRemedy(filter, { bridge: name, root, rules });
   return [
-    ...closedTo(name, "forward", filters).map((filter) => ({
+    ...closedTo(outward, filters).map((filter) => ({
       ...about,
-      found: `${filter.name} drops what ${name} sends to the outside`,
+      found: `${chainWords(filter)} drops what ${name} sends to the outside`,
       costs: "while this host is the gateway, the VMs reach only each other",
-      remedy: `${toType`iptables -I FORWARD -i ${name} -j ACCEPT`}, and the same with -o`,
+      remedy:
+        remedyWith(filter, [
+          ["iifname", name],
+          ["oifname", name],
+        ]) ??
+        `${toType`iptables -I FORWARD -i ${name} -j ACCEPT`} and ${toType`iptables -I FORWARD -o ${name} -j ACCEPT`}`,
     })),
-    ...closedTo(name, "input", filters).map((filter) => ({
+    ...closedTo(inward, filters).map((filter) => ({
       ...about,
-      found: `${filter.name} drops what ${name} sends to this host`,
+      found: `${chainWords(filter)} drops what ${name} sends to this host`,
       costs: "while this host is the gateway, the VMs get neither addresses nor DNS",
-      remedy: `${toType`iptables -I INPUT -i ${name} -p udp -m multiport --dports 53,67 -j ACCEPT`}, or the same in nftables`,
+      remedy:
+        remedyWith(filter, [["iifname", name, "udp", "dport", "{ 53, 67 }"]]) ??
+        toType`iptables -I INPUT -i ${name} -p udp -m multiport --dports 53,67 -j ACCEPT`,
     })),
+  ];
+}
+
+/** Returns what to type so that the chain accepts what `rules` match; undefined for a chain of iptables. */
+function nftRemedy(
+  { table, name }: Filter,
+  { bridge, root, rules }: { bridge: string; root: string; rules: readonly string[][] },
+): string | undefined {
+  if (table === undefined) return undefined;
+  if (table[1] === "firewalld") {
+    const zone = existsSync(join(root, LIBVIRT_ZONE)) ? "libvirt" : "trusted";
+    const add = toType`firewall-cmd --permanent --zone ${zone} --change-interface ${bridge}`;
+    return `${add} and \`firewall-cmd --reload\`${zone === "trusted" ? "; that zone opens all ports of this host to the VMs" : ""}`;
+  }
+  const commands = rules.map((rule) => toType`nft insert rule ${table} ${name} ${rule} accept`);
+  return `${commands.join(" and ")}, and the same in the firewall's settings`;
+}
+
+function chainWords({ name, table }: Filter): string {
+  return table === undefined ? `chain ${name}` : `chain ${name} of table ${table[1]}`;
+}
+
+/** A server that listens on all addresses leaves the gateway's dnsmasq no port. */
+function examineDnsPort({ name, subnet }: OwnNetwork, { root }: Probes): Finding[] {
+  if (
+    subnet === undefined ||
+    !listeners("tcp", root).some(({ port, isWildcard }) => port === DNS_PORT && isWildcard)
+  )
+    return [];
+  const found = "another DNS server listens on all addresses of this host";
+  return [
+    {
+      what: "gateway",
+      state: "limited",
+      found,
+      costs: `this host cannot be the gateway of ${name}`,
+      remedy: dnsPortRemedy(name),
+    },
   ];
 }
 
@@ -169,29 +257,4 @@ async function examineGatewayPrograms({ run }: Probes): Promise<Finding[]> {
   return [
     { what: "gateway", state: "limited", found, costs: "this host cannot be a network's gateway", remedy },
   ];
-}
-
-/** Returns the chains at this netfilter hook that drop by default. Skips tables with a rule for the bridge. */
-function closedTo(bridge: string, hook: string, filters: readonly Filter[]): Filter[] {
-  const isNamed = (rules: string): boolean => rules.split(/[\s"]+/).includes(bridge);
-  return filters.filter((filter) => filter.hook === hook && !isNamed(filter.rules));
-}
-
-/** Reads the firewall with iptables and with nft, because a host may have only one of them, or rules in both. */
-async function filtersOf({ run }: Probes): Promise<Filter[]> {
-  const rules = (await run("iptables", ["-S"])) ?? "";
-  const filters = [...rules.matchAll(/^-P (INPUT|FORWARD) DROP$/gm)].map(([, chain = ""]) => ({
-    hook: chain.toLowerCase(),
-    name: `chain ${chain}`,
-    rules,
-  }));
-  const chains = (await run("nft", ["--json", "list", "chains"])) ?? '{"nftables":[]}';
-  for (const { chain } of (JSON.parse(chains) as { nftables: { chain?: NftChain }[] }).nftables) {
-    if (chain?.policy !== "drop" || chain.hook === undefined || !["ip", "inet"].includes(chain.family))
-      continue;
-    if (filters.some(({ name }) => name === `chain ${chain.name}`)) continue;
-    const table = (await run("nft", ["list", "table", chain.family, chain.table])) ?? "";
-    filters.push({ hook: chain.hook, name: `chain ${chain.name} of table ${chain.table}`, rules: table });
-  }
-  return filters;
 }

@@ -2,10 +2,11 @@
 
 import { z } from "zod";
 import { BRIDGE_NAME, NAMED_HOSTS_MAX, NETWORK_NAME } from "../../../protocol/networks/records.ts";
+import { RESERVATIONS_MAX } from "../../../protocol/networks/reservations.ts";
 import { isGatewaySubnet } from "../../../protocol/networks/subnets.ts";
 import { noParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
-import { NetworkRemoved, NetworkRow } from "../schemas/networks.ts";
+import { ForwardedPort, NetworkRemoved, NetworkRow } from "../schemas/networks.ts";
 
 const NAME_RULE =
   "must begin with a letter, hold up to 15 letters, digits, '_' and '-', and be neither all nor default: it names a bridge";
@@ -17,6 +18,7 @@ const lan = z
   .exactOptional();
 const hosts = z.array(reference).min(1).max(NAMED_HOSTS_MAX);
 const force = z.boolean().exactOptional();
+const ports = z.array(ForwardedPort).min(1).max(RESERVATIONS_MAX).exactOptional();
 
 export const networkMethods = {
   networks: method({
@@ -56,6 +58,33 @@ export const networkMethods = {
     params: z.strictObject({ network: reference, force }),
     result: NetworkRow,
     audited: ["network", "force"],
+  }),
+  /** Fixes a VM's address on a network with a gateway, and forwards further ports of the gateway to it. */
+  "reserve-address": method({
+    params: z.strictObject({
+      network: reference,
+      domain: reference,
+      ip: z
+        .ipv4("must be an IPv4 address, such as 10.77.0.5")
+        .describe("by default, the one that the VM has")
+        .exactOptional(),
+      ports,
+    }),
+    result: NetworkRow,
+    audited: ["network", "ip", "ports"],
+  }),
+  /** Ends the forwarding of these ports. Without any, ends all of them, and the VM's fixed address. */
+  "release-address": method({
+    params: z.strictObject({ network: reference, domain: reference, ports }),
+    result: NetworkRow,
+    audited: ["network", "ports"],
+  }),
+  /** Tries whether this host gets a link to a tied host or the gateway of the network with this id. */
+  "network-reach": method({
+    params: z.strictObject({ id: reference }),
+    result: z.strictObject({ problem: z.string().exactOptional() }),
+    audited: false,
+    isOpenToMembers: true,
   }),
   /** Removes the network from all hosts. `force`: even if VMs have a card on it. */
   "remove-network": method({

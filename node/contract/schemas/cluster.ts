@@ -53,7 +53,12 @@ export const Joined = z.strictObject({
 });
 export type Joined = z.infer<typeof Joined>;
 
-export const Left = z.strictObject({ host: z.string(), hostName: z.string(), domains: Count });
+export const Left = z.strictObject({
+  host: z.string(),
+  hostName: z.string(),
+  domains: Count,
+  notes: z.array(z.string()).readonly().describe("the networks that depend on this host").exactOptional(),
+});
 
 export const Revoked = z.strictObject({
   host: z.string(),

@@ -7,6 +7,7 @@ import { Restart } from "./failover.ts";
 import { Revocation } from "./hosts.ts";
 import { DomainLabelFields } from "./labels.ts";
 import { HopReport, MigrationSummary } from "./migrations.ts";
+import { DomainCard } from "./networks.ts";
 import { Protection } from "./replication.ts";
 import { Bytes, Count, GenerationNumber, Milliseconds, Seconds, Seen, Time } from "./values.ts";
 
@@ -49,6 +50,7 @@ export const DomainRow = z.strictObject({
   lastState: DomainRowState.describe(
     "if the state is unknown: the last one that its host reported",
   ).exactOptional(),
+  cards: z.array(DomainCard).readonly().describe("its cards on the cluster's networks").exactOptional(),
   host: z.string(),
   hostName: z.string(),
   generation: GenerationNumber,

@@ -3,6 +3,7 @@
 import { z } from "zod";
 import { LastBackup } from "./backups.ts";
 import { CopyCheck } from "./checks.ts";
+import { RelayQuota } from "./networks.ts";
 import { Protection } from "./replication.ts";
 import { Count, GenerationNumber, Time } from "./values.ts";
 
@@ -48,6 +49,11 @@ export const WantCode = z.enum([
   "NETWORK_CUT_OFF",
   "NETWORK_LINK_DOWN",
   "NETWORK_LACKING",
+  "NETWORK_NO_ROUTER",
+  "NETWORK_REMOVED",
+  "NETWORK_PORT_BUSY",
+  "RESTART_WITHOUT_LAN",
+  "RELAY_LIMIT",
   "DOMAIN_WAITS_FOR_DISK",
   "HEALTH_UNKNOWN",
   "MAINTENANCE_RUNS",
@@ -105,6 +111,11 @@ export const Status = z.strictObject({
   isFine: z.boolean().describe("false while something urgent is in wants"),
   sentence: z.string(),
   wants: z.array(Want).readonly().describe("the most urgent first"),
+  relays: z
+    .array(RelayQuota)
+    .readonly()
+    .describe("this host and its relays, if they have a monthly limit")
+    .exactOptional(),
   backups: z.array(LastBackup).readonly().describe("of the VMs that have had a backup").exactOptional(),
   counts: z.strictObject({
     hosts: Count.describe("members of the cluster, with this host"),

@@ -1,7 +1,7 @@
 /**
- * Keeps this host in the cluster's networks (NETWORKS.md). Each change of a record, VM, member or link triggers a
- * reconciliation pass. It sets up bridges, LAN attachments, gateways and links, then publishes the result. A host
- * without networks runs only one pass, at startup.
+ * Keeps this host in the cluster's networks (NETWORKS.md). Each change of a record, VM, member, link, interface or
+ * probe triggers a reconciliation pass. It sets up bridges, LAN attachments, gateways and links, then publishes the
+ * result. A host without networks runs only one pass, at startup.
  */
 
 import { isIPv4 } from "node:net";
@@ -9,6 +9,7 @@ import { join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import {
   cardsOn,
+  type Guest,
   NAMED_HOSTS_MAX,
   NETWORKS_PROTOCOL,
   type NetworkView,
@@ -16,33 +17,51 @@ import {
   type Obstacle,
   type Part,
 } from "../../../protocol/networks/records.ts";
-import { gatewayOf, isTied, type Liveness, needsLinks, peersOf } from "../../../protocol/networks/roles.ts";
+import { reservationsOf } from "../../../protocol/networks/reservations.ts";
+import {
+  gatewayOf,
+  hasStandIn,
+  hindranceOf,
+  isStranded,
+  isTied,
+  type Liveness,
+  mayBeGateway,
+  needsLinks,
+  peersOf,
+} from "../../../protocol/networks/roles.ts";
 import { overlap } from "../../../protocol/networks/subnets.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { NodeConfig } from "../../config/config.ts";
 import { hostPaths } from "../../config/host-paths.ts";
+import { parseListen } from "../../config/listen.ts";
 import { isNetworkAllowed } from "../../config/networks-allowed.ts";
 import { hostSigner } from "../../network/host-signer.ts";
 import type { Identity } from "../../network/identity.ts";
 import type { KeyedNetwork } from "../../network/key-ring.ts";
 import { interfaceCalled, routes } from "../../system/interfaces.ts";
 import type { Log } from "../../system/log.ts";
+import type { AuditLog } from "../audit/audit-log.ts";
 import type { Cluster } from "../cluster/cluster.ts";
 import type { ClusterView } from "../cluster-view.ts";
 import type { LinkPlan, LinkState, NetworkLinks } from "../switch/link-plan.ts";
+import { faultOf, type OrphanedCard, orphanedCards } from "./guest-faults.ts";
 import { type Care, HostSetup } from "./host/host-setup.ts";
+import { InterfaceNews } from "./host/kernel-news.ts";
 import { NetworkRecords, type OwnRecord } from "./network-records.ts";
-import { NetworkUsage, type Usage } from "./network-usage.ts";
+import { NetworkUsage, type Usage, usageOn } from "./network-usage.ts";
+import { NetworkProbes } from "./probes/network-probes.ts";
 import { DOWN_MAX, RECORD_PURPOSE, REMOVED_MAX } from "./signed-record.ts";
 
 export type HostNetworksDeps = {
   identity: Identity;
   network: KeyedNetwork;
-  gossip: Pick<ClusterView, "links" | "membership">;
+  gossip: Pick<ClusterView, "links" | "membership" | "reach">;
   cluster: Pick<Cluster, "list" | "members" | "onChange">;
   metadata: Pick<Metadata, "domains" | "points">;
   links: NetworkLinks;
+  audit: Pick<AuditLog, "add">;
+  nameOf(host: string): string;
   log: Log;
 };
 
@@ -52,16 +71,18 @@ export type Change = {
   check?(parts: readonly Part[]): void;
 };
 
-/** How often the kernel's state is checked. Every fifth check is thorough. */
-const CHECK_EVERY_MS = 2_000;
-const THOROUGH_EVERY = 5;
+/** The probes run at each tick. */
+const TICK_MS = 1_000;
+/** After an event, passes follow each other quickly for a while, because the waits below may end. */
+const ALERT = { ticks: 24, everyTicks: 2 };
+const THOROUGH_EVERY_TICKS = 10;
 /** How long a newly started host waits to hear from the current gateway before it takes over that role. */
 const HEARING_MS = 20_000;
 const RIVAL_WAIT_MS = 3_000;
 /** Retry delay after this host failed as gateway or LAN uplink. It gives another host time to take the role. */
 const RETRY_MS = 30_000;
 /** A link counts as down only after this long, so that a new or remade link is not reported. */
-const DOWN_AFTER_MS = 10_000;
+const DOWN_AFTER_MS = 8_000;
 
 export class HostNetworks {
   readonly records: NetworkRecords;
@@ -70,6 +91,8 @@ export class HostNetworks {
   readonly #self: string;
   readonly #networksAllowed: readonly string[] | undefined;
   readonly #usage: NetworkUsage;
+  readonly #hostName: string;
+  readonly #probes: NetworkProbes;
   readonly #turns = new Turns();
   /** By network: why and when this host failed as gateway or LAN uplink. */
   readonly #failures = new Map<string, { obstacle: Obstacle; atMs: number }>();
@@ -78,7 +101,10 @@ export class HostNetworks {
   /** The link plans that were last applied, each with the interface index of its bridge. */
   #planned: readonly { plan: LinkPlan; index: number | undefined }[] = [];
   /** The next queued pass over the networks. It also covers all changes that come before it begins. */
-  #waiting: { done: Promise<void>; care: Care } | undefined;
+  #waiting: { done: Promise<void>; care: Required<Care> } | undefined;
+  #news: InterfaceNews | undefined;
+  #ticks = 0;
+  #alertUntilTick = 0;
   #startedAtMs = 0;
   #timer: NodeJS.Timeout | undefined;
   #isRunning = false;
@@ -90,11 +116,15 @@ export class HostNetworks {
     this.#self = self;
     this.#networksAllowed = config.migration.networksAllowed;
     this.#usage = new NetworkUsage(metadata, self);
+    gossip.reach.usage.keepForFramesIf(() => this.all().length > 0);
+    this.#hostName = config.name;
+    this.#probes = new NetworkProbes({ links: (id) => this.links(id), nameOf: deps.nameOf });
     this.setup = new HostSetup({
       self,
       dataDir: config.dataDir,
       folder,
       libvirtSockets: config.libvirt.socketFolder,
+      ownPorts: [config.control, config.data].flatMap(({ listen }) => parseListen(listen)?.port ?? []),
       log,
     });
     this.records = new NetworkRecords({
@@ -121,11 +151,8 @@ export class HostNetworks {
     gossip.membership.onChange(() => this.#check());
     cluster.onChange(() => this.#check());
     links.onChange(() => this.#check({ isThorough: true }));
-    let checks = 0;
-    this.#timer = setInterval(() => {
-      checks += 1;
-      this.#check({ isThorough: checks % THOROUGH_EVERY === 0 });
-    }, CHECK_EVERY_MS).unref();
+    this.#deps.network.onConnection(() => links.retry());
+    this.#timer = setInterval(() => this.#tick(), TICK_MS).unref();
   }
 
   /** Stops the periodic checks. Bridges, gateways and links stay. */
@@ -133,6 +160,9 @@ export class HostNetworks {
     this.#isRunning = false;
     clearInterval(this.#timer);
     await this.#turns.idle();
+    this.#probes.keepOnly([]);
+    this.#news?.close();
+    this.#news = undefined;
     await this.records.stop();
   }
 
@@ -149,6 +179,22 @@ export class HostNetworks {
 
   links(network: string): LinkState[] {
     return this.#deps.links.states().filter((link) => link.network === network);
+  }
+
+  /** Returns the cards of this host's VMs that the removal of a network has left without a bridge. */
+  async orphans(): Promise<OrphanedCard[]> {
+    const { parts, removed } = this.records.own();
+    if (removed.length === 0) return [];
+    const bridges = parts.map(({ definition }) => definition.name);
+    return orphanedCards((await this.#usage.read()).cards, {
+      bridges,
+      taps: this.setup.ports.orphans(bridges),
+    });
+  }
+
+  /** Tries the way that a link to the host would take. Returns why there is none. */
+  whyNoLink(host: string): Promise<string | undefined> {
+    return this.#deps.links.tryWay(host);
   }
 
   /** Whether the host's connection comes from beyond a router, so that the host is probably in another LAN. */
@@ -191,15 +237,25 @@ export class HostNetworks {
     await Promise.all(this.#deps.gossip.membership.active().map((host) => this.records.compareWith(host)));
   }
 
+  #tick(): void {
+    this.#ticks += 1;
+    if (this.#news?.take()) this.#check();
+    if (this.#probes.tick()) this.#check();
+    const isThorough = this.#ticks % THOROUGH_EVERY_TICKS === 0;
+    const isAlert = this.#ticks <= this.#alertUntilTick && this.#ticks % ALERT.everyTicks === 0;
+    if (isThorough || isAlert) this.#check({ isThorough, isRoutine: true });
+  }
+
   #check(care?: Care): void {
     const { parts } = this.records.own();
     if (parts.length > 0 || this.#planned.length > 0 || this.all().length > 0) void this.#settle(care);
   }
 
   /** Queues a reconciliation pass over the networks, and resolves when it is done. Never rejects. */
-  #settle({ isThorough }: Care = { isThorough: false }): Promise<void> {
+  #settle({ isThorough, isRoutine = false }: Care = { isThorough: false }): Promise<void> {
+    if (!isRoutine) this.#alertUntilTick = this.#ticks + ALERT.ticks;
     if (this.#waiting === undefined) {
-      const care = { isThorough };
+      const care = { isThorough, isRoutine };
       const done = this.#turns.run(async () => {
         this.#waiting = undefined;
         if (this.#isRunning) await this.#pass(care);
@@ -207,6 +263,7 @@ export class HostNetworks {
       this.#waiting = { done, care };
     }
     this.#waiting.care.isThorough ||= isThorough;
+    this.#waiting.care.isRoutine &&= isRoutine;
     return this.#waiting.done;
   }
 
@@ -228,8 +285,8 @@ export class HostNetworks {
     let parts = networksOfHost(networks, this.#self).map((network) => this.#partIn(network));
     // A revoked host keeps only the networks that its own VMs are on.
     if (this.#deps.cluster.list()?.revoked().has(this.#self)) {
-      const usageOf = await this.#usage.read();
-      parts = parts.filter(({ definition }) => usageOf(definition).domains > 0);
+      const usage = await this.#usage.read();
+      parts = parts.filter(({ definition }) => usageOn(usage, definition).cards.length > 0);
     }
     const kept = parts.filter((part) => !this.setup.owesLibvirt(part));
     if (this.setup.hasOthers(kept)) {
@@ -239,7 +296,11 @@ export class HostNetworks {
     }
     if (care.isThorough) this.#usage.forget();
     const usage = parts.length === 0 ? undefined : await this.#usage.read();
-    parts = await inTurn(parts, (part) => this.#withBridge(part, usage!, care));
+    this.#probes.keepOnly(parts);
+    if (parts.length > 0) this.#news ??= new InterfaceNews();
+    const knownOf = ({ id }: Part): NetworkView => networks.find((network) => network.id === id)!;
+    for (const part of parts) this.setup.noteLeases(knownOf(part));
+    parts = await inTurn(parts, (part) => this.#withBridge(withUsage(part, usage!), knownOf(part), care));
     const viewOf = ({ id }: Part): NetworkView =>
       this.records.view({ parts, removed }).networks.find((network) => network.id === id)!;
     parts = await inTurn(parts, (part) => this.#withGateway(part, viewOf(part), care));
@@ -247,6 +308,10 @@ export class HostNetworks {
     // Tell the links about the LAN attachment before making it, or they could form a loop through the LAN.
     await this.#plan(parts.flatMap((part) => (part.obstacle ? [] : [this.#planOf(part, viewOf(part))])));
     parts = await inTurn(parts, (part) => this.#withTie(part));
+    parts = await inTurn(parts, async (part) =>
+      part.obstacle ? part : { ...part, mtu: await this.setup.keepPorts(part, viewOf(part), care) },
+    );
+    parts = await inTurn(parts, (part) => this.#withPath(part, knownOf(part), usage!));
     return { parts, removed };
   }
 
@@ -257,9 +322,11 @@ export class HostNetworks {
     const down = this.links(id)
       .filter(({ state, sinceMs }) => state === "down" && Date.now() - sinceMs > DOWN_AFTER_MS)
       .map(({ peer }) => peer);
+    const reservations = reservationsOf({ parts });
     return {
       id,
       definition,
+      ...(reservations.length > 0 && { reservations }),
       added: added.slice(0, NAMED_HOSTS_MAX),
       isAttached,
       ...(lan && { lan }),
@@ -270,20 +337,80 @@ export class HostNetworks {
     };
   }
 
-  async #withBridge(part: Part, usage: Usage, care: Care): Promise<Part> {
-    const before = this.records.own().parts.find(({ id }) => id === part.id)?.obstacle;
-    const obstacle = this.#prohibition(part) ?? (await this.setup.bridge(part, care, before));
+  async #withBridge(part: Part, network: NetworkView, care: Care): Promise<Part> {
+    const before = this.records.own().parts.find(({ id }) => id === part.id);
+    const obstacle = this.#prohibition(part) ?? (await this.setup.bridge(part, care, before?.obstacle));
     const failure = this.#failures.get(part.id);
     const lasting = failure && performance.now() - failure.atMs < RETRY_MS ? failure.obstacle : undefined;
     const noExit = obstacle ? undefined : ((await this.setup.exitObstacle(part)) ?? lasting);
     const found = {
       ...part,
-      ...usage(part.definition),
+      ...this.#exitFindings(obstacle ? { ...part, obstacle } : part, { network, before }, care),
       ...(obstacle && { obstacle }),
       ...(noExit && { noExit }),
     };
     if (!isTied(found)) await this.setup.untie(found);
     return found;
+  }
+
+  /** Looks at this host's own way out. Sets `noExit` if another host should be the exit in its place. */
+  #exitFindings(
+    part: Part,
+    { network, before }: { network: NetworkView; before: Part | undefined },
+    { isThorough }: Care,
+  ): Partial<Part> {
+    const { id, lan, definition } = part;
+    const isUnasked = definition.subnet !== undefined && !mayBeGateway(part);
+    if (part.obstacle || isUnasked || (lan ?? definition.subnet) === undefined) {
+      this.#probes.endExit(id);
+      // Publish this as an obstacle, or hosts of earlier versions would wait for this one to take over.
+      const reason = "it runs no VM on the network, and was not attached";
+      const remedy = `${toType`sojourn network attach ${definition.name}`} there allows it`;
+      return isUnasked && needsLinks(part) ? { noExit: { reason, remedy, isUnasked } } : {};
+    }
+    const watch = this.#probes.exitOf(id, before);
+    watch.look(part, network, isThorough);
+    const { findings } = watch;
+    if (findings.exitFault === undefined || !watch.isSettled) return findings;
+    const { isTotal, ...noExit } = findings.exitFault;
+    // The last exit stays, because a part of the LAN may still reach it.
+    const isReplaced = hasStandIn(network, { self: this.#self, isTotal }, this.livenessIn(id));
+    return isReplaced ? { ...findings, noExit } : findings;
+  }
+
+  /** Adds what the probes say about the way from this host's bridge, and about each guest. */
+  async #withPath(part: Part, network: NetworkView, usage: Usage): Promise<Part> {
+    const path = this.#probes.pathOf(part.id);
+    path.look(part, network);
+    const failed = this.setup.ports.failedOn(part.definition.name);
+    const guests = usageOn(usage, part.definition).cards.map((card): Guest => {
+      const { name, mac, isRunning } = card;
+      const [address, fault] = [path.addressOf(mac), faultOf(card, part, failed)];
+      return { name, mac, isRunning, ...(address && { address }), ...(fault && { fault }) };
+    });
+    // A record that is too long loses its last guests.
+    const rankOf = ({ fault, isRunning }: Guest): number => (fault ? 2 : Number(isRunning));
+    const found = { ...part, ...path.findings, guests: guests.sort((a, b) => rankOf(b) - rankOf(a)) };
+    const dead = path.takeDeadUplink();
+    if (dead !== undefined) await this.#replaceUplink(part.id, dead);
+    return found;
+  }
+
+  /** Cuts a link that leads nowhere. The switch takes another tied host, and the link is made anew. */
+  async #replaceUplink(network: string, peer: string): Promise<void> {
+    const hasSpare = this.links(network).some(({ state }) => state === "standby");
+    // Without the other host's daemon, the link could not be made again.
+    if (!hasSpare && !this.livenessIn(network).isActive(peer)) return;
+    const plans = this.#planned.map(({ plan }) => plan);
+    const without = (plan: LinkPlan): LinkPlan => ({
+      ...plan,
+      admitted: plan.admitted.filter((host) => host !== peer),
+    });
+    this.#deps.log.warn("a link is up, but leads to no LAN: it is replaced", {
+      peer: this.#deps.nameOf(peer),
+    });
+    await this.#deps.links.set(plans.map((plan) => (plan.network === network ? without(plan) : plan)));
+    await this.#deps.links.set(plans);
   }
 
   #prohibition({ definition, isAttached }: Part): Obstacle | undefined {
@@ -309,8 +436,8 @@ export class HostNetworks {
       await this.setup.endGateway(part);
       return part;
     }
-    const noExit = await this.setup.gateway(part, care);
-    if (noExit === undefined) return { ...part, gatewaySinceMs: since };
+    const noExit = await this.setup.gateway(part, network, care);
+    if (noExit === undefined) return { ...part, ...this.setup.gatewayFacts(part), gatewaySinceMs: since };
     await this.setup.endGateway(part);
     return this.#failed(part, noExit);
   }
@@ -337,7 +464,7 @@ export class HostNetworks {
 
   #planOf(part: Part, network: NetworkView): LinkPlan {
     const { id, definition } = part;
-    const members = this.#deps.cluster.members().map(({ host }) => host);
+    const members = isStranded(part) ? [] : this.#deps.cluster.members().map(({ host }) => host);
     const admitted = members.filter((host) => host !== this.#self && (network.hosts?.has(host) ?? true));
     return {
       network: id,
@@ -367,22 +494,60 @@ export class HostNetworks {
   async #publish(own: OwnRecord): Promise<void> {
     const before = this.records.own().parts;
     await this.records.publish(own);
+    this.#auditGateways(before, own.parts);
     for (const part of own.parts) {
       const [role, known] = [roleOf(part), before.find(({ id }) => id === part.id)];
+      const [fault, knownFault] = [part, known].map((each) => each?.cutOff ?? each?.exitFault);
+      const network = part.definition.name;
+      if (fault && !knownFault)
+        this.#deps.log.warn("a network's way out is broken", { network, reason: fault.reason });
+      if (knownFault && !fault) this.#deps.log.info("a network's way out is no longer broken", { network });
       if (known !== undefined && roleOf(known) === role) continue;
-      const hindrance = part.obstacle ?? part.noExit;
+      const hindrance = hindranceOf(part);
       this.#deps.log[hindrance ? "warn" : "info"]("this host's part in a network", {
-        network: part.definition.name,
+        network,
         role,
         ...hindrance,
       });
     }
   }
+
+  /** No user's command precedes a takeover, but it changes this host's routes and firewall. */
+  #auditGateways(before: readonly Part[], after: readonly Part[]): void {
+    const caller = { kind: "host", host: this.#self, name: this.#hostName } as const;
+    const record = (change: string, parts: readonly Part[], others: readonly Part[]): void => {
+      for (const { id, definition, gatewaySinceMs } of parts) {
+        if (!gatewaySinceMs || others.some((other) => other.id === id && other.gatewaySinceMs)) continue;
+        const parameters = { network: definition.name, subnet: definition.subnet };
+        this.#deps.audit.add({
+          at: new Date().toISOString(),
+          caller,
+          from: "local",
+          change,
+          parameters,
+          result: "done",
+        });
+      }
+    };
+    record("begin-gateway", after, before);
+    record("end-gateway", before, after);
+  }
+}
+
+function withUsage(part: Part, usage: Usage): Part {
+  const { cards, hasReplicas } = usageOn(usage, part.definition);
+  const isSpareGateway = part.isAttached && part.definition.subnet !== undefined;
+  return {
+    ...part,
+    guests: cards.map(({ name, mac, isRunning }) => ({ name, mac, isRunning })),
+    domains: new Set(cards.map(({ name }) => name)).size,
+    wantsLinks: cards.length > 0 || hasReplicas || isSpareGateway,
+  };
 }
 
 function roleOf(part: Part): string {
   if (part.obstacle !== undefined) return "none";
-  if (part.noExit !== undefined) return "bridge only";
+  if (hindranceOf(part) !== undefined) return "bridge only";
   if (part.gatewaySinceMs !== undefined) return "gateway";
   return isTied(part) ? "tied" : "bridge";
 }

@@ -11,6 +11,7 @@ import {
   networksOfHost,
   type Obstacle,
   type Part,
+  type Reservation,
 } from "../../../protocol/networks/records.ts";
 import { isTied } from "../../../protocol/networks/roles.ts";
 import { freeSubnet, overlap } from "../../../protocol/networks/subnets.ts";
@@ -18,7 +19,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { lanAt } from "./host/bridges.ts";
 import { routedSubnets } from "./host/gateway.ts";
-import { Hindered } from "./host/programs.ts";
+import { Hindered, hindered } from "./host/programs.ts";
 import type { HostNetworks } from "./host-networks.ts";
 import type { OwnRecord } from "./network-records.ts";
 import { networkIdOf } from "./signed-record.ts";
@@ -129,7 +130,8 @@ export class NetworkCommands {
   }
 
   /**
-   * Detaches this host from the LAN, or restores its own libvirt network. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED.
+   * Detaches this host from the LAN, restores its own libvirt network, or ends its duty as a gateway for other hosts'
+   * VMs. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED.
    */
   detach({ name, force = false }: NetworkWish): Promise<void> {
     const { self } = this.#deps;
@@ -141,6 +143,8 @@ export class NetworkCommands {
           throw hindered("VMs of this host have a card on it", "move them to another host, or add --force");
         return withPart(own, { ...part, isAttached: false });
       }
+      if (part.isAttached && network.definition.subnet !== undefined)
+        return withPart(own, { ...part, isAttached: false });
       if (lan === undefined)
         throw hindered(
           "this host is not attached to the network's LAN",
@@ -175,6 +179,15 @@ export class NetworkCommands {
         throw hindered(`VMs on ${this.#namesOf(using)} have a card on it`, remedy);
       }
       return { ...own, removed: [...own.removed, part.id] };
+    };
+    return this.#change(name, edit, { mustWork: false });
+  }
+
+  /** Stores the reservation that `make` returns. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED. */
+  reserve(name: string, make: (network: NetworkView) => Reservation): Promise<void> {
+    const edit = async (own: OwnRecord): Promise<OwnRecord> => {
+      const { network, part } = this.#partCalled(name, own);
+      return withPart(own, { ...part, reservations: [make(network), ...(part.reservations ?? [])] });
     };
     return this.#change(name, edit, { mustWork: false });
   }
@@ -284,8 +297,4 @@ function withPart(own: OwnRecord, part: Part): OwnRecord {
 
 function without(own: OwnRecord, { id }: Part): OwnRecord {
   return { ...own, parts: own.parts.filter((each) => each.id !== id) };
-}
-
-function hindered(reason: string, remedy: string): Hindered {
-  return new Hindered({ reason, remedy });
 }

@@ -20,7 +20,7 @@ import { Exchange } from "../cluster/exchange.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 import type { Links } from "../peers/links.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
-import { RECORD_SIZE_MAX, readRecord, type SignedRecord, signRecord } from "./signed-record.ts";
+import { fitted, RECORD_SIZE_MAX, readRecord, type SignedRecord, signRecord } from "./signed-record.ts";
 
 export type NetworkRecordsDeps = {
   self: string;
@@ -124,7 +124,9 @@ export class NetworkRecords {
 
   /** Stores this host's new record, if it differs, and begins to send it to the other members. */
   async publish(own: OwnRecord): Promise<void> {
-    if (!isDeepStrictEqual(own, this.own())) await this.#sign(own);
+    if (isDeepStrictEqual(own, this.own())) return;
+    const short = fitted(own);
+    if (!isDeepStrictEqual(short, this.own())) await this.#sign(short);
   }
 
   /** Waits until the other host has applied this host's record, and then fetches that host's own. Never rejects. */

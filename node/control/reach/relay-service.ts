@@ -34,7 +34,8 @@ export class RelayService {
     const { carries, bandwidthMaxBytesPerSecond } = this.#options.relay;
     const isConnected = other !== undefined && this.#deps.links.direct(other) !== undefined;
     return {
-      carriesData: this.#whyNoData() === undefined,
+      carriesData: this.#whyNoData(this.#usage.keptBytes) === undefined,
+      quota: this.#usage.quota,
       bytesPerSecondMax: bandwidthMaxBytesPerSecond,
       reaches: carries !== "nothing" && isConnected,
     };
@@ -50,10 +51,16 @@ export class RelayService {
       return { obstacle: "no-relay", reason: `the relay has no direct connection with ${nameOf(other)}` };
     }
     const isControl = lane === "control";
-    const whyNot = isControl ? undefined : this.#whyNoData();
+    const keptBytes = lane === "data" ? this.#usage.keptBytes : 0;
+    const whyNot = isControl ? undefined : this.#whyNoData(keptBytes);
     if (!punches && whyNot !== undefined) return { obstacle: "not-carried", reason: whyNot };
     const signal = AbortSignal.timeout(askTimeoutMs);
-    const order = { between: [asker, other], punches, carries: mayRelay && whyNot === undefined } as const;
+    const order = {
+      between: [asker, other],
+      punches,
+      keptBytes,
+      carries: mayRelay && whyNot === undefined,
+    } as const;
     const tickets = await untilAborted((isControl ? network.meetings : data()).reserve(order), signal);
     const addresses = (isControl ? network.addresses() : dataAddresses()).slice(0, SEAT_ADDRESSES_MAX);
     const bytesPerSecondMax = isControl ? undefined : relay.bandwidthMaxBytesPerSecond;
@@ -109,9 +116,13 @@ export class RelayService {
     return true;
   }
 
-  #whyNoData(): string | undefined {
+  #whyNoData(keptBytes: number): string | undefined {
     const { carries } = this.#options.relay;
     if (carries !== "all") return `its setting relay.carries is ${carries}`;
-    return this.#usage.leftBytes > 0 ? undefined : "it has reached its monthly limit, relay.bytesPerMonthMax";
+    const { leftBytes } = this.#usage;
+    if (leftBytes === 0) return "it has reached its monthly limit, relay.bytesPerMonthMax";
+    return leftBytes > keptBytes
+      ? undefined
+      : "it keeps the rest of relay.bytesPerMonthMax for the networks' frames";
   }
 }

@@ -3,12 +3,16 @@
 import { z } from "zod";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
+import type { Quota } from "./requests.ts";
 
 /** A crash loses at most this many counted bytes, or the last `SAVE_SOON_MS`. Gossip alone rarely causes a save. */
 const UNSAVED_BYTES_MAX = 1 << 20;
 const SAVE_SOON_MS = 2_000;
 /** Several months are kept, so that a clock which is wrong for a while does not reset the count. */
 const MONTHS_MAX = 12;
+
+/** In a cluster with networks, this share of the monthly limit is kept for their frames. */
+const FRAMES_SHARE = 0.1;
 
 const Stored = z.object({ bytesByMonth: z.record(z.string(), z.number().min(0)) });
 
@@ -24,6 +28,7 @@ export class RelayUsage {
   readonly #file: JsonFile<z.infer<typeof Stored>>;
   /** The month that was counted last is the last entry. */
   #months = new Map<string, number>();
+  #hasNetworks = (): boolean => false;
   #unsavedBytes = 0;
   #timer: NodeJS.Timeout | undefined;
 
@@ -50,6 +55,27 @@ export class RelayUsage {
   /** How many more bytes of data this host may relay in this month. */
   get leftBytes(): number {
     return Math.max(0, this.#bytesMax - this.monthBytes);
+  }
+
+  /** The last bytes of the month, which disks and memory may not use: a VM needs its LAN more than its replica. */
+  get keptBytes(): number {
+    return Number.isFinite(this.#bytesMax) && this.#hasNetworks()
+      ? Math.floor(this.#bytesMax * FRAMES_SHARE)
+      : 0;
+  }
+
+  /** Undefined without a monthly limit. */
+  get quota(): Quota | undefined {
+    if (!Number.isFinite(this.#bytesMax)) return undefined;
+    return {
+      monthBytes: this.monthBytes,
+      bytesMax: this.#bytesMax,
+      diskBytesMax: this.#bytesMax - this.keptBytes,
+    };
+  }
+
+  keepForFramesIf(hasNetworks: () => boolean): void {
+    this.#hasNetworks = hasNetworks;
   }
 
   add(traffic: Traffic, bytes: number): void {

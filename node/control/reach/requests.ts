@@ -18,7 +18,7 @@ export const Addresses = z.array(z.string().max(512)).max(SEAT_ADDRESSES_MAX);
 
 /**
  * What a meeting is for. `control` and `data`: a connection of that network. `socket`: a plain socket for the control
- * process (`plain-sockets.ts`), which the relay treats like data.
+ * process (`plain-sockets.ts`), which the relay treats like data, but stops last.
  */
 const Lane = z.enum(["control", "data", "socket"]);
 export type Lane = z.infer<typeof Lane>;
@@ -61,8 +61,21 @@ export const Arranged = z.union([
 ]);
 export type Arranged = z.infer<typeof Arranged>;
 
+/** What a relay has carried in this month, its limit, and the lower limit at which it stops disks and memory. */
+const Quota = z.object({
+  monthBytes: z.int().min(0),
+  bytesMax: z.int().min(0),
+  diskBytesMax: z.int().min(0),
+});
+export type Quota = z.infer<typeof Quota>;
+
 /** `reaches`: the relay is willing to arrange meetings with the host that the request names, and has a direct connection with it. */
-export const Terms = z.object({ carriesData: z.boolean(), bytesPerSecondMax: Rate, reaches: z.boolean() });
+export const Terms = z.object({
+  carriesData: z.boolean(),
+  bytesPerSecondMax: Rate,
+  reaches: z.boolean(),
+  quota: Quota.optional(),
+});
 export type Terms = z.infer<typeof Terms>;
 
 /** Sends a request on the given connection. Never dials, because a dial could start another rendezvous. */

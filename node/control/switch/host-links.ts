@@ -17,6 +17,9 @@ import type { LinkPlan, LinkState, NetworkLinks } from "./link-plan.ts";
 import { SwitchClient } from "./switch-client.ts";
 
 const PURPOSE = "switch";
+/** The purpose of a connection that only shows that a link is possible. */
+const TRY_PURPOSE = "switch-try";
+const TRY_MS = 12_000;
 const RETRY = { firstMs: 250, maxMs: 10_000 };
 const OPEN_MS = 20_000;
 /** A migration waits this long for the links of its VM. It then goes on without them. */
@@ -71,6 +74,7 @@ export class HostLinks implements NetworkLinks, LinkSide {
       check: (peer, note) => this.#check(peer, note),
       take: (plain) => void this.#accept(plain),
     });
+    deps.sockets.accept(TRY_PURPOSE, { take: ({ socket }) => void socket.destroy() });
   }
 
   async set(plans: readonly LinkPlan[]): Promise<void> {
@@ -107,6 +111,28 @@ export class HostLinks implements NetworkLinks, LinkSide {
         };
       });
     return [...connected, ...missing];
+  }
+
+  retry(): void {
+    const failed = [...this.#efforts.values()].filter(({ failures }) => failures > 0);
+    for (const effort of failed) {
+      clearTimeout(effort.backOff);
+      Object.assign(effort, { backOff: undefined, failures: 0 });
+    }
+    if (failed.length > 0) this.#mend();
+  }
+
+  async tryWay(peer: string): Promise<string | undefined> {
+    const signal = AbortSignal.timeout(TRY_MS);
+    try {
+      const { socket } = await this.#deps.sockets.open(peer, { purpose: TRY_PURPOSE, signal });
+      socket.destroy();
+      return undefined;
+    } catch (error) {
+      // A host of an earlier version refuses the purpose by its name, so nothing is known against a link.
+      if (messageOf(error).includes(TRY_PURPOSE)) return undefined;
+      return signal.aborted ? "the other host does not answer" : messageOf(error);
+    }
   }
 
   onChange(listener: () => void): void {

@@ -52,6 +52,10 @@ export interface NetworkLinks {
   set(plans: readonly LinkPlan[]): Promise<void>;
   /** Returns the links that are wanted or connected. The figures are at most a second old. */
   states(): readonly LinkState[];
+  /** Asks for the missing links soon, however often they have failed. Call it when a host or a relay is back. */
+  retry(): void;
+  /** Makes the connection that a link with the host would need, and closes it. Returns why that fails. */
+  tryWay(peer: string): Promise<string | undefined>;
   /** Calls `listener` whenever the `state` of a link changes. */
   onChange(listener: () => void): void;
 }

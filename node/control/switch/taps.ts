@@ -35,17 +35,26 @@ export async function makeTap(bridge: string): Promise<number> {
     withoutIpv6(name);
     // A bridge takes the lowest address and the lowest MTU of its ports. This port must change neither.
     const address = `fe:ff:${[...randomBytes(4)].map((byte) => byte.toString(16)).join(":")}`;
-    await run("ip", `link set dev ${name} address ${address} mtu ${mtu} master ${bridge}`);
-    // `isolated`: no frame goes from link to link. `mcast_router`: IPv6 finds a guest at once after it has moved,
-    // although the bridge has not seen it join its multicast groups on this port.
-    await run("ip", `link set dev ${name} type bridge_slave isolated on mcast_router 2`);
-    if (linkinfo.info_data?.vlan_filtering === 1) await run("bridge", `vlan add dev ${name} vid 2-4094`);
-    await run("ip", `link set dev ${name} up`);
+    await run("ip", `link set dev ${name} address ${address} mtu ${mtu}`);
+    await plugLinkTap(name, { bridge, filtersVlans: linkinfo.info_data?.vlan_filtering === 1 });
     return fd;
   } catch (error) {
     closeTap(fd);
     throw error;
   }
+}
+
+/** Makes a link's tap a port of the bridge. The tap is down until it is isolated, or it could close a loop. */
+export async function plugLinkTap(
+  name: string,
+  { bridge, filtersVlans }: { bridge: string; filtersVlans: boolean },
+): Promise<void> {
+  await run("ip", `link set dev ${name} down master ${bridge}`);
+  // `isolated`: no frame goes from link to link. `mcast_router`: IPv6 finds a guest at once after it has moved,
+  // although the bridge has not seen it join its multicast groups on this port.
+  await run("ip", `link set dev ${name} type bridge_slave isolated on mcast_router 2`);
+  if (filtersVlans) await run("bridge", `vlan add dev ${name} vid 2-4094`);
+  await run("ip", `link set dev ${name} up`);
 }
 
 /** Closes the descriptor in another thread, because deleting an interface takes tens of milliseconds. */

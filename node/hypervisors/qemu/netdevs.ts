@@ -2,10 +2,11 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, openSync } from "node:fs";
+import { closeSync, existsSync, openSync } from "node:fs";
+import { toType } from "../../../protocol/command-text.ts";
 import { begun } from "../../system/child-process.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
-import { isNetworkInterface } from "../../system/interfaces.ts";
+import { interfaceCalled, isNetworkInterface, tapMacOf } from "../../system/interfaces.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
 import { processFailed } from "../errors.ts";
 import { bridgeHelper, bridgeTrouble, HELPER } from "./bridge-helper.ts";
@@ -31,13 +32,22 @@ type Deps = {
  * Opens the host's side of a network card, and returns the value of QEMU's option `-netdev` for it, without the id.
  * Throws HYPERVISOR_PROCESS_FAILED.
  */
-export async function openNetdev(backend: Nic["backend"], { executable, add }: Deps): Promise<string> {
+export async function openNetdev({ backend, mac }: Nic, { executable, add }: Deps): Promise<string> {
   switch (backend.type) {
     case "tap":
       return `tap,fd=${add(openTap(backend.interface).fd)}`;
     case "bridge": {
       const { bridge } = backend;
-      const tap = isNetworkInterface(bridge) ? tapOnNetwork(bridge) : tapOnBridge(bridge, executable);
+      if (!existsSync(`/proc/sys/net/ipv4/conf/${bridge}`)) {
+        const [create, move] = [
+          toType`sojourn network create ${bridge}`,
+          toType`sojourn set VM --nic ${mac}=BRIDGE`,
+        ];
+        throw processFailed(
+          `there is no bridge ${bridge} on this host; ${create} makes one, and ${move} moves the card`,
+        );
+      }
+      const tap = isNetworkInterface(bridge) ? tapOnNetwork(bridge, mac) : tapOnBridge(bridge, executable);
       return `tap,fd=${add(await tap)}`;
     }
     case "stream": {
@@ -68,10 +78,19 @@ function openTap(name: string): { fd: number; name: string } {
 }
 
 /** Creates a tap interface on the bridge of one of the cluster's networks. Such a bridge needs no line in bridge.conf. */
-async function tapOnNetwork(bridge: string): Promise<number> {
+async function tapOnNetwork(bridge: string, mac: string): Promise<number> {
   const { fd, name } = openTap("tap%d");
   try {
-    const words = ["link", "set", "dev", name, "addrgenmode", "none", "master", bridge, "up"];
+    // A bridge takes the lowest MTU of its ports. The address tells the daemon whose tap this is.
+    const settings = [
+      "mtu",
+      `${interfaceCalled(bridge)?.mtu}`,
+      "address",
+      tapMacOf(mac),
+      "addrgenmode",
+      "none",
+    ];
+    const words = ["link", "set", "dev", name, ...settings, "master", bridge, "up"];
     await runProgram("ip", words, { timeoutMs: QUICK_MS });
     return fd;
   } catch (cause) {

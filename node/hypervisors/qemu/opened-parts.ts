@@ -69,8 +69,7 @@ export async function openParts(
       netdevs: [],
     };
     const netdevs: string[] = [];
-    for (const { backend } of config.nics)
-      netdevs.push(await openNetdev(backend, { executable: host.executable, add }));
+    for (const nic of config.nics) netdevs.push(await openNetdev(nic, { executable: host.executable, add }));
     return { fds, close, names: { ...names, netdevs } };
   } catch (error) {
     close();

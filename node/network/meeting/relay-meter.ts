@@ -29,8 +29,9 @@ export class RelayMeter {
     return this.#limits.bytesPerSecondMax;
   }
 
-  get isUsedUp(): boolean {
-    return this.#leftBytes <= 0;
+  /** Whether the monthly quota is used up, except for `keptBytes`. */
+  isUsedUp(keptBytes = 0): boolean {
+    return this.#leftBytes <= keptBytes;
   }
 
   /** Counts relayed bytes. Returns how many milliseconds their connection must wait before it relays more. */

@@ -33,6 +33,8 @@ export type MeetingOrder = {
   punches: boolean;
   /** Whether this relay forwards the traffic if hole punching fails. */
   carries: boolean;
+  /** The part of the monthly quota that this traffic may not use. */
+  keptBytes?: number;
 };
 
 export type RelayDeps = { role: "control" | "data"; tickets: Tickets; paths: PathWatch; log: NetworkLog };
@@ -99,8 +101,8 @@ export class Relay {
       const [one, other] = await Promise.all(coming);
       const verdict = await introduce([one, other], meeting);
       signal.throwIfAborted();
-      const isCarried = meeting.carries && !this.meter.isUsedUp;
-      if (verdict === undefined && isCarried) return await this.#carry(one.socket, other.socket, signal);
+      const isCarried = meeting.carries && !this.meter.isUsedUp(meeting.keptBytes);
+      if (verdict === undefined && isCarried) return await this.#carry(one.socket, other.socket, meeting);
       const last = Uint8Array.of(verdict ?? VERDICT.ended);
       await Promise.all([one, other].map(({ socket }) => new Promise((sent) => socket.write(last, sent))));
     } catch (error) {
@@ -115,15 +117,15 @@ export class Relay {
     }
   }
 
-  async #carry(one: Socket, other: Socket, signal: AbortSignal): Promise<void> {
+  async #carry(one: Socket, other: Socket, { ended: { signal }, keptBytes = 0 }: Meeting): Promise<void> {
     const { role, paths } = this.#deps;
     const { meter } = this;
     const limitedBytes = (meter.bytesPerSecondMax ?? Number.POSITIVE_INFINITY) * BUFFER_SECONDS_MAX;
     const bufferBytes = Math.max(BUFFER_BYTES_MIN, Math.min(BUFFER_BYTES[role], Math.floor(limitedBytes)));
     const onUsedUp = (): void => {
-      for (const each of this.#pairs) each.cut();
+      for (const each of this.#pairs) if (each.isUsedUp) each.cut();
     };
-    const pair = new RelayedPair(one, other, { bufferBytes, meter, onUsedUp });
+    const pair = new RelayedPair(one, other, { bufferBytes, meter, keptBytes, onUsedUp });
     for (const socket of pair.sockets) {
       tune(socket, role);
       paths.watch(socket, { timeoutsMax: TIMEOUTS_MAX[role], onStalled: () => pair.cut() });

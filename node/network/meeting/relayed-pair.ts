@@ -8,7 +8,9 @@ export type PairOptions = {
   /** Buffer size per direction. Reading resumes when the buffer has been written to the other socket. */
   bufferBytes: number;
   meter: RelayMeter;
-  /** Called when the monthly quota is used up. */
+  /** The part of the monthly quota that this pair may not use. */
+  keptBytes: number;
+  /** Called when the rest is used up. */
   onUsedUp(): void;
 };
 
@@ -40,6 +42,10 @@ export class RelayedPair {
     }
   }
 
+  get isUsedUp(): boolean {
+    return this.#options.meter.isUsedUp(this.#options.keptBytes);
+  }
+
   cut(): void {
     for (const socket of this.sockets) reset(socket);
   }
@@ -66,7 +72,7 @@ export class RelayedPair {
     });
     // The write callback cannot have run yet: Node calls it asynchronously, even if the write completed at once.
     isPaused = waitMs > 0 || to.writableLength > 0;
-    if (meter.isUsedUp) onUsedUp();
+    if (this.isUsedUp) onUsedUp();
     return !isPaused;
   }
 }

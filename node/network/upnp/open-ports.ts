@@ -32,6 +32,7 @@ const START_MS = 5_000;
 const CLOSE_MS = 2_000;
 
 /** Error codes of UPnP. */
+const INVALID_ARGUMENTS = 402;
 const NOT_AUTHORIZED = 606;
 const NO_SUCH_ENTRY = 714;
 const CONFLICT = 718;
@@ -193,7 +194,8 @@ async function forward(
     return router.call("AddPortMapping", { ...entry(outerPort), ...target, ...lease }, signal);
   };
   await add(LEASE_SECONDS).catch((error: unknown) => {
-    if (!isRefusal(error, ONLY_PERMANENT_LEASES)) throw error;
+    // Some routers that know only permanent leases call the duration an invalid argument.
+    if (!isRefusal(error, ONLY_PERMANENT_LEASES) && !isRefusal(error, INVALID_ARGUMENTS)) throw error;
     return add(0);
   });
 }

@@ -101,11 +101,11 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
-    reach: { wayTo: () => undefined },
+    reach: { wayTo: () => undefined, usage: {} },
     isHidden: () => false,
     portsProblem: () => undefined,
     maintain: { store: { records: new Map() }, wallMs: Date.now },
-    networks: { all: () => [] },
+    networks: { all: () => [], orphans: async () => [] },
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
   return apiHandlers({

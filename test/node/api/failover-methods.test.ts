@@ -30,6 +30,7 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
     migrations: new MigrationBook(() => 0),
     peers: { views: () => hosts.map((host) => ({ host, hostName: host })), nameOf: (host: string) => host },
     placements: { view: () => undefined, laterStay: () => undefined },
+    networks: { all: () => [] },
     membership: { active: () => hosts, view: (host: string) => ({ freeBytes: 100 - hosts.indexOf(host) }) },
     data: () => ({
       replication: { protect: async (_: string, { host }: { host: string }) => void copies.push(host) },

@@ -42,6 +42,20 @@ afterEach(() => {
   rmSync(folder, { recursive: true });
 });
 
+test.runIf(maySites())(
+  "a router that answers a timed lease with error 402 gets a permanent one",
+  { timeout: 90_000 },
+  async () => {
+    await build();
+    const [command = "", ...args] = sites.within("router-home");
+    spawn(command, [...args, process.execPath, join(import.meta.dirname, "old-router-process.ts"), "402"]);
+    const one = openOn("one");
+    await expect
+      .poll(() => one(), POLL)
+      .toEqual({ control: "/ip4/11.0.1.2/tcp/4701", data: "/ip4/11.0.1.2/tcp/4702" });
+  },
+);
+
 describe.skipIf(!maySites() || miniupnpdPath() === undefined)(
   "with a real miniupnpd",
   { timeout: 90_000 },

@@ -11,11 +11,14 @@ import {
   ALIAS_BEGINNING,
   blockingMs,
   DEFAULT_ROUTE,
+  type Interface,
   interfaceCalled,
+  interfaceFact,
   neighbourMac,
   routes,
 } from "../../../system/interfaces.ts";
 import { SUBNETS_MAX } from "../signed-record.ts";
+import { portMtuOn } from "./cables.ts";
 import { Hindered, ip } from "./programs.ts";
 import { hasAlias, scriptName, type UndoScripts } from "./undo-scripts.ts";
 
@@ -83,14 +86,17 @@ export async function keepBridge(site: Site, scripts: UndoScripts): Promise<void
 
 /** Joins the network's bridge to the LAN's, or does so again after the LAN's bridge was made anew. Throws Hindered. */
 export async function keepTie(site: Site, lanBridge: string, scripts: UndoScripts): Promise<void> {
-  const { mtu } = bridgeOfLan(lanBridge);
+  const mtu = portMtuOn(bridgeOfLan(lanBridge));
   const [inLan, inNetwork] = tieEnds(site);
   const isPlugged = (end: string, bridge: string): boolean => {
     const { master, isUp = false } = interfaceCalled(end) ?? {};
     return isUp && master === bridge;
   };
   const script = scriptName("3-tie", site.id);
-  if (isPlugged(inLan, lanBridge) && isPlugged(inNetwork, site.name) && scripts.has(script)) return;
+  if (isPlugged(inLan, lanBridge) && isPlugged(inNetwork, site.name) && scripts.has(script)) {
+    for (const end of [inLan, inNetwork]) await keepMtu(end, mtu);
+    return;
+  }
   await scripts.write(script, [deleteIfThere(inLan)]);
   // A bridge takes the lowest MAC address and the lowest MTU of its ports. The new port must change neither.
   const options = (end: string): string => `name ${end} address ${macOf("fe", end)} mtu ${mtu}`;
@@ -104,6 +110,11 @@ export async function keepTie(site: Site, lanBridge: string, scripts: UndoScript
     `link set dev ${inNetwork} alias "${aliasOf(site)}" master ${site.name} up`,
     `link set dev ${inLan} alias "${aliasOf(site)}" master ${lanBridge} up`,
   );
+}
+
+/** Throws Hindered. */
+export async function keepMtu(name: string, mtu: number): Promise<void> {
+  if (interfaceFact(name, "mtu") !== `${mtu}`) await ip(`link set dev ${name} mtu ${mtu}`);
 }
 
 /**
@@ -133,7 +144,7 @@ export function lanAt(bridge: string): Lan {
 }
 
 /** Throws Hindered unless `name` is a bridge that Sojourn has not made. */
-export function bridgeOfLan(name: string): { mtu: number } {
+export function bridgeOfLan(name: string): Interface {
   const found = interfaceCalled(name);
   if (found === undefined)
     throw new Hindered({

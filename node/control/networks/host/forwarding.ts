@@ -9,7 +9,7 @@ import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { commandLine } from "../../../../protocol/command-text.ts";
 import { interfaceCalled, isNetworkInterface, routes } from "../../../system/interfaces.ts";
 import { hashOf, ipv4Setting } from "./bridges.ts";
-import { runTool } from "./programs.ts";
+import { keepTable } from "./programs.ts";
 import { scriptName, type UndoScripts } from "./undo-scripts.ts";
 
 const ALL_FORWARD = "/proc/sys/net/ipv4/ip_forward";
@@ -27,7 +27,7 @@ export async function keepForwarding(
     if (index === undefined || !existsSync(setting) || isNetworkInterface(name)) continue;
     const isNew = isOff(setting);
     if (isNew) await scripts.write(script, undoLines(name));
-    if (isNew || (isThorough && scripts.has(script))) await runTool("nft", ["-f", "-"], rulesOf(name, index));
+    if (isNew || (isThorough && scripts.has(script))) await keepTable(tableOf(name), rulesOf(name, index));
     if (isNew) writeFileSync(setting, "1");
   }
 }

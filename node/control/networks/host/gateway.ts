@@ -3,17 +3,17 @@
  * answers DHCP and DNS, and nftables masquerades. All of that outlives the daemon.
  */
 
-import { readFileSync, writeFileSync } from "node:fs";
-import { join } from "node:path";
+import { writeFileSync } from "node:fs";
 import { commandLine } from "../../../../protocol/command-text.ts";
-import { addressText, overlap, parseSubnet, prefixLength } from "../../../../protocol/networks/subnets.ts";
+import { addressAt, overlap, parseSubnet, prefixLength } from "../../../../protocol/networks/subnets.ts";
 import { interfaceCalled, routes } from "../../../system/interfaces.ts";
+import { endChecksumOffload } from "../../../system/raw-socket.ts";
 import { aliasOf, bridgeMac, ipv4Setting, macOf, type Site } from "./bridges.ts";
-import { Hindered, ip, runTool } from "./programs.ts";
+import { type Dhcp, dnsmasqFile, endDnsmasq, keepDnsmasq } from "./dnsmasq.ts";
+import { Hindered, ip, keepTable } from "./programs.ts";
 import { endProcess, hasAlias, scriptName, type UndoScripts } from "./undo-scripts.ts";
 
-/** `folder`: where dnsmasq keeps its leases. */
-export type Gateway = Site & { subnet: string; folder: string };
+export type Gateway = Site & Dhcp;
 
 /** Ignore routes with a prefix up to this length, such as a VPN's: they cover most addresses, and name no LAN. */
 const WIDE_PREFIX_MAX = 7;
@@ -38,12 +38,12 @@ export function refuseOverlap({ name, subnet }: Pick<Gateway, "name" | "subnet">
 
 /**
  * Sets up whatever the gateway lacks. `isThorough`: also restores the firewall's rules, which another program may have
- * flushed, and announces the gateway's MAC address again. Throws Hindered.
+ * flushed, and announces the gateway's MAC address again, unless `isRoutine`. Throws Hindered.
  */
 export async function keepGateway(
   gateway: Gateway,
   scripts: UndoScripts,
-  { isThorough }: { isThorough: boolean },
+  { isThorough, isRoutine }: { isThorough: boolean; isRoutine?: boolean },
 ): Promise<void> {
   const { id, name, subnet } = gateway;
   const script = scriptName("1-gateway", id);
@@ -51,69 +51,72 @@ export async function keepGateway(
   const isNew = !scripts.has(script) || interfaceCalled(name)?.address !== mac;
   if (isNew) {
     refuseOverlap(gateway);
+    await endDnsmasq(gateway);
     await scripts.undo(script);
     await scripts.write(script, undoLines(gateway));
   }
   if (isNew || isThorough) {
-    await runTool("nft", ["-f", "-"], rulesOf(gateway));
+    await keepTable(tableOf(id), rulesOf(gateway));
     writeFileSync(ipv4Setting(name, "forwarding"), "1");
+    // No card finishes the checksums on the way to a guest, and some DHCP clients drop an answer without one.
+    endChecksumOffload(name);
+  }
+  const hasAddress = routes().some((route) => route.interfaceName === name && route.subnet === subnet);
+  if (isNew || !hasAddress || (isThorough && !isRoutine)) {
     // With this setting the kernel sends a gratuitous ARP whenever the MAC address is set, even to the same value.
     writeFileSync(ipv4Setting(name, "arp_notify"), "1");
     const own = `${addressAt(subnet, 1)}/${prefixLength(parseSubnet(subnet)!)}`;
     await ip(`address replace ${own} broadcast + dev ${name}`, `link set dev ${name} address ${mac}`);
   }
-  if (!isDnsmasqRunning(gateway)) await runTool("dnsmasq", dnsmasqArguments(gateway));
+  await keepDnsmasq(gateway, { isNew });
 }
 
-function rulesOf({ id, name, subnet }: Gateway): string {
+/**
+ * Returns the firewall rules. Guests get no source port below 1024, which servers such as NFS trust as root's on this
+ * host. A guest that uses a forwarded port is masqueraded too, or the answer would bypass the gateway.
+ */
+function rulesOf({ id, name, subnet, fixed }: Gateway): string {
   const table = `ip ${tableOf(id)}`;
+  const forwards = fixed.flatMap(({ address, ports }) =>
+    ports.map(({ protocol, port, toPort }) => `${protocol} dport ${port} dnat to ${address}:${toPort}`),
+  );
   return `table ${table}
 delete table ${table}
 table ${table} {
+  chain disguise {
+    meta l4proto { tcp, udp, sctp } masquerade to :1024-65535
+    masquerade
+  }
   chain outward {
     type nat hook postrouting priority srcnat;
-    ip saddr ${subnet} ip daddr != { ${subnet}, 224.0.0.0/3 } oifname != "${name}" masquerade
+    ip saddr ${subnet} ip daddr != { ${subnet}, 224.0.0.0/3 } oifname != "${name}" goto disguise
+    ip saddr ${subnet} ip daddr ${subnet} ct status dnat goto disguise
   }
   chain inward {
     type filter hook forward priority filter;
     oifname "${name}" iifname != "${name}" ct state != { established, related } ct status & dnat == 0 drop
   }
-}
+${forwards.length === 0 ? "" : forwardingChains(forwards)}}
 `;
 }
 
-function dnsmasqArguments(gateway: Gateway): string[] {
-  const { name, subnet } = gateway;
-  const { size } = parseSubnet(subnet)!;
-  // The first sixteenth of the addresses stays free for guests with a fixed one.
-  const range = [Math.max(2, size / 16), size - 2].map((offset) => addressAt(subnet, offset));
-  return [
-    ...["--conf-file=/dev/null", "--no-hosts", "--bind-interfaces", "--except-interface=lo"],
-    `--interface=${name}`,
-    `--dhcp-range=${range.join(",")},1h`,
-    `--dhcp-lease-max=${size}`,
-    // A gateway that has taken over has no leases. With this option it confirms the addresses that the guests have.
-    "--dhcp-authoritative",
-    `--dhcp-leasefile=${fileOf(gateway, "leases")}`,
-    `--pid-file=${fileOf(gateway, "pid")}`,
-  ];
-}
-
-function isDnsmasqRunning(gateway: Gateway): boolean {
-  try {
-    const pid = Number(readFileSync(fileOf(gateway, "pid"), "utf8"));
-    return readFileSync(`/proc/${pid}/cmdline`, "utf8").includes(fileOf(gateway, "pid"));
-  } catch {
-    return false;
+function forwardingChains(rules: readonly string[]): string {
+  const hooked = ["prerouting", "output"].map(
+    (hook) => `  chain ports_${hook} {
+    type nat hook ${hook} priority -100;
+    ip daddr != 127.0.0.0/8 fib daddr type local jump ports
   }
+`,
+  );
+  return `  chain ports {\n    ${rules.join("\n    ")}\n  }\n${hooked.join("")}`;
 }
 
 function undoLines(gateway: Gateway): string[] {
   const { id, name } = gateway;
-  const pidFile = fileOf(gateway, "pid");
+  const pidFile = dnsmasqFile(gateway, "pid");
   return [
     ...endProcess(pidFile, pidFile),
-    commandLine`rm -f ${pidFile} ${fileOf(gateway, "leases")}`,
+    commandLine`rm -f ${pidFile} ${dnsmasqFile(gateway, "leases")}`,
     commandLine`nft delete table ip ${tableOf(id)} 2>/dev/null || true`,
     `if ${hasAlias(name, aliasOf(gateway))}; then`,
     commandLine`  ip -4 address flush dev ${name}`,
@@ -123,14 +126,6 @@ function undoLines(gateway: Gateway): string[] {
   ];
 }
 
-function addressAt(subnet: string, offset: number): string {
-  return addressText(parseSubnet(subnet)!.first + offset);
-}
-
 function tableOf(id: string): string {
   return `sojourn_${id.slice(0, 10)}`;
-}
-
-function fileOf({ folder, id }: Gateway, ending: string): string {
-  return join(folder, `dnsmasq-${id}.${ending}`);
 }

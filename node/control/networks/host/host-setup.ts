@@ -6,22 +6,33 @@
 import { join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
-import type { Obstacle, Part } from "../../../../protocol/networks/records.ts";
+import type {
+  ForwardedPort,
+  Lease,
+  NetworkView,
+  Obstacle,
+  Part,
+} from "../../../../protocol/networks/records.ts";
+import { fixedLeasesOf, portText } from "../../../../protocol/networks/reservations.ts";
+import { lanMtuOf, latestLeases } from "../../../../protocol/networks/roles.ts";
 import { PID_FILE } from "../../../switch/orders.ts";
 import { switchFolder } from "../../../switch/switch-folder.ts";
-import { interfaceCalled } from "../../../system/interfaces.ts";
+import { interfaceCalled, interfaceFact, listeners } from "../../../system/interfaces.ts";
 import type { Log } from "../../../system/log.ts";
-import { OBSTACLE_LENGTH_MAX } from "../signed-record.ts";
+import { MTU, OBSTACLE_LENGTH_MAX } from "../signed-record.ts";
+import { BridgePorts } from "./bridge-ports.ts";
 import {
   aliasOf,
   bridgeOfLan,
   keepBridge,
+  keepMtu,
   keepTie,
   keepUnblocked,
   ownBridgeReason,
   refuseForeign,
   type Site,
 } from "./bridges.ts";
+import { leasesOf } from "./dnsmasq.ts";
 import { endForwarding, keepForwarding } from "./forwarding.ts";
 import { keepGateway, refuseOverlap } from "./gateway.ts";
 import { LibvirtNetworks } from "./libvirt-networks.ts";
@@ -33,23 +44,37 @@ export type HostSetupOptions = {
   dataDir: string;
   folder: string;
   libvirtSockets: string;
+  /** The daemon's own TCP ports. They are never forwarded, although it does not listen yet during its first pass. */
+  ownPorts?: readonly number[];
   log: Log;
 };
 
-/** `isThorough`: also run the checks that need an external program, such as for libvirt and firewall rules. */
-export type Care = { isThorough: boolean };
+export type Care = {
+  /** Also run the checks that need an external program, such as for libvirt and firewall rules. */
+  isThorough: boolean;
+  /** No event has asked for this pass. */
+  isRoutine?: boolean;
+};
+
+const DNSMASQ_PORTS = ["53/tcp", "53/udp", "67/udp"];
 
 export class HostSetup {
   readonly libvirt: LibvirtNetworks;
+  readonly ports: BridgePorts;
   readonly #options: HostSetupOptions;
   readonly #scripts: UndoScripts;
   /** By network: what the last check of libvirt's network has found. */
   readonly #libvirtChecks = new Map<string, Obstacle | undefined>();
+  /** By network: the last leases that any gateway has published. A gateway that steps down withdraws them. */
+  readonly #leases = new Map<string, readonly Lease[]>();
+  /** By network: the forwarded ports that this host used itself at the last thorough pass. */
+  readonly #busyPorts = new Map<string, string[]>();
   #hasWokenLibvirt = false;
 
   constructor(options: HostSetupOptions) {
     this.#options = options;
     this.#scripts = new UndoScripts(join(options.folder, "undo"));
+    this.ports = new BridgePorts(join(options.folder, "ports.json"), options.log);
     this.libvirt = new LibvirtNetworks(options.libvirtSockets, this.#scripts);
   }
 
@@ -110,18 +135,58 @@ export class HostSetup {
     await this.#scripts.undo(scriptName("3-tie", id));
   }
 
+  /** Gives the network's bridge the LAN's MTU, and mends its ports. Returns the MTU. */
+  async keepPorts({ lan, definition: { name } }: Part, network: NetworkView, care: Care): Promise<number> {
+    const mtuOf = (bridge: string): number | undefined => Number(interfaceFact(bridge, "mtu")) || undefined;
+    const mtu = Math.min(
+      MTU.max,
+      (lan && mtuOf(lan.bridge)) ?? lanMtuOf(network) ?? mtuOf(name) ?? MTU.usual,
+    );
+    // Ignore a failure: the bridge has just been deleted, and the next pass makes it anew.
+    if (lan?.bridge !== name) await keepMtu(name, mtu).catch(() => undefined);
+    // Reading each port is costly with many VMs, and the kernel reports their changes.
+    if (!care.isRoutine || this.ports.hasFailures) await this.ports.keep(name);
+    return mtu;
+  }
+
+  /** Remembers the gateway's leases, in case this host takes over. */
+  noteLeases(network: NetworkView): void {
+    const leases = latestLeases(network);
+    if (leases !== undefined) this.#leases.set(network.id, leases);
+  }
+
   /** Whether this host has been the network's gateway since it booted, and still is. */
   isGateway({ id }: Part): boolean {
     return this.#scripts.has(scriptName("1-gateway", id));
   }
 
   /** Makes this host the gateway. Returns the reason if that fails. */
-  gateway(part: Part, care: Care): Promise<Obstacle | undefined> {
-    const gateway = { ...this.#siteOf(part), subnet: part.definition.subnet!, folder: this.#options.folder };
+  gateway(part: Part, network: NetworkView, care: Care): Promise<Obstacle | undefined> {
+    const { id, definition } = part;
     return obstacleOf(async () => {
-      await keepGateway(gateway, this.#scripts, care);
+      const wanted = fixedLeasesOf(network);
+      if (care.isThorough || !this.isGateway(part))
+        this.#busyPorts.set(id, this.#busyAmong(wanted.flatMap(({ ports }) => ports.map(portText))));
+      const isFree = (port: ForwardedPort): boolean => !this.#busyPorts.get(id)?.includes(portText(port));
+      const fixed = wanted.map((lease) => ({ ...lease, ports: lease.ports.filter(isFree) }));
+      const dhcp = {
+        subnet: definition.subnet!,
+        folder: this.#options.folder,
+        fixed,
+        inherited: this.#leases.get(id) ?? [],
+      };
+      await keepGateway({ ...this.#siteOf(part), ...dhcp }, this.#scripts, care);
       await keepForwarding(this.#scripts, care);
     });
+  }
+
+  /** Returns what this host publishes as the gateway. */
+  gatewayFacts({ id }: Part): Pick<Part, "leases" | "busyPorts"> {
+    const busyPorts = this.#busyPorts.get(id) ?? [];
+    return {
+      leases: leasesOf({ id, folder: this.#options.folder }),
+      ...(busyPorts.length > 0 && { busyPorts }),
+    };
   }
 
   /** Stops acting as the network's gateway. Throws Hindered. */
@@ -141,6 +206,19 @@ export class HostSetup {
     const folder = switchFolder(this.#options.dataDir);
     if (!this.#scripts.has(script))
       await this.#scripts.write(script, endProcess(join(folder, PID_FILE), folder));
+  }
+
+  /** Returns those of the ports that this host uses. A forwarded port must not take over its SSH, for example. */
+  #busyAmong(ports: readonly string[]): string[] {
+    if (ports.length === 0) return [];
+    const used = new Set([
+      ...DNSMASQ_PORTS,
+      ...(this.#options.ownPorts ?? []).map((port) => portText({ port, protocol: "tcp" })),
+      ...(["tcp", "udp"] as const).flatMap((protocol) =>
+        listeners(protocol).map(({ port }) => portText({ port, protocol })),
+      ),
+    ]);
+    return ports.filter((port) => used.has(port));
   }
 
   /** Sends libvirt a query, which makes it start its networks. Only the first call waits for the answer. */

@@ -66,8 +66,10 @@ export class UndoScripts {
   }
 
   /** Deletes the script of a change that has been undone in another way. */
-  forget(name: string): Promise<void> {
-    return rm(join(this.#folder, name), { force: true });
+  async forget(name: string): Promise<void> {
+    const path = join(this.#folder, name);
+    // Each pass comes here, and a failed `rm` costs far more than this check.
+    if (existsSync(path)) await rm(path, { force: true });
   }
 
   /** Runs the script and deletes it. Throws Hindered, and keeps the script then. */
@@ -85,8 +87,15 @@ export function endProcess(pidFile: string, mark: string): string[] {
   ];
 }
 
+let knownBootId: string | undefined;
+
+export function bootId(): string {
+  knownBootId ??= readFileSync(BOOT_ID, "utf8").trim();
+  return knownBootId;
+}
+
 function head(): string {
-  return `${commandLine`grep -qx ${readFileSync(BOOT_ID, "utf8").trim()} ${BOOT_ID}`} || exit 0\n`;
+  return `${commandLine`grep -qx ${bootId()} ${BOOT_ID}`} || exit 0\n`;
 }
 
 /** Returns a shell condition: the interface exists, and has this alias. */

@@ -228,6 +228,7 @@ test("the HTTP interface has no route for commands that belong to the control so
     "delete /domains/{domain}/replication",
     "delete /domains/{domain}/replication/{host}",
     "delete /networks/{network}",
+    "delete /networks/{network}/addresses/{domain}",
     "delete /networks/{network}/attachment",
     "delete /sessions/current",
     "post /domains/{domain}/acknowledge",
@@ -246,6 +247,7 @@ test("the HTTP interface has no route for commands that belong to the control so
     "put /domains/{domain}/failover",
     "put /domains/{domain}/power",
     "put /domains/{domain}/replication/{host}",
+    "put /networks/{network}/addresses/{domain}",
     "put /networks/{network}/attachment",
   ]);
 });

@@ -38,6 +38,73 @@ describe.skipIf(!mayNamespaces())("a host's setup", { timeout: 60_000 }, () => {
     ]);
   });
 
+  test("lost ports return to their bridge as isolated as they were, and the MTU follows the LAN", async () => {
+    const ports = ["office isolated", "office", "office isolated"];
+    expect(await outputOf("ports-process.ts")).toEqual([
+      { step: "start", ports, mtus: [1500] },
+      { step: "reload", ports, mtus: [1500] },
+      { step: "bridge deleted under no daemon", ports, mtus: [1500] },
+      { step: "jumbo", ports, mtus: [9000] },
+      { step: "narrow", ports, mtus: [1400] },
+      { step: "moved on purpose", ports: ports.with(1, "br0"), mtus: [1400] },
+      { orphans: ["sj-0123abcd", "tap1"] },
+    ]);
+  });
+
+  test.runIf(isInstalled("ping"))(
+    "the probes tell a dead router, a dead switch and a lost cable apart",
+    async () => {
+      const far = "it has a link to a, but 10.1.0.1 does not answer through it";
+      const lost = (step: string, fault: string) =>
+        expect.objectContaining({ step, fault, isTotal: true, far });
+      expect(await outputOf("probes-process.ts")).toEqual([
+        { step: "well", beacon: "10.1.0.1", far: "a" },
+        {
+          step: "router off",
+          beacon: "10.1.0.11",
+          fault: "the router 10.1.0.1 does not answer on br0",
+          isTotal: false,
+          relinks: "a",
+          far,
+        },
+        lost("switch dead", "neither the router 10.1.0.1 nor any other machine answers on br0"),
+        lost("cable pulled", "cable has no carrier"),
+        lost("cable off the bridge", "cable is no longer a port of br0"),
+        { step: "mended", beacon: "10.1.0.1", far: "a" },
+        { address: "10.1.0.1" },
+      ]);
+    },
+  );
+
+  test.runIf(["nft", "iptables", "dnsmasq"].every((tool) => isInstalled(tool)))(
+    "a gateway serves its guests, and gives them neither a privileged port nor one that its host uses",
+    async () => {
+      const mended = (forward: string, input: string): string[][] => {
+        const inward = `chain ${input} drops what lab sends to this host`;
+        return [[`chain ${forward} drops what lab sends to the outside`, inward], [inward], []];
+      };
+      expect(await outputOf("gateway-process.ts")).toEqual([
+        {
+          taken: {
+            reason: expect.stringContaining("own dnsmasq"),
+            remedy: expect.stringContaining("except-interface=lab"),
+          },
+          doctor: ["another DNS server listens on all addresses of this host"],
+        },
+        {
+          leases: [expect.objectContaining({ name: "shop" })],
+          busyPorts: ["22/tcp", "4701/tcp"],
+          shop: ["10.77.0.99"],
+        },
+        { fromLowPort: "nas" },
+        { fromLan: "guest", fromHost: "guest", ssh: "host" },
+        { offers: ["10.77.0.5", "10.77.0.6"].map((address) => ({ address, hasChecksum: true })) },
+        { iptables: mended("FORWARD", "INPUT") },
+        { nft: mended("forwards of table wall", "inputs of table wall") },
+      ]);
+    },
+  );
+
   test.skipIf(!isInstalled("nft") || !isInstalled("ping"))(
     "a gateway is no router between its LANs, until its administrator makes it one",
     async () => {

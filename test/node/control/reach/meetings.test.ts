@@ -107,6 +107,25 @@ it("when the month's bytes are used up, data is cut and refused until the next m
   expect(await echo(await alpha.dialData(beta), [Buffer.from("again")])).toEqual(Buffer.from("again"));
 });
 
+it("near the month's limit, disks are cut and refused, and the networks' frames go on", async () => {
+  const relay = { bytesPerMonthMax: 100 << 20 };
+  const { alpha, beta, hub } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: { relay } });
+  hub.reach.usage.keepForFramesIf(() => true);
+  hub.reach.usage.add("data", 89 << 20);
+  await alpha.connect(beta);
+  beta.reach.sockets.accept("test", { take: ({ socket }) => void socket.pipe(socket) });
+  const open = () => alpha.reach.sockets.open(beta.id, { purpose: "test" });
+  const before = await open();
+  await expect(echo(await alpha.dialData(beta), randomFrames(64))).rejects.toThrow("connection was lost");
+  await hub.bulk.meetings.relay.meter.settle();
+  await expect(alpha.dialData(beta)).rejects.toThrow("for the networks' frames");
+  for (const { socket } of [before, await open()]) {
+    socket.write("frame");
+    expect(String(await once(socket.resume(), "data"))).toBe("frame");
+    socket.destroy();
+  }
+});
+
 it("a relay's rate is shared by its connections, and the sender knows it", async () => {
   const bytesPerSecond = 4 << 20;
   const relay = { bandwidthMaxBytesPerSecond: bytesPerSecond };
