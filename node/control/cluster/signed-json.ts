@@ -10,7 +10,7 @@ import { sha256, verifyByHost } from "../../network/signing.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
 
 export const RECORD_SIZE_MAX = 64 << 10;
-const SIGNATURE_SIZE = 64;
+export const SIGNATURE_SIZE = 64;
 
 /** `id` is the hash of `bytes`, by which two hosts compare their records. */
 export type Signed<R> = { record: R; bytes: Uint8Array; id: string };

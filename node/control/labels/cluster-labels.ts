@@ -41,7 +41,6 @@ export class ClusterLabels {
   readonly #deps: ClusterLabelsDeps;
   readonly #records: LabelRecords;
   readonly #locks = new KeyedLock();
-  readonly #listeners = new Set<(record: LabelRecord) => void>();
   /** For each group: the VMs that are or were in it. */
   readonly #groups = new Map<string, Set<string>>();
   #timer: NodeJS.Timeout | undefined;
@@ -54,7 +53,6 @@ export class ClusterLabels {
       onChange: (record) => {
         this.#noteGroup(record);
         if ("domain" in record) void this.follow(record.domain);
-        for (const listener of this.#listeners) listener(record);
       },
     });
   }
@@ -75,12 +73,6 @@ export class ClusterLabels {
   async stop(): Promise<void> {
     clearInterval(this.#timer);
     await this.#records.stop();
-  }
-
-  /** Calls `listener` with each new record. Returns a function that removes the listener. */
-  onChange(listener: (record: LabelRecord) => void): () => void {
-    this.#listeners.add(listener);
-    return () => this.#listeners.delete(listener);
   }
 
   ofHost(host: string): HostLabels {

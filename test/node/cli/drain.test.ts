@@ -244,6 +244,18 @@ describe("with `sojourn drain`", () => {
     expect((await runSojourn(["drain", "--all"], daemon)).code).toBe(2);
   });
 
+  test.each(["--dry-run", "--all-or-none"])(
+    "`drain %s` at a shutdown of the host leaves no VM running",
+    async (option) => {
+      refusals.set("migrate to beta id-of-mail", new NodeError("HOST_UNFIT", { host: "beta", reasons: [] }));
+      await runSojourn(["drain", "--to", "beta", option], {
+        socketPath: daemon.socketPath,
+        env: { SERVICE_RESULT: "success" },
+      });
+      expect(asked).toContain("stop id-of-mail");
+    },
+  );
+
   test("`drain --to` requests all migrations at once if the daemon can queue them", async () => {
     hasQueue = true;
     const { stdout } = await runSojourn(["drain", "--to", "beta"], daemon);

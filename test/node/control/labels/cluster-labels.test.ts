@@ -97,9 +97,9 @@ test("a VM keeps its labels through a failover, and brings later changes back to
 });
 
 test("a new record reaches the other hosts by gossip", async () => {
-  const heard = [beta, gamma].map(({ labels }) => new Promise((resolve) => labels.onChange(resolve)));
   await alpha.labels.changeDomain("web", () => RULED);
-  expect(await Promise.all(heard)).toMatchObject([{ ofDomain: RULED }, { ofDomain: RULED }]);
+  for (const { labels } of [beta, gamma])
+    await expect.poll(() => labels.ofDomain("web", alpha.id)).toEqual(RULED);
 });
 
 test("a VM keeps its rules if its source goes down before it has sent the ownership history", async () => {
