@@ -376,9 +376,13 @@ function failureOf(error: unknown): Failure {
   return { says: messageOf(error), ...(remedy !== undefined && { remedy }) };
 }
 
-/** Joins reasons into one that fits into a record. */
-function summaryOf(reasons: readonly Failure[]): Failure {
-  const remedy = reasons.find((reason) => reason.remedy !== undefined)?.remedy?.slice(0, TEXT_LENGTH_MAX);
-  const says = [...new Set(reasons.map((reason) => reason.says))].join("; ").slice(0, TEXT_LENGTH_MAX);
+/** Returns the first reason, cut to fit into a record, and counts the others. */
+function summaryOf([first, ...others]: readonly Failure[]): Failure {
+  const remedy = first!.remedy?.slice(0, TEXT_LENGTH_MAX);
+  const more =
+    others.length === 0
+      ? ""
+      : ` (and ${others.length} more ${others.length === 1 ? "obstacle" : "obstacles"})`;
+  const says = first!.says.slice(0, TEXT_LENGTH_MAX - more.length) + more;
   return { says, ...(remedy !== undefined && { remedy }) };
 }
