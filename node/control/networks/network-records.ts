@@ -17,10 +17,11 @@ import type { Connection } from "../../network/network.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 import { Exchange } from "../cluster/exchange.ts";
+import { RECORD_SIZE_MAX } from "../cluster/signed-json.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 import type { Links } from "../peers/links.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
-import { fitted, RECORD_SIZE_MAX, readRecord, type SignedRecord, signRecord } from "./signed-record.ts";
+import { fitted, readRecord, type SignedRecord, signRecord } from "./signed-record.ts";
 
 export type NetworkRecordsDeps = {
   self: string;

@@ -1,10 +1,6 @@
-/**
- * The bytes of a host's record of networks: JSON, followed by the host's signature. Fields that this version does not
- * know are ignored, and stay in the bytes that are passed on.
- */
+/** The format of a host's signed record of networks. */
 
 import { z } from "zod";
-import { ITEM_ID_SIZE } from "../../../protocol/members/exchange.ts";
 import { PLAIN_NAME } from "../../../protocol/names.ts";
 import {
   BRIDGE_NAME,
@@ -18,18 +14,21 @@ import {
 } from "../../../protocol/networks/records.ts";
 import { RESERVATIONS_MAX } from "../../../protocol/networks/reservations.ts";
 import { isGatewaySubnet } from "../../../protocol/networks/subnets.ts";
-import { type HostSigner, hostVerifier } from "../../network/host-signer.ts";
-import { sha256, verifyByHost } from "../../network/signing.ts";
-import { decodeJson, encodeJson } from "../peers/request.ts";
+import {
+  itemIdOf,
+  RECORD_SIZE_MAX,
+  type Signed,
+  signedJsonReader,
+  signJson,
+} from "../cluster/signed-json.ts";
+import { encodeJson } from "../peers/request.ts";
 
 export const RECORD_PURPOSE = "sojourn networks 1";
-export const RECORD_SIZE_MAX = 64 << 10;
 export const REMOVED_MAX = 128;
 export const DOWN_MAX = 8;
 export const SUBNETS_MAX = 8;
 export const OBSTACLE_LENGTH_MAX = 300;
 
-const SIGNATURE_SIZE = 64;
 /** Room for the host's id, `seq` and the signature. */
 const ENVELOPE_BYTES = 256;
 export const MTU = { min: 68, usual: 1500, max: 65_521 };
@@ -118,14 +117,11 @@ const Record = z.object({
   removed: z.array(Id).max(REMOVED_MAX),
 });
 
-/** `id` is the hash of `bytes`, by which two hosts compare their records. */
-export type SignedRecord = { record: HostRecord; bytes: Uint8Array; id: string };
-
-const verify = hostVerifier(verifyByHost, RECORD_PURPOSE);
+export type SignedRecord = Signed<HostRecord>;
 
 export function networkIdOf(definition: NetworkDefinition): string {
   const { name, createdBy, createdAtMs, hosts, subnet, libvirt } = definition;
-  return hashOf(encodeJson([name, createdBy, createdAtMs, hosts, subnet, libvirt]));
+  return itemIdOf(encodeJson([name, createdBy, createdAtMs, hosts, subnet, libvirt]));
 }
 
 /** Shortens the longest lists of the parts until the record fits. Reservations go last: no host can find them again. */
@@ -146,25 +142,5 @@ export function fitted<Own extends Pick<HostRecord, "parts">>(own: Own): Own {
   return { ...own, parts };
 }
 
-export function signRecord(record: HostRecord, sign: HostSigner): SignedRecord {
-  const body = encodeJson(record);
-  const bytes = Buffer.concat([body, sign(body)]);
-  return { record, bytes, id: hashOf(bytes) };
-}
-
-/** Decodes and verifies a signed record. If it is invalid, returns the kind of protocol violation. */
-export function readRecord(bytes: Uint8Array): SignedRecord | "malformed" | "forged" {
-  const body = bytes.subarray(0, -SIGNATURE_SIZE);
-  let record: HostRecord;
-  try {
-    record = Record.parse(decodeJson(body));
-  } catch {
-    return "malformed";
-  }
-  if (!verify(record.host, body, bytes.subarray(-SIGNATURE_SIZE))) return "forged";
-  return { record, bytes: Uint8Array.from(bytes), id: hashOf(bytes) };
-}
-
-function hashOf(bytes: Uint8Array): string {
-  return sha256(bytes).toString("hex", 0, ITEM_ID_SIZE);
-}
+export const signRecord = signJson<HostRecord>;
+export const readRecord = signedJsonReader<HostRecord>(Record, RECORD_PURPOSE);

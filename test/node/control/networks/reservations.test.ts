@@ -1,8 +1,9 @@
 /** Tests fixed addresses and forwarded ports, and that a host's record has room for them. */
 
 import { expect, test } from "vitest";
+import { RECORD_SIZE_MAX } from "../../../../node/control/cluster/signed-json.ts";
 import { released, reserved } from "../../../../node/control/networks/reservation-edits.ts";
-import { fitted, RECORD_SIZE_MAX } from "../../../../node/control/networks/signed-record.ts";
+import { fitted } from "../../../../node/control/networks/signed-record.ts";
 import { fixedLeasesOf } from "../../../../protocol/networks/reservations.ts";
 import { LAB, OFFICE, viewOf } from "./parts.ts";
 
