@@ -28,7 +28,7 @@ describe.skipIf(!CAN_RUN)(
       (await alpha.host.call("show", { domain })).hostName;
 
     beforeAll(async () => {
-      lab = await Lab.start({ hosts: 2 });
+      lab = await Lab.start({ hosts: 2, spare: ["old"] });
       [alpha, beta] = lab.machines as [Machine, Machine];
       vms = [await startTestGuest("web", alpha)];
       await startTestGuest("off", alpha);

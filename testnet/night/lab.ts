@@ -25,6 +25,8 @@ export type LabOptions = {
   hasLibvirt?: boolean;
   /** Each host keeps its disks on a small file system of its own, which can be filled. */
   hasSmallDisks?: boolean;
+  /** Further public machines, on which a test starts daemons itself. */
+  spare?: readonly string[];
   say?(text: string): void;
 };
 
@@ -61,7 +63,7 @@ export class Lab {
     const names = HOST_NAMES.slice(0, options.hosts);
     const office = names.length < 4 ? [] : names.slice(-2);
     const cluster = await SiteCluster.start({
-      publicHosts: names.filter((name) => !office.includes(name)),
+      publicHosts: [...names.filter((name) => !office.includes(name)), ...(options.spare ?? [])],
       sites: office.length === 0 ? {} : { office: { router: "keep", hosts: office } },
       roundTripMs: 0,
       members: [],
