@@ -436,6 +436,7 @@ function buildAnswers(
         ? [{ text: shutdown.obstacle, isFatal: true }]
         : data.service().migrations.differences(needy),
     machines: () => data.service().domains.machines(),
+    cpuOffer: (hypervisor) => data.service().domains.cpuOffer(hypervisor),
     points: (domain) => data.service().replication.heldPoints(domain),
     dialBack: gossip.dialBack.answer,
   };

@@ -56,7 +56,7 @@ export function addCreate(program: Command): void {
     .option("--from-libvirt <vm>", "take over this libvirt VM as it is, running or off; it stays libvirt's")
     .option(
       "--from-xl <file>",
-      "xen: take the whole VM from this xl configuration; its disks stay where they are",
+      "xen: take the whole VM from this xl configuration, running or off; its disks stay where they are",
     )
     .addOption(
       new Option(
@@ -253,8 +253,9 @@ async function paramsFromXl(
   const file = fileNamed(fromXl);
   const { notes, config, ...domain } = await readXlDomain(file, { name, ...(type && { type }) });
   const params = { ...domain, hypervisor: "xen", config: JSON.stringify(config) };
+  const live = domain.runningAs === undefined ? [] : ["it runs on, without a reboot"];
   const warning = `${toType`xl create ${file}`} would still boot it on the same disks, without Sojourn noticing: move that file away`;
-  return { params: { ...params, name: name ?? domain.name }, notes: [...notes, warning] };
+  return { params: { ...params, name: name ?? domain.name }, notes: [...live, ...notes, warning] };
 }
 
 function withImage(

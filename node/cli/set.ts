@@ -11,6 +11,8 @@ type SetOptions = ApiOptions & {
   name?: string;
   memory?: number;
   cpus?: number;
+  cpuCommon?: boolean;
+  cpuHosts?: string;
   disk?: VbdRequest[];
   flatten?: boolean;
   overwriteDisks?: boolean;
@@ -32,6 +34,11 @@ export function addSet(program: Command): void {
     .option("--name <name>", "its new name, which no other VM of the cluster has")
     .option("--memory <size>", "the guest's memory, such as 2GiB", memorySize)
     .option("--cpus <n>", "virtual processors", integer({ min: 1 }))
+    .option("--cpu-common", "Xen and libvirt: give it only the processor features that all hosts have")
+    .option(
+      "--cpu-hosts <hosts>",
+      "with --cpu-common: count only its own host and these, separated by commas",
+    )
     .option(
       "--disk <name=size|name=path|name=copy:path>",
       "a new disk, as for `create`; a disk that the VM has gets this size, never less than before; repeatable",
@@ -91,7 +98,8 @@ async function set(domain: string, options: SetOptions): Promise<void> {
 
 function wishOf(options: SetOptions): Omit<SetParams, "domain"> {
   const { name, memory, cpus, disk, renameDisk, removeDisk, deleteFiles, nic, removeNic, config } = options;
-  const { flatten = false, overwriteDisks = false } = options;
+  const { flatten = false, overwriteDisks = false, cpuCommon, cpuHosts } = options;
+  if (cpuHosts !== undefined && !cpuCommon) throw new UsageError("--cpu-hosts needs --cpu-common");
   if (deleteFiles && removeDisk === undefined)
     throw new UsageError("--delete-files is for the disks that --remove-disk names");
   if (flatten && !disk?.some(({ image }) => image !== undefined))
@@ -105,6 +113,7 @@ function wishOf(options: SetOptions): Omit<SetParams, "domain"> {
     ...(name !== undefined && { name }),
     ...(memory !== undefined && { memoryBytes: memory }),
     ...(cpus !== undefined && { cpus }),
+    ...(cpuCommon && { commonCpu: cpuHosts === undefined ? {} : { hosts: cpuHosts.split(",") } }),
     ...(vbds !== undefined && { vbds }),
     ...(renameDisk !== undefined && { renamedVbds: renameDisk }),
     ...(removeDisk !== undefined && { removedVbds: removeDisk }),

@@ -321,6 +321,13 @@ const Restart = z.strictObject({
   }),
 });
 
+const VolumeGroup = z.string().regex(/^\w[\w+.-]*(?:\/\w[\w+.-]*)?$/, {
+  message: "must be a name such as vg0, or vg0/pool for a thin pool, without /dev",
+});
+const ZfsDataset = z.string().regex(/^\w[\w:.-]*(?:\/\w[\w:.-]*)*$/, {
+  message: "must be a name such as tank or tank/vms, without /dev/zvol",
+});
+
 const Xen = z.strictObject({
   xl: option(Path.default("xl"), {
     description: "the command of Xen's toolstack, in dom0",
@@ -338,13 +345,16 @@ const Xen = z.strictObject({
       "beside the administrator's own configurations, and outside /etc/xen/auto, whose VMs boot by themselves",
     placeholder: "folder",
   }),
-});
-
-const VolumeGroup = z.string().regex(/^\w[\w+.-]*(?:\/\w[\w+.-]*)?$/, {
-  message: "must be a name such as vg0, or vg0/pool for a thin pool, without /dev",
-});
-const ZfsDataset = z.string().regex(/^\w[\w:.-]*(?:\/\w[\w:.-]*)*$/, {
-  message: "must be a name such as tank or tank/vms, without /dev/zvol",
+  volumeGroup: option(z.exactOptional(VolumeGroup), {
+    description:
+      "LVM volume group, or GROUP/POOL for a thin pool, in which the disks of Xen's VMs get logical volumes when they arrive. Unless set, they get files",
+    placeholder: "name",
+  }),
+  zfsDataset: option(z.exactOptional(ZfsDataset), {
+    description:
+      "ZFS pool or dataset in which the disks of Xen's VMs get zvols when they arrive. Unless set, they get files",
+    placeholder: "name",
+  }),
 });
 
 const Libvirt = z.strictObject({
@@ -512,10 +522,11 @@ function crossCheck(config: Omit<Parsed, never>, context: z.RefinementCtx): void
     if (announce?.length === 0)
       refuse(["router", "openPorts"], `has no effect while ${name}.announce is none`);
   }
-  if (config.libvirt.volumeGroup !== undefined && config.libvirt.zfsDataset !== undefined) {
+  for (const kind of ["libvirt", "xen"] as const) {
+    if (config[kind].volumeGroup === undefined || config[kind].zfsDataset === undefined) continue;
     refuse(
-      ["libvirt", "zfsDataset"],
-      "cannot be set together with libvirt.volumeGroup: arriving disks go to one place",
+      [kind, "zfsDataset"],
+      `cannot be set together with ${kind}.volumeGroup: arriving disks go to one place`,
     );
   }
   if (migration.reconnectDelayMs.min > migration.reconnectDelayMs.max) {

@@ -9,12 +9,14 @@ import { assert } from "../../protocol/errors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import type { MigrationSummary } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
+import { xenRole } from "../hypervisors/xen/dom0.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import type { DataSide } from "../ipc/data-side.ts";
 import type { LeaseSide } from "../ipc/lease-side.ts";
 import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
 import { type OuterAddress, withOuter } from "../network/own-addresses.ts";
 import type { Log } from "../system/log.ts";
+import { asDiskServer } from "../system/memory-pressure.ts";
 import { Rpc, RpcError, type RpcPort } from "../system/rpc.ts";
 import { DataReads } from "./data-reads.ts";
 
@@ -119,12 +121,14 @@ export class DataProcess {
     // In the build, main.js lies beside this file.
     const main = import.meta.url.endsWith(".ts") ? "../data/main.ts" : "./main.js";
     const file = fileURLToPath(new URL(main, import.meta.url));
-    const child = fork(file, [], {
-      execArgv: [...DATA_PROCESS_FLAGS],
-      serialization: "advanced",
-      env: { ...process.env, SOJOURN_DATA_CONFIG: JSON.stringify(this.#options.config) },
-      stdio: ["ignore", "inherit", "inherit", "ipc"],
-    });
+    const start = (): ChildProcess =>
+      fork(file, [], {
+        execArgv: [...DATA_PROCESS_FLAGS],
+        serialization: "advanced",
+        env: { ...process.env, SOJOURN_DATA_CONFIG: JSON.stringify(this.#options.config) },
+        stdio: ["ignore", "inherit", "inherit", "ipc"],
+      });
+    const child = xenRole() === "dom0" ? asDiskServer(start) : start();
     this.#child = child;
     const ready = Promise.withResolvers<void>();
     const rpc = new Rpc(childPort(child), this.#served);

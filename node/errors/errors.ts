@@ -53,10 +53,13 @@ const WORDS = {
     ({ link }) =>
       `${toType`rm ${link}`}, and run this again: \`sojourn undrain\` boots this host's VMs instead`,
   ),
-  XL_RUNNING: entry<{ name: string }>(
+  XL_RUNNING: entry<{ name: string; reason?: string }>(
     1,
-    "A VM of this name runs already, started by xl.",
-    ({ name }) => `${name} is running under xl, and a second copy of it would write to the same disks`,
+    "A VM of this name runs already, started by xl, and cannot be taken over while it runs.",
+    ({ name, reason }) =>
+      reason !== undefined
+        ? `${name} stays with xl, and was not taken over while it runs: ${reason}`
+        : `${name} is running under xl, and a second copy of it would write to the same disks`,
     ({ name }) =>
       `${toType`xl shutdown -w ${name}`} (with -F if the guest has no PV drivers), and run this again: Sojourn then boots ${name}`,
   ),

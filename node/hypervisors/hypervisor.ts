@@ -221,8 +221,23 @@ export type RestingDomains = {
 /** Result of a guest's check of its own data: how much it checked, and the first few errors as text. */
 export type VerifyResult = { ok: boolean; blocksChecked: number; pagesChecked: number; errors: string[] };
 
+/** A host's answer to `CommonCpu.offer`. It may be wrong. */
+export type CpuOffer = { hostName: string; offer: string };
+
+/** Gives a VM only those features of the processor that several hosts have. */
+export interface CommonCpu {
+  /** Describes the processor that guests get on this host. */
+  offer(): Promise<string>;
+  /** Returns `settings` for `changeSettings`, or changes the definition that a `Manager` keeps. Throws USAGE. */
+  choose(
+    config: string,
+    offers: readonly CpuOffer[],
+  ): Promise<{ settings?: string; notes: readonly string[] }>;
+}
+
 /** Tells whether a VM that runs on one host can run on another. */
 export interface Compatibility {
+  readonly commonCpu?: CommonCpu;
   /**
    * Returns the VM's settings, plus the values read from the running guest. Throws HYPERVISOR_IMMOVABLE if the VM
    * cannot migrate to any host. Called before a VM is adopted, and before anything is copied.
@@ -239,13 +254,19 @@ export interface Compatibility {
    * `forceCpu`: the operator accepts a processor that lacks features.
    */
   needs(domain: Pick<DomainSpec, "id" | "config">, forceCpu: boolean): Promise<string | undefined>;
+  /** The memory that the hypervisor takes for a VM, besides the VM's own. Missing if it is not counted. */
+  overheadBytes?(domain: Pick<DomainSpec, "config" | "memoryBytes">): number;
   /** Says why this host could not boot its replica of a VM in a failover. Missing if `tryOut` checks all that. */
   bootObstacle?(config: string): Promise<string | undefined>;
   /**
    * Returns what this host lacks to run another host's VM. `needs` is the result of `needs()` on that host, and may be
-   * wrong.
+   * wrong. `freeBytes`: the memory that is free for guests; undefined if it is not to be checked.
    */
-  differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<readonly HostDifference[]>;
+  differences(
+    domain: Pick<DomainSpec, "config" | "memoryBytes">,
+    needs: string,
+    freeBytes?: number,
+  ): Promise<readonly HostDifference[]>;
 }
 
 /** Takes over VMs that another program has started. */
@@ -259,6 +280,23 @@ export interface Adoption {
   adopt(spec: DomainSpec): Promise<void>;
   /** Undoes `adopt`: the VM runs on as if it had not been adopted. */
   disown(id: string): Promise<void>;
+}
+
+/**
+ * Takes over another program's running guest (the original) by migrating it to a new VM on the same host and disks (the
+ * copy). The caller stores the VM's record between `copy` and `finish`, and removes it before `undo`.
+ */
+export interface LiveImport {
+  /** Copies the memory of the guest of that name. Neither runs afterwards. Call `undo` if this rejects. */
+  copy(spec: DomainSpec, guest: string): Promise<void>;
+  /** False if the original may have run since `copy`, or if the copy was lost before it could run. */
+  canFinish(id: string): Promise<boolean>;
+  /** Lets the copy run on our exports, and ends the original. Idempotent. */
+  finish(id: string): Promise<void>;
+  /** Lets the original run on, and ends the copy. Idempotent. */
+  undo(id: string): Promise<void>;
+  /** Returns the ids of the VMs that still need `finish` or `undo`, also from an earlier process. */
+  unfinished(): readonly string[];
 }
 
 /**
@@ -298,8 +336,6 @@ export interface Manager {
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
    */
   arrivingFile(domain: string, vbd: string): string;
-  /** Creates block devices for arriving raw disks. Undefined if none is configured: the disks then become files. */
-  readonly volumes: VolumeStore | undefined;
   /** Called when all blocks of a received VM are on disk. Until then, the manager must not start the VM. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**
@@ -375,8 +411,12 @@ export interface Hypervisor extends DomainSettings, GuestControl, LiveMigration 
   readonly compatibility: Compatibility | undefined;
   /** Undefined if only Sojourn starts the VMs. */
   readonly adoption: Adoption | undefined;
+  /** Undefined if running guests are adopted as they are, or not at all. */
+  readonly liveImport: LiveImport | undefined;
   /** Undefined if Sojourn manages the VMs. */
   readonly manager: Manager | undefined;
+  /** Creates block devices for arriving raw disks. Undefined if none is configured: the disks then become files. */
+  readonly volumes: VolumeStore | undefined;
   /** Undefined if no CDs or kernels travel with the VMs. */
   readonly files: ReadOnlyFiles | undefined;
   /** Undefined if guests cannot be slowed. */

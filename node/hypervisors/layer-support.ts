@@ -10,6 +10,8 @@ export interface ReadOnlyFiles {
   list(config: string): Promise<readonly { file: string; path: string }[]>;
   /** True if this host has the file itself, and uses that instead of the layer. */
   hasOwn(config: string, file: string): Promise<boolean>;
+  /** Where that file is, so that its contents can be compared with the layer's. Missing if `hasOwn` compares them. */
+  ownPath?(file: string): string;
 }
 
 /** `hasOpen` tells whether the guest's process has a file open. It is missing if the VM is off. */

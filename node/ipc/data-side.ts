@@ -278,6 +278,13 @@ export type DomainSide = {
    * USAGE, HYPERVISOR_BAD_SPEC.
    */
   change(request: SetParams): Promise<ChangedDomain>;
+  /** See `CommonCpu.offer`. Undefined if this host has no such hypervisor, or if that cannot compare processors. */
+  cpuOffer(hypervisor: string): Promise<string | undefined>;
+  /** Gives a VM the processor that these hosts have in common, and returns notes for the user. Throws like `change`. */
+  setCommonCpu(
+    id: string,
+    offers: readonly { hostName: string; offer: string }[],
+  ): Promise<readonly string[]>;
   /**
    * Returns the VM's record with the present sizes of its virtual disks, and its present settings. Throws VBD_RESIZED.
    */
@@ -302,8 +309,8 @@ export type MigrationSide = {
    * migration.
    */
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
-  /** Returns the memory that a further VM of this hypervisor can get here; undefined if this host sets no limit. */
-  freeMemory(hypervisor: string): Promise<number | undefined>;
+  /** Returns the memory that a further VM with these settings can get here; undefined if this host sets no limit. */
+  freeMemory(domain: { hypervisor: string; config: string }): Promise<number | undefined>;
   /** Answers another host that asks whether its VM could move here. */
   probe(candidate: Candidate & { source: string }): Promise<Probe>;
   /**

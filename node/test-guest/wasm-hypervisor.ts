@@ -54,6 +54,8 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
   readonly selfCheck: SelfCheck = this;
   readonly compatibility = undefined;
   readonly adoption = undefined;
+  readonly liveImport = undefined;
+  readonly volumes = undefined;
   readonly manager: Manager | undefined = undefined;
   readonly files = undefined;
   readonly measureMemory = undefined;

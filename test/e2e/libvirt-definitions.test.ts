@@ -205,5 +205,26 @@ describe.skipIf(LACK !== undefined)(
       },
       PATIENCE_MS,
     );
+
+    it(
+      "gets the processor that both hosts have, keeps its topology, and moves with it",
+      async () => {
+        await beta.call("destroy", { domain: "vm" });
+        const cpu =
+          "<cpu mode='maximum'><topology sockets='1' cores='1' threads='1'/><feature policy='disable' name='aes'/></cpu>";
+        await define(beta, (await virsh(beta, "dumpxml", "vm")).replace(/<cpu .*<\/cpu>/s, cpu));
+        await expect(sojourn(beta, "set", "vm", "--cpu-common", "--cpu-hosts", "gamma")).rejects.toThrow(
+          "no host gamma",
+        );
+        expect(await sojourn(beta, "set", "vm", "--cpu-common")).toContain("processors of beta, alpha");
+        await beta.call("start", { domain: "vm" });
+        await beta.call("migrate", { domain: "vm", to: "alpha" });
+        await works(alpha);
+        expect(await virsh(alpha, "dumpxml", "vm", "--inactive")).toMatch(
+          /<cpu mode='custom'.*<topology .*policy='require'.*policy='disable' name='aes'/s,
+        );
+      },
+      PATIENCE_MS,
+    );
   },
 );

@@ -34,7 +34,9 @@ function run(...command: readonly string[]): string {
 
 /** Returns the steps that udev would take if the device changed, for example if it got a new file. */
 function atChange(device: string): string {
-  return run("udevadm", "test", "--action=change", `/sys/block/${basename(device)}`);
+  // `udevadm test` does make the device's links, so give it a /dev of its own.
+  const ownDevices = `cp -a ${device} /dev/null /run && mount -t tmpfs tmpfs /dev && cp -a /run/loop* /run/null /dev`;
+  return run("dash", "-c", `${ownDevices} && udevadm test --action=change /sys/block/${basename(device)}`);
 }
 
 test.skipIf(!canRun)(
@@ -53,6 +55,15 @@ test.skipIf(!canRun)(
     try {
       run("lvm", "pvcreate", "--quiet", others);
       expect(atChange(others)).toMatch(/^LVM_LOOP_PV_ACTIVATED=1$/m);
+      // Let the device pass for a zvol.
+      writeFileSync(join(folder, "new", RULES), rules.text.replace('"zd*"', '"loop*"'));
+      mkdirSync(join(folder, "new/usr/lib/udev"), { recursive: true });
+      const asZvol = (name: string): string => {
+        writeFileSync(join(folder, "new/usr/lib/udev/zvol_id"), `#!/bin/sh\necho ${name}\n`, { mode: 0o755 });
+        return atChange(others);
+      };
+      expect(asZvol(`tank/vms/sojourn-${crypto.randomUUID()}-xvda`)).not.toMatch(/^(?:LVM|ID_FS)_/m);
+      expect(asZvol("tank/sojourn-data")).toMatch(/^LVM_LOOP_PV_ACTIVATED=1$/m);
     } finally {
       await detachLoop(others);
     }

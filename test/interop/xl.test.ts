@@ -14,6 +14,7 @@ import type { DomainSpec } from "../../node/hypervisors/hypervisor.ts";
 import { blockScriptEntry } from "../../node/hypervisors/xen/block-script.ts";
 import { parseXenConfig, type XenConfig, type XenHostOptions } from "../../node/hypervisors/xen/config.ts";
 import type { XenOptions } from "../../node/hypervisors/xen/options.ts";
+import { commonFeatures } from "../../node/hypervisors/xen/processor-features.ts";
 import { ownConfig } from "../../node/hypervisors/xen/received-config.ts";
 import { isTooNew } from "../../node/hypervisors/xen/xen-versions.ts";
 import { xlConfig } from "../../node/hypervisors/xen/xl-config.ts";
@@ -255,6 +256,14 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
     expect(text).not.toBe(read(write(specOf(domain))));
     // An arriving guest keeps the generation ID in its memory only if xl has none for it.
     expect(readThere(text, spec)).toBe(key === "ms_vm_genid" ? read(write(specOf(domain))) : text);
+  });
+
+  it("xl reads the setting of `set --cpu-common`", () => {
+    const host = (ebx: string) => ({ "00000000:eax": "0000000d", "00000007:ebx": ebx });
+    const { cpuid } = commonFeatures([host("00000401"), host("00000001")]);
+    expect(read(write(specOf({ type: "hvm", options: { cpuid } })))).toMatch(
+      /"leaf": 7,\s+"subleaf": 0,\s+"ebx": "x{21}0x{10}"/,
+    );
   });
 
   it.each(readdirSync(FILES_IN_USE))("xl finds the same domain in the imported file %s", (name) => {

@@ -210,6 +210,7 @@ export class SimulatedHost {
       moves: async () => [],
       probe: async (_, { domain }) => ({ copies: domain.vbds.map(() => ({ kind: "none" })) }),
       differences: async () => [],
+      cpuOffer: async () => undefined,
       machines: async () => [],
       points: () => Promise.reject(new Error("a simulated host has no disks")),
       dialBack: async () => undefined,

@@ -5,12 +5,13 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import type { Api, ApiHandlers, DomainRow, DomainRowState, ReplicaRow } from "../../contract/api.ts";
 import { guestSizesOf } from "../../control/placement/guest-sizes.ts";
-import { NodeError } from "../../errors/errors.ts";
+import { NodeError, usage } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { toldOff, toldOn } from "../failover/failover-commands.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
 import { domainHere, hostNameOf } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
+import { setCommonCpu } from "./common-cpu.ts";
 import { showDomain } from "./domain-detail.ts";
 import { reportsOf } from "./domain-reports.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";
@@ -123,10 +124,15 @@ async function resize(
  */
 async function changeDomain(
   deps: ApiDeps,
-  { domain: query, ...request }: Api["set"]["params"],
+  { domain: query, commonCpu, ...request }: Api["set"]["params"],
 ): Promise<Api["set"]["result"]> {
   const domain = await domainHere(deps, query);
   const record = await deps.metadata.domains.get(domain);
+  if (commonCpu !== undefined) {
+    if (Object.keys(request).length > 0) throw usage("--cpu-common takes no other change: run `set` twice");
+    if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
+    return setCommonCpu(deps, record, commonCpu.hosts);
+  }
   if (request.name !== undefined && request.name !== record?.name)
     await refuseNamesake(deps, domain, request.name);
   if (record !== undefined && request.config !== undefined)

@@ -89,8 +89,7 @@ export async function examineLvmFilter({
   root = "/",
 }: Pick<Deps, "run"> & Partial<Deps>): Promise<Finding> {
   const what = "LVM's filter";
-  const names = ["devices/global_filter", "devices/filter", "devices/use_devicesfile", "devices/devicesfile"];
-  const said = await run("lvmconfig", ["--type", "full", ...names]);
+  const said = await filterSettings(run);
   if (said === undefined) return { what, state: "ok", found: "no LVM here" };
   const seen = (await devicesSeenNow({ run, root })) ?? devicesSeenLater(said, root);
   if (seen.length === 0) return { what, state: "ok", found: "leaves guests' disks alone" };
@@ -102,6 +101,17 @@ export async function examineLvmFilter({
       "`vgchange -ay` or a boot of dom0 can activate a guest's volume groups, and write to its disks while it runs",
     remedy: `global_filter = [ ${FILTER} ] in the section devices of /etc/lvm/lvm.conf, without the loop devices where dom0 itself has LVM on them. Leave out "a|.*|": it accepts a device by any of its names`,
   };
+}
+
+/** True if LVM's settings let it look into a device with these names. */
+export async function lvmSees(names: string[], run: Run): Promise<boolean> {
+  const said = await filterSettings(run);
+  return said !== undefined && devicesSeenLater(said, "/", [{ shown: "", names }]).length > 0;
+}
+
+function filterSettings(run: Run): Promise<string | undefined> {
+  const names = ["devices/global_filter", "devices/filter", "devices/use_devicesfile", "devices/devicesfile"];
+  return run("lvmconfig", ["--type", "full", ...names]);
 }
 
 /**
@@ -135,15 +145,15 @@ async function guestDeviceNumbers(root: string): Promise<Set<string>> {
 }
 
 /** Finds out from LVM's configuration which guests' disks it would see. */
-function devicesSeenLater(configuration: string, root: string): string[] {
+function devicesSeenLater(configuration: string, root: string, devices = GUEST_DEVICES): string[] {
   const devicesFile = /^devicesfile="(.*)"$/m.exec(configuration)?.[1] ?? "";
   // Without this file, LVM looks at all devices, whatever `use_devicesfile` says.
   const hasDevicesFile = devicesFile !== "" && existsSync(join(root, "etc/lvm/devices", devicesFile));
   if (/^use_devicesfile=1$/m.test(configuration) && hasDevicesFile) return [];
   const filters = ["global_filter", "filter"].map((name) => patternsOf(configuration, name));
-  return GUEST_DEVICES.filter(({ names }) => filters.every((patterns) => isAccepted(names, patterns))).map(
-    ({ shown }) => shown,
-  );
+  return devices
+    .filter(({ names }) => filters.every((patterns) => isAccepted(names, patterns)))
+    .map(({ shown }) => shown);
 }
 
 /**

@@ -29,6 +29,7 @@ import { examineLibvirt } from "./libvirt.ts";
 import { examineNetworks, networksAt } from "./networks.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
+import { examineVolumes } from "./volumes.ts";
 
 /** Paths of the completion script: the one that `sojourn completion --help` suggests, and the package's. */
 const FILES = ["etc/bash_completion.d/sojourn", "usr/share/bash-completion/completions/sojourn"];
@@ -61,6 +62,7 @@ export async function examineHost(
   const [hypervisors, dom0, storage, clock, control, data, mdns, far] = await Promise.all([
     Promise.all([
       examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
+      examineVolumes("Xen", config.xen),
       examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }),
     ]).then((findings) => [...findings.flat(), ...examineSelinux("/")]),
     examineDom0({ xl: config.xen.xl, ...unit }, { run, root: "/" }),

@@ -12,10 +12,9 @@ import { isRefusal, LibvirtError, unlessRefused } from "../../hypervisors/libvir
 import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
-import { type VolumeOptions, volumeStoreOf } from "../../hypervisors/volume-stores.ts";
 import { MARK } from "../../system/marked-file.ts";
-import { formatSize } from "../../system/sizes.ts";
 import type { Finding } from "./finding.ts";
+import { examineVolumes } from "./volumes.ts";
 
 /** At most this many VMs are checked, to keep the output short. */
 const DOMAINS_MAX = 100;
@@ -63,7 +62,7 @@ async function examine(
   return [
     hook,
     ...examineImageFolder(root, imageFolder),
-    ...(await examineVolumes(options)),
+    ...(await examineVolumes("libvirt", options)),
     ...(await examineDomains(libvirt, qemu)),
   ];
 }
@@ -90,22 +89,6 @@ function examineImageFolder(root: string, imageFolder: string): Finding[] {
       remedy: "create the folder, or set libvirt.imageFolder to a storage pool's folder",
     },
   ];
-}
-
-async function examineVolumes(options: VolumeOptions): Promise<Finding[]> {
-  const what = "libvirt's volumes";
-  const store = volumeStoreOf(options);
-  if (store === undefined) return [];
-  try {
-    const { freeBytes } = await store.state();
-    return [{ what, state: "ok", found: `${store.title} has ${formatSize(freeBytes)} free` }];
-  } catch (error) {
-    if (!(error instanceof HypervisorError) || !("reason" in error.detail)) throw error;
-    const setting = options.volumeGroup === undefined ? "libvirt.zfsDataset" : "libvirt.volumeGroup";
-    const costs = "libvirt VMs with a raw disk cannot migrate to this host";
-    const remedy = `run this as root; repair ${store.title}, or name another with ${setting}`;
-    return [{ what, state: "missing", found: error.detail.reason, costs, remedy }];
-  }
 }
 
 /** Names each VM that Sojourn could not take over, with the line of its XML and the remedy. */

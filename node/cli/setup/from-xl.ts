@@ -1,13 +1,15 @@
 /**
- * Prepares a VM that xl has managed so far for use with Sojourn: reads its configuration, and checks that xl neither
- * runs it now nor starts it when the host boots.
+ * Prepares a VM that xl has managed so far for use with Sojourn: reads its configuration, finds out whether xl runs it
+ * now, and checks that xl does not start it when the host boots.
  */
 
 import { readdir, realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { NodeError } from "../../errors/errors.ts";
+import { parseRunningConfig } from "../../hypervisors/xen/running-config.ts";
 import { runningXen } from "../../hypervisors/xen/xen-versions.ts";
+import { Xl } from "../../hypervisors/xen/xl.ts";
 import {
   importXl,
   type PvWay,
@@ -41,19 +43,28 @@ export type FromXlOptions = {
 };
 
 /**
- * Reads the VM's xl configuration, and checks that xl does not run or boot the VM. Throws USAGE, XL_CONFIG,
- * XL_AUTOSTART, XL_RUNNING.
+ * Reads the VM's xl configuration, and checks that xl does not boot the VM. `runningAs` is set if xl runs it now.
+ * Throws USAGE, XL_CONFIG, XL_AUTOSTART, XL_RUNNING.
  */
 export async function readXlDomain(
   file: string,
   { autoFolder = "/etc/xen/auto", xlConf = "/etc/xen/xl.conf", xl = "xl", type, name }: FromXlOptions = {},
-): Promise<XlImport> {
+): Promise<XlImport & { runningAs?: string }> {
   const defaults = await defaultsOf(xlConf);
-  const imported = await importFile(file, { defaults, file, ...(type && { type }), ...(name && { name }) });
+  const options = { defaults, file, ...(type && { type }), ...(name && { name }) };
+  const imported = await importFile(file, options);
   const link = await autostartOf(file, autoFolder);
   if (link !== undefined) throw new NodeError("XL_AUTOSTART", { file, link });
-  if (await isRunning(xl, imported.name)) throw new NodeError("XL_RUNNING", { name: imported.name });
-  return imported;
+  const guest = await guestOf(xl, imported.name);
+  if (guest === undefined) return imported;
+  const running = await new Xl(xl)
+    .configOf(guest.domid)
+    .then(parseRunningConfig)
+    .catch((cause: unknown) => {
+      throw new NodeError("XL_RUNNING", { name: guest.name }, { cause });
+    });
+  const macs = running.nics.map(({ mac }) => mac);
+  return { ...(await importFile(file, { ...options, macs })), runningAs: guest.name };
 }
 
 /**
@@ -113,10 +124,10 @@ async function autostartOf(file: string, folder: string): Promise<string | undef
 }
 
 /**
- * Whether xl runs the VM now. If the VM has shut down, waits until Xen has cleared it away, because `xl shutdown -w`
- * returns before that. Also returns false if this host has no Xen; the daemon reports that later.
+ * Finds the VM's guest in xl. If the VM has shut down, waits until Xen has cleared it away, because `xl shutdown -w`
+ * returns before that. Returns undefined if this host has no Xen; the daemon reports that later.
  */
-async function isRunning(xl: string, name: string): Promise<boolean> {
+async function guestOf(xl: string, name: string): Promise<XenDomain | undefined> {
   const deadline = performance.now() + ENDING_TIMEOUT_MS;
   for (;;) {
     const list = await runProgram(xl, ["list", "-v"], { timeoutMs: SLOW_MS }).catch(
@@ -127,8 +138,7 @@ async function isRunning(xl: string, name: string): Promise<boolean> {
       },
     );
     const domain = parseXlList(list).find((each) => each.name === name);
-    if (domain === undefined) return false;
-    if (!isEnding(domain) || performance.now() > deadline) return true;
+    if (domain === undefined || !isEnding(domain) || performance.now() > deadline) return domain;
     await pause(POLL_MS);
   }
 }

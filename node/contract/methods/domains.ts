@@ -92,6 +92,9 @@ const create = z.strictObject({
   memoryBytes: sizeBytes,
   vbds,
   config: config.describe("the settings that only the chosen hypervisor knows, as JSON"),
+  runningAs: reference
+    .describe("xen: the name under which xl runs this VM now; it is taken over without a reboot")
+    .exactOptional(),
 });
 
 const set = z.strictObject({
@@ -99,6 +102,12 @@ const set = z.strictObject({
   name: name.describe("the VM's new name; all other changes need a VM that is off").exactOptional(),
   memoryBytes: sizeBytes.exactOptional(),
   cpus: z.int().min(1).exactOptional(),
+  commonCpu: z
+    .strictObject({ hosts: z.array(reference).min(1).max(1000).exactOptional() })
+    .describe(
+      "give the VM the processor features that its host shares with `hosts`, or with all; no other change",
+    )
+    .exactOptional(),
   vbds: vbds.describe("new disks; one that the VM has already is enlarged to `sizeBytes`").exactOptional(),
   renamedVbds: z
     .array(z.strictObject({ from: reference, to: name }))
@@ -190,6 +199,7 @@ export const domainMethods = {
       "name",
       "memoryBytes",
       "cpus",
+      "commonCpu",
       "vbds",
       "renamedVbds",
       "removedVbds",

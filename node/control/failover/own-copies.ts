@@ -86,7 +86,7 @@ export class OwnCopies {
     const obstacle =
       shutdown.obstacle ?? this.#deps.labels.obstacleHere(domain.id) ?? (await leases().obstacle(domain));
     if (obstacle !== undefined) return { obstacle };
-    const freeMemoryBytes = await data().migrations.freeMemory(domain.hypervisor);
+    const freeMemoryBytes = await data().migrations.freeMemory(domain);
     return freeMemoryBytes === undefined ? {} : { freeMemoryBytes };
   }
 

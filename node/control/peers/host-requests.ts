@@ -82,6 +82,8 @@ const Single = z.discriminatedUnion("ask", [
   }),
   /** Asks which machine types the other host's QEMU supports. */
   z.strictObject({ ask: z.literal("machines") }),
+  /** Asks which processor the guests of this hypervisor get on the other host. */
+  z.strictObject({ ask: z.literal("cpu"), hypervisor: z.string().max(NAME_LENGTH_MAX) }),
   /** Asks which recovery points of the VM the other host's replica can be started from. */
   z.strictObject({ ask: z.literal("points"), domain: IdText }),
   DialBack,
@@ -127,6 +129,13 @@ const Differences = z.array(z.strictObject({ text: z.string().max(1024), isFatal
 /** Names of the machine types that a QEMU supports. A QEMU has fewer than a hundred. */
 const Machines = z.array(z.string().max(64)).max(256);
 
+const CpuAnswer = z.object({
+  offer: z
+    .string()
+    .max(2 * NEEDS_LENGTH_MAX)
+    .optional(),
+});
+
 export type HostAnswers = {
   facts(): Promise<HostFacts>;
   hears(): readonly Heard[];
@@ -135,6 +144,7 @@ export type HostAnswers = {
   probe(peer: string, guest: Candidate): Promise<Probe>;
   differences(needy: Needy): Promise<readonly HostDifference[]>;
   machines(): Promise<readonly string[]>;
+  cpuOffer(hypervisor: string): Promise<string | undefined>;
   points(domain: string): Promise<HeldPoints>;
   dialBack(peer: string, request: DialBack): Promise<void>;
 };
@@ -177,6 +187,8 @@ async function answerTo(answers: HostAnswers, peer: string, question: Single): P
       return answers.differences(question);
     case "machines":
       return answers.machines();
+    case "cpu":
+      return answers.cpuOffer(question.hypervisor).then((offer) => ({ offer }));
     case "points":
       return answers.points(question.domain);
     case "dial-back":
@@ -256,6 +268,11 @@ export class HostAsker {
    */
   async machines(signal: AbortSignal): Promise<readonly string[]> {
     return Machines.parse(await this.request({ ask: "machines" }, signal));
+  }
+
+  /** Undefined if the peer lacks the hypervisor. Rejects if it runs version 0.4.0 or earlier. */
+  async cpuOffer(hypervisor: string, signal: AbortSignal): Promise<string | undefined> {
+    return CpuAnswer.parse(await this.request({ ask: "cpu", hypervisor }, signal)).offer;
   }
 
   /**

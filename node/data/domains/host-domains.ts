@@ -17,7 +17,7 @@ import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
 import type { CreateParams } from "../../contract/api.ts";
-import { NodeError } from "../../errors/errors.ts";
+import { NodeError, usage } from "../../errors/errors.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import { type Hypervisor, hasEnded, isOff } from "../../hypervisors/hypervisor.ts";
 import { ManagedDisks } from "./changes/managed-disks.ts";
@@ -29,6 +29,7 @@ import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./disks/host-vbds.ts"
 import { refuseOpenElsewhere, refuseOtherDomains } from "./disks/vbd-users.ts";
 import { boot, isTheirs, takeOver } from "./guests/boot.ts";
 import { DrainNotes } from "./guests/drain-notes.ts";
+import { settleLiveImports } from "./guests/live-imports.ts";
 import { fitToGuest } from "./guests/present-guest.ts";
 import { StartUpChecks } from "./guests/start-up-checks.ts";
 import { sharedFiles, twinsOf } from "./guests/twins.ts";
@@ -136,6 +137,7 @@ export class HostDomains {
    */
   async openOwned(): Promise<void> {
     const { metadata, self } = this.#deps;
+    await settleLiveImports({ ...this.#deps, vbds: this.vbds });
     const incoming = new Set(
       (await metadata.journal.list()).flatMap(({ role, domain, record }) =>
         role === "destination" && record.phase === "owner" ? [domain] : [],
@@ -184,10 +186,25 @@ export class HostDomains {
     if (namesake !== undefined && namesake.name === params.name && namesake.state !== "gone") {
       throw new NodeError("DOMAIN_EXISTS", { name: params.name, domain: namesake.id });
     }
+    const { liveImport } = hypervisor;
+    if (params.runningAs !== undefined && liveImport === undefined)
+      throw usage("runningAs is only for VMs of xl");
     const id = randomUUID();
     // Hold the VM's lock, because `#create` stores the state "running" before the guest runs. The regular check for
     // ended guests takes the same lock, so it cannot mistake the new guest for one that has ended.
-    return this.exclusive(id, () => this.#create(id, { params, hypervisor, note }));
+    return this.exclusive(id, async () => {
+      const record = await this.#create(id, { params, hypervisor, note });
+      if (record.state !== "running") return record;
+      // This is outside `#create`, because the VM must be kept even if it fails: its guest may have run.
+      if (params.runningAs !== undefined)
+        await liveImport!.finish(id).catch((cause: unknown) => {
+          const reason = `${record.name} is registered, but may still be paused: ${messageOf(cause)}; \`systemctl restart sojourn\` finishes that`;
+          throw new NodeError("HYPERVISOR_FAILED", { reason }, { cause });
+        });
+      await this.endWindow(id);
+      this.#deps.changed(id);
+      return record;
+    });
   }
 
   async #create(
@@ -195,6 +212,8 @@ export class HostDomains {
     { params, hypervisor, note }: { params: CreateParams; hypervisor: Hypervisor; note: Note },
   ): Promise<DomainRecord> {
     const { metadata, paths, self, clock } = this.#deps;
+    const { runningAs } = params;
+    const liveImport = runningAs === undefined ? undefined : hypervisor.liveImport;
     makeDomainFolder(paths, id);
     let renamed: { name: string; path: string }[] = [];
     try {
@@ -202,7 +221,15 @@ export class HostDomains {
       const qcow2 = qcow2Among(params.vbds, { hypervisor, config: params.config });
       const knowsFormats = hypervisor.manager !== undefined;
       const overlays = await this.layers.examine(params, imagesAmong(params.vbds, qcow2));
-      const made = { domain: id, paths, mayBeOpen, knowsFormats, qcow2, overlays, note };
+      const made = {
+        domain: id,
+        paths,
+        mayBeOpen: mayBeOpen || liveImport !== undefined,
+        knowsFormats,
+        qcow2,
+        overlays,
+        note,
+      };
       let vbds = await newVbds(params.vbds, made);
       const settings = withQcow2Names(sparingConfig(params, { hypervisor, note }), qcow2);
       const requested: DomainRecord = {
@@ -224,6 +251,12 @@ export class HostDomains {
       const layers = [...layersIn(overlays), ...(mayBeOpen ? await this.layers.fileLayers(surveyed) : [])];
       const record = { ...surveyed, config: withLayers(surveyed.config, layers) };
       await this.vbds.startGeneration(record, vbds);
+      if (liveImport !== undefined) {
+        await refuseOtherDomains(metadata, vbds);
+        await liveImport.copy(this.vbds.spec(record, vbds), runningAs!);
+        // The guest has written since these identities were taken. Comparing them would only lengthen its pause.
+        vbds = vbds.map(({ identity: _identity, ...vbd }) => vbd);
+      }
       // Store the record first: a running VM without a record could be started twice. Create one VM at a time: two
       // could want the same file.
       await this.locks.newVbds.run(async () => {
@@ -234,13 +267,17 @@ export class HostDomains {
       });
       const spec = this.vbds.spec(record, vbds);
       const open = () => this.vbds.open(record);
-      if (hypervisor.manager === undefined)
+      if (liveImport !== undefined) {
+        await (await open()).beginWindow();
+        await hypervisor.makeReady(id, Promise.resolve());
+      } else if (hypervisor.manager === undefined)
         await boot(hypervisor, { record, spec, attachment: await open() });
       else if (!(await takeOver(hypervisor, { spec, open }))) return await this.#setState(record, "stopped");
-      await this.endWindow(id);
-      this.#deps.changed(id);
       return record;
     } catch (error) {
+      // Resume the original first, even if the journal fails. The next daemon then sees that it runs, and drops the record.
+      if (liveImport !== undefined)
+        await metadata.domains.remove(id, { sync: true }).finally(() => liveImport.undo(id));
       await this.vbds.close(id);
       // Never end a guest that another program manages.
       await (hypervisor.manager !== undefined

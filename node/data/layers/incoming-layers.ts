@@ -107,7 +107,7 @@ class LayerReception {
     const lacked = await layers.lackedBy(domain);
     const spaceOf = ({ sha256, sizeBytes }: Layer): number =>
       Math.min(sizeBytes, offer.spaces.find((space) => space.sha256 === sha256)?.bytes ?? sizeBytes);
-    const needed = await layers.neededBy(domain);
+    const needed = await layers.neededBy(domain, undefined, { isArriving: true });
     const coming = lacked.map((layer) => needed.find((placed) => placed.layer.sha256 === layer.sha256)!);
     if (coming.length > 0) {
       const bytes = coming.reduce((sum, placed) => sum + restOf(placed, spaceOf(placed.layer)), 0);

@@ -4,6 +4,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import { untilAborted } from "../../../storage/turns.ts";
 import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { CpuOffer } from "../../hypervisors/hypervisor.ts";
 import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
 import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
 import { removeKeptBlocks, replacedBlocks } from "../check/kept-blocks.ts";
@@ -143,6 +144,21 @@ export class DomainService implements DomainSide {
     return this.#change(request.domain, async ({ id }) =>
       changeDomain(this.#deps, await this.#settled(id), request),
     );
+  }
+
+  async cpuOffer(kind: string): Promise<string | undefined> {
+    const { domains, hypervisors } = this.#deps;
+    return hypervisors.has(kind) ? domains.hypervisor(kind).compatibility?.commonCpu?.offer() : undefined;
+  }
+
+  setCommonCpu(id: string, offers: readonly CpuOffer[]): Promise<readonly string[]> {
+    return this.#change(id, async () => {
+      const record = await this.#settled(id);
+      const { compatibility } = this.#deps.domains.hypervisor(record.hypervisor);
+      const { settings, notes } = await compatibility!.commonCpu!.choose(record.config, offers);
+      if (settings !== undefined) await changeDomain(this.#deps, record, { domain: id, config: settings });
+      return notes;
+    });
   }
 
   /** The VM's record with the present sizes of its disks. Throws VBD_RESIZED. */

@@ -52,8 +52,20 @@ export class MigrationService implements MigrationSide {
     return this.#deps.migrations.limitBandwidth(id, rules);
   }
 
-  async freeMemory(hypervisor: string): Promise<number | undefined> {
-    return this.#deps.room.freeMemoryBytes(this.#deps.domains.hypervisor(hypervisor));
+  async freeMemory({
+    hypervisor: kind,
+    config,
+  }: {
+    hypervisor: string;
+    config: string;
+  }): Promise<number | undefined> {
+    const hypervisor = this.#deps.domains.hypervisor(kind);
+    const memoryBytes = await this.#deps.room.freeMemoryBytes(hypervisor);
+    if (memoryBytes === undefined) return undefined;
+    return Math.max(
+      0,
+      memoryBytes - (hypervisor.compatibility?.overheadBytes?.({ config, memoryBytes }) ?? 0),
+    );
   }
 
   /** Answers another host that asks whether its VM could migrate here. */
@@ -90,6 +102,7 @@ export class MigrationService implements MigrationSide {
   async differences({ domain: asked, needs }: Needy): Promise<readonly HostDifference[]> {
     const domain = this.#deps.domains.layers.store.unmasked(asked);
     const hypervisor = this.#deps.domains.hypervisorFor(domain);
-    return (await hypervisor.compatibility?.differences(domain, needs)) ?? [];
+    const freeBytes = await this.#deps.room.freeMemoryBytes(hypervisor);
+    return (await hypervisor.compatibility?.differences(domain, needs, freeBytes)) ?? [];
   }
 }

@@ -17,7 +17,7 @@ export const NBD_IDENTIFIER_WORD = "sojourn";
 export const DEVICES_FOLDER = "/run/sojourn/xen";
 
 /**
- * Returns one rule for each kind of device. The rules have to run after those that name a mapped device (55), and before
+ * Returns one rule for each kind of device. The rules have to run after those that name a mapped device (55, 56), and before
  * those that look for file systems (60) and volume groups (69).
  */
 export function guestDiskRules(dataDir: string): string[] {
@@ -25,9 +25,13 @@ export function guestDiskRules(dataDir: string): string[] {
   const mapped = off("DM_UDEV_DISABLE_DISK_RULES_FLAG", "DM_UDEV_DISABLE_OTHER_RULES_FLAG");
   const plain = off("UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG", "DM_UDEV_DISABLE_OTHER_RULES_FLAG");
   const loop = 'SUBSYSTEM=="block", KERNEL=="loop[0-9]*"';
+  // The question marks stand for the VM's id. LVM's volumes in a group `sojourn` have names such as `sojourn-web`.
+  const name = "sojourn-????????-????-????-????-????????????-*";
   return [
-    // The question marks stand for the VM's id. LVM's volumes in a group `sojourn` have names such as `sojourn-web`.
-    `SUBSYSTEM=="block", ENV{DM_NAME}=="sojourn-????????-????-????-????-????????????-*", ${mapped}`,
+    `SUBSYSTEM=="block", ENV{DM_NAME}=="${name}", ${mapped}`,
+    // The volumes of arrived disks. A zvol has no link yet, so ask ZFS's own helper for its name.
+    `SUBSYSTEM=="block", ENV{DM_LV_NAME}=="${name}", ${mapped}`,
+    `SUBSYSTEM=="block", KERNEL=="zd*", ACTION!="remove", PROGRAM=="zvol_id $devnode", RESULT=="*/${name}", ${plain}`,
     `SUBSYSTEM=="block", KERNEL=="nbd[0-9]*", ATTR{backend}=="${NBD_IDENTIFIER_WORD} *", ${plain}`,
     `${loop}, TEST=="${MARKED_LOOPS_FOLDER}/%k", ${plain}`,
     // For pygrub, xl attaches a guest's disk to dom0 for a moment. A Xen guest's own disks are also named `xvd*`, but

@@ -185,8 +185,8 @@ export async function needsOf(
 }
 
 /** Describes this host's processor with all features that a guest can have. */
-async function hostsCpu(libvirt: Libvirt, domain: LibvirtDomain): Promise<string> {
-  const xml = await libvirt.domainCapabilities(domain);
+export async function hostsCpu(libvirt: Libvirt, kind: MachineKind): Promise<string> {
+  const xml = await libvirt.domainCapabilities(kind);
   const model = elementsAt(parseXml(xml), "cpu", "mode").find((it) => it.attributes.name === "host-model");
   const parts = (model?.children ?? []).filter(({ name }) => ["model", "vendor", "feature"].includes(name));
   return `<cpu mode='custom' match='exact'>${parts.map(({ start, end }) => xml.slice(start, end)).join("")}</cpu>`;

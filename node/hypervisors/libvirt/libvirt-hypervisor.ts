@@ -16,6 +16,7 @@ import {
   type Adoption,
   type ArrivingDomain,
   type ChangedSettings,
+  type CommonCpu,
   type Compatibility,
   type DomainSpec,
   type DomainStatus,
@@ -37,6 +38,7 @@ import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
 import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
 import { Arrivals, pathsOf } from "./arrivals.ts";
+import { libvirtCommonCpu } from "./common-cpu.ts";
 import type { LibvirtConfig } from "./config.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import type { LibvirtConnections } from "./connections.ts";
@@ -102,6 +104,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly tellsEnds = false;
   readonly compatibility: Compatibility = this;
   readonly adoption: Adoption = this;
+  readonly liveImport = undefined;
   readonly manager: Manager = this;
   readonly selfCheck = undefined;
   readonly release = undefined;
@@ -130,6 +133,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;
   readonly machines: LibvirtMachines;
   readonly cpuCap: GuardedCap<LibvirtCapNote>;
+  readonly commonCpu: CommonCpu;
   readonly volumes: VolumeStore | undefined;
 
   constructor(deps: LibvirtHypervisorOptions) {
@@ -142,6 +146,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       (await folderOf(id).domain())?.mode === "boot" && !deps.elsewhere.mayBeElsewhere(uuid);
     this.machines = new LibvirtMachines({ ...deps, isSettled });
     this.#host = { ...deps, imageFolder: deps.host.imageFolder };
+    this.commonCpu = libvirtCommonCpu(deps.libvirt);
     this.volumes = volumeStoreOf(deps.host);
     this.#frozen = new FrozenGuests(deps);
     void this.#frozen.watchLeft();

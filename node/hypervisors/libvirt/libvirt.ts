@@ -29,6 +29,7 @@ const LIST_ACTIVE_POOLS = 2;
 const LIST_PARENTS_FIRST = 1024;
 const VOLUME_TYPE = { file: 0, block: 1 };
 const CPU_INCOMPATIBLE = 0;
+const BASELINE_MIGRATABLE = 2;
 const AFFECT_LIVE = 1;
 const PARAMETER_TYPE = { signed: 3, unsigned: 4 };
 /** An upper bound for the number of vCPUs. libvirt returns only those that are online. */
@@ -85,6 +86,14 @@ export class Libvirt {
   async canRunCpu(cpu: string, kind: MachineKind): Promise<boolean> {
     const values = [...machineArguments(kind), xdr.string(cpu), NO_FLAGS];
     return (await this.#rpc.call("CONNECT_COMPARE_HYPERVISOR_CPU", ...values)).int() !== CPU_INCOMPATIBLE;
+  }
+
+  /** Returns a `<cpu>` element with the features that all of these have, and that can migrate. */
+  async baselineCpu(cpus: readonly string[], kind: MachineKind): Promise<string> {
+    const values = [...machineArguments(kind), xdr.int(cpus.length), ...cpus.map(xdr.string)];
+    return (
+      await this.#rpc.call("CONNECT_BASELINE_HYPERVISOR_CPU", ...values, xdr.int(BASELINE_MIGRATABLE))
+    ).string();
   }
 
   async domains({ onlyPaused = false } = {}): Promise<DomainRef[]> {

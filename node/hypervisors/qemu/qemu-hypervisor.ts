@@ -78,6 +78,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly tellsEnds = false;
   readonly compatibility: Compatibility = this;
   readonly adoption: Adoption = this;
+  readonly liveImport = undefined;
+  readonly volumes = undefined;
   readonly manager = undefined;
   readonly files = undefined;
   readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;

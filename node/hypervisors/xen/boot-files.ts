@@ -1,6 +1,7 @@
 /**
  * The kernel, the initial ramdisk and the CDs of a Xen VM. The settings name them by their files in the host's folder of
- * kernels. A host that has no file of that name gets a layer. No other host writes to the folder of kernels.
+ * kernels. A host whose file of that name is missing or has other contents gets a layer. No other host writes to the
+ * folder of kernels.
  */
 
 import { existsSync } from "node:fs";
@@ -15,8 +16,9 @@ type Folders = Pick<XenHostOptions, "kernelFolder" | "layerFolder">;
 export function bootFile(name: string, { layers = [] }: Pick<XenConfig, "layers">, host: Folders): string {
   const own = join(host.kernelFolder, name);
   const layer = layers.find((each) => "file" in each && each.file === name);
-  if (existsSync(own) || layer === undefined || host.layerFolder === undefined) return own;
-  return join(host.layerFolder, layerName(layer));
+  if (layer === undefined || host.layerFolder === undefined) return own;
+  const arrived = join(host.layerFolder, layerName(layer));
+  return existsSync(own) && !existsSync(arrived) ? own : arrived;
 }
 
 /** Returns the name that the VM's settings have for the file at `path`, which may be another host's layer. */
@@ -42,6 +44,7 @@ export function xenFiles(host: Folders): ReadOnlyFiles | undefined {
         .map((file) => ({ file, path: bootFile(file, config, host) }))
         .filter(({ path }) => existsSync(path));
     },
+    ownPath: (file) => join(host.kernelFolder, file),
     hasOwn: async (_config, file) => !file.includes("/") && existsSync(join(host.kernelFolder, file)),
   };
 }

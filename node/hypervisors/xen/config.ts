@@ -14,6 +14,7 @@ import {
   TEXT_MAX,
   Word,
 } from "../settings.ts";
+import type { VolumeOptions } from "../volume-stores.ts";
 import { XenOptions } from "./options.ts";
 
 export const DEFAULT_BRIDGE = "xenbr0";
@@ -116,7 +117,7 @@ export const XenConfig = Settings.refine(({ type, backend }) => type !== "hvm" |
 export type XenConfig = z.infer<typeof XenConfig>;
 
 /** Options from the host's own configuration. */
-export type XenHostOptions = {
+export type XenHostOptions = VolumeOptions & {
   /** The command `xl`. */
   xl: string;
   kernelFolder: string;

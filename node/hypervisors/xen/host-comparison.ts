@@ -7,14 +7,23 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
 import type { HostDifference } from "../../ipc/data-side.ts";
+import { formatSize } from "../../system/sizes.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
+import { neededXenBytes } from "./needed-memory.ts";
 import { type CpuWords, cpuWordsOf, missingFeatures, offeredPart, vendorOf } from "./processor-features.ts";
+import { parseRunningConfig } from "./running-config.ts";
 import { isOlder, isTooNew, newerSettings, olderXenText } from "./xen-versions.ts";
 import type { Xl } from "./xl.ts";
 
 const NETWORK_FOLDER = "/sys/class/net";
 const FEATURES_SHOWN_MAX = 16;
+/** A guest that has reached its target may occupy this much more, for firmware and Xen's own pages. */
+const BALLOON_SLACK_BYTES = 8 << 20;
+
+/** The memory that a guest is told to have, as by `xl mem-set`, and the memory that it occupies. */
+const Balloon = z.object({ targetBytes: z.int().min(0), presentBytes: z.int().min(0) });
+type Balloon = z.infer<typeof Balloon>;
 
 /**
  * The things that a running VM needs from a host besides its settings. A field is missing if the VM's present host
@@ -30,6 +39,7 @@ const Needs = z.object({
   /** True to refuse a CPU with fewer features. Absent with `--force-cpu`, or if the source runs version 0.4.0. */
   isStrict: z.boolean().optional(),
   isOff: z.boolean().optional(),
+  balloon: Balloon.optional(),
 });
 
 type HostXl = Pick<Xl, "info" | "cpuPolicy">;
@@ -42,15 +52,55 @@ export const NEEDS_WHEN_OFF = JSON.stringify({ isOff: true });
 export async function needsOf(
   xl: HostXl,
   domid: number,
-  { type = "hvm", forceCpu = false }: { type?: XenConfig["type"]; forceCpu?: boolean } = {},
+  {
+    type = "hvm",
+    forceCpu = false,
+    balloon,
+  }: { type?: XenConfig["type"]; forceCpu?: boolean; balloon?: Balloon | undefined } = {},
 ): Promise<string> {
   const [xen, seen, offered] = await Promise.all([versionOf(xl), xl.cpuPolicy(domid), xl.cpuPolicy()]);
   const needs: z.infer<typeof Needs> = {
     ...(xen && { xen }),
     processor: offeredPart(cpuWordsOf(seen, /./), possibleIn(offered, type)),
     ...(!forceCpu && { isStrict: true }),
+    balloon,
   };
   return JSON.stringify(needs);
+}
+
+/** Undefined if xl cannot tell. */
+export async function balloonOf(
+  xl: Pick<Xl, "configOf" | "memoryBytes">,
+  domid: number,
+): Promise<Balloon | undefined> {
+  try {
+    const [config, presentBytes] = await Promise.all([xl.configOf(domid), xl.memoryBytes(domid)]);
+    return Balloon.parse({
+      targetBytes: parseRunningConfig(config).b_info.target_memkb * 1024,
+      presentBytes,
+    });
+  } catch {
+    return undefined;
+  }
+}
+
+/** Finds out whether Xen would run out of memory for the guest. */
+export function memoryDifferences(
+  domain: Pick<DomainSpec, "config" | "memoryBytes">,
+  needs: string,
+  freeBytes = Infinity,
+): HostDifference[] {
+  const { balloon, isOff } = Needs.parse(JSON.parse(needs));
+  if (isOff) return [];
+  if (balloon !== undefined && balloon.presentBytes > balloon.targetBytes + BALLOON_SLACK_BYTES) {
+    const text = `its Xen would allow the guest only its target of ${formatSize(balloon.targetBytes)}, and the guest still has ${formatSize(balloon.presentBytes)} (wait for its balloon, or raise the target with \`xl mem-set\`)`;
+    return [{ text, isFatal: true }];
+  }
+  const neededBytes = neededXenBytes(domain, balloon?.targetBytes);
+  // The migration itself refuses a host that lacks even the VM's `memoryBytes`, with DESTINATION_MEMORY.
+  if (freeBytes >= neededBytes || freeBytes < domain.memoryBytes) return [];
+  const text = `it has ${formatSize(freeBytes)} of memory free, and the guest needs ${formatSize(neededBytes)} with its balloon and Xen's tables`;
+  return [{ text, isFatal: true }];
 }
 
 /** Returns all CPU features that a host can offer to a guest of this type. */
@@ -73,7 +123,8 @@ export async function differencesHere(
   if (isOff) return obstacles;
   const [ours, policies] = await Promise.all([versionOf(here.xl), here.xl.cpuPolicy()]);
   const lack = processorLack(processor, possibleIn(policies, config.type));
-  const remedy = "move the VM while it is off, or take the risk with `migrate --force-cpu`";
+  const remedy =
+    "move the VM while it is off, boot it after `set --cpu-common`, or take the risk with `migrate --force-cpu`";
   return [
     ...obstacles,
     ...(lack === undefined ? [] : [{ text: isStrict ? `${lack} (${remedy})` : lack, isFatal: isStrict }]),

@@ -155,6 +155,33 @@ export function missingFeatures(guest: CpuWords, host: CpuWords): string[] {
   return [...named, ...others, ...leaves.map((name) => `the CPUID leaves up to ${guest[name]} (${name})`)];
 }
 
+/** Returns what all hosts have, and the entries of xl's `cpuid` with which a guest sees no more on any of them. */
+export function commonFeatures(hosts: readonly CpuWords[]): { common: CpuWords; cpuid: string[] } {
+  const common = hosts.reduce((part, host) => offeredPart(part, host));
+  const bitsOf = (value: number): string => (value >>> 0).toString(2).padStart(32, "0");
+  const cpuid = [...HIGHEST_LEAVES, ...Object.keys(FEATURES)].flatMap((name) => {
+    const shared = numberOf(common[name]);
+    const ignored = (FEATURES[name] ?? []).reduce((all, bit) => all | (1 << bit), 0);
+    const differing = hosts.reduce((all, host) => all | (numberOf(host[name]) ^ shared), 0) & ~ignored;
+    const place = placeInXl(name, common);
+    if (differing === 0 || place === undefined) return [];
+    // `x` leaves a bit as the host has it.
+    const mask = bitsOf(differing).replaceAll("0", "x").replaceAll("1", "0");
+    return `${place}=${HIGHEST_LEAVES.includes(name) ? bitsOf(shared) : mask}`;
+  });
+  return { common, cpuid };
+}
+
+/** Returns xl's name of a CPUID register. Undefined beyond the highest leaves: Xen refuses a leaf that its host lacks. */
+function placeInXl(name: string, words: CpuWords): string | undefined {
+  const [, leaf, subleaf, register] = /^([\da-f]{8})(?:\.(\d))?:(\w+)$/.exec(name) ?? [];
+  if (leaf === undefined || numberOf(leaf) > numberOf(words[`${leaf[0]}0000000:eax`])) return undefined;
+  if (numberOf(leaf) !== 7) return `0x${leaf}${subleaf === undefined ? "" : `,${subleaf}`}:${register}`;
+  return numberOf(subleaf) > numberOf(words["00000007:eax"])
+    ? undefined
+    : `0x${leaf},${subleaf ?? 0}:${register}`;
+}
+
 function numberOf(word = "0"): number {
   return Number.parseInt(word, 16);
 }

@@ -18,35 +18,43 @@ import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
 import type { GuardedCap } from "../guarded-cap.ts";
 import {
+  type CommonCpu,
   type Compatibility,
   type DomainSpec,
   type DomainStatus,
   type Hypervisor,
   type IncomingMemory,
   isOff,
+  type LiveImport,
   type OutgoingMemory,
   type Release,
 } from "../hypervisor.ts";
 import { KnownEnds } from "../known-ends.ts";
 import type { ReadOnlyFiles } from "../layer-support.ts";
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
+import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
 import { Arrivals } from "./arrivals.ts";
 import { preferBackEnds } from "./back-end-threads.ts";
 import { installBlockScript } from "./block-script.ts";
 import { xenFiles } from "./boot-files.ts";
 import { changedXenSettings } from "./changed-settings.ts";
+import { xenCommonCpu } from "./common-cpu.ts";
 import { largestBytes, parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
 import { removeConfig, showConfig } from "./config-file.ts";
 import { type XenCapNote, xenCpuCap } from "./cpu-cap.ts";
 import {
+  balloonOf,
   bootObstacles,
   differencesHere,
+  memoryDifferences,
   NEEDS_WHEN_OFF,
   needsOf,
   settingsIgnored,
 } from "./host-comparison.ts";
 import { incomingXen } from "./incoming-memory.ts";
 import { hasQdisks, KnownDisks } from "./known-disks.ts";
+import { XenLiveImport } from "./live-import.ts";
+import { neededXenBytes } from "./needed-memory.ts";
 import { XenOutgoingMemory } from "./outgoing-memory.ts";
 import { ownConfig } from "./received-config.ts";
 import { releaseToXl } from "./release.ts";
@@ -97,7 +105,10 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly kind = "xen";
   readonly movesPaused = false;
   readonly compatibility: Compatibility = this;
+  readonly commonCpu: CommonCpu;
   readonly adoption = undefined;
+  readonly liveImport: LiveImport;
+  readonly volumes: VolumeStore | undefined;
   readonly manager = undefined;
   readonly files: ReadOnlyFiles | undefined;
   readonly measureMemory = undefined;
@@ -145,6 +156,17 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.#xl = new Xl(host.xl);
     this.cpuCap = xenCpuCap({ xl: this.#xl, command: host.xl, runDir });
     this.#arrivals = new Arrivals(this.#xl);
+    this.commonCpu = xenCommonCpu(this.#xl);
+    this.volumes = volumeStoreOf(host);
+    this.liveImport = new XenLiveImport({
+      xl: this.#xl,
+      command: host.xl,
+      runDir,
+      copies: this,
+      receive: (spec, translate) => this.#receive(spec, translate),
+      checkBoot: (spec) => this.#textOf(spec),
+      resumeSuspended,
+    });
     this.#log = log;
     this.#onEnd = onEnd ?? (() => {});
   }
@@ -301,15 +323,25 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   async needs({ id, config }: Pick<DomainSpec, "id" | "config">, forceCpu: boolean): Promise<string> {
     const domain = await this.#xl.find(id);
     if (domain === undefined || isOff((await this.#statusOf(domain)).state)) return NEEDS_WHEN_OFF;
-    return needsOf(this.#xl, domain.domid, { type: parseXenConfig(config).type, forceCpu });
+    const balloon = await balloonOf(this.#xl, domain.domid);
+    return needsOf(this.#xl, domain.domid, { type: parseXenConfig(config).type, forceCpu, balloon });
+  }
+
+  overheadBytes(domain: Pick<DomainSpec, "config" | "memoryBytes">): number {
+    return neededXenBytes(domain) - domain.memoryBytes;
   }
 
   async bootObstacle(config: string): Promise<string | undefined> {
     return (await bootObstacles({ xl: this.#xl }, parseXenConfig(config)))[0]?.text;
   }
 
-  differences(domain: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {
-    return differencesHere({ xl: this.#xl, host: this.#host }, domain, needs);
+  async differences(
+    domain: Pick<DomainSpec, "config" | "memoryBytes">,
+    needs: string,
+    freeBytes?: number,
+  ): Promise<HostDifference[]> {
+    const differences = await differencesHere({ xl: this.#xl, host: this.#host }, domain, needs);
+    return [...differences, ...memoryDifferences(domain, needs, freeBytes)];
   }
 
   release(spec: DomainSpec): Release {
@@ -353,7 +385,11 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return memory;
   }
 
-  async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
+  migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
+    return this.#receive(spec, (received) => received);
+  }
+
+  async #receive(spec: DomainSpec, translate: (config: string) => string): Promise<IncomingMemory> {
     checkXenSpec(spec);
     parseXenConfig(spec.config);
     await this.#makeRoom(spec.id);
@@ -366,7 +402,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return incomingXen({
       xl: this.#host.xl,
       logPath: folder.logPath,
-      configure: (received) => ownConfig(received, { spec, host, mayJoin: this.#mayJoin }),
+      configure: (received) => ownConfig(translate(received), { spec, host, mayJoin: this.#mayJoin }),
       keep: async () => {
         this.#log?.info("xl has received the VM", { domain: spec.id });
         // Move the VM's QEMU from the disks' own files to our exports at once, because an operator could unpause the VM

@@ -40,6 +40,8 @@ export type XlImportOptions = {
   file?: string;
   /** The Xen version that ran the VM. If it is undefined, we cannot assume that xl ignored unknown settings. */
   xen?: string | undefined;
+  /** The addresses of the running guest's network cards, for those that have none in the file. */
+  macs?: readonly string[];
 };
 
 export class XlImportError extends Error {
@@ -71,6 +73,7 @@ type Draft = XlImport & {
   unread: string[];
   defaults: XlDefaults;
   xen: string | undefined;
+  macs: readonly string[];
 };
 type Taker = (value: XlValue, draft: Draft) => void;
 
@@ -170,7 +173,7 @@ const TAKERS: Record<string, Taker> = {
     }
   },
   vif: (value, draft) => {
-    const vifs = listOf(value).map((each) => parseXlVif(textOf(each), draft));
+    const vifs = listOf(value).map((each, index) => parseXlVif(textOf(each), draft, draft.macs[index]));
     const isInOrder = vifs.every(({ devid }, index) => (devid ?? index) === index);
     draft.config.vifs = isInOrder ? vifs.map(({ devid: _devid, ...vif }) => vif) : vifs;
   },
@@ -188,6 +191,7 @@ export function importXl(text: string, options: XlImportOptions = {}): XlImport 
     unread: [],
     defaults,
     xen: options.xen,
+    macs: options.macs ?? [],
     kernel: "",
     ramdisk: "",
     root: "",

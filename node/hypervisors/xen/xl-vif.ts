@@ -38,11 +38,13 @@ const IDLE = new Set(["gatewaydev", "netdev", "accel"]);
 
 /**
  * Parses one network interface of xl's configuration. Adds a text to `notes` for each setting that is not taken over
- * as it is. Throws `XlRefusal` if the interface cannot be taken over at all.
+ * as it is. Throws `XlRefusal` if the interface cannot be taken over at all. `presentMac`: the address that xl has
+ * given this interface of the running guest.
  */
 export function parseXlVif(
   text: string,
   { defaults, notes, xen }: { defaults: XlDefaults; notes: string[]; xen: string | undefined },
+  presentMac?: string,
 ): Vif {
   const fields = fieldsOf(text);
   const script = basename(fields.get("script") ?? defaults.script ?? BRIDGE_SCRIPT);
@@ -80,7 +82,7 @@ export function parseXlVif(
   for (const name of idle) fields.delete(name);
   const mtu = Number(fields.get("mtu") ?? 0);
   return {
-    mac: macOf(fields.get("mac"), notes),
+    mac: macOf(fields.get("mac") || presentMac, notes),
     bridge: bridgeOf(fields.get("bridge"), defaults, notes),
     ...(type && { type }),
     ...textsOf(fields, ["model", "rate", "vifname", "ip", "vlan"]),

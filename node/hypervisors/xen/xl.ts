@@ -93,6 +93,18 @@ export class Xl {
     return runProgram(command, args, { timeoutMs: TIMEOUT_MS, env: {} }).catch(() => "");
   }
 
+  /** Returns the configuration with which the guest runs now, for `parseRunningConfig`. */
+  configOf(domid: number): Promise<string> {
+    return this.#run(["list", "--long", String(domid)]);
+  }
+
+  /** How much memory the guest occupies now. */
+  async memoryBytes(domid: number): Promise<number> {
+    const columns = (await this.#run(["list", String(domid)])).trim().split(/\s+/);
+    // The last columns are the memory in MiB, the vCPUs, the state and the time.
+    return Number(columns.at(-4)) * 2 ** 20;
+  }
+
   /** How long the VM's vCPUs have run together. */
   async cpuMs(domid: number): Promise<number> {
     return 1000 * lastNumberIn(await this.#run(["list", String(domid)]), "list");
@@ -120,10 +132,11 @@ export class Xl {
   }
 
   /**
-   * Renames a VM, at the lowest CPU priority: it has just begun to run, and its devices need dom0's CPU to reconnect.
+   * Renames a VM, by default at the lowest CPU priority: it has just begun to run, and its devices need dom0's CPU to
+   * reconnect.
    */
-  async rename(domid: number, name: string): Promise<void> {
-    await this.#run(["rename", String(domid), name], { isUrgent: false });
+  async rename(domid: number, name: string, { isUrgent = false } = {}): Promise<void> {
+    await this.#run(["rename", String(domid), name], { isUrgent });
   }
 
   /** Asks the guest to shut down, which may take long or have no effect. `-F`: uses ACPI if the guest has no PV drivers. */

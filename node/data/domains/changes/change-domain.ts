@@ -110,6 +110,19 @@ async function closed({ domains }: ChangeDeps, known: DomainRecord): Promise<Dom
 
 type Machine = Omit<SetParams, "domain" | "name">;
 
+/** Returns the kernels and CDs that the new settings name again, and that this host has. They replace the layers. */
+async function ownFilesIn(
+  { config = "" }: Machine,
+  { record, hypervisor }: { record: DomainRecord; hypervisor: Hypervisor },
+): Promise<string[]> {
+  const files: string[] = [];
+  for (const layer of layersOf(record)) {
+    if (!("file" in layer) || !config.includes(JSON.stringify(layer.file))) continue;
+    if (await hypervisor.files?.hasOwn(record.config, layer.file)) files.push(layer.file);
+  }
+  return files;
+}
+
 async function changeMachine(
   deps: ChangeDeps,
   {
@@ -136,8 +149,9 @@ async function changeMachine(
   ];
   const settings = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
   const overlays = await domains.layers.examine(record, imagesAmong(changes.added, qcow2));
+  const renewed = await ownFilesIn(machine, { record, hypervisor });
   const layers = layersOf(record).flatMap((layer): UsedLayer[] => {
-    if ("file" in layer) return [layer];
+    if ("file" in layer) return renewed.includes(layer.file) ? [] : [layer];
     return changes.kept.flatMap((kept) =>
       kept.vbd.name === layer.disk ? { ...layer, disk: kept.name } : [],
     );

@@ -15,7 +15,7 @@ import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { VolumeStore } from "../../../hypervisors/volume-stores.ts";
 import type { RoomNeed } from "../../../ipc/data-side.ts";
 
-type Managed = Pick<Hypervisor, "manager">;
+type Managed = Pick<Hypervisor, "manager" | "volumes">;
 type Host = { hypervisor: Managed; paths: Pick<HostPaths, "vbdFile"> };
 type Domain = Pick<DomainDescription, "id" | "config">;
 type Copy = Pick<VbdRecord, "domain" | "name" | "path">;
@@ -39,7 +39,7 @@ export async function placeOf(
     if (!isLostDevice || storeOf([hypervisor], { domain: domain.id, name, path: known })) return known;
   }
   const file = newFileOf(host, domain, name);
-  const store = hypervisor.manager?.volumes;
+  const store = hypervisor.volumes;
   if (store === undefined || qcow2Names(domain).includes(name) || existsSync(file)) return file;
   const { unitBytes, names } = await store.state();
   const volume = volumeNameOf(domain.id, name);
@@ -77,7 +77,7 @@ export async function refuseFullStore(
   copies: readonly (Copy & { sizeBytes: number })[],
   { hostName, dataBytes }: { hostName: string; dataBytes: number },
 ): Promise<{ fileBytesMax: number; volumes?: RoomNeed }> {
-  const store = hypervisor.manager?.volumes;
+  const store = hypervisor.volumes;
   const volumes = copies.filter((copy) => isOwnVolume([hypervisor], copy));
   if (store === undefined || volumes.length === 0) return { fileBytesMax: Infinity };
   const sizeOf = (some: typeof copies): number => some.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
@@ -96,7 +96,7 @@ export async function refuseFullStore(
 }
 
 function storeOf(hypervisors: Iterable<Managed>, { domain, name, path }: Copy): VolumeStore | undefined {
-  const stores = [...hypervisors].map(({ manager }) => manager?.volumes);
+  const stores = [...hypervisors].map(({ volumes }) => volumes);
   return stores.find((store) => store?.pathOf(volumeNameOf(domain, name)) === path);
 }
 

@@ -14,7 +14,7 @@ import { removeUndoLogs, setAsideFolders } from "./undo-files.ts";
 export type PurgeDeps = {
   metadata: Metadata;
   paths: HostPaths;
-  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
+  hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager" | "volumes">>;
 };
 
 /** Throws DOMAIN_STATE if the VM has a guest, and HYPERVISOR_FAILED if libvirt does not answer. */

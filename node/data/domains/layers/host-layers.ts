@@ -13,6 +13,7 @@ import {
   type FileLayer,
   layerName,
   layersOf,
+  maskedHash,
   type UsedLayer,
   useOf,
   withLayers,
@@ -196,18 +197,31 @@ export class HostLayers {
 
   /**
    * Returns where this host needs the layers of a VM, which need not have arrived yet. Each comes after the layers below
-   * it. Leaves out CDs and kernels that this host has itself.
+   * it. Leaves out CDs and kernels that this host has itself. `isArriving`: another host can send the layers, so this
+   * host's own file counts only if it has the same contents. Otherwise it may be a newer version of the VM's file.
    */
-  async neededBy(domain: LayeredDomain, disks?: readonly DiskFile[]): Promise<PlacedLayer[]> {
+  async neededBy(
+    domain: LayeredDomain,
+    disks?: readonly DiskFile[],
+    { isArriving = false } = {},
+  ): Promise<PlacedLayer[]> {
     const needed: PlacedLayer[] = [];
     for (const placed of await this.#placesOf(domain, disks)) {
       const { layer } = placed;
       const { files } = this.#hypervisor(domain.hypervisor);
       const isOwn =
         "file" in layer && !existsSync(placed.path) && (await files?.hasOwn(domain.config, layer.file));
-      if (isOwn !== true) needed.unshift(placed);
+      const path = isOwn && isArriving ? files?.ownPath?.(layer.file) : undefined;
+      if (!isOwn || (path !== undefined && !(await this.#hasContents(path, layer)))) needed.unshift(placed);
     }
     return needed;
+  }
+
+  /** The layer's hash is masked if another host only asks for a plan. */
+  async #hasContents(path: string, { sha256, sizeBytes }: UsedLayer): Promise<boolean> {
+    if (statSync(path).size !== sizeBytes) return false;
+    const found = await this.store.sha256Of({ path });
+    return sha256 === found || sha256 === maskedHash(found);
   }
 
   /**
@@ -236,7 +250,7 @@ export class HostLayers {
   /** Returns the layers that another host would have to send for the VM, each once. Changes nothing. */
   async lackedBy(domain: LayeredDomain): Promise<UsedLayer[]> {
     const lacked = new Map<string, UsedLayer>();
-    for (const placed of await this.neededBy(domain)) {
+    for (const placed of await this.neededBy(domain, undefined, { isArriving: true })) {
       const isHere = (await this.store.has(placed)) || (await this.store.find(placed.layer)) !== undefined;
       if (!isHere) lacked.set(placed.layer.sha256, placed.layer);
     }

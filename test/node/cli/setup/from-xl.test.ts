@@ -83,7 +83,16 @@ describe("when a domain is taken over from xl", () => {
     await expect(readXlDomain(`${file}x`, options)).rejects.toThrow("there is no such file");
   });
 
-  it("a domain that xl still runs is refused", async () => {
+  it("a running guest keeps the address that xl has given its card", async () => {
+    const nics = [{ mac: "00:16:3e:01:02:03" }];
+    const config = { c_info: { type: "pv" }, b_info: { max_memkb: 1, target_memkb: 1 }, nics };
+    const long = JSON.stringify([{ config }]);
+    writeFileSync(options.xl, `#!/bin/sh\n[ "$2" = -v ] && echo '${line("web")}' || echo '${long}'\n`);
+    writeFileSync(file, `${TEXT}vif = [ '' ]\n`);
+    expect(await readXlDomain(file, options)).toMatchObject({ runningAs: "web", config: { vifs: nics } });
+  });
+
+  it("a running guest whose configuration xl does not tell is refused", async () => {
     runs(line("web"));
     await expect(readXlDomain(file, options)).rejects.toMatchObject({
       code: "XL_RUNNING",

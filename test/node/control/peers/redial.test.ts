@@ -54,6 +54,7 @@ class Host {
       probe: unasked,
       differences: unasked,
       machines: unasked,
+      cpuOffer: unasked,
       points: unasked,
       dialBack: dialBack.answer,
     });

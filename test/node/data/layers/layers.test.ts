@@ -374,7 +374,9 @@ it("brings a Xen VM the kernel and the CD that its next host lacks, outside that
     cdroms: [{ vdev: "hdc", image: "tools.iso" }],
   };
   for (const name of ["vmlinuz", "initrd", "tools.iso"]) writeFileSync(join(alpha.paths.kernels, name), name);
-  writeFileSync(join(beta.paths.kernels, "initrd"), "beta's own");
+  writeFileSync(join(beta.paths.kernels, "initrd"), "initrd");
+  // The same name and size, but another kernel.
+  writeFileSync(join(beta.paths.kernels, "vmlinuz"), "VMLINUZ");
   const domain = { id: randomUUID(), name: "web", hypervisor: "xen", config: JSON.stringify(settings) };
   const record = recordOf({
     ...domain,
@@ -392,7 +394,7 @@ it("brings a Xen VM the kernel and the CD that its next host lacks, outside that
   const text = xlConfig({ ...record, vbds }, parseXenConfig(record.config), host);
   expect(text).toContain(`kernel = "${kernel}"\nramdisk = "${join(beta.paths.kernels, "initrd")}"`);
   expect(text).toContain(`target=${cd}`);
-  expect(readdirSync(beta.paths.kernels)).toEqual(["initrd"]);
+  expect(readdirSync(beta.paths.kernels)).toEqual(["initrd", "vmlinuz"]);
   // The next host gets the kernel from this one.
   expect((await beta.layers.fileLayers(record))[0]).toEqual(layersOf(record)[0]);
 });

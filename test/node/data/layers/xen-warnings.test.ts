@@ -5,6 +5,7 @@ import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
+import { changeDomain } from "../../../../node/data/domains/changes/change-domain.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import {
   MigrationService,
@@ -14,6 +15,7 @@ import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections
 import { XenHypervisor } from "../../../../node/hypervisors/xen/xen-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { layersOf } from "../../../../protocol/layers.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { recordOf } from "./layer-host.ts";
@@ -21,6 +23,7 @@ import { recordOf } from "./layer-host.ts";
 const ID = randomUUID();
 /** A stand-in for xl, on whose host the VM runs. */
 const XL = `#!/bin/sh
+[ "$1" != info ] || printf '%s\\n' 'xen_commandline : dom0_mem=2G' 'free_memory : 1024'
 [ "$1" != list ] || printf '%s\\n' 'Name ID Mem VCPUs State Time(s) UUID Reason-Code Security Label' 'web 7 96 1 -b---- 12.3 ${ID} - -'
 `;
 
@@ -49,7 +52,15 @@ function startHost(name: string) {
     changed: () => {},
     attach: (_domain, options) => NbdAttachment.open(options),
   });
-  return { paths, metadata, service: new MigrationService({ domains } as MigrationServiceDeps) };
+  const room: Pick<MigrationServiceDeps["room"], "freeMemoryBytes"> = {
+    freeMemoryBytes: () => hypervisor.freeMemoryBytes(),
+  };
+  return {
+    paths,
+    metadata,
+    domains,
+    service: new MigrationService({ domains, room } as MigrationServiceDeps),
+  };
 }
 
 it("before a Xen VM's first migration, the destination misses only the files that the source cannot send", async () => {
@@ -66,4 +77,40 @@ it("before a Xen VM's first migration, the destination misses only the files tha
       isFatal: false,
     },
   ]);
+});
+
+it("a failover cannot count on the memory that Xen needs for a VM's tables", async () => {
+  const { service } = startHost("alpha");
+  expect(await service.freeMemory({ hypervisor: "xen", config: '{"cpus":4}' })).toBe(1014 << 20);
+});
+
+it("the daemon drops the record of an interrupted take-over if xl runs the guest again", async () => {
+  const { paths, metadata, domains } = startHost("alpha");
+  const id = randomUUID();
+  mkdirSync(paths.runDir, { recursive: true });
+  writeFileSync(join(paths.runDir, "xl-imports.json"), JSON.stringify({ [id]: { domid: 7, uuid: ID } }));
+  const record = recordOf({ id, name: "web", hypervisor: "xen", config: "{}" });
+  await metadata.journal.commit({ domain: { ...record, vbds: [], state: "running" } });
+  await domains.openOwned();
+  expect(await metadata.domains.list()).toEqual([]);
+  expect(domains.hypervisor("xen").liveImport?.unfinished()).toEqual([]);
+});
+
+it("`set` gives a VM this host's own kernel in place of a layer only if it names that kernel", async () => {
+  const host = startHost("alpha");
+  writeFileSync(join(host.paths.kernels, "vmlinuz"), "a newer kernel");
+  const layers = ["vmlinuz", "initrd"].map((file) => ({
+    file,
+    sha256: "a".repeat(64),
+    sizeBytes: 1,
+    format: "raw",
+  }));
+  const boot = { kernel: "vmlinuz", initrd: "initrd" };
+  const config = JSON.stringify({ ...boot, layers });
+  const record = { ...recordOf({ id: randomUUID(), name: "db", hypervisor: "xen", config }), vbds: [] };
+  await host.metadata.journal.commit({ domain: record });
+  const after = async (settings: object) =>
+    layersOf((await changeDomain(host, record, { domain: "db", config: JSON.stringify(settings) })).record);
+  expect(await after({ cpus: 2 })).toEqual(layers);
+  expect(await after(boot)).toEqual([layers[1]]);
 });

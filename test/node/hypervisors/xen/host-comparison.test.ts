@@ -4,6 +4,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import {
   differencesHere,
+  memoryDifferences,
   NEEDS_WHEN_OFF,
   needsOf,
 } from "../../../../node/hypervisors/xen/host-comparison.ts";
@@ -163,4 +164,20 @@ test("a VM that is off needs its bridges, and a Xen that knows its VLAN", async 
   ]);
   writeFileSync(join(folder, "lan"), "");
   expect(await on("4.20")).toEqual([]);
+});
+
+test.each([
+  [{ target: 1024, present: 1025, free: 1035 }, undefined],
+  [{ target: 1024, present: 1024, free: 1034 }, "with its balloon and Xen's tables"],
+  [{ target: 2048, present: 2048, free: 1500 }, "the guest needs 2GiB"],
+  [{ target: 512, present: 1024, free: 4096 }, "only its target of 512MiB"],
+])("a guest's balloon counts: %j", async ({ target, present, free }, text) => {
+  const mib = 2 ** 20;
+  const domain = { memoryBytes: 1024 * mib, config: '{"options":{"maxmem":2048}}' };
+  const needs = await needsOf(xlOf({}), 3, {
+    balloon: { targetBytes: target * mib, presentBytes: present * mib },
+  });
+  expect(memoryDifferences(domain, needs, free * mib)).toEqual(
+    text === undefined ? [] : [{ text: expect.stringContaining(text), isFatal: true }],
+  );
 });

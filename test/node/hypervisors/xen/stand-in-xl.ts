@@ -10,7 +10,7 @@ import { BANNER, RECEIVED } from "../../../../node/hypervisors/xen/xl-handshake.
 
 const PROGRAM = `
 const { spawn } = require("node:child_process");
-const { appendFileSync, existsSync, readFileSync, writeFileSync } = require("node:fs");
+const { appendFileSync, existsSync, readFileSync, statSync } = require("node:fs");
 const folder = __dirname;
 const [command, ...args] = process.argv.slice(2);
 const note = (name, text) => appendFileSync(folder + "/" + name, text);
@@ -29,12 +29,11 @@ if (command === "migrate") {
   child.on("exit", () => process.exit(1));
 } else if (command === "migrate-receive") {
   process.stdout.write(${JSON.stringify(BANNER)});
-  const { length } = readFileSync(folder + "/stream");
   let taken = 0;
   process.stdin.on("data", (data) => {
     note("taken", data);
     taken += data.length;
-    if (taken === length) process.stdout.write(${JSON.stringify(RECEIVED)});
+    if (taken === statSync(folder + "/stream").size) process.stdout.write(${JSON.stringify(RECEIVED)});
   });
   process.stdin.on("end", () => {
     note("tidied", "yes");

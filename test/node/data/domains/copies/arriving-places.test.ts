@@ -10,7 +10,7 @@ import {
   refuseFullStore,
   removeCopy,
 } from "../../../../../node/data/domains/copies/arriving-places.ts";
-import type { Manager } from "../../../../../node/hypervisors/hypervisor.ts";
+import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { volumeStoreOf } from "../../../../../node/hypervisors/volume-stores.ts";
 
 const MIB = 1 << 20;
@@ -25,7 +25,7 @@ destroy) rm "$last" ;;
 esac`;
 
 let folder: string;
-let hypervisor: { manager: Manager };
+let hypervisor: Pick<Hypervisor, "manager" | "volumes">;
 let volume: string;
 let file: string;
 
@@ -35,11 +35,7 @@ beforeEach(() => {
   writeFileSync(join(folder, "zfs"), ZFS, { mode: 0o755 });
   vi.stubEnv("PATH", `${folder}:${process.env.PATH}`);
   [volume, file] = [join(folder, "zvol/tank/vms/sojourn-d-vda"), join(folder, "vda.img")];
-  const manager: Partial<Manager> = {
-    volumes: volumeStoreOf({ zfsDataset: "tank/vms" }, folder),
-    arrivingFile: () => file,
-  };
-  hypervisor = { manager: manager as Manager };
+  hypervisor = { manager: undefined, volumes: volumeStoreOf({ zfsDataset: "tank/vms" }, folder) };
 });
 
 afterEach(() => {
@@ -53,7 +49,7 @@ function place({
   known = undefined as string | undefined,
 } = {}): Promise<string> {
   return placeOf(
-    { hypervisor, paths: { vbdFile: () => "" } },
+    { hypervisor, paths: { vbdFile: () => file } },
     { id: "d", config },
     { name: "vda", sizeBytes, known },
   );
