@@ -51,6 +51,7 @@ const INITRAMFS_MODULES = ["virtio_pci", "virtio_blk", "crc32c_generic", "ext4",
 const DOM0_MODULES = [
   ...["virtio_net", "loop", "nbd", "xenfs", "xen_privcmd", "xen_evtchn", "xen_gntdev", "xen_gntalloc"],
   ...["xen_blkback", "xen_netback", "bridge", "dm_mod", "dm_multipath", "dm_round_robin", "dm_snapshot"],
+  "dm_thin_pool",
   // For the cluster's networks.
   ...["tun", "veth"],
   // For pygrub: dom0 gets the guest's disk for a moment, as a guest would.

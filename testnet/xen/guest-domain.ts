@@ -126,7 +126,6 @@ async function takeOver(host: XenHost, guest: Guest, options: XenRunOptions): Pr
   const folder = `${IMAGES}/${guest.name}`;
   const file = fileOf(guest);
   const at = (name: string): string => `${folder}/${name}`;
-  const append = [...argumentsOf(options).split(" "), "data_disk=xvdb", "block_disk=xvdc"].join(" ");
   const disks = { xvda: "boot.img", xvdb: "data.ext4", xvdc: "blocks.img" };
   const disk = Object.entries(disks).map(([vdev, name]) => `"${at(name)},raw,${vdev},rw"`);
   const settings = [
@@ -137,20 +136,50 @@ async function takeOver(host: XenHost, guest: Guest, options: XenRunOptions): Pr
       `vif = [ "mac=${guest.mac}, bridge=${bridgeOf(options)}, type=vif" ]`,
     ],
   ];
-  const loader = ["default linux", "label linux", "kernel vmlinuz", "initrd guest.gz", `append ${append}`];
   const make = [
     `mkdir -p ${folder} && cd ${folder}`,
     writeLines(file, settings),
-    writeLines("/tmp/syslinux.cfg", loader),
-    `truncate -s ${BOOT_DISK_BYTES} boot.img && mkfs.fat boot.img`,
-    "mcopy -i boot.img /lab/vmlinuz ::vmlinuz && mcopy -i boot.img /lab/guest-initrd.gz ::guest.gz",
-    "mcopy -i boot.img /tmp/syslinux.cfg ::syslinux.cfg && syslinux --install boot.img",
+    ...bootImageCommands(options),
     `truncate -s ${diskSize} data.ext4 && mke2fs -q -F -t ext4 data.ext4`,
     `truncate -s ${secondSize} blocks.img`,
     `sojourn create --from-xl ${file} --address ${DATA_DIR}/api.sock`,
   ];
   await host.must(make.join(" &&\n"));
   return "xvdb";
+}
+
+/** Returns the commands that make `boot.img` in the current folder, from which a BIOS boots the guest. */
+function bootImageCommands(options: XenRunOptions): string[] {
+  const append = [...argumentsOf(options).split(" "), "data_disk=xvdb", "block_disk=xvdc"].join(" ");
+  const loader = ["default linux", "label linux", "kernel vmlinuz", "initrd guest.gz", `append ${append}`];
+  return [
+    writeLines("/tmp/syslinux.cfg", loader),
+    `truncate -s ${BOOT_DISK_BYTES} boot.img && mkfs.fat boot.img`,
+    "mcopy -i boot.img /lab/vmlinuz ::vmlinuz && mcopy -i boot.img /lab/guest-initrd.gz ::guest.gz",
+    "mcopy -i boot.img /tmp/syslinux.cfg ::syslinux.cfg && syslinux --install boot.img",
+  ];
+}
+
+/** Lets xl alone run a PVH or HVM guest on logical volumes. An HVM guest boots from a file. xl chooses the MAC address. */
+export async function startWithXl(host: XenHost, guest: Guest, options: XenRunOptions): Promise<void> {
+  const isHvm = guest.type === "hvm";
+  const data = (await volumes(host, guest, options)).map(({ path }) => path);
+  const disks = isHvm ? [`${IMAGES}/boot.img`, ...data] : data;
+  const settings = [
+    ...[`name = "${guest.name}"`, `type = "${guest.type}"`, `memory = ${options.memory >> 20}`],
+    ...(isHvm
+      ? Object.entries(HARDWARE).map(([key, value]) => `${key} = ${value}`)
+      : ['kernel = "/lab/vmlinuz"', 'ramdisk = "/lab/guest-initrd.gz"', `extra = "${argumentsOf(options)}"`]),
+    `disk = [ ${disks.map((path, index) => `"${path},raw,xvd${"abc"[index]},rw"`).join(", ")} ]`,
+    ...[`vif = [ "bridge=${LAN}, type=vif" ]`, 'tsc_mode = "native"'],
+  ];
+  const make = [
+    ...(isHvm ? [`mkdir -p ${IMAGES} && cd ${IMAGES}`, ...bootImageCommands(options)] : []),
+    `mke2fs -q -F -t ext4 ${data[0]}`,
+    writeLines(fileOf(guest), settings),
+    `xl create -q ${fileOf(guest)}`,
+  ];
+  await host.must(make.join(" &&\n"));
 }
 
 /**
@@ -223,7 +252,7 @@ function bridgeOf({ network }: XenRunOptions): string {
 }
 
 /** Returns where xl's configuration of the domain is on its first host. */
-function fileOf({ name }: Guest): string {
+export function fileOf({ name }: Guest): string {
   return `/root/${name}.cfg`;
 }
 

@@ -10,6 +10,7 @@ import { pause } from "../waiting.ts";
 import { prepareDebian, startBystanders } from "./debian-host.ts";
 import type { XenImages } from "./dom0-image.ts";
 import { Switch } from "./switch.ts";
+import { makeStore } from "./volume-group.ts";
 import { consolesOf, DATA_DIR, XenHost } from "./xen-host.ts";
 
 export const DAEMON_LOG = "/var/log/sojourn.log";
@@ -52,6 +53,8 @@ export type XenClusterParts = {
   hasWitness?: boolean;
   /** Only the first host has the guests' kernel and ramdisks. The others get them as layers. */
   sendsKernels?: boolean;
+  /** Arriving disks get logical volumes. */
+  hasVolumes?: boolean;
 };
 
 export const WITNESS = "witness";
@@ -117,7 +120,7 @@ export class XenCluster {
         await startBystanders(debians[0]!);
       }
       say("the hosts form a cluster");
-      await cluster.form();
+      await cluster.form(deps);
       return cluster;
     } catch (error) {
       await cluster.stop();
@@ -140,9 +143,14 @@ export class XenCluster {
   /**
    * Forms the cluster with `init`, `invite` and `join`. Resolves when every host believes that all others are alive.
    */
-  async form(): Promise<void> {
+  async form({ hasVolumes }: Pick<XenClusterParts, "hasVolumes"> = {}): Promise<void> {
     const [first, ...others] = this.members as [XenHost, ...XenHost[]];
-    await Promise.all(this.members.map((host) => configure(host, this.members.length > this.hosts.length)));
+    await Promise.all(
+      this.members.map(async (host) => {
+        const xen = hasVolumes ? { volumeGroup: await makeStore(host, { isThin: host !== first }) } : {};
+        await configure(host, { hasWatchdog: this.members.length > this.hosts.length, xen });
+      }),
+    );
     // systemd starts the daemon only on a host that is set up. One without other members can still join another cluster.
     for (const host of [first, ...others.filter(({ isDebian }) => isDebian)])
       await host.must(`sojourn init --data-dir ${DATA_DIR} --json`);
@@ -218,11 +226,14 @@ export async function daemonLog(host: XenHost, lines: number): Promise<string> {
 }
 
 /** Writes the daemon's configuration file before `init` or the first start of the daemon. */
-async function configure(host: XenHost, hasWatchdog: boolean): Promise<void> {
+async function configure(
+  host: XenHost,
+  { hasWatchdog, xen }: { hasWatchdog: boolean; xen: object },
+): Promise<void> {
   const { name, address } = host;
   const places = { control: { listen: `${address}:4701` }, data: { listen: `${address}:4702` } };
   const restart = { afterBootMs: 0, watchdog: hasWatchdog && name !== WITNESS };
-  const text = JSON.stringify({ name, ...places, ...SETTINGS, restart });
+  const text = JSON.stringify({ name, ...places, ...SETTINGS, restart, xen });
   await host.must(`umask 077; mkdir -p ${DATA_DIR} && echo '${text}' >${DATA_DIR}/config.json`);
 }
 

@@ -20,6 +20,7 @@ export type XenRunOptions = {
   blocksPerSecond: number;
   filesPerSecond: number;
   fast?: boolean;
+  volumes?: boolean;
   reboot?: boolean;
   busy?: boolean;
   network?: boolean;
@@ -85,6 +86,12 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     )
     .option("--route <hosts>", "where the VM goes, one name after the other", route, ROUTE)
     .option("--fast", `two hosts: ${FAST_ROUTE.join(",")}`)
+    .addOption(
+      new Option(
+        "--volumes",
+        "instead of the journey: running guests of xl are taken over, and move between volume groups",
+      ).conflicts(["fast", "dom0", "disks", "break", "restart", "try", "network"]),
+    )
     .option("--reboot", "the guest reboots after the first hop, and after what was broken")
     .addOption(
       new Option(
@@ -121,7 +128,8 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const options = command.opts<XenRunOptions>();
   const conflict = conflictIn(options);
   if (conflict !== undefined) command.error(`error: ${conflict}`);
-  const isShort = options.fast || options.break.length > 0 || options.restart || options.try;
+  const isShort =
+    options.fast || options.volumes || options.break.length > 0 || options.restart || options.try;
   const chosen = isShort ? { ...options, route: FAST_ROUTE } : options;
   hopsOf(chosen);
   return chosen;
@@ -140,6 +148,7 @@ function withGuestOptions(command: Command): Command {
 
 /** Whether the domain travels along its route before anything is broken. */
 export function isJourney(options: XenRunOptions): boolean {
+  if (options.volumes) return false;
   return options.fast === true || (options.break.length === 0 && !options.restart && !options.try);
 }
 
