@@ -10,9 +10,8 @@ const WARNING_SHARE = 0.8;
 
 /** Leaves out relays that have no limit. */
 export async function relayQuotas(deps: WayDeps): Promise<RelayQuota[]> {
-  const { self, reach, membership } = deps;
-  const ways = membership.active().map((host) => reach.wayTo(host));
-  const relays = new Set([self, ...ways.flatMap((way) => (way?.kind === "relayed" ? way.relay : []))]);
+  const { self, reach } = deps;
+  const relays = new Set([self, ...reach.usedRelays()]);
   const quotas = [...relays].map(async (relay) => {
     const quota = relay === self ? reach.usage.quota : (await reach.termsOf(relay))?.quota;
     return quota === undefined ? [] : [{ hostName: hostNameOf(deps, relay), ...quota }];

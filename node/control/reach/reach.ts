@@ -137,6 +137,11 @@ export class Reach {
     return this.#relays.candidates().map(({ peer }) => peer);
   }
 
+  /** The members that relay a connection of this host now. */
+  usedRelays(): string[] {
+    return this.#deps.network.connections().flatMap(({ way }) => (way?.kind === "relayed" ? way.relay : []));
+  }
+
   /** Returns the relays that are willing to connect this host to `host`. */
   async relaysTo(host: string): Promise<string[]> {
     const candidates = this.#relays.candidates(host);

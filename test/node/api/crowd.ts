@@ -101,7 +101,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),
     narrowPaths: () => [],
-    reach: { wayTo: () => undefined, usage: {} },
+    reach: { wayTo: () => undefined, usedRelays: () => [], usage: {} },
     isHidden: () => false,
     portsProblem: () => undefined,
     maintain: { store: { records: new Map() }, wallMs: Date.now },
