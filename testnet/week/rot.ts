@@ -26,6 +26,7 @@ export type StoredFile = { path: string; kind: FileKind };
 
 export type Damage = StoredFile & {
   says: string;
+  block: number;
   /** Whether the file still has the wrong bytes. */
   isThere(): boolean;
 };
@@ -95,6 +96,7 @@ export function damage(
   if (isLocked) chmodSync(path, mode);
   return {
     ...file,
+    block,
     says: `${way} at block ${block} of ${path}`,
     isThere: () => existsSync(path) && blockOf(readFileSync(path), block).equals(wrong),
   };

@@ -8,8 +8,8 @@
  * If there is no file of that kind, the step takes another one.
  */
 
-import { rmSync, statSync } from "node:fs";
-import { dirname } from "node:path";
+import { existsSync, rmSync, statSync } from "node:fs";
+import { basename, dirname } from "node:path";
 import type { CheckReport, Want } from "../../../node/contract/api.ts";
 import type { Action } from "../action.ts";
 import { filesOn, readPoint, untilPoint } from "../copies.ts";
@@ -172,9 +172,15 @@ async function afterDamageOnHost(operator: Operator, step: Step, harm: Damage): 
     for (const want of await reportedEverywhere(operator, report)) await followRemedy(operator, want);
     report = await checkCopies(operator, model.vm.owner);
   }
-  expectFound(operator, harm, false);
+  if (!hasBecomeRight(operator, harm)) expectFound(operator, harm, false);
   // A newer point may replace one while it is read.
   await eventually(() => readAllPoints(operator, step.host), 5000);
+}
+
+/** A zeroed block of a replica is right once a recovery point has brought the guest's own zeroes for it. */
+function hasBecomeRight({ model }: Operator, { kind, path, block }: Damage): boolean {
+  const stamps = model.history.present.contents.get(basename(path, ".raw"));
+  return kind === "image" && stamps?.[block] === 0 && existsSync(path) && readImage(path)[block] === 0;
 }
 
 async function useOnHost(operator: Operator, step: Step, harm: Damage): Promise<void> {
