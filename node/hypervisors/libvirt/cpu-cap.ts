@@ -8,7 +8,7 @@ import { z } from "zod";
 import { DEFAULT_PERIOD_US, quotaFor } from "../cpu-quota.ts";
 import { GuardedCap } from "../guarded-cap.ts";
 import type { Libvirt } from "./libvirt.ts";
-import { unlessRefused } from "./libvirt-error.ts";
+import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { elementsAt, parseXml, replaced, textAt } from "./xml.ts";
 
 /** `period` and `quota`: the VM's own settings in `<cputune>`, if it has any. */
@@ -25,8 +25,12 @@ type Deps = { libvirt: Libvirt; runDir: string; socketFolder: string; uuidOf(id:
 /** libvirt counts CPU time in steps of 10 ms. */
 const MEASURE_MS = 500;
 const NO_QUOTA = -1;
+/** libvirt 8 fails to set a negative quota under cgroups v2. Its largest quota means "no limit", too. */
+const QUOTA_MAX = 2 ** 44 - 1;
 const UNDO = `for socket in virtqemud-sock libvirt-sock; do
-  virsh -c "qemu+unix:///system?socket=$1/$socket" schedinfo --live "$2" "vcpu_quota=$3" "vcpu_period=$4" && break
+  for quota in $3; do
+    virsh -c "qemu+unix:///system?socket=$1/$socket" schedinfo --live "$2" "vcpu_quota=$quota" "vcpu_period=$4" && break 2
+  done
 done`;
 
 export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): GuardedCap<LibvirtCapNote> {
@@ -55,16 +59,16 @@ export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): 
         return (vcpus * quota.quotaUs) / quota.periodUs;
       },
       undo: async ({ uuid, quota: quotaUs = NO_QUOTA, period: periodUs = DEFAULT_PERIOD_US }) => {
+        const lifting = libvirt.setVcpuQuota(uuid, { quotaUs, periodUs }).catch((error: unknown) => {
+          if (quotaUs >= 0 || !isRefusal(error)) throw error;
+          return libvirt.setVcpuQuota(uuid, { quotaUs: QUOTA_MAX, periodUs });
+        });
         // Ignore the errors that mean there is no cap: the guest has ended, or libvirt has no cgroups.
-        await unlessRefused(
-          libvirt.setVcpuQuota(uuid, { quotaUs, periodUs }),
-          "noDomain",
-          "operationInvalid",
-        );
+        await unlessRefused(lifting, "noDomain", "operationInvalid");
       },
       undoScript: ({ uuid, quota = NO_QUOTA, period = DEFAULT_PERIOD_US }) => ({
         script: UNDO,
-        values: [socketFolder, uuid, `${quota}`, `${period}`],
+        values: [socketFolder, uuid, quota < 0 ? `${quota} ${QUOTA_MAX}` : `${quota}`, `${period}`],
       }),
     },
     runDir,
@@ -86,7 +90,9 @@ export function withoutCap(
   const changes = (["period", "quota"] as const).flatMap((name) =>
     elementsAt(tune, name).flatMap((element) => {
       const value = note === undefined ? Number(element.text) : note[name];
-      const isDefault = value === undefined || (name === "quota" ? value < 0 : value === DEFAULT_PERIOD_US);
+      const isDefault =
+        value === undefined ||
+        (name === "quota" ? value < 0 || value === QUOTA_MAX : value === DEFAULT_PERIOD_US);
       if (value === undefined || (isDefault && textAt(defined, "cputune", name) === ""))
         return [{ element, by: "" }];
       return note === undefined ? [] : [{ element, by: `<${name}>${value}</${name}>` }];

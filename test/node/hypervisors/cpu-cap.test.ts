@@ -9,6 +9,7 @@ import { beforeEach, describe, expect, it, onTestFinished } from "vitest";
 import { quotaFor } from "../../../node/hypervisors/cpu-quota.ts";
 import { libvirtCpuCap, withoutCap } from "../../../node/hypervisors/libvirt/cpu-cap.ts";
 import { Libvirt } from "../../../node/hypervisors/libvirt/libvirt.ts";
+import { LibvirtError } from "../../../node/hypervisors/libvirt/libvirt-error.ts";
 import { readDomainRef } from "../../../node/hypervisors/libvirt/rpc-protocol.ts";
 import * as xdr from "../../../node/hypervisors/libvirt/xdr.ts";
 import {
@@ -157,6 +158,35 @@ describe("libvirt", () => {
     ]);
   });
 
+  it("lifts the cap with the largest quota if libvirt refuses a negative one, as version 8 does", async () => {
+    const server = new StandInLibvirt(runDir);
+    const libvirt = new Libvirt(runDir);
+    onTestFinished(() => {
+      libvirt.close();
+      server.stop();
+    });
+    const quotas: unknown[] = [];
+    server.handlers.DOMAIN_GET_VCPUS = () => [
+      ...[1, 0, 1].map(xdr.int),
+      xdr.hyper(5e9),
+      xdr.int(0),
+      xdr.int(0),
+    ];
+    server.handlers.DOMAIN_GET_XML_DESC = () => [xdr.string(machine(""))];
+    server.handlers.DOMAIN_SET_SCHEDULER_PARAMETERS_FLAGS = (values) => {
+      readDomainRef(values);
+      const [quota] = values.array((reader) => reader.string() && reader.int() && reader.hyper());
+      if (Number(quota) < 0 || Number(quota) >= 2 ** 44)
+        throw new LibvirtError("Invalid value '-1' for 'cpu.max'", 38);
+      quotas.push(quota);
+      return [];
+    };
+    const cap = libvirtCpuCap({ libvirt, runDir, socketFolder: runDir, uuidOf: async () => ID });
+    await cap.set(ID, WISH);
+    await cap.lift(ID);
+    expect(quotas).toEqual([5000, 17_592_186_044_415]);
+  });
+
   const CAPPED = "<period>500000</period><quota>1000</quota>";
   const LIFTED = "<period>100000</period><quota>-1</quota>";
   it.each([
@@ -169,6 +199,7 @@ describe("libvirt", () => {
       travels: "<shares>5</shares>",
     },
     { what: "a second cap", now: CAPPED, note: { period: 100_000, quota: -1 }, travels: "" },
+    { what: "a cap that libvirt 8 lifted", now: "<quota>17592186044415</quota>", travels: "" },
     { what: "a lifted cap", now: LIFTED, travels: "" },
     { what: "defaults that its definition names", now: LIFTED, defined: LIFTED, travels: LIFTED },
     { what: "its operator's quota", now: CAPPED, travels: CAPPED },
