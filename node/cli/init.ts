@@ -58,6 +58,7 @@ export async function prepareHost(options: HostOptions) {
   const { loadConfig, readConfigFile } = await import("../config/config-file.ts");
   const { configText } = await import("../config/config-text.ts");
   const { loadIdentity, loadOrCreateIdentity } = await import("../network/identity.ts");
+  const { examineClosedPorts } = await import("./doctor/closed-ports.ts");
   const dataDir = dataFolder(options.dataDir);
   const file = configFile(dataDir);
   const key = keyFile(dataDir);
@@ -71,6 +72,7 @@ export async function prepareHost(options: HostOptions) {
   const tooLong = tooLongForDomains(dataDir);
   if (tooLong !== undefined) printWarning(tooLong);
   if (existing !== undefined) for (const doubt of (await loadConfig(dataDir)).doubts) printWarning(doubt);
+  for (const closed of await examineClosedPorts(config)) printWarning(closed);
   const keyCreated = (await loadIdentity(key)) === undefined;
   const identity = await loadOrCreateIdentity(key);
   if (existing === undefined) await writeNew(file, configText(wanted, await reference()));

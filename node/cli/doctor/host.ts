@@ -21,6 +21,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
 import { enforcesSelinux, SELINUX_REASON, SELINUX_REMEDY } from "../../hypervisors/libvirt/selinux.ts";
 import { marksFolder } from "../../hypervisors/marks.ts";
+import { examineClosedPorts } from "./closed-ports.ts";
 import { examineDom0 } from "./dom0.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run, run } from "./finding.ts";
 import { examineHypervisors, SYSTEM_PATHS } from "./hypervisors.ts";
@@ -95,6 +96,7 @@ export async function examineHost(
     ...(await examineVirtualHost(dataDir, { run, root: "/" })),
     control,
     data,
+    ...(await examineClosedPorts(config)),
     mdns,
     ...far,
     ...(await examineNetworks(isUp ? await networksAt(socketPath) : [], { run, root: "/" })),
