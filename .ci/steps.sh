@@ -7,7 +7,7 @@ prepare() {
     need=()
     for tool in nbdinfo:libnbd-bin qemu-io:qemu-utils fio:fio nbdkit:nbdkit lvmconfig:lvm2 \
       qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git openssl:openssl sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap \
-      nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping; do
+      nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping rpmbuild:rpm; do
       command -v "${tool%%:*}" >/dev/null || need+=("${tool##*:}")
     done
     # A C library's headers are only recommended by gcc.

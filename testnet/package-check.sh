@@ -3,6 +3,7 @@
 #
 #   package-check.sh                    in a copy of this machine's Debian, from build to build: `npm run test:long` runs this
 #   package-check.sh bookworm trixie    in fresh roots of these releases, from the released version on; takes 10 minutes
+#   package-check.sh --rpm              the rpm instead, in a copy of this machine's Debian; then with firewalld and ufw
 #
 # Each root is an overlay in memory, in namespaces of its own.
 set -euo pipefail
@@ -16,7 +17,8 @@ if [ "${1-}" = inside ]; then
   ip link set lo up
   mount -t tmpfs none /mnt
   mkdir /mnt/{new,work,root,packages}
-  cp "$PACKAGES"/{first,second,third}.deb testnet/package-steps.sh /mnt/packages
+  cp "$PACKAGES"/{first,second,third}.* "testnet/$STEPS" /mnt/packages
+  [ ! -d "$PACKAGES/firewalls" ] || cp -r "$PACKAGES/firewalls" /mnt/packages
   mount -t overlay none -o "lowerdir=$base,upperdir=/mnt/new,workdir=/mnt/work" /mnt/root
   mount -t proc none /mnt/root/proc
   mount --rbind /dev /mnt/root/dev
@@ -28,11 +30,12 @@ if [ "${1-}" = inside ]; then
   node "$FIRST/node/bin.ts" setup --xen --yes --root /mnt/root --program /opt/sojourn/bin/sojourn >/dev/null
   # No Node but the package's own.
   exec chroot /mnt/root env -i HOME=/root PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive \
-    bash /packages/package-steps.sh
+    bash "/packages/$STEPS"
 fi
 
 # What the first package is built from.
 export FIRST=$PWD
+export STEPS=package-steps.sh
 export PACKAGES=$(mktemp -d)
 trap 'rm -rf "$PACKAGES"' EXIT
 build() { # CHECKOUT NAME
@@ -50,8 +53,19 @@ renumber() {
 }
 check() { # ROOT NAME
   unshare --mount --pid --net --fork --kill-child bash "$0" inside "$1"
-  echo "the Debian package passes on $2"
+  echo "the package passes on $2"
 }
+
+if [ "${1-}" = --rpm ]; then
+  npm run -s package:rpm -- --output "$PACKAGES" --package-version 1 2 3 >/dev/null
+  for each in 1:first 2:second 3:third; do mv "$PACKAGES/sojourn-${each%:*}-"*.rpm "$PACKAGES/${each#*:}.rpm"; done
+  check / "this Debian, with rpm"
+  mkdir -p "$PACKAGES/firewalls/partial"
+  apt-get install -qq --download-only --reinstall --no-install-recommends -o "Dir::Cache::Archives=$PACKAGES/firewalls" \
+    -o APT::Sandbox::User=root firewalld ufw >/dev/null
+  STEPS=firewall-steps.sh check / "this Debian, with firewalld and ufw"
+  exit
+fi
 
 build . second
 renumber second third 99

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Works with the Debian package as an administrator does, in a root of its own: package-check.sh makes it and runs this there.
+# Works with the .deb or the .rpm as an administrator does, in a root of its own: package-check.sh makes it and runs this there.
 # /packages has three versions, `first`, `second` and `third`. The first one may be a released version.
 set -euo pipefail
 cd /
@@ -8,8 +8,16 @@ UNITS=/etc/systemd/system
 SCRIPT=/etc/xen/scripts/block-sojourn
 DAEMON=
 fail() { echo "package: $*" >&2; exit 1; }
-apt_get() { apt-get "$@" </dev/null >/tmp/apt.log 2>&1; }
-install() { apt_get install -y --no-install-recommends --allow-downgrades "/packages/$1.deb" || { cat /tmp/apt.log; fail "apt does not install the $1 version"; }; }
+logged() { "$@" </dev/null >/tmp/package.log 2>&1; }
+if [ -e /packages/first.rpm ]; then
+  # Debian's own packages are not in rpm's database.
+  add() { logged rpm --upgrade --nodeps "/packages/$1.rpm"; }
+  remove() { logged rpm --erase sojourn; }
+else
+  add() { logged apt-get install -y --no-install-recommends --allow-downgrades "/packages/$1.deb"; }
+  remove() { logged apt-get remove -y "$@" sojourn; }
+fi
+install() { add "$1" || { cat /tmp/package.log; fail "the $1 version is not installed"; }; }
 up() { # [OPTION…]
   # With the umask, environment and limits of the package's unit, as systemd would start it.
   settings=$(sed -n 's/^UMask=/umask /p; s/^Environment=/export /p; s/^LimitNOFILE=\(.*\)/ulimit -n \1 || true/p' /usr/lib/systemd/system/sojourn.service)
@@ -25,7 +33,7 @@ same_host() { [ "$(host)" = "$HOST" ] || fail "$1: the daemon is another host"; 
 mv /var/lib/sojourn /disk
 ln -s /disk /var/lib/sojourn
 install first
-grep -q 'Next: "sojourn init"' /tmp/apt.log || { cat /tmp/apt.log; fail "nobody says what comes next"; }
+grep -q 'Next: "sojourn init"' /tmp/package.log || { cat /tmp/package.log; fail "nobody says what comes next"; }
 [ ! -e $UNITS/sojourn.service ] || fail "the unit that \`setup\` wrote is still there, and hides the package's"
 grep -q 'ExecStart=/usr/bin/sojourn up' /usr/lib/systemd/system/sojourn.service || fail "no unit"
 [ -x $SCRIPT ] || fail "no script for xl"
@@ -51,11 +59,11 @@ ended
 up --existing-host
 sojourn verify web >/dev/null || fail "the domain did not survive the new daemon"
 
-apt_get remove -y sojourn && fail "removed under a domain whose disk the daemon serves"
-grep -q 'web are served by the daemon' /tmp/apt.log || { cat /tmp/apt.log; fail "nobody says why it stays"; }
+remove && fail "removed under a domain whose disk the daemon serves"
+grep -q 'web are served by the daemon' /tmp/package.log || { cat /tmp/package.log; fail "nobody says why it stays"; }
 [ -L /var/lib/sojourn ] || fail "the refused removal has taken the link to the data folder away"
 sojourn stop web >/dev/null
-apt_get remove -y sojourn || { cat /tmp/apt.log; fail "it cannot be removed"; }
+remove || { cat /tmp/package.log; fail "it cannot be removed"; }
 ended
 [ -L /var/lib/sojourn ] || fail "the removal has deleted the link to the data folder"
 
@@ -76,12 +84,14 @@ grep -q 'up --data-dir /srv/other --existing-host$' $UNITS/sojourn.service || fa
 up --data-dir /srv/other
 sojourn create mail --hypervisor wasm --memory 8MiB --vbd root=16MiB --workload web >/dev/null
 unset SOJOURN_DATA
-apt_get remove -y sojourn && fail "removed under a domain of a daemon with another data folder"
+remove && fail "removed under a domain of a daemon with another data folder"
 SOJOURN_DATA=/srv/other sojourn stop mail >/dev/null
 
-apt_get purge -y sojourn || { cat /tmp/apt.log; fail "it cannot be purged"; }
+remove --purge || { cat /tmp/package.log; fail "it cannot be purged"; }
 ended
 [ ! -e /usr/lib/sojourn ] || fail "/usr/lib/sojourn is still there"
 left=$(find /etc -name '*sojourn*' ! -path '/etc/xen/sojourn')
+# rpm has no purge: what `setup` wrote stays, but nothing is started any more.
+[ ! -e /packages/first.rpm ] || left=$(find $UNITS -type l -name '*sojourn*')
 [ -z "$left" ] || fail "the purge leaves $left"
 ls /var/lib/sojourn/vbds/*/* >/dev/null 2>&1 || fail "the purge has deleted the disks"

@@ -12,6 +12,7 @@ import { isPackaged, PACKAGED_PROGRAM } from "../config/package-places.ts";
 import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
+import { OS_RELEASE, usesDnf } from "../system/package-manager.ts";
 import { runProgram } from "../system/run.ts";
 import { addCommand } from "./command.ts";
 import type { Finding } from "./doctor/finding.ts";
@@ -65,7 +66,11 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   const root = resolve(options.root);
   const hasPackage = isPackaged(root);
   if (options.undo && hasPackage)
-    throw new UsageError("the Debian package has set up this host; `apt remove sojourn` removes that");
+    throw new UsageError(
+      usesDnf(join(root, OS_RELEASE))
+        ? "the rpm package has set up this host; `dnf remove sojourn` removes that"
+        : "the Debian package has set up this host; `apt remove sojourn` removes that",
+    );
   const forXen = options.xen === true || hasXen(root);
   const isNamed = command.getOptionValueSource("dataDir") === "cli";
   const dataDir = hasPackage && !isNamed ? packagedDataFolder(root) : dataFolder(options.dataDir);

@@ -19,6 +19,7 @@ import { optionsOf } from "./config-flags.ts";
 import { issueTexts } from "./config-issues.ts";
 import { isLoopback, parseListen } from "./listen.ts";
 import { Protect } from "./protect-settings.ts";
+import { DEFAULT_QEMU, qemuExecutable } from "./qemu-executable.ts";
 import { choice, List, Milliseconds, option, Path, Rate, Size, sizeFrom, tidy } from "./setting-types.ts";
 import { checkSocketPath, defaultDataDir } from "./socket-path.ts";
 
@@ -265,9 +266,9 @@ const Wasm = z.strictObject({
 });
 
 const Qemu = z.strictObject({
-  executable: option(Path.default("qemu-system-x86_64"), {
+  executable: option(Path.default(DEFAULT_QEMU), {
     description: "the QEMU that runs qemu VMs: 6.2 or newer; 9.0 or newer without KVM",
-    reason: "what Debian's package installs",
+    reason: "what Debian's package installs; a host without it uses RHEL's /usr/libexec/qemu-kvm",
     placeholder: "path",
   }),
   acceleration: option(choice("kvm", "tcg").default("kvm"), {
@@ -482,6 +483,7 @@ export function parseConfig(value: unknown, source: string): NodeConfig {
   const { api, control, data, ...rest } = result.data;
   return {
     ...rest,
+    qemu: { ...rest.qemu, executable: qemuExecutable(rest.qemu.executable) },
     control: announcing(control),
     data: announcing(data),
     api: { socketPath: api.socketPath ?? join(rest.dataDir, "api.sock") },

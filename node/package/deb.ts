@@ -1,141 +1,23 @@
-/**
- * `npm run package:deb`: makes a Debian package of this checkout, for the processor of this machine. It contains the program as
- * npm installs it, with its Node, so that the host needs neither npm nor a Node of its own.
- */
+/** `npm run package:deb`: makes a package of this checkout for Debian and Ubuntu. */
 
 import { execFileSync } from "node:child_process";
-import {
-  chmodSync,
-  cpSync,
-  existsSync,
-  globSync,
-  mkdirSync,
-  mkdtempSync,
-  readdirSync,
-  readFileSync,
-  rmdirSync,
-  rmSync,
-  writeFileSync,
-} from "node:fs";
-import { tmpdir } from "node:os";
-import { dirname, join, resolve } from "node:path";
-import { fileURLToPath } from "node:url";
-import { gzipSync } from "node:zlib";
-import { Command } from "commander";
-import { PACKAGED_PROGRAM, PROGRAM_FOLDER } from "../config/package-places.ts";
-import { VERSION } from "../version.ts";
-import { buildVersion } from "./build-version.ts";
+import { globSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+import { UFW_PROFILE } from "../config/firewall-files.ts";
+import { type Build, DESCRIPTION, GLIBC_MIN, makePackages, SUMMARY, write } from "./file-tree.ts";
 import { hostFiles } from "./host-files.ts";
 import { maintainerScripts } from "./maintainer-scripts.ts";
 
-const ROOT = fileURLToPath(new URL("../..", import.meta.url));
-const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64", arm64: "arm64" };
-
-type Manifest = { dependencies?: object; optionalDependencies?: object };
-type Options = { output: string; packageVersion?: string };
-
-function main(): void {
-  const { output, packageVersion = buildVersion(ROOT, VERSION) } = new Command("package:deb")
-    .description("makes a Debian package of this checkout")
-    .option("--output <folder>", "where the package goes", ".")
-    .option(
-      "--package-version <version>",
-      "its version (default: the release, and when its sources were changed last)",
-    )
-    .parse()
-    .opts<Options>();
-  const architecture = ARCHITECTURES[process.arch];
-  if (architecture === undefined) throw new Error(`there is no Node for Debian on ${process.arch}`);
-  // The files have the same modes on the host as here, where every user has to be able to read them.
-  process.umask(0o022);
-  const work = mkdtempSync(join(tmpdir(), "sojourn-deb-"));
-  try {
-    const tree = join(work, "tree");
-    installProgram(work, tree);
-    writeTexts(tree);
-    writeControl(tree, { version: packageVersion, architecture });
-    mkdirSync(output, { recursive: true });
-    const file = resolve(output, `sojourn_${packageVersion}_${architecture}.deb`);
-    // A higher compression takes minutes, and makes the package only a tenth smaller.
-    const options = ["--root-owner-group", "-Zxz", "-z1", "--build"];
-    execFileSync("dpkg-deb", [...options, tree, file], { stdio: ["ignore", "ignore", "inherit"] });
-    process.stdout.write(`${file}\n`);
-  } finally {
-    rmSync(work, { recursive: true, force: true });
-  }
+function pack(build: Build): string {
+  writeControl(build);
+  const file = join(build.output, `sojourn_${build.version}_${build.architecture}.deb`);
+  // A higher compression takes minutes, and makes the package only a tenth smaller.
+  const options = ["--root-owner-group", "-Zxz", "-z1", "--build"];
+  execFileSync("dpkg-deb", [...options, build.tree, file], { stdio: ["ignore", "ignore", "inherit"] });
+  return file;
 }
 
-/**
- * The packages that the program's files import. All other packages are already bundled into these files. See
- * `external` in rolldown.config.ts.
- */
-const IMPORTED = ["level", "koffi", "@node-rs/crc32"];
-
-/** Installs the packed program with npm, as users do, and removes files that the program does not need. */
-function installProgram(work: string, tree: string): void {
-  const folder = join(tree, PROGRAM_FOLDER);
-  mkdirSync(folder, { recursive: true });
-  const npm = (args: readonly string[], cwd: string): string =>
-    execFileSync("npm", args, { cwd, encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] });
-  const file = npm(["pack", "--silent", "--pack-destination", work], ROOT).trim().split("\n").at(-1)!;
-  writeFileSync(join(folder, "package.json"), "{}");
-  npm(
-    ["install", "--no-audit", "--no-fund", "--no-package-lock", "--loglevel=error", join(work, file)],
-    folder,
-  );
-  const modules = join(folder, "node_modules");
-  const needed = new Set(["sojourn", "node", `node-linux-${process.arch}`]);
-  for (const name of IMPORTED) addNeeded(modules, name, needed);
-  for (const path of globSync(["*", ".*", "@*/*"], { cwd: modules }))
-    if (!needed.has(path) && !/^@[^/]+$/.test(path)) rmSync(join(modules, path), { recursive: true });
-  for (const scope of globSync("@*", { cwd: modules }))
-    if (readdirSync(join(modules, scope)).length === 0) rmdirSync(join(modules, scope));
-  rmSync(join(folder, "package.json"));
-}
-
-/** Adds the package `name` and all packages on which it depends to `needed`. */
-function addNeeded(modules: string, name: string, needed: Set<string>): void {
-  const file = join(modules, name, "package.json");
-  // If the file is missing, this is an optional package for another processor.
-  if (needed.has(name) || !existsSync(file)) return;
-  needed.add(name);
-  const { dependencies = {}, optionalDependencies = {} } = JSON.parse(readFileSync(file, "utf8")) as Manifest;
-  for (const each of Object.keys({ ...dependencies, ...optionalDependencies }))
-    addNeeded(modules, each, needed);
-}
-
-/**
- * Writes everything besides the program itself: the script that starts it, the files that a host needs, the manual
- * page, and the completion scripts of the shells.
- */
-function writeTexts(tree: string): void {
-  const modules = `${PROGRAM_FOLDER}/node_modules`;
-  const program = `${modules}/node/bin/node ${modules}/sojourn/dist/node/bin.js`;
-  write(tree, PACKAGED_PROGRAM, `#!/bin/sh\nexec ${program} "$@"\n`, 0o755);
-  const { files, folders } = hostFiles();
-  for (const { path, mode } of folders) {
-    mkdirSync(join(tree, path), { recursive: true });
-    chmodSync(join(tree, path), mode);
-  }
-  // Skip the files in /etc: `sojourn setup` writes them when the package is configured.
-  for (const { path, text, mode } of files) if (!path.startsWith("/etc/")) write(tree, path, text, mode);
-  const manual = readFileSync(join(ROOT, "docs/reference/sojourn.1"));
-  write(tree, "/usr/share/man/man1/sojourn.1.gz", gzipSync(manual, { level: 9 }), 0o644);
-  const completions = {
-    bash: "/usr/share/bash-completion/completions/sojourn",
-    zsh: "/usr/share/zsh/vendor-completions/_sojourn",
-    fish: "/usr/share/fish/vendor_completions.d/sojourn.fish",
-  };
-  const [node, executable] = program.split(" ").map((path) => join(tree, path)) as [string, string];
-  for (const [shell, path] of Object.entries(completions))
-    write(tree, path, execFileSync(node, [executable, "completion", shell]), 0o644);
-  cpSync(join(ROOT, "LICENSE"), join(tree, "/usr/share/doc/sojourn/copyright"), { recursive: true });
-}
-
-function writeControl(
-  tree: string,
-  { version, architecture }: { version: string; architecture: string },
-): void {
+function writeControl({ tree, version, architecture }: Build): void {
   const bytes = globSync("**/*", { cwd: tree, withFileTypes: true })
     .filter((entry) => entry.isFile())
     .reduce((sum, { parentPath, name }) => sum + readFileSync(join(parentPath, name)).byteLength, 0);
@@ -144,26 +26,24 @@ Version: ${version}
 Architecture: ${architecture}
 Maintainer: The Sojourn project <sojourn@localhost>
 Installed-Size: ${Math.ceil(bytes / 1024)}
-Depends: libc6 (>= 2.36), libstdc++6, init-system-helpers, iproute2
+Depends: libc6 (>= ${GLIBC_MIN}), libstdc++6, init-system-helpers, iproute2
 Recommends: kmod, udev, dnsmasq-base, nftables
 Suggests: xen-utils, qemu-system-x86, qemu-utils
 Section: admin
 Priority: optional
-Description: live migration, replication and failover for VMs with local disks
- Sojourn migrates running QEMU, libvirt and Xen virtual machines with their
- disks, without shared storage. Moving back sends only the changed blocks.
- Every host answers for the whole cluster; there is no controller.
+Description: ${SUMMARY}
+${DESCRIPTION.replace(/^/gm, " ")}
 `;
   write(tree, "/DEBIAN/control", control, 0o644);
+  write(tree, "/DEBIAN/conffiles", `${UFW_PROFILE}\n`, 0o644);
   for (const [name, text] of Object.entries(maintainerScripts(hostFiles().formerPaths)))
     write(tree, `/DEBIAN/${name}`, text, 0o755);
 }
 
-function write(tree: string, path: string, contents: string | Uint8Array, mode: number): void {
-  const file = join(tree, path);
-  mkdirSync(dirname(file), { recursive: true });
-  writeFileSync(file, contents);
-  chmodSync(file, mode);
-}
-
-main();
+makePackages({
+  name: "deb",
+  architectures: { x64: "amd64", arm64: "arm64" },
+  zshFolder: "/usr/share/zsh/vendor-completions",
+  licenseFile: "/usr/share/doc/sojourn/copyright",
+  pack,
+});

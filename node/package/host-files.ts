@@ -1,5 +1,5 @@
 /**
- * The files that a host with the Debian package needs besides the program. They are the same that `sojourn setup --xen`
+ * The files that a host with the .deb or the .rpm needs besides the program. They are the same that `sojourn setup --xen`
  * writes, but lie in the folders that belong to packages. If the administrator has files of the same names in /etc,
  * those are used instead.
  */

@@ -1,5 +1,5 @@
 /**
- * The scripts that dpkg runs when the package is installed, updated or removed. The daemon is restarted, but never the
+ * The scripts that dpkg and rpm run when the package is installed, updated or removed. The daemon is restarted, but never the
  * unit `sojourn-domains`, because stopping it would end the host's VMs. Guests run on, but a VM with automatic failover
  * only while its lease lasts: the fencing process ends it if the daemon stays away for longer
  * (docs/guides/failover.md).
@@ -11,6 +11,7 @@ import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "../config/package-places
 import { blockScriptEntry } from "../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../hypervisors/xen/vif-script.ts";
 import { MARK } from "../system/marked-file.ts";
+import type { HostFiles } from "./host-files.ts";
 
 const UNITS = `${DAEMON_UNIT} ${DOMAINS_UNIT}`;
 const HAS_SYSTEMD = "[ -d /run/systemd/system ]";
@@ -35,26 +36,7 @@ const REMOVE_OURS = `remove_ours() {
 }
 `;
 
-export function maintainerScripts(
-  formerPaths: readonly string[],
-): Record<"preinst" | "postinst" | "prerm" | "postrm", string> {
-  const links = formerPaths.filter((path) => path.includes(".wants/"));
-  return {
-    preinst: script(RESTORE_LINK),
-    postinst: script(`${RESTORE_LINK}
-if [ "$1" = configure ]; then
-  # Files in /etc that hide the package's make room for them, unless somebody has changed them.
-  ${PACKAGED_PROGRAM} setup --service --yes >/dev/null || true
-  for link in ${links.join(" ")}; do
-    # A link that "setup" made leads nowhere once its unit is gone.
-    if [ -L "$link" ] && [ ! -e "$link" ]; then rm "$link"; fi
-  done
-  deb-systemd-helper unmask ${UNITS} >/dev/null || true
-  for unit in ${UNITS}; do
-    if deb-systemd-helper --quiet was-enabled "$unit"; then deb-systemd-helper enable "$unit" >/dev/null || true
-    else deb-systemd-helper update-state "$unit" >/dev/null || true; fi
-  done
-  if ${HAS_SYSTEMD}; then
+const RESTART = `  if ${HAS_SYSTEMD}; then
     systemctl daemon-reload || true
     # The kernel modules of the package's list, which are otherwise loaded at the next boot.
     systemctl restart systemd-modules-load.service || true
@@ -64,12 +46,10 @@ if [ "$1" = configure ]; then
   if [ -e /run/udev/control ]; then udevadm control --reload || true; fi
   if [ ! -e ${PACKAGED_DATA_FOLDER}/config.json ] && [ ! -e ${UNIT_FOLDER}/${DAEMON_UNIT} ]; then
     echo 'Next: "sojourn init" or "sojourn join", then "systemctl start sojourn sojourn-domains".'
-  fi
-fi
-`),
-    prerm: script(`
-if [ "$1" = remove ]; then
-  ${PACKAGED_PROGRAM} down --all --if-unneeded
+  fi`;
+
+/** Fails, and so prevents the removal, while a running VM needs a daemon. */
+const STOP = `  ${PACKAGED_PROGRAM} down --all --if-unneeded
   if ${HAS_SYSTEMD}; then
     # Stopping this unit ends the host's VMs. Here they stay as they are, also under the unit of an earlier version.
     drop_in=/run/systemd/system/${DOMAINS_UNIT}.d
@@ -78,7 +58,71 @@ if [ "$1" = remove ]; then
     systemctl daemon-reload || true
     systemctl stop ${UNITS} || true
     rm -rf "$drop_in"
+  fi`;
+
+function isLink(path: string): boolean {
+  return path.includes(".wants/");
+}
+
+function replaceFormerFiles(formerPaths: readonly string[]): string {
+  return `  # Files in /etc that hide the package's make room for them, unless somebody has changed them.
+  ${PACKAGED_PROGRAM} setup --service --yes >/dev/null || true
+  for link in ${formerPaths.filter(isLink).join(" ")}; do
+    # A link that "setup" made leads nowhere once its unit is gone.
+    if [ -L "$link" ] && [ ! -e "$link" ]; then rm "$link"; fi
+  done`;
+}
+
+/**
+ * rpm passes the number of versions that stay installed. The scripts make the folders, because rpm would delete a link
+ * that stands in the place of a folder of the package.
+ */
+export function rpmScripts({ folders, formerPaths }: HostFiles): Record<"post" | "preun" | "postun", string> {
+  const makeFolders = folders.map(
+    ({ path, mode }) => `[ -e ${path} ] || install -d -m ${mode.toString(8)} ${path} || true`,
+  );
+  return {
+    post: script(`${makeFolders.join("\n")}
+${replaceFormerFiles(formerPaths)}
+if [ "$1" = 1 ]; then systemctl --no-reload --quiet enable ${UNITS} || true; fi
+${RESTART}
+`),
+    preun: script(`if [ "$1" = 0 ]; then
+${STOP}
+  systemctl --no-reload --quiet disable ${UNITS} || true
+fi
+`),
+    postun: script(`${REMOVE_OURS}
+if [ "$1" = 0 ]; then
+  remove_ours ${limitFiles().join(" ")}
+  if ls ${PACKAGED_DATA_FOLDER}/networks/undo/*.sh >/dev/null 2>&1; then
+    echo 'The bridges and links of the networks stay for the running VMs. A reboot removes them.'
   fi
+fi
+if ${HAS_SYSTEMD}; then systemctl daemon-reload || true; fi
+`),
+  };
+}
+
+export function maintainerScripts(
+  formerPaths: readonly string[],
+): Record<"preinst" | "postinst" | "prerm" | "postrm", string> {
+  return {
+    preinst: script(RESTORE_LINK),
+    postinst: script(`${RESTORE_LINK}
+if [ "$1" = configure ]; then
+${replaceFormerFiles(formerPaths)}
+  deb-systemd-helper unmask ${UNITS} >/dev/null || true
+  for unit in ${UNITS}; do
+    if deb-systemd-helper --quiet was-enabled "$unit"; then deb-systemd-helper enable "$unit" >/dev/null || true
+    else deb-systemd-helper update-state "$unit" >/dev/null || true; fi
+  done
+${RESTART}
+fi
+`),
+    prerm: script(`
+if [ "$1" = remove ]; then
+${STOP}
   if [ -L ${PACKAGED_DATA_FOLDER} ]; then mv -T ${PACKAGED_DATA_FOLDER} ${LINK_ASIDE}; fi
 fi
 # The first version with a package takes all that follows --data-dir for the folder's name.
@@ -86,7 +130,7 @@ if [ "$1" = upgrade ] && dpkg --compare-versions "$2" le 0.1.0 && [ -e ${UNIT_FO
   sed -i 's/^\\(ExecStart=.* up --data-dir .*\\) --existing-host$/\\1/' ${UNIT_FOLDER}/${DAEMON_UNIT}
 fi
 `),
-    postrm: script(afterRemoval(formerPaths.filter((path) => !links.includes(path)))),
+    postrm: script(afterRemoval(formerPaths.filter((path) => !isLink(path)))),
   };
 }
 

@@ -19,6 +19,7 @@ import {
   whyTooOld,
 } from "../../hypervisors/qemu/version.ts";
 import { XEN_CAPABILITIES, xenRole } from "../../hypervisors/xen/dom0.ts";
+import { installCommand, OS_RELEASE } from "../../system/package-manager.ts";
 import { type Finding, type Run, run } from "./finding.ts";
 
 /** The oldest QEMU that `npm run kvm` runs, that of Debian 12. */
@@ -38,7 +39,7 @@ export const SYSTEM_PATHS: SystemPaths = {
   cpuinfo: "/proc/cpuinfo",
   xenCapabilities: XEN_CAPABILITIES,
   modules: "/",
-  osRelease: "/etc/os-release",
+  osRelease: OS_RELEASE,
 };
 
 type Deps = { run: Run; paths: SystemPaths };
@@ -173,7 +174,7 @@ async function examineQemuImg({ run }: Pick<Deps, "run">): Promise<Finding> {
     state: "limited",
     found: "none",
     costs: "images that are not raw cannot be taken over (`create --image FILE --flatten`)",
-    remedy: "apt-get install qemu-utils",
+    remedy: installCommand(["qemu-utils"]),
   };
 }
 
@@ -184,7 +185,7 @@ export async function examineXen(xl: string, { run, paths }: Deps): Promise<Find
   if (role !== "dom0") {
     const found =
       role === undefined ? "this host does not run on Xen" : "this is a guest of Xen, not its dom0";
-    const remedy = "to run Xen VMs here: apt-get install xen-system-amd64, and reboot";
+    const remedy = `to run Xen VMs here: ${installCommand(["xen-system-amd64"], paths.osRelease)}, and reboot`;
     return { what, state: "missing", found, costs, remedy };
   }
   const info = await run(xl, ["info"]);
@@ -224,7 +225,7 @@ export async function examineXenQemu({ run, paths }: Deps): Promise<Finding[]> {
     if (version !== undefined) return [{ what, state: "ok", found: `${version} (${path})` }];
   }
   const costs = "HVM guests, and guests with qdisk disks, cannot run here";
-  return [{ what, state: "missing", found: "none", costs, remedy: "apt-get install qemu-system-xen" }];
+  return [{ what, state: "missing", found: "none", costs, remedy: installCommand(["qemu-system-xen"]) }];
 }
 
 const MODULES = [
@@ -267,7 +268,7 @@ export async function examineTracker({
   try {
     library();
   } catch {
-    return { what, state: "limited", found: "no libbpf.so.1", costs, remedy: "apt-get install libbpf1" };
+    return { what, state: "limited", found: "no libbpf.so.1", costs, remedy: installCommand(["libbpf1"]) };
   }
   return { what, state: "ok", found: `by kernel ${release}, with eBPF` };
 }
@@ -326,7 +327,7 @@ export async function howToInstallQemu(
   }
   if (own !== undefined && isOlder(own, least))
     return `${needed}, and this distribution ships ${textOf(own)}; ${OTHERWISE}`;
-  return `${needed}: ${toType`apt-get install ${PACKAGE}`}; or ${OTHERWISE}`;
+  return `${needed}: \`${installCommand([PACKAGE], osReleasePath)}\`; or ${OTHERWISE}`;
 }
 
 type Options = Pick<NodeConfig["qemu"], "executable" | "user">;
