@@ -8,6 +8,7 @@ import type { NetworkHost, NetworkRow } from "../../contract/api.ts";
 import { ControlClient } from "../../contract/client.ts";
 import { dnsPortRemedy, exitWords } from "../../contract/network-words.ts";
 import { blockingMs, DEFAULT_ROUTE, listeners, routes } from "../../system/interfaces.ts";
+import { installCommand, type PackageName } from "../../system/package-manager.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run } from "./finding.ts";
 import { closedTo, type Filter, filtersOf, type Packet } from "./firewall.ts";
 
@@ -249,11 +250,11 @@ function examineDnsPort({ name, subnet }: OwnNetwork, { root }: Probes): Finding
 }
 
 async function examineGatewayPrograms({ run }: Probes): Promise<Finding[]> {
-  const packages: string[] = [];
+  const packages: PackageName[] = [];
   if ((await run("dnsmasq", ["--version"])) === undefined) packages.push("dnsmasq-base");
   if ((await run("nft", ["--version"])) === undefined) packages.push("nftables");
   if (packages.length === 0) return [];
-  const [found, remedy] = [`no ${packages.join(", no ")}`, toType`apt install ${packages}`];
+  const [found, remedy] = [`no ${packages.join(", no ")}`, `\`${installCommand(packages)}\``];
   return [
     { what: "gateway", state: "limited", found, costs: "this host cannot be a network's gateway", remedy },
   ];
