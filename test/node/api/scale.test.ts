@@ -1,5 +1,6 @@
 /** Tests clusters and hosts ten times as large as usual, with real records. */
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { afterEach, describe, expect, test, vi } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { showDomain } from "../../../node/api/domains/domain-detail.ts";
@@ -24,19 +25,30 @@ const all = new GossipHosts();
 afterEach(() => vi.restoreAllMocks());
 
 test("`status` goes through all hosts and domains as often among 1000 domains as among 20", async () => {
-  const walks = [
-    vi.spyOn(HostPlacements.prototype, "views"),
-    vi.spyOn(HostMembership.prototype, "views"),
-    vi.spyOn(HostMembership.prototype, "active"),
-    vi.spyOn(Peers.prototype, "views"),
+  // The hosts' timers call these methods too. Only the calls that `status` causes count.
+  const tally = new AsyncLocalStorage<number[]>();
+  const walks: [object, string][] = [
+    [HostPlacements.prototype, "views"],
+    [HostMembership.prototype, "views"],
+    [HostMembership.prototype, "active"],
+    [Peers.prototype, "views"],
   ];
+  for (const [index, [prototype, name]] of walks.entries()) {
+    const methods = prototype as Record<string, () => unknown>;
+    const walk = methods[name]!;
+    vi.spyOn(methods, name).mockImplementation(function (this: unknown, ...args) {
+      const calls = tally.getStore();
+      if (calls !== undefined) calls[index]!++;
+      return walk.apply(this, args);
+    });
+  }
   const walksAmong = async (crowd: Crowd): Promise<number[]> => {
     try {
       const handlers = await crowdHandlers(all, crowd);
-      vi.clearAllMocks();
-      const { counts } = await handlers.status({}, USER_CALL);
+      const calls = walks.map(() => 0);
+      const { counts } = await tally.run(calls, () => handlers.status({}, USER_CALL));
       expect(counts).toMatchObject({ hosts: crowd.hosts, domains: (crowd.hosts - 1) * crowd.domainsEach });
-      return walks.map(({ mock }) => mock.calls.length);
+      return [...calls];
     } finally {
       await all.stop();
     }
