@@ -40,12 +40,20 @@ async function drainHost(operator: Operator, step: Step, env: Record<string, str
   vm.isDrained = true;
 }
 
-/** Types `undrain`, which starts what `drain` has shut down. */
+/** Types `undrain`, which starts what `drain` has shut down. With `--back` it fetches what `drain` has moved. */
 async function undrainHost(operator: Operator, step: Step): Promise<void> {
   const { model } = operator;
   const { vm } = model;
-  if (!(await operator.succeeds(step, { mustWork: model.isWell(step.host) }))) return;
+  const fetches = step.words.includes("--back");
+  // A VM cannot return from a host that is down.
+  const isExcused = async (): Promise<boolean> => fetches && !model.hasOwner;
+  const { code, text } = await operator.type(step, {
+    mustWork: model.isWell(step.host) && !(fetches && model.full.has(vm.owner)),
+    isExcused,
+  });
+  if (code !== 0) return;
   model.drained.delete(step.host);
+  if (text.includes(`returned ${vm.name}`)) return model.movedTo(step.host);
   if (step.host !== vm.owner) return;
   if (vm.isDrained || (vm.state === "crashed" && step.words.includes("--crashed"))) vm.state = "running";
   vm.isDrained = false;
