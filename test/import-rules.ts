@@ -56,7 +56,6 @@ export const CLI_MAY_IMPORT = [
   "node/contract/unlisted.ts",
   "protocol/names.ts",
   "node/contract/nearest-host.ts",
-  "node/contract/replication-notes.ts",
   "node/contract/network-words.ts",
   "node/contract/network-dependence.ts",
   "node/contract/replication-notes.ts",
@@ -95,6 +94,8 @@ export const CLI_MAY_IMPORT = [
   "node/network/identity.ts",
   "node/config/listen.ts",
   "node/config/package-places.ts",
+  "node/config/firewall-files.ts",
+  "node/system/package-manager.ts",
   "node/daemon.ts",
   "node/control/cluster/local.ts",
   // For `operator-key` and `revoke`, which sign with a key that the daemon must never see.
