@@ -44,15 +44,13 @@ export type FrameSource =
 
 /**
  * The speed of a link. `isAssumed`: too little was sent to measure it, so it is a guess. `isAtLeast`: the link was not
- * kept busy, and may be faster. `isNear`: the other host is probably at the same site. `dipBytesPerSecond`:
- * the latest measurement, if it was ignored as the effect of a busy host.
+ * kept busy, and may be faster. `isNear`: the other host is probably at the same site.
  */
 export type Pace = {
   bytesPerSecond: number;
   isAssumed?: boolean;
   isAtLeast?: boolean;
   isNear?: boolean;
-  dipBytesPerSecond?: number;
 };
 
 /**

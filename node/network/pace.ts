@@ -47,7 +47,7 @@ export class PaceMeter {
       if (rates.length > RECENT.count) rates.shift();
     }
     const usual = rates.toSorted((a, b) => b - a)[Math.floor((rates.length - 1) * RECENT.share)]!;
-    return latest < usual * DIP_SHARE ? { ...pace, bytesPerSecond: usual, dipBytesPerSecond: latest } : pace;
+    return latest < usual * DIP_SHARE ? { ...pace, bytesPerSecond: usual } : pace;
   }
 
   #watchClogging({ busyMs = 0, bytesAcked }: Measured, atMs: number): void {

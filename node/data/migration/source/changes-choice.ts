@@ -18,6 +18,8 @@ const LASTING_MS = 1_000;
 export type ChangesDeps = {
   pace(): Pace | undefined;
   limiter: Pick<RateLimiter, "bytesPerSecond">;
+  /** How many bytes of the stream the destination takes in a second. */
+  takenPerSecond(): number;
   /** Whether the predicted pause is longer than the goal. */
   isPauseTooLong(): boolean;
   nowMs(): number;
@@ -35,9 +37,10 @@ export class ChangesChoice {
   wantsChanges(resentBytes: number): boolean {
     const { limiter, isPauseTooLong } = this.#deps;
     const [pace, nowMs] = [this.#deps.pace(), this.#deps.nowMs()];
-    // If a busy guest would be throttled, trust even a brief drop in link speed: a slow tunnel gives no other sign.
-    if (pace?.dipBytesPerSecond !== undefined && resentBytes >= BUSY_RESENT_BYTES && isPauseTooLong())
-      return isSlowerThanComparing({ ...pace, bytesPerSecond: pace.dipBytesPerSecond }, limiter);
+    // If a busy guest would be throttled, judge by what arrives: the kernel sees only the way to a tunnel's near end.
+    const isBusy = resentBytes >= BUSY_RESENT_BYTES && isPauseTooLong();
+    if (isBusy && isSlowerThanComparing({ bytesPerSecond: this.#deps.takenPerSecond() }, limiter))
+      return true;
     const isWorthIt = resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing;
     this.#slowSinceMs = isWorthIt(pace, limiter) ? (this.#slowSinceMs ?? nowMs) : undefined;
     if (this.#slowSinceMs === undefined) return false;

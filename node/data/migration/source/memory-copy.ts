@@ -472,6 +472,7 @@ export class MemoryCopy {
     const choice = new ChangesChoice({
       pace: () => paceFrom(this.#connection?.pace(), this.#link.pace),
       limiter,
+      takenPerSecond: () => this.#stream?.gauge.bytesIn(1000) ?? Number.POSITIVE_INFINITY,
       isPauseTooLong: () => (this.#stream?.judge.progress()?.pauseMs ?? 0) > this.#rules.goalMs,
       nowMs: () => deps.clock.nowMs(),
     });

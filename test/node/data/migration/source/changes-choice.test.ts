@@ -7,7 +7,7 @@ const FAST = 2e9;
 const SLOW = 2e5;
 
 type Setting = {
-  dip?: number;
+  taken?: number;
   isNear?: boolean;
   limit?: number;
   isPauseTooLong?: boolean;
@@ -23,8 +23,8 @@ function choicesAt(rates: readonly number[], setting: Setting = {}): boolean[] {
       bytesPerSecond: rates[step]!,
       isAtLeast: false,
       isNear,
-      ...(setting.dip && { dipBytesPerSecond: setting.dip }),
     }),
+    takenPerSecond: () => setting.taken ?? FAST,
     limiter: { bytesPerSecond: limit },
     isPauseTooLong: () => isPauseTooLong,
     nowMs: () => 400 * step,
@@ -37,7 +37,8 @@ function choicesAt(rates: readonly number[], setting: Setting = {}): boolean[] {
 
 test("a fast link within a site that looks slow for moments carries whole pages", () => {
   expect(choicesAt([SLOW, FAST, SLOW, SLOW, SLOW, FAST, SLOW])).not.toContain(true);
-  expect(choicesAt([FAST], { dip: SLOW })).toEqual([false]);
+  expect(choicesAt([FAST], { taken: SLOW })).toEqual([false]);
+  expect(choicesAt([FAST], { isPauseTooLong: true })).toEqual([false]);
 });
 
 test("a link within a site that stays slow carries changes", () => {
@@ -48,7 +49,7 @@ test.each<[string, number, Setting]>([
   ["a slow link to another site", SLOW, { isNear: false }],
   ["a low bandwidth limit", FAST, { limit: SLOW }],
   ["a guest whose pause would be too long", SLOW, { isPauseTooLong: true }],
-  ["such a guest, and a dip of the speed", FAST, { isPauseTooLong: true, dip: SLOW }],
+  ["such a guest, behind a slow tunnel", FAST, { isPauseTooLong: true, taken: SLOW }],
 ])("with %s, changes are sent at once", (_, rate, setting) => {
   expect(choicesAt([rate], setting)).toEqual([true]);
 });
