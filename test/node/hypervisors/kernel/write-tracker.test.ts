@@ -2,8 +2,9 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
 import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { basename, join } from "node:path";
+import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { forgetLoop, refusesDiscards } from "../../../../node/hypervisors/kernel/loop-device.ts";
 import { TRACKER_SOURCE_SHA256 } from "../../../../node/hypervisors/kernel/tracker-program.ts";
 import { BPF_FOLDER, WriteTracker } from "../../../../node/hypervisors/kernel/write-tracker.ts";
 
@@ -25,6 +26,18 @@ it("the compiled program of the write tracker belongs to the present source", ()
   expect(createHash("sha256").update(source).digest("hex")).toBe(TRACKER_SOURCE_SHA256);
 });
 
+/** Passes over free devices on which another test has switched discards off: some kernels keep that for good. */
+function loopWithDiscards(file: string, triesLeft = 16): string {
+  const disk = execFileSync("losetup", ["-P", "--find", "--show", file], { encoding: "utf8" }).trim();
+  if (!refusesDiscards(disk) || triesLeft === 0) return disk;
+  try {
+    return loopWithDiscards(file, triesLeft - 1);
+  } finally {
+    execFileSync("losetup", ["--detach", disk]);
+    forgetLoop(disk);
+  }
+}
+
 describe.skipIf(!canTrack)("with the kernel's write tracker on partitions", () => {
   let folder: string;
   let disks: string[];
@@ -36,10 +49,7 @@ describe.skipIf(!canTrack)("with the kernel's write tracker on partitions", () =
       const file = join(folder, name);
       writeFileSync(file, "");
       truncateSync(file, FIRST_SECTOR * 512 + SIZE_BYTES);
-      const disk = execFileSync("losetup", ["-P", "--find", "--show", file], { encoding: "utf8" }).trim();
-      // The device may have had a file before that refused discards.
-      writeFileSync(`/sys/block/${basename(disk)}/queue/discard_max_bytes`, `${1 << 30}`);
-      return disk;
+      return loopWithDiscards(file);
     });
     devices = disks.map((disk) => {
       execFileSync("addpart", [disk, "1", `${FIRST_SECTOR}`, `${SIZE_BYTES / 512}`]);
