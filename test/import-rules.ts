@@ -94,7 +94,6 @@ export const CLI_MAY_IMPORT = [
   "node/network/identity.ts",
   "node/config/listen.ts",
   "node/config/package-places.ts",
-  "node/config/firewall-files.ts",
   "node/system/package-manager.ts",
   "node/daemon.ts",
   "node/control/cluster/local.ts",

@@ -55,6 +55,7 @@ test("the control process starts programs only in the places that close its desc
   );
   expect(starters.sort()).toEqual([
     "node/control/data-process.ts",
+    "node/control/maintain/host-machine.ts",
     "node/switch/switch-folder.ts",
     "node/system/run.ts",
   ]);

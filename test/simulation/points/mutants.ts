@@ -67,9 +67,9 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   },
   {
     name: "the former owner does not take the new one's place",
-    file: `${FOLDER}/terms.ts`,
-    find: "[...others, { ...own, host: terms.owner }]",
-    replace: "others",
+    file: "protocol/points/moved-schedules.ts",
+    find: "[...moved, ...ended]",
+    replace: "[...moved.filter(({ host }) => host !== move.from), ...ended]",
   },
   {
     name: "a migration does not get the writes since the last cut",
