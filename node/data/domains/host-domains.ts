@@ -29,7 +29,7 @@ import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./disks/host-vbds.ts"
 import { refuseOpenElsewhere, refuseOtherDomains } from "./disks/vbd-users.ts";
 import { boot, isTheirs, takeOver } from "./guests/boot.ts";
 import { DrainNotes } from "./guests/drain-notes.ts";
-import { settleLiveImports } from "./guests/live-imports.ts";
+import { refuseHalfImported, settleLiveImports } from "./guests/live-imports.ts";
 import { fitToGuest } from "./guests/present-guest.ts";
 import { StartUpChecks } from "./guests/start-up-checks.ts";
 import { sharedFiles, twinsOf } from "./guests/twins.ts";
@@ -382,6 +382,7 @@ export class HostDomains {
       const hypervisor = this.hypervisor(record.hypervisor);
       const { state } = await hypervisor.status(record.id);
       if (state === "running") return record;
+      refuseHalfImported(hypervisor, record);
       if (state === "suspended") await hypervisor.resume(record.id);
       else await this.boot(record);
       return this.#setState(record, "running");
@@ -394,6 +395,7 @@ export class HostDomains {
    */
   async boot(known: DomainRecord): Promise<void> {
     this.refuseHalfRestored(known);
+    refuseHalfImported(this.hypervisor(known.hypervisor), known);
     const fitting = await this.fit(known);
     const record = await this.#withSettings(fitting, await this.layers.checked(fitting));
     // If the layers have changed, close the disks that the last guest left open: they still name the former layers.

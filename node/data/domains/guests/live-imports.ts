@@ -1,11 +1,24 @@
 /** Finishes or undoes the take-overs of running guests that the daemon's end has interrupted: see `LiveImport`. */
 
 import { rm } from "node:fs/promises";
-import { messageOf } from "../../../../protocol/errors.ts";
-import type { LiveImport } from "../../../hypervisors/hypervisor.ts";
+import { messageOf, quietly } from "../../../../protocol/errors.ts";
+import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { NodeError } from "../../../errors/errors.ts";
+import type { Hypervisor, LiveImport } from "../../../hypervisors/hypervisor.ts";
 import type { HostVbds, HostVbdsDeps } from "../disks/host-vbds.ts";
 
 type Deps = Pick<HostVbdsDeps, "metadata" | "paths" | "hypervisors" | "log"> & { vbds: HostVbds };
+
+/**
+ * Throws HYPERVISOR_FAILED while the VM's take-over is unfinished. Its original may run, or be resumed by the next
+ * daemon, so no other guest may write to the disks.
+ */
+export function refuseHalfImported({ liveImport }: Hypervisor, { id, name }: DomainRecord): void {
+  // A damaged list must not keep every VM from starting. `settleLiveImports` logs it, and resumes nothing.
+  if (!quietly(() => liveImport?.unfinished().includes(id))) return;
+  const reason = `${name} was not fully taken over from xl; \`systemctl restart sojourn\` finishes or undoes that`;
+  throw new NodeError("HYPERVISOR_FAILED", { reason });
+}
 
 /** Never rejects. */
 export async function settleLiveImports(deps: Deps): Promise<void> {

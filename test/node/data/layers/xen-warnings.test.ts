@@ -84,6 +84,19 @@ it("a failover cannot count on the memory that Xen needs for a VM's tables", asy
   expect(await service.freeMemory({ hypervisor: "xen", config: '{"cpus":4}' })).toBe(1014 << 20);
 });
 
+it("a VM is neither resumed nor booted while its take-over from xl is unfinished", async () => {
+  const { paths, metadata, domains } = startHost("alpha");
+  const pausedCopy = XL.replace("-b----", "--p---");
+  writeFileSync(join(paths.dataDir, "xl"), pausedCopy);
+  mkdirSync(paths.runDir, { recursive: true });
+  const notes = { [ID]: { domid: 3, uuid: randomUUID() } };
+  writeFileSync(join(paths.runDir, "xl-imports.json"), JSON.stringify(notes));
+  const record = { ...recordOf({ id: ID, name: "web", hypervisor: "xen", config: "{}" }), vbds: [] };
+  await metadata.journal.commit({ domain: { ...record, state: "running" } });
+  await expect(domains.start(ID)).rejects.toThrow("was not fully taken over");
+  await expect(domains.boot(record)).rejects.toThrow("was not fully taken over");
+});
+
 it("the daemon drops the record of an interrupted take-over if xl runs the guest again", async () => {
   const { paths, metadata, domains } = startHost("alpha");
   const id = randomUUID();
