@@ -21,6 +21,8 @@ export type Sender = { mac: string; address: string };
 export class ArpProbe {
   /** How many questions in a row got no answer. */
   misses = 0;
+  /** Like `misses`, but a reply to an ordinary request, such as the kernel's, does not count as an answer. */
+  ignored = 0;
   /** The address that has answered the last question; undefined after a miss. */
   answered: string | undefined;
   #socket: RawSocket | undefined;
@@ -43,7 +45,10 @@ export class ArpProbe {
   round(target: string | undefined): Sender[] {
     if (this.#socket === undefined) return [];
     const heard = this.#read(this.#socket);
-    const answer = heard.find(({ address, isReply }) => isReply && address === this.#asked);
+    const answers = heard.filter(({ address, isReply }) => isReply && address === this.#asked);
+    if (answers.some(({ isToProbe }) => isToProbe)) this.ignored = 0;
+    else if (this.#asked !== undefined) this.ignored += 1;
+    const [answer] = answers;
     this.answered = answer?.address;
     if (answer !== undefined) this.misses = 0;
     else if (this.#asked !== undefined) this.misses += 1;
@@ -72,7 +77,7 @@ export class ArpProbe {
     this.#socket?.send(announcement(Number.parseInt(hexOf(mac), 16), BROADCAST).subarray(VNET_BYTES));
   }
 
-  #read(socket: RawSocket): (Sender & { isReply: boolean })[] {
+  #read(socket: RawSocket): (Sender & { isReply: boolean; isToProbe: boolean })[] {
     const heard = [];
     const frame = Buffer.allocUnsafe(AT.end);
     for (let left = READ_FRAMES_MAX; left > 0; left--) {
@@ -81,8 +86,10 @@ export class ArpProbe {
       if (size < AT.end || frame.toString("hex", AT.head, AT.kind) !== ARP_HEAD) continue;
       const address = frame.subarray(AT.sender, AT.sender + 4).join(".");
       const mac = frame.toString("hex", AT.source, AT.head).match(/../g)!.join(":");
+      // Some systems answer a probe with their own address as the target.
+      const isToProbe = [NO_ADDRESS, address].includes(frame.subarray(AT.target, AT.end).join("."));
       if (address !== NO_ADDRESS)
-        heard.push({ mac, address, isReply: frame.readUInt16BE(AT.kind) === REPLY });
+        heard.push({ mac, address, isReply: frame.readUInt16BE(AT.kind) === REPLY, isToProbe });
     }
     return heard;
   }

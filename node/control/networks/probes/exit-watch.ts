@@ -69,9 +69,9 @@ export class ExitWatch {
   tick(): void {
     const probe = this.#probe;
     this.#ticks += 1;
-    const isDue = this.#mustAnswer || probe.misses < SILENT_MISSES || this.#ticks % SELDOM_TICKS === 0;
+    const isDue = this.#mustAnswer || probe.ignored < SILENT_MISSES || this.#ticks % SELDOM_TICKS === 0;
     probe.round(isDue ? this.#router : undefined);
-    this.#answering = probe.answered ?? this.#answering;
+    if (probe.ignored === 0) this.#answering = probe.answered ?? this.#answering;
     if (this.#mustAnswer && probe.misses >= DOUBTFUL_MISSES) this.#listenForOthers();
     else this.#received = { count: "", ticks: 0 };
   }
@@ -79,7 +79,9 @@ export class ExitWatch {
   get findings(): Pick<Part, "router" | "beacon" | "exitFault"> {
     const exitFault = this.#fault();
     const router = this.#mustAnswer ? this.#router : undefined;
-    const beacon = (exitFault === undefined ? router : undefined) ?? this.#ownAddress;
+    // Other hosts have no address in the LAN, so they can only send probes.
+    const isBeacon = exitFault === undefined && this.#probe.ignored < SILENT_MISSES;
+    const beacon = (isBeacon ? router : undefined) ?? this.#ownAddress;
     return { ...(router && { router }), ...(beacon && { beacon }), ...(exitFault && { exitFault }) };
   }
 

@@ -76,6 +76,16 @@ describe.skipIf(!mayNamespaces())("a host's setup", { timeout: 60_000 }, () => {
     },
   );
 
+  test.runIf(["nft", "ping"].every((tool) => isInstalled(tool)))(
+    "a router that ignores probes is neither a fault nor the address that other hosts probe",
+    async () => {
+      expect(await outputOf("deaf-router-process.ts")).toEqual([
+        { beacon: "10.1.0.11" },
+        { beacon: "10.1.0.11", router: "10.1.0.1" },
+      ]);
+    },
+  );
+
   test.runIf(["nft", "iptables", "dnsmasq"].every((tool) => isInstalled(tool)))(
     "a gateway serves its guests, and gives them neither a privileged port nor one that its host uses",
     async () => {
