@@ -135,6 +135,13 @@ describe.skipIf(!CAN_RUN)(
       expect([alpha.hookRuns, alpha.reboots]).toEqual([3, 1]);
     });
 
+    test("`undrain` ends a maintenance that an ended run has left behind", async () => {
+      const { id: run } = (await alpha.host.call("maintenance-runs", {}))[0]!;
+      await alpha.host.call("maintenance", { on: true, run });
+      expect(await lab.type("alpha", "undrain")).toBe("no VM is to be started\n");
+      expect(await lab.type("alpha", "members")).not.toContain("in maintenance");
+    });
+
     test.skipIf(whyMissing("b772e3d4") !== undefined)(
       "a host of a released version neither blocks a run, nor gets a VM",
       async () => {

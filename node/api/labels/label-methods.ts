@@ -1,6 +1,7 @@
 /** The control API's methods that change labels, rules and a host's maintenance state. */
 
 import { LABELS_MAX, type Labels } from "../../../protocol/labels.ts";
+import { isFinished } from "../../../protocol/maintain/runs.ts";
 import type { Api, ApiHandlers, Caller, HostLabelFields } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { METHODS } from "../../contract/methods.ts";
@@ -63,9 +64,12 @@ type Wish = { on: boolean; run?: string | undefined; caller: Caller };
 async function setMaintenance(deps: ApiDeps, { on, run, caller }: Wish): Promise<HostLabelFields> {
   const { labels, self } = deps;
   const before = labels.ofHost(self);
+  const { turn } = deps.maintain.store.own;
+  // A run that was ended may have given up before it could end the maintenance.
+  const leftRun = turn !== undefined && isFinished(turn) ? turn.run : undefined;
   await labels.changeHost((host) => {
     const { maintenance, ...plain } = host;
-    if (!on) return maintenance?.run === undefined || maintenance.run === run ? plain : host;
+    if (!on) return [undefined, run, leftRun].includes(maintenance?.run) ? plain : host;
     const begun = maintenance ?? { sinceMs: Date.now(), by: callerName(caller).slice(0, USER_LENGTH_MAX) };
     return { ...plain, maintenance: { ...begun, ...(run !== undefined && { run }) } };
   });
