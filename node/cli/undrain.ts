@@ -54,7 +54,7 @@ async function undrain(
     // since then and has come back. The note is outdated.
     const isOld = row !== undefined && (note.generation ?? row.generation) !== row.generation;
     if (isOld) await notes.remove(note);
-    else wanted.set(note.domain, note);
+    else wanted.set(note.domain, { ...note, name: row?.name ?? note.name });
   }
   for (const { id, name } of crashed) wanted.set(id, { domain: id, name });
   const rows: Row[] = [];

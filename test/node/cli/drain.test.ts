@@ -405,6 +405,11 @@ describe("with `sojourn undrain`", () => {
     });
   });
 
+  test("`undrain` calls a domain that was renamed since the drain by its new name", async () => {
+    writeFileSync(noteFile(), JSON.stringify([{ domain: domainRow.id, name: "shop" }]));
+    expect((await runSojourn(["undrain"], daemon)).stdout).toBe("started web\n");
+  });
+
   test("`undrain` starts the drained domains, except those that are on another host by now", async () => {
     await runSojourn(["drain"], daemon);
     refusals.set("start id-of-mail", new NodeError("DOMAIN_ELSEWHERE", { domain: "mail", host: "beta" }));
