@@ -69,7 +69,6 @@ const restore: Action = {
       model.rescued.push({ host: vm.owner, state: history.present, why: "what a restore has replaced" });
     history.continueFrom(state, sinceMs);
     vm.state = "shutoff";
-    vm.isDrained = false;
     const { name, schedules, hasFailover } = vm;
     await adoptSettings(operator);
     // These settings do not come from the backup.
