@@ -73,8 +73,9 @@ export function runCheck(
 ): Promise<CheckReport> {
   const line = new ProgressLine(`checking ${options.name ?? params.domain}`);
   const checking = client.call("check", params, {
-    onEvent: ({ doneBytes, totalBytes }) => {
-      if (!options.json) line.show(() => `${formatSize(doneBytes)} of ${formatSize(totalBytes)}`);
+    onEvent: ({ doneBytes, totalBytes, waitsForPoint }) => {
+      const wait = waitsForPoint ? "; waits for a recovery point to arrive" : "";
+      if (!options.json) line.show(() => `${formatSize(doneBytes)} of ${formatSize(totalBytes)}${wait}`);
     },
   });
   return tellingWhatGoesOn(

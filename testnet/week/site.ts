@@ -17,7 +17,7 @@ import {
 } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import type { Api, ApiMethod } from "../../node/contract/api.ts";
+import type { Api, ApiEvent, ApiMethod } from "../../node/contract/api.ts";
 import { ControlClient } from "../../node/contract/client.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { Cluster, type ClusterHost, type Place } from "../cluster.ts";
@@ -120,10 +120,12 @@ export class Site {
     host: string,
     method: M,
     params: Api[M]["params"],
+    onEvent: (event: ApiEvent<M>) => void = () => {},
   ): Promise<Api[M]["result"]> {
     const { socketPath } = this.#cluster!.host(host);
     if (!this.#clients.has(host)) this.#clients.set(host, ControlClient.connect({ socketPath }));
     return (await this.#clients.get(host)!).call(method, params, {
+      onEvent,
       signal: AbortSignal.timeout(CALL_TIMEOUT_MS),
     });
   }

@@ -65,7 +65,14 @@ export const CheckReport = z.strictObject({
 });
 export type CheckReport = z.infer<typeof CheckReport>;
 
-export const CheckProgress = z.strictObject({ doneBytes: Bytes, totalBytes: Bytes });
+export const CheckProgress = z.strictObject({
+  doneBytes: Bytes,
+  totalBytes: Bytes,
+  waitsForPoint: z
+    .literal(true)
+    .optional()
+    .describe("a replica or its checksums must be written to, and a recovery point is still arriving there"),
+});
 export type CheckProgress = z.infer<typeof CheckProgress>;
 
 export const Resolution = z

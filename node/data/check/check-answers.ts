@@ -53,7 +53,10 @@ export function checkAnswers(deps: Deps): Answers {
         throw new Error("the daemon on this host was restarted, or has begun another check");
       run.followedUntilMs = clock.nowMs() + FOLLOWED_MS;
       await untilAborted(run.ended, AbortSignal.timeout(FOLLOW_MS)).catch(() => undefined);
-      return { ...run.progress, ...(run.isOver && { copies: await rowsAfter(deps, domain, run.copies) }) };
+      if (run.isOver) return { ...run.progress, copies: await rowsAfter(deps, domain, run.copies) };
+      const waitsForPoint =
+        domains.jobs.list(["mend"], domain).length > 0 && domains.jobs.list(["reception"], domain).length > 0;
+      return { ...run.progress, ...(waitsForPoint && { waitsForPoint }) };
     },
     compare: async (params, host) => {
       const known = await owned(deps, params.domain);

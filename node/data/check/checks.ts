@@ -133,8 +133,15 @@ export class Checks implements CheckSide {
 
   async progress(id: string): Promise<CheckProgress | undefined> {
     const all = [...(this.#calls.get(id)?.progress.values() ?? [])];
-    const sum = (key: keyof CheckProgress): number => all.reduce((bytes, each) => bytes + each[key], 0);
-    return all.length === 0 ? undefined : { doneBytes: sum("doneBytes"), totalBytes: sum("totalBytes") };
+    const sum = (key: "doneBytes" | "totalBytes"): number =>
+      all.reduce((bytes, each) => bytes + each[key], 0);
+    if (all.length === 0) return undefined;
+    const waitsForPoint = all.some((each) => each.waitsForPoint);
+    return {
+      doneBytes: sum("doneBytes"),
+      totalBytes: sum("totalBytes"),
+      ...(waitsForPoint && { waitsForPoint }),
+    };
   }
 
   async leave(id: string): Promise<void> {

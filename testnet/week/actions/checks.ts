@@ -23,6 +23,20 @@ export async function checkCopies(operator: Operator, host: string): Promise<Che
   return report;
 }
 
+/** Begins a check. Resolves to undefined as soon as it says that it waits for a recovery point. */
+function checkUnlessWaiting({ site, model }: Operator, host: string): Promise<CheckReport | undefined> {
+  return new Promise((resolve, reject) => {
+    site
+      .call(
+        host,
+        "check",
+        { domain: model.vm.name },
+        (progress) => progress.waitsForPoint && resolve(undefined),
+      )
+      .then(resolve, reject);
+  });
+}
+
 export function hasFindings({ findings }: CopyCheck): boolean {
   return findings.length > 0;
 }
@@ -46,7 +60,11 @@ const check: Action = {
       const { code, text } = await operator.type(step);
       return operator.expect(code === 0, "false-alarm", text);
     }
-    const { ok, copies } = await operator.guest.writeDuring(checkCopies(operator, step.host));
+    // A throttled point takes longer than the week.
+    const checking = operator.model.wasThrottled ? checkUnlessWaiting : checkCopies;
+    const report = await operator.guest.writeDuring(checking(operator, step.host));
+    if (report === undefined) return;
+    const { ok, copies } = report;
     checkNoAlarm(operator, `check on ${step.host}`, copies);
     operator.expect(
       ok || !isCheckable(operator.model),

@@ -137,6 +137,18 @@ describe("a check", () => {
     expect((await hosts.points.held(ID)).points[0]).not.toHaveProperty("isChanged");
   });
 
+  test("says that it waits for an arriving point, and mends the replica afterwards", async () => {
+    await start();
+    await hosts.rot(beta, 4);
+    const reception = await beta.domains.jobs.begin({ id: ID, name: "web" }, "reception");
+    const checks = hosts.checks.get(alpha)!;
+    const checking = checks.everywhere("call", { id: ID, name: "web" });
+    await expect.poll(() => checks.progress("call"), { timeout: 20_000 }).toHaveProperty("waitsForPoint");
+    reception.finish();
+    await checking;
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+  });
+
   test("keeps a conflict aside before the replica follows, and puts back what the guest has not overwritten", async () => {
     await start();
     await hosts.rot(alpha, 3, 4);
