@@ -27,6 +27,7 @@ export const program = defineConfig({
     switch: "node/switch/switch.ts",
     "guest-process": "node/test-guest/guest-process.ts",
     "libxl-resume": "node/hypervisors/xen/libxl-resume.ts",
+    "save-helper": "node/hypervisors/xen/save-helper.ts",
   },
   platform: "node",
   // Native code, which looks for its binaries beside itself.

@@ -1,16 +1,17 @@
 /**
  * The live memory stream of a `xen` VM that leaves this host.
  *
- *   first pass ──held near its end──freeze──▶ further passes, guest suspended, tail ──▶ xl ended, frozen
- *        ▲                                                        │                        │
- *        └───────────────────────────── thaw: another stream ─────┴────────────────────────┘
+ *   passes ──freeze──▶ further passes, guest suspended, tail ──▶ xl ended, frozen
+ *     ▲                                       │                        │
+ *     └───────── thaw: another stream ────────┴────────────────────────┘
  *
- * xl suspends the guest on its own after a few passes over the memory. We can delay this only by not reading its
- * stream. So the first pass is read until shortly before its end, and the guest runs on until `freeze` reads the
- * rest. At the end of the stream the guest is suspended, and xl is killed: see xl-handshake.ts.
+ * With our save helper, xl makes passes until steered-passes.ts has the guest suspended. At the end of the stream xl is
+ * killed: see xl-handshake.ts.
  *
- * xl suspends the guest after five passes, however much is left. If the fifth pass shows that this would be too much,
- * xl is ended before that, and another one begins the stream again.
+ * Where that helper cannot run, xl suspends the guest after five passes, however much is left. We can delay this only by
+ * not reading its stream. So the first pass is read until shortly before its end, and the guest runs on until `freeze`
+ * reads the rest. If the fifth pass shows that too much would be left, xl is ended, and another one begins the stream
+ * again.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -18,6 +19,7 @@ import { badState, HypervisorError } from "../errors.ts";
 import type { OutgoingMemory, PauseLimit } from "../hypervisor.ts";
 import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import { frameHead, PageFrames } from "../stream-frames.ts";
+import { LIVE_PASSES, SteeredPasses } from "./steered-passes.ts";
 import { XenExtents } from "./stream-extents.ts";
 import { withTheirScript } from "./vif-script.ts";
 import type { XlMigrate } from "./xl-migrate.ts";
@@ -25,8 +27,10 @@ import { XlStreamReader } from "./xl-stream.ts";
 
 export type OutgoingDeps = {
   memoryBytes: number;
-  /** Begins an `xl migrate` of the running VM. */
-  begin(): Promise<XlMigrate>;
+  /** Begins an `xl migrate` of the running VM. It may use our save helper only if `maySteer`. */
+  begin(maySteer: boolean): Promise<XlMigrate>;
+  /** Called if our save helper has failed before the first pass. An xl without it follows. */
+  helperFailed?(lastWords: string): void;
   /** Lets the suspended guest run again. */
   resume(): Promise<void>;
   /**
@@ -50,8 +54,6 @@ const PAGE_BYTES = 4096;
  */
 const HELD_PAGES = 3 * 1024;
 
-/** libxc suspends the guest after this many passes. */
-const LIVE_PASSES = 5;
 /** If xl writes nothing for this long during a freeze, it probably waits for the guest to suspend itself. */
 const SILENCE_MS = 50;
 
@@ -65,6 +67,11 @@ export class XenOutgoingMemory implements OutgoingMemory {
   #migrate: XlMigrate;
   #state: "passes" | "freezing" | "frozen" | "cancelled" = "passes";
   #limit: PauseLimit | undefined;
+  #maySteer = true;
+  /** Steers the xl whose stream is being read. */
+  #steering: SteeredPasses | undefined;
+  /** Rejects the pending `freeze`. */
+  #rejectFreeze: (error: Error) => void = () => {};
   /** The last pass number reported during the freeze, for the current xl process. */
   #reportedPass = 0;
   #givenBytes = 0;
@@ -94,7 +101,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
   }
 
   static async begin(deps: OutgoingDeps): Promise<XenOutgoingMemory> {
-    return new XenOutgoingMemory(deps, await deps.begin());
+    return new XenOutgoingMemory(deps, await deps.begin(true));
   }
 
   /** True after `cancel`. While it is false, the migration handles a shutdown of the VM, and other code must not. */
@@ -133,7 +140,10 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#freezingSinceMs = performance.now();
     this.#released.resolve();
     const whole = this.#whole;
-    await whole.promise;
+    await new Promise((resolve, reject) => {
+      this.#rejectFreeze = reject;
+      whole.promise.then(resolve, reject);
+    });
     const suspendedAtMs = await this.#deps.settled();
     if (this.#state !== "freezing" || this.#whole !== whole) throw gone("the VM was resumed at the source");
     this.#suspendedSinceMs = Math.max(this.#freezingSinceMs, suspendedAtMs ?? 0);
@@ -150,6 +160,11 @@ export class XenOutgoingMemory implements OutgoingMemory {
 
   async thaw(): Promise<void> {
     if (this.#state !== "frozen" && this.#state !== "freezing") throw badState("thaw", this.#state);
+    if (this.#steering?.keepsGuestRunning) {
+      // The guest has not stopped, so its passes go on in the same stream.
+      this.#state = "passes";
+      return this.#rejectFreeze(gone("the VM was resumed at the source"));
+    }
     const isUnderWay = this.#state === "freezing";
     const unwanted = this.#whole;
     this.#whole = Promise.withResolvers();
@@ -161,7 +176,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     await this.#deps.resume();
     this.#released = Promise.withResolvers();
     this.#passes.forget();
-    this.#migrate = await this.#deps.begin();
+    this.#migrate = await this.#deps.begin(this.#maySteer);
     const further = this.#further;
     this.#further = Promise.withResolvers();
     further.resolve();
@@ -192,16 +207,27 @@ export class XenOutgoingMemory implements OutgoingMemory {
   async *#readOne(migrate: XlMigrate, end: PromiseWithResolvers<number>): AsyncGenerator<Uint8Array> {
     const reader = new XlStreamReader();
     const frames = new PageFrames();
+    const steering = new SteeredPasses({
+      limit: () => this.#limit,
+      isFreezing: () => this.isFreezing,
+      report: (pass) => this.#passes.ended(pass),
+    });
+    this.#steering = steering;
+    const maySuspend = (): boolean =>
+      steering.hasBegun ? !steering.keepsGuestRunning : reader.progress.pass > 1;
     let isTooLong = false;
     this.#reportedPass = 1;
     try {
       const written = withTheirScript(migrate.stream.iterator({ destroyOnReturn: false }));
-      for await (const data of this.#uncappedInSilence(written, reader)) {
+      for await (const data of this.#uncappedInSilence(written, maySuspend)) {
         const needed = reader.push(data);
         const bytes = needed.length === 1 ? needed[0]! : Buffer.concat(needed);
         const frame = frames.take(bytes, reader.begunPageBytes);
         if (frame !== undefined) yield this.#give(frame);
         if (reader.isWhole) break;
+        const dirtyPages = reader.takeCount();
+        if (dirtyPages !== undefined) migrate.order(await steering.orderAfter(dirtyPages));
+        if (steering.hasBegun) continue;
         await this.#hold(reader);
         isTooLong = this.#state === "freezing" && this.#reportPasses(reader);
         if (isTooLong) break;
@@ -211,8 +237,10 @@ export class XenOutgoingMemory implements OutgoingMemory {
       // that is not complete.
       if (error instanceof HypervisorError) end.reject(error);
     }
-    if (isTooLong) {
-      const replacing = this.#beginAgain(migrate, end);
+    const hasHelperFailed =
+      migrate.hasOurHelper && !steering.hasBegun && reader.progress.pass === 0 && this.#isWanted(end);
+    if (isTooLong || hasHelperFailed) {
+      const replacing = isTooLong ? this.#beginAgain(migrate, end) : this.#beginUnsteered(migrate, end);
       this.#replaced = replacing.catch(() => undefined);
       return replacing;
     }
@@ -223,9 +251,10 @@ export class XenOutgoingMemory implements OutgoingMemory {
       const whole = this.#give(frameHead("whole"));
       const sinceFreezeMs =
         this.#state === "freezing" ? Math.round(performance.now() - this.#freezingSinceMs) : 0;
-      this.#deps.whole({ passes: reader.progress.pass, bytes: this.#givenBytes, sinceFreezeMs });
+      const passes = steering.hasBegun ? steering.number : reader.progress.pass;
+      this.#deps.whole({ passes, bytes: this.#givenBytes, sinceFreezeMs });
       end.resolve(this.#givenBytes);
-      this.#passes.ended({ number: reader.progress.pass, remainingBytes: 0, converged: true });
+      this.#passes.ended({ number: passes, remainingBytes: 0, converged: true });
       yield whole;
     } else if (!this.#isCancelled()) {
       await migrate.abandon();
@@ -261,17 +290,22 @@ export class XenOutgoingMemory implements OutgoingMemory {
     return after(pass, 1) > limit.restBytesMax();
   }
 
-  /** Replaces an xl that would suspend the guest too early. The freeze goes on. */
+  async #beginUnsteered(migrate: XlMigrate, end: PromiseWithResolvers<number>): Promise<void> {
+    this.#maySteer = false;
+    this.#deps.helperFailed?.(await this.#deps.lastWords(migrate.logFrom));
+    await this.#beginAgain(migrate, end);
+  }
+
+  /** Replaces an xl that has failed, or would suspend the guest too early. A freeze goes on. */
   async #beginAgain(migrate: XlMigrate, end: PromiseWithResolvers<number>): Promise<void> {
-    const isWanted = (): boolean => this.#whole === end && !this.#isCancelled();
     await migrate.abandon();
-    if (isWanted()) await this.#deps.resume();
-    if (!isWanted()) return;
+    if (this.#isWanted(end)) await this.#deps.resume();
+    if (!this.#isWanted(end)) return;
     // xl may have suspended the guest just before it was ended.
     this.#limit?.resumed();
-    const next = await this.#deps.begin();
+    const next = await this.#deps.begin(this.#maySteer);
     // The VM was thawed meanwhile, or the migration was cancelled.
-    if (!isWanted()) return next.abandon();
+    if (!this.#isWanted(end)) return next.abandon();
     this.#migrate = next;
     const further = this.#further;
     this.#further = Promise.withResolvers();
@@ -280,14 +314,14 @@ export class XenOutgoingMemory implements OutgoingMemory {
 
   /**
    * Passes xl's stream on. A guest has to suspend itself, which would take seconds under a cap. So the cap is lifted
-   * whenever xl falls silent after its first pass.
+   * whenever xl falls silent while it may be suspending the guest.
    */
-  async *#uncappedInSilence<T>(written: AsyncIterable<T>, { progress }: XlStreamReader): AsyncGenerator<T> {
+  async *#uncappedInSilence<T>(written: AsyncIterable<T>, maySuspend: () => boolean): AsyncGenerator<T> {
     const pieces = written[Symbol.asyncIterator]();
     try {
       for (;;) {
         const coming = pieces.next();
-        const uncapped = progress.pass > 1 ? this.#deps.uncapping?.() : undefined;
+        const uncapped = maySuspend() ? this.#deps.uncapping?.() : undefined;
         if (uncapped !== undefined && (await Promise.race([coming, pause(SILENCE_MS)])) === undefined)
           // Ignore the error: the guest just stays capped. A failure of xl itself is handled below.
           void uncapped(() => coming).catch(() => undefined);
@@ -312,6 +346,11 @@ export class XenOutgoingMemory implements OutgoingMemory {
   #give(bytes: Uint8Array): Uint8Array {
     this.#givenBytes += bytes.length;
     return bytes;
+  }
+
+  /** False if the stream with this end was given up, by a thaw or a cancel. */
+  #isWanted(end: PromiseWithResolvers<number>): boolean {
+    return this.#whole === end && !this.#isCancelled();
   }
 
   #isCancelled(): boolean {

@@ -7,13 +7,10 @@ import { existsSync } from "node:fs";
 import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import { messageOf } from "../../../protocol/errors.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log as HostLog } from "../../system/log.ts";
-import { runProgram, SLOW_MS } from "../../system/run.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
 import type { GuardedCap } from "../guarded-cap.ts";
@@ -56,17 +53,20 @@ import { hasQdisks, KnownDisks } from "./known-disks.ts";
 import { XenLiveImport } from "./live-import.ts";
 import { neededXenBytes } from "./needed-memory.ts";
 import { XenOutgoingMemory } from "./outgoing-memory.ts";
+import { resumeSuspended, saveHelperEnv } from "./own-programs.ts";
 import { ownConfig } from "./received-config.ts";
 import { releaseToXl } from "./release.ts";
 import { removeDomain } from "./remove-domain.ts";
 import { ShutdownWatch } from "./shutdown-watch.ts";
 import { installVifScript } from "./vif-script.ts";
 import type { XenDisks } from "./xen-vbds.ts";
-import { hasItsXl, renameLogOfXl, Xl } from "./xl.ts";
+import { runningXen } from "./xen-versions.ts";
+import { Xl } from "./xl.ts";
 import { checkXenSpec, xlConfig } from "./xl-config.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { afterShutdown, endedAmong, REBOOTS, SHUTDOWN, statusOf, type XenDomain } from "./xl-list.ts";
 import { XlMigrate } from "./xl-migrate.ts";
+import { hasItsXl, renameLogOfXl } from "./xl-monitor.ts";
 
 const AGAIN_MS = { min: 100, max: 2000 } as const;
 
@@ -354,16 +354,27 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     // A guest suspends itself during a migration, which a paused one cannot do.
     if (state !== "running") throw badState("migrate-out", state);
     const { spec } = await this.#file(id);
-    const logPath = this.#folder(id).logPath;
+    const { path, logPath } = this.#folder(id);
     const memory = await XenOutgoingMemory.begin({
       // Use the largest size that the guest's memory can have, because its pages may lie anywhere up to that address.
       memoryBytes: largestBytes(spec.memoryBytes, parseXenConfig(spec.config)),
       // xl sends the VM's present cap with its configuration, and the destination would keep it.
-      begin: () =>
+      begin: (maySteer) =>
         this.cpuCap.without(id, async () => {
-          const migrate = await XlMigrate.begin({ xl: this.#host.xl, domid: domain.domid, logPath });
+          const helperEnv = maySteer ? saveHelperEnv(path, runningXen()) : undefined;
+          const migrate = await XlMigrate.begin({
+            xl: this.#host.xl,
+            domid: domain.domid,
+            logPath,
+            helperEnv,
+          });
           if (this.cpuCap.has(id)) await migrate.begun();
           return migrate;
+        }),
+      helperFailed: (reason) =>
+        this.#log?.warn("the save helper did not start, so xl makes at most five passes", {
+          domain: id,
+          reason,
         }),
       uncapping: () => (this.cpuCap.has(id) ? (work) => this.cpuCap.without(id, work) : undefined),
       resume: async () => {
@@ -621,18 +632,6 @@ export class XenHypervisor implements Hypervisor, Compatibility {
 
   #folder(id: string): DomainFolder {
     return new DomainFolder({ runDir: this.#runDir, id });
-  }
-}
-
-/** Resumes a suspended guest. Only xl 4.20 and later have a command for it, so this runs libxl-resume.ts. */
-async function resumeSuspended(domid: number): Promise<void> {
-  const extension = import.meta.url.endsWith(".ts") ? "ts" : "js";
-  const script = fileURLToPath(new URL(`./libxl-resume.${extension}`, import.meta.url));
-  try {
-    await runProgram(process.execPath, [script, String(domid)], { timeoutMs: SLOW_MS });
-  } catch (cause) {
-    const reason = `the suspended guest could not be resumed: ${messageOf(cause)}`;
-    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
   }
 }
 

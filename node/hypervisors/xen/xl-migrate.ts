@@ -4,7 +4,7 @@
  * xl-handshake.ts.
  */
 
-import { spawn } from "node:child_process";
+import { type ChildProcess, spawn } from "node:child_process";
 import { constants, openSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { Socket } from "node:net";
@@ -13,6 +13,7 @@ import { begun } from "../../system/child-process.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
+import { ORDERS, ORDERS_FD, type Order } from "./save-helper-protocol.ts";
 import { BANNER } from "./xl-handshake.ts";
 
 /** The socket between the transport command and this process. */
@@ -43,23 +44,27 @@ export class XlMigrate {
   readonly logFrom: number;
   readonly stream: Readable;
   readonly #exited: Promise<void>;
+  readonly #orders: Socket | undefined;
 
-  private constructor(pid: number, logFrom: number, stream: Readable, exited: Promise<void>) {
-    this.pid = pid;
+  private constructor(child: ChildProcess, logFrom: number, stream: Readable, exited: Promise<void>) {
+    this.pid = child.pid!;
+    this.#orders = child.stdio[ORDERS_FD] as Socket | undefined;
     this.logFrom = logFrom;
     this.stream = stream;
     this.#exited = exited;
   }
 
-  /** Starts `xl migrate`, whose output is appended to `logPath`. */
+  /** Starts `xl migrate`, whose output is appended to `logPath`. `helperEnv` makes it run our save helper. */
   static async begin({
     xl,
     domid,
     logPath,
+    helperEnv,
   }: {
     xl: string;
     domid: number;
     logPath: string;
+    helperEnv?: Record<string, string> | undefined;
   }): Promise<XlMigrate> {
     const log = await open(logPath, "a");
     try {
@@ -67,15 +72,28 @@ export class XlMigrate {
       const child = spawn(xl, ["migrate", "-s", "", String(domid), TRANSPORT], {
         // Run xl in a process group of its own, so that all its processes can be killed at once.
         detached: true,
-        stdio: ["ignore", log.fd, log.fd, "pipe"],
-        env: { PATH: adminPath() },
+        stdio: ["ignore", log.fd, log.fd, "pipe", ...(helperEnv ? ["pipe" as const] : [])],
+        env: { PATH: adminPath(), ...helperEnv },
       });
       const exited = new Promise<void>((resolve) => child.once("exit", () => resolve()));
       await begun(child);
-      return new XlMigrate(child.pid!, size, await streamOf(child.stdio[SOCKET_FD] as Socket), exited);
+      // The helper may end at any time. The reader of the stream notices that.
+      child.stdio[ORDERS_FD]?.on("error", () => undefined);
+      // Our helper would not notice that xl was killed, and would go on with its passes.
+      if (helperEnv) child.once("exit", () => killQuietly(-child.pid!));
+      return new XlMigrate(child, size, await streamOf(child.stdio[SOCKET_FD] as Socket), exited);
     } finally {
       await log.close();
     }
+  }
+
+  get hasOurHelper(): boolean {
+    return this.#orders !== undefined;
+  }
+
+  /** Answers a count of our save helper. */
+  order(order: Order): void {
+    this.#orders?.write(Uint8Array.of(ORDERS[order]));
   }
 
   /** Resolves when xl has written the VM's configuration at the start of the stream, or has exited. */
@@ -90,6 +108,7 @@ export class XlMigrate {
   /** Closes the stream: xl fails, and resumes the guest if it had suspended it. */
   async abandon(): Promise<void> {
     this.stream.destroy();
+    this.#orders?.destroy();
     await this.#exited;
   }
 

@@ -14,6 +14,7 @@
  */
 
 import { badStream } from "../errors.ts";
+import { COUNT_RECORD } from "./save-helper-protocol.ts";
 
 export type StreamProgress = {
   /** The current pass over the memory: 0 before the memory is sent, 1 during the first pass. */
@@ -60,6 +61,7 @@ type Expecting =
   | "libxl-record"
   | "libxc-headers"
   | "libxc-record"
+  | "count"
   | "pages"
   | "page-numbers";
 
@@ -89,6 +91,7 @@ export class XlStreamReader {
   #pageRecordBytes = 0;
   #isWhole = false;
   #isHvm = false;
+  #dirtyPages: number | undefined;
   /** The headers of the present record. They are held back until its page numbers show whether it is left out. */
   #undecided: Buffer[] = [];
 
@@ -101,6 +104,13 @@ export class XlStreamReader {
   get begunPageBytes(): number {
     const read = this.#contentsBytes - this.#toSkip;
     return this.#toSkip > 0 && read > 0 ? read % PAGE_BYTES : 0;
+  }
+
+  /** Returns the number of dirty pages, if our save helper has reported one since the last call. */
+  takeCount(): number | undefined {
+    const count = this.#dirtyPages;
+    this.#dirtyPages = undefined;
+    return count;
   }
 
   /**
@@ -129,7 +139,7 @@ export class XlStreamReader {
       this.#collectedBytes = 0;
       this.#undecided.push(whole);
       this.#take(whole);
-      const isDecided = this.#expecting !== "pages" && this.#expecting !== "page-numbers";
+      const isDecided = !["count", "pages", "page-numbers"].includes(this.#expecting);
       if (isDecided) needed.push(...this.#undecided.splice(0));
     }
     return needed;
@@ -169,6 +179,11 @@ export class XlStreamReader {
       case "libxc-record":
         this.#libxcRecord(bytes);
         return;
+      case "count":
+        this.#dirtyPages = bytes.readUInt32LE(0);
+        this.#undecided = [];
+        this.#expect("libxc-record", RECORD_HEAD_BYTES);
+        return;
       case "pages":
         this.#expect("page-numbers", this.#numbersBytesOf(bytes));
         return;
@@ -197,6 +212,10 @@ export class XlStreamReader {
     const { type, length } = recordOf(head);
     if (type === RECORD.libxc.end) {
       this.#expect("libxl-record", RECORD_HEAD_BYTES);
+      return;
+    }
+    if (type === COUNT_RECORD.type && length === COUNT_RECORD.bodyBytes) {
+      this.#expect("count", length);
       return;
     }
     if (type === RECORD.libxc.pageData && length >= PAGES_HEAD_BYTES) {

@@ -1,13 +1,11 @@
 /** Runs the command `xl`, one process per call. */
 
-import { existsSync, readdirSync, readlinkSync, renameSync } from "node:fs";
-import { basename, dirname, join } from "node:path";
+import { existsSync } from "node:fs";
 import { setImmediate } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { ProgramFailed, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
 import { PV_WAY_OUT } from "./options.ts";
-import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { parseXlList, type XenDomain } from "./xl-list.ts";
 
 /** An xl command is killed after this time, because it must have hung: libxl itself gives up well before. */
@@ -166,45 +164,6 @@ function lastNumberIn(table: string, command: string): number {
   if (number !== undefined) return Number(number);
   const reason = `${toType`xl ${command}`} printed output that Sojourn cannot read: ${table.trim().slice(-WORDS_CHARS)}`;
   throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
-}
-
-/**
- * True if the xl that created or received the VM `name` still runs. That process waits for the VM's end, and creates it
- * anew after a reboot. It is found by its log file, because its arguments do not name a received VM.
- */
-export function hasItsXl(name: string): boolean {
-  return logsOfXl(name).length > 0;
-}
-
-/**
- * Call this when a running VM has got another name: renames the log of its xl, so that `hasItsXl` finds that process by
- * the new name.
- */
-export function renameLogOfXl(before: string, name: string): void {
-  for (const log of logsOfXl(before).filter(existsSync)) {
-    const wanted = join(dirname(log), `xl-${name}.log`);
-    let path = wanted;
-    for (let number = 1; existsSync(path); number++) path = `${wanted}.${number}`;
-    renameSync(log, path);
-  }
-}
-
-/** The open logs of all processes of xl that created or received a VM of this name. */
-function logsOfXl(name: string): string[] {
-  const logs = [`xl-${name}`, `xl-${name}${INCOMING_SUFFIX}`];
-  return readdirSync("/proc").flatMap((pid) => {
-    if (!/^\d+$/.test(pid)) return [];
-    try {
-      const path = readlinkSync(`/proc/${pid}/fd/1`);
-      // Also accept names that end in `.log.1`: when another xl begins a log with the same name, the older log is
-      // renamed.
-      const [log] = basename(path).split(/\.log(?:\.\d+)?(?: \(deleted\))?$/);
-      return logs.includes(log!) ? [path] : [];
-    } catch {
-      // The process has ended meanwhile.
-      return [];
-    }
-  });
 }
 
 /**

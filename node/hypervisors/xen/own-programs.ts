@@ -1,0 +1,51 @@
+/** Starts our programs that call Xen's libraries in a process of their own. */
+
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { messageOf } from "../../../protocol/errors.ts";
+import { runProgram, SLOW_MS } from "../../system/run.ts";
+import { HypervisorError } from "../errors.ts";
+import { isOlder } from "./xen-versions.ts";
+
+/** Xen does not keep the interfaces of save-helper.ts stable. They are the same in the sources of these versions. */
+const SAVE_HELPER_XEN = { first: "4.17", last: "4.22" } as const;
+/** libxl takes only a program's path, without arguments. */
+const SAVE_HELPER_SCRIPT = '#!/bin/sh\nexec "$SOJOURN_NODE" "$SOJOURN_SAVE_HELPER" "$SOJOURN_XEN" "$@"\n';
+
+/**
+ * Returns the environment with which xl runs save-helper.ts, by a script in `folder`. Undefined if xl has to run its own
+ * helper on this version of Xen.
+ */
+export function saveHelperEnv(folder: string, xen: string | undefined): Record<string, string> | undefined {
+  const { first, last } = SAVE_HELPER_XEN;
+  if (xen === undefined || isOlder(xen, first) || isOlder(last, xen)) return undefined;
+  const script = join(folder, "save-helper");
+  try {
+    writeFileSync(script, SAVE_HELPER_SCRIPT, { mode: 0o700 });
+  } catch {
+    // A VM must be able to leave a host whose disk is full.
+    return undefined;
+  }
+  return {
+    LIBXL_SAVE_HELPER: script,
+    SOJOURN_NODE: process.execPath,
+    SOJOURN_SAVE_HELPER: pathOf("save-helper"),
+    SOJOURN_XEN: xen,
+  };
+}
+
+/** Resumes a suspended guest. Only xl 4.20 and later have a command for it, so this runs libxl-resume.ts. */
+export async function resumeSuspended(domid: number): Promise<void> {
+  try {
+    await runProgram(process.execPath, [pathOf("libxl-resume"), String(domid)], { timeoutMs: SLOW_MS });
+  } catch (cause) {
+    const reason = `the suspended guest could not be resumed: ${messageOf(cause)}`;
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+  }
+}
+
+function pathOf(program: string): string {
+  const extension = import.meta.url.endsWith(".ts") ? "ts" : "js";
+  return fileURLToPath(new URL(`./${program}.${extension}`, import.meta.url));
+}
