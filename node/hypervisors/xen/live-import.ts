@@ -26,6 +26,7 @@ import type { Xl } from "./xl.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { SHUTDOWN, type XenDomain } from "./xl-list.ts";
 import { XlMigrate } from "./xl-migrate.ts";
+import { signalMonitor } from "./xl-monitor.ts";
 
 /** xl's own mark for a domain that must never run again. */
 const AWAY_SUFFIX = "--migratedaway";
@@ -48,6 +49,8 @@ export type LiveImportDeps = {
   resumeSuspended(domid: number): Promise<void>;
   /** `/sys`, except in tests. */
   sysfs?: string;
+  /** Set in tests, so that they find no monitor of a real guest. */
+  logFolder?: string;
 };
 
 export class XenLiveImport implements LiveImport {
@@ -81,6 +84,9 @@ export class XenLiveImport implements LiveImport {
           throw new Error("another `sojourn create` is taking it over");
         return { ...notes, [spec.id]: { domid, uuid } };
       });
+      // The monitor of Xen 4.17 ends when it sees its guest suspended, and xl cannot start another. A monitor that
+      // was stopped meanwhile sees only the state that the domain has when it continues.
+      signalMonitor(domid, "SIGSTOP", this.#deps.logFolder);
       await this.#migrate(domid, spec);
     } catch (cause) {
       const detail = cause instanceof HypervisorError ? cause.detail : {};
@@ -101,6 +107,7 @@ export class XenLiveImport implements LiveImport {
       await xl.rename(original.domid, `${original.name}${AWAY_SUFFIX}`, { isUrgent: true });
     if (copy?.name.endsWith(INCOMING_SUFFIX)) await copies.resume(id);
     if (original !== undefined) await xl.destroy(original.domid);
+    this.#continueMonitor(id);
     await this.#forget(id);
   }
 
@@ -110,6 +117,7 @@ export class XenLiveImport implements LiveImport {
     // A renamed original is outdated: its copy may have written to the disks.
     if (original !== undefined && isSuspended(original) && !original.name.endsWith(AWAY_SUFFIX))
       await this.#deps.resumeSuspended(original.domid);
+    this.#continueMonitor(id);
     await this.#deps.copies.destroy(id);
     await this.#forget(id);
   }
@@ -172,6 +180,12 @@ export class XenLiveImport implements LiveImport {
       original: domains.find(({ domid, uuid }) => domid === note?.domid && uuid === note.uuid),
       copy: domains.find(({ uuid }) => uuid === id),
     };
+  }
+
+  /** The original's monitor goes on if the original runs, and otherwise ends. */
+  #continueMonitor(id: string): void {
+    const note = this.#notes.read()[id];
+    if (note !== undefined) signalMonitor(note.domid, "SIGCONT", this.#deps.logFolder);
   }
 
   #forget(id: string): Promise<void> {

@@ -1,8 +1,9 @@
 /** Takes over a running guest from a stand-in for xl. `npm run xen -- --volumes` does it on Xen. */
 
-import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { spawn } from "node:child_process";
+import { closeSync, mkdirSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
-import { afterEach, beforeEach, expect, it } from "vitest";
+import { afterEach, beforeEach, expect, it, onTestFinished } from "vitest";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { incomingXen } from "../../../../node/hypervisors/xen/incoming-memory.ts";
 import { XenLiveImport } from "../../../../node/hypervisors/xen/live-import.ts";
@@ -72,6 +73,7 @@ function importer(): XenLiveImport {
     command: sender.command,
     runDir: at("run"),
     sysfs: at("sys"),
+    logFolder: sender.folder,
     copies: { resume: () => step("resume copy"), destroy: () => step("destroy copy") },
     checkBoot: idle,
     resumeSuspended: (domid) => step(`resume ${domid}`),
@@ -145,6 +147,26 @@ it("resumes the original if the copy fails", async () => {
   put("domains", SUSPENDED);
   await importer().undo(ID);
   expect(steps()).toEqual(["resume 3", "destroy copy"]);
+});
+
+/** Starts a process with the log of xl's monitor for this domid. Returns a function that says whether it is stopped. */
+function monitorOf(domid: number): () => boolean {
+  const fd = openSync(at(`xl-former-name-${domid}.log`), "a");
+  const child = spawn("sleep", ["600"], { stdio: ["ignore", fd, "ignore"] });
+  writeFileSync(fd, `Waiting for domain former-name (domid ${domid}) to die [pid ${child.pid}]\n`);
+  closeSync(fd);
+  onTestFinished(() => void child.kill("SIGKILL"));
+  return () => readFileSync(`/proc/${child.pid}/stat`, "utf8").includes(") T ");
+}
+
+it.each(["undo", "finish"] as const)("hides the suspended guest from xl's monitor until %s", async (end) => {
+  const [isStopped, isOtherStopped] = [monitorOf(3), monitorOf(33)];
+  await importer().copy(spec, "web");
+  await expect.poll(isStopped).toBe(true);
+  expect(isOtherStopped()).toBe(false);
+  put("domains", [SUSPENDED, WAITING_COPY].join("\n"));
+  await importer()[end](ID);
+  expect(isStopped()).toBe(false);
 });
 
 it.each([
