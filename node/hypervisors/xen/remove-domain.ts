@@ -17,15 +17,16 @@ export type RemovalDeps = {
 
 /** Throws HYPERVISOR_PROCESS_FAILED if Xen does not let go of the VM. */
 export async function removeDomain({ xl, log, refuse }: RemovalDeps, id: string): Promise<void> {
-  for (const { uuid, domid } of await xl.list()) {
-    if (uuid !== id) continue;
+  const domains = (await xl.list()).filter(({ uuid }) => uuid === id);
+  for (const { domid } of domains) {
     // Another xl process may have removed the VM first. That is no error: the VM only has to be gone.
     await xl
       .destroy(domid)
       .catch((error: unknown) => log?.warn("xl could not destroy a VM", { domain: id, error }));
   }
   const isThere = async (): Promise<boolean> => (await xl.find(id)) !== undefined;
-  if (refuse !== undefined && (await isThere())) {
+  if (domains.length === 0 || !(await isThere())) return;
+  if (refuse !== undefined) {
     // The VM is dead, but waits for requests that its exports no longer answer.
     await refuse();
     const deadline = performance.now() + TIMEOUT_MS;

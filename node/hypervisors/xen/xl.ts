@@ -19,6 +19,7 @@ export class Xl {
   readonly #command: string;
   /** The `xl list` that is about to start. Callers share it until it does. */
   #nextList: Promise<readonly XenDomain[]> | undefined;
+  #info: Promise<string> | undefined;
 
   constructor(command: string) {
     this.#command = command;
@@ -72,9 +73,13 @@ export class Xl {
     return freeMemoryOf(await this.#run(["info"]));
   }
 
-  /** Returns the fields of `xl info`, by their names. */
+  /** Returns the fields of `xl info`, by their names. xl is asked once, so use only fields that last until a reboot. */
   async info(): Promise<Partial<Record<string, string>>> {
-    const lines = (await this.#run(["info"])).matchAll(/^(\w+)\s*:\s*(.*?)\s*$/gm);
+    this.#info ??= this.#run(["info"]).catch((error: unknown) => {
+      this.#info = undefined;
+      throw error;
+    });
+    const lines = (await this.#info).matchAll(/^(\w+)\s*:\s*(.*?)\s*$/gm);
     return Object.fromEntries([...lines].map(([, name, value]) => [name, value]));
   }
 
