@@ -11,7 +11,7 @@ import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { Candidate, PlannedProbe } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { refuseLeaseless } from "../failover/failover-commands.ts";
-import { hypervisorDifferences } from "../migrations/host-differences.ts";
+import { hypervisorDifferences } from "../hypervisor-differences.ts";
 import {
   answerOf,
   asWholeDisk,

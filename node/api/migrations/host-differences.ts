@@ -3,14 +3,11 @@
  * is copied.
  */
 
-import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
-import type { HostDifference, Needy } from "../../ipc/data-side.ts";
+import type { HostDifference } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
-import { withoutSecrets } from "../domains/without-secrets.ts";
+import { askedAs, hypervisorDifferences } from "../hypervisor-differences.ts";
 import { networkDifferences } from "../networks/network-outlook.ts";
-
-const ANSWER_MS = 30_000;
 
 /**
  * Returns a function that asks one host what it lacks to run the VM. `asked`: the answer of `peers.ask`, if the caller
@@ -28,30 +25,10 @@ export async function differencesOf(
     .catch(() => undefined);
   const record = await metadata.domains.get(id);
   if (record === undefined) return async () => [];
-  const { name, hypervisor, memoryBytes, vbds } = record;
-  const config = withoutSecrets(record);
-  const domain = { id, name, hypervisor, memoryBytes, config, vbds };
+  const domain = askedAs(record);
   return async (host, asked) => {
     const ofHypervisor =
       needs === undefined ? [] : hypervisorDifferences(asked ?? peers.ask(host), { domain, needs });
     return (await Promise.all([networkDifferences(deps, record, host), ofHypervisor])).flat();
   };
-}
-
-/** Asks what the host's hypervisor lacks. Returns nothing if the host cannot be asked. */
-export async function hypervisorDifferences(
-  asked: Promise<HostAsker>,
-  { domain, needs }: Needy,
-): Promise<readonly HostDifference[]> {
-  try {
-    const asker = await asked;
-    const signal = AbortSignal.timeout(ANSWER_MS);
-    return await asker.differences({ domain, needs }, signal).catch((error: unknown) => {
-      if (layersOf(domain).length === 0) throw error;
-      // A host of an earlier version gets the VM without the layers of its CDs and kernels.
-      return asker.differences({ domain: withoutFileLayers(domain), needs }, signal);
-    });
-  } catch {
-    return [];
-  }
 }

@@ -12,6 +12,7 @@ import { namedHost } from "../../contract/named-host.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { ApiDeps } from "../deps.ts";
+import { replicaObstacles } from "../hypervisor-differences.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import { pointOf, ratesText, replicationRows } from "./replication-rows.ts";
 
@@ -65,7 +66,10 @@ async function protect(
   const { name } = await deps.data().replication.protect(domain, request);
   await endFormerNamesakes(deps, domain, hostName);
   const outrun = await deps.data().replication.outrun(domain, request);
+  const record = await deps.metadata.domains.get(domain);
+  const obstacles = record === undefined ? [] : await replicaObstacles(record, () => deps.peers.ask(host));
   const notes = [
+    ...obstacles.map((text) => `${hostName} keeps the replica, but cannot boot ${name}: ${text}`),
     ...(outrun === undefined
       ? []
       : [
