@@ -70,7 +70,7 @@ export const LONGEST_TESTS = [
   "test/e2e/{sums,damaged-data-folder}.test.ts",
   "test/e2e/{restart,qemu-conditions,domains,several-vms,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
   "test/node/test-guest/wasm-hypervisor.test.ts",
-  "test/e2e/libvirt-{disks,replaced-disks}.test.ts",
+  "test/e2e/libvirt-{disks,replaced-disks,modular}.test.ts",
   "test/e2e/damaged-backups.test.ts",
   "test/e2e/network-health.test.ts",
   "test/e2e/{trip,libvirt-trip}.test.ts",

@@ -9,7 +9,7 @@ import { expect } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
 import { IMAGES } from "../../testnet/libvirt/install.ts";
-import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { type HostOptions, LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
 import { until } from "../../testnet/waiting.ts";
 
 const RELEASE = process.env.DEBIAN === "13" ? "13" : "12";
@@ -34,8 +34,8 @@ export type Stage = {
   stop(): Promise<void>;
 };
 
-export async function startStage(names = ["alpha", "beta"]): Promise<Stage> {
-  const libvirt = await LibvirtHosts.start(names, RELEASE);
+export async function startStage(names = ["alpha", "beta"], options: HostOptions = {}): Promise<Stage> {
+  const libvirt = await LibvirtHosts.start(names, RELEASE, options);
   const cluster = await Cluster.start({
     names,
     place: (name) => libvirt.place(name),

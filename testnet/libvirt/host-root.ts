@@ -45,16 +45,21 @@ export async function unpackLibvirt(release: Release): Promise<void> {
   const apt = await Apt.open(`${root}.apt`, RELEASES[release]);
   await apt.update();
   await apt.downloadForNewMachine(packagesOf(release));
-  await rm(partial, { recursive: true, force: true });
-  for (const name of MERGED) {
-    await mkdir(join(partial, "usr", name), { recursive: true });
-    await symlink(`usr/${name}`, join(partial, name));
-  }
-  for (const file of await apt.packages()) await unpack(file, partial);
+  await unpackRoot(await apt.packages(), partial);
   await writeFile(join(partial, "complete"), packagesOf(release).join("\n"));
   await rm(root, { recursive: true, force: true });
   await rename(partial, root);
   await rm(`${root}.apt`, { recursive: true, force: true });
+}
+
+/** Replaces the folder `root` by a root file system with the files of these packages. */
+export async function unpackRoot(packages: readonly string[], root: string): Promise<void> {
+  await rm(root, { recursive: true, force: true });
+  for (const name of MERGED) {
+    await mkdir(join(root, "usr", name), { recursive: true });
+    await symlink(`usr/${name}`, join(root, name));
+  }
+  for (const file of packages) await unpack(file, root);
 }
 
 function packagesOf(release: Release): string[] {

@@ -39,6 +39,7 @@ tr -d - <<<"$uuid" >"$root/etc/machine-id"
 echo "127.0.0.1 localhost ${folder##*/}" >"$root/etc/hosts"
 
 printf 'host_uuid = "%s"\nauth_unix_rw = "none"\n' "$uuid" >"$root/etc/libvirt/libvirtd.conf"
+cp "$root"/etc/libvirt/{libvirtd,virtqemud}.conf
 printf '%s\n' 'stdio_handler = "file"' 'remember_owner = 0' 'namespaces = []' 'cgroup_controllers = []' \
   'swtpm_user = "swtpm"' 'swtpm_group = "swtpm"' >"$root/etc/libvirt/qemu.conf"
 rm -rf "$root/etc/libvirt/qemu/networks"

@@ -10,12 +10,17 @@ import { appendFile, mkdir } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { startTimeOf } from "../../node/system/process-start.ts";
+import { quietly } from "../../protocol/errors.ts";
 import type { Place } from "../cluster.ts";
 import { killProcessesWithin, killQuietly, mountNamespaceOf } from "../processes.ts";
 import { until } from "../waiting.ts";
 import { isUnpacked, type Release, rootOf } from "./host-root.ts";
+import { MODULAR_DAEMONS, MODULAR_FILES } from "./modular-daemons.ts";
 
 const CHECKOUT = join(import.meta.dirname, "../..");
+/** A modular daemon exits after this time without a client or a guest. Its systemd unit says 120. */
+const IDLE_SECONDS = 3;
 const run = promisify(execFile);
 
 /** Why this machine cannot run libvirt hosts; undefined if it can. */
@@ -31,28 +36,35 @@ type Host = { holder: ChildProcess; namespace?: string | undefined; libvirtd?: C
 /** Returns the words that make a command line run in a host's network namespace. */
 type NetworkOf = (name: string) => readonly string[];
 
+export type HostOptions = { locksDisks?: boolean; networkOf?: NetworkOf; isModular?: boolean };
+
 export class LibvirtHosts {
   readonly #folder = mkdtempSync(join(tmpdir(), "libvirt-"));
   readonly #hosts = new Map<string, Host>();
   readonly #end = (): void => this.#kill();
 
   readonly #networkOf: NetworkOf | undefined;
+  readonly #isModular: boolean;
 
-  private constructor(networkOf: NetworkOf | undefined) {
+  private constructor(networkOf: NetworkOf | undefined, isModular: boolean) {
+    this.#isModular = isModular;
     this.#networkOf = networkOf;
     process.on("exit", this.#end);
   }
 
   /**
    * With `locksDisks`, libvirt locks the disks of running guests with virtlockd. With `networkOf`, each host is in an
-   * existing network namespace, and so is its daemon.
+   * existing network namespace, and so is its daemon. With `isModular`, or `MODULAR=1` in the environment, Debian 12
+   * runs libvirt's modular daemons (modular-daemons.ts).
    */
   static async start(
     names: readonly string[],
     release: Release = "12",
-    { locksDisks = false, networkOf }: { locksDisks?: boolean; networkOf?: NetworkOf } = {},
+    { locksDisks = false, networkOf, isModular = process.env.MODULAR === "1" }: HostOptions = {},
   ): Promise<LibvirtHosts> {
-    const hosts = new LibvirtHosts(networkOf);
+    if (isModular && (release !== "12" || !existsSync(MODULAR_FILES)))
+      throw new Error("the modular daemons need Debian 12, and `npm run unpack modular`");
+    const hosts = new LibvirtHosts(networkOf, isModular);
     try {
       await Promise.all(
         names.map((name, index) => hosts.#start(name, { number: index + 1, release, locksDisks })),
@@ -79,9 +91,13 @@ export class LibvirtHosts {
     return join(this.#folder, name, "run");
   }
 
+  socketPath(name: string): string {
+    return join(this.socketFolder(name), this.#isModular ? "virtqemud-sock" : "libvirt-sock");
+  }
+
   /** The address by which another host's `virsh migrate` reaches this host's libvirt. */
   uri(name: string): string {
-    return `qemu+unix:///system?socket=${join(this.socketFolder(name), "libvirt-sock")}`;
+    return `qemu+unix:///system?socket=${this.socketPath(name)}`;
   }
 
   /** The mount namespace of all the host's processes. */
@@ -108,20 +124,38 @@ export class LibvirtHosts {
 
   /** Makes libvirt notice a new hook, as `systemctl reload libvirtd` does. */
   reload(name: string): void {
-    this.#hosts.get(name)!.libvirtd!.kill("SIGHUP");
+    const pid = this.#isModular ? this.pidOf(name, "virtqemud") : this.#hosts.get(name)!.libvirtd!.pid;
+    if (pid !== undefined) quietly(() => process.kill(pid, "SIGHUP"));
   }
 
-  /** Kills libvirtd alone. Its guests run on. */
+  /** Returns the process id of a modular daemon; undefined if it does not run. */
+  pidOf(name: string, daemon: string): number | undefined {
+    const pid = Number(quietly(() => readFileSync(this.path(name, `/run/${daemon}.pid`), "utf8")));
+    return quietly(() => mountNamespaceOf(pid)) === this.namespace(name) ? pid : undefined;
+  }
+
+  /** Ends a modular daemon, if it runs. Its socket stays, so the next connection starts it again. */
+  async endDaemon(name: string, daemon: string, signal: NodeJS.Signals): Promise<void> {
+    const pid = this.pidOf(name, daemon);
+    if (pid === undefined) return;
+    quietly(() => process.kill(pid, signal));
+    await until(`${daemon} ends on ${name}`, () => startTimeOf(pid) === undefined || undefined);
+  }
+
+  /** Kills libvirtd alone, or virtqemud and the holder of its socket. Its guests run on. */
   async killLibvirt(name: string): Promise<void> {
     const libvirtd = this.#hosts.get(name)!.libvirtd!;
     const exited = once(libvirtd, "exit");
     libvirtd.kill("SIGKILL");
     await exited;
+    if (this.#isModular) await this.endDaemon(name, "virtqemud", "SIGKILL");
   }
 
   /** Resolves when libvirt answers. */
   async startLibvirt(name: string): Promise<void> {
-    const libvirtd = this.#spawn(name, [...this.#within(name, "--net"), "libvirtd"]);
+    const libvirtd = this.#isModular
+      ? this.#activate(name, "virtqemud")
+      : this.#spawn(name, [...this.#within(name, "--net"), "libvirtd"]);
     this.#hosts.get(name)!.libvirtd = libvirtd;
     await until(`libvirt answers on ${name}`, async () => {
       this.#refuseEnded(name, libvirtd);
@@ -150,7 +184,8 @@ export class LibvirtHosts {
     const folder = join(this.#folder, name);
     await mkdir(folder);
     const uuid = `${String(number).repeat(8)}-1111-4111-8111-111111111111`;
-    const script = [join(import.meta.dirname, "host.sh"), folder, uuid, rootOf(release), ...sharedFolders()];
+    const layers = [...(this.#isModular ? [MODULAR_FILES] : []), rootOf(release)].join(":");
+    const script = [join(import.meta.dirname, "host.sh"), folder, uuid, layers, ...sharedFolders()];
     const network = this.#networkOf?.(name) ?? ["unshare", "--net"];
     const host: Host = { holder: this.#spawn(name, [...network, "unshare", "--mount", "--uts", ...script]) };
     this.#hosts.set(name, host);
@@ -160,7 +195,22 @@ export class LibvirtHosts {
     });
     host.namespace = mountNamespaceOf(host.holder.pid!);
     if (locksDisks) await this.#startLockDaemon(name);
+    if (this.#isModular) await this.#activateSiblings(name);
     await this.startLibvirt(name);
+  }
+
+  /** Opens the sockets of the daemons to which virtqemud forwards calls. */
+  async #activateSiblings(name: string): Promise<void> {
+    for (const daemon of MODULAR_DAEMONS.filter((each) => each !== "virtqemud")) {
+      this.#activate(name, daemon);
+      const socket = join(this.socketFolder(name), `${daemon}-sock`);
+      await until(`${daemon} has its socket on ${name}`, () => existsSync(socket) || undefined);
+    }
+  }
+
+  #activate(name: string, daemon: string): ChildProcess {
+    const script = join(import.meta.dirname, "activate.sh");
+    return this.#spawn(name, [...this.#within(name, "--net"), script, daemon, String(IDLE_SECONDS)]);
   }
 
   async #startLockDaemon(name: string): Promise<void> {

@@ -155,6 +155,23 @@ export class Apt {
     return new Apt(dir, wanted ?? suite);
   }
 
+  /** Makes the next `update` read the lists of source packages, too. */
+  async addSourcePackages(): Promise<void> {
+    const folder = join(this.#dir, "sources");
+    for (const name of await readdir(folder)) {
+      const text = (await readFile(join(folder, name), "utf8"))
+        .replace(/^Types:.*/gm, "Types: deb deb-src")
+        .replace(/^\s*deb(\s.*)/gm, "deb$1\ndeb-src$1");
+      await writeFile(join(folder, name), text);
+    }
+  }
+
+  /** Downloads the files of a source package into `folder`. */
+  async downloadSource(name: string, folder: string): Promise<void> {
+    await mkdir(folder, { recursive: true });
+    await this.#run("apt-get", ["source", "-qq", "--download-only", name], { cwd: folder });
+  }
+
   async update(): Promise<void> {
     await this.#run("apt-get", ["update", "-qq"]);
   }
