@@ -75,9 +75,14 @@ export function withNvram(xml: string, path: string): string {
     );
   const [nvram] = elementsAt(domain, "os", "nvram");
   if (nvram === undefined && firmwareOf(domain).nvram === undefined) return xml;
+  // Older versions of libvirt ignore an <nvram> without a <loader>, and the VM would boot with new variables. Those that
+  // know `format` need none, and copy the format to a missing one.
+  const needsLoader =
+    elementsAt(domain, "os", "loader").length === 0 && nvram?.attributes.format === undefined;
+  const loader = needsLoader ? [treeOf("loader")] : [];
   const moved = changedAt(domain, ["os"], ({ attributes, children }) => {
     const others = children.filter((child) => child !== nvram);
-    return treeOf("os", attributes, [...others, treeOf("nvram", nvram?.attributes, path)]);
+    return treeOf("os", attributes, [...others, ...loader, treeOf("nvram", nvram?.attributes, path)]);
   });
   return writeXml(moved);
 }

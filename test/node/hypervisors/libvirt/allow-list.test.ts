@@ -155,6 +155,14 @@ it("a <varstore> gets a file of this host, and only a packaged template", () => 
   expect(() => readDomain(withOs("<varstore/><nvram>/srv/theirs</nvram>"))).toThrow("<varstore> too");
 });
 
+it("gives the path of UEFI variables a <loader>, without which older versions of libvirt ignore it", () => {
+  const loaders = (parts: string): string[] =>
+    withNvram(`<domain><os firmware='efi'>${parts}</os></domain>`, "/ours").match(/<loader[^>]*>/g) ?? [];
+  expect(loaders("")).toEqual(["<loader/>"]);
+  expect(loaders("<loader secure='no'/>")).toEqual(["<loader secure='no'/>"]);
+  expect(loaders("<nvram format='qcow2'/>")).toEqual([]);
+});
+
 it("limits for a disk of the host stay on that host, and apply again when the VM returns", () => {
   const xml = machine("defined.xml").replace(
     "<weight>500</weight>",
