@@ -19,7 +19,7 @@ import type { Finding } from "./doctor/finding.ts";
 import { formatFindings } from "./doctor.ts";
 import { printable, printJson, UsageError } from "./output.ts";
 import { isTerminal, isYes } from "./question.ts";
-import type { Step } from "./setup/host-entries.ts";
+import type { PlannedStep, Step } from "./setup/host-entries.ts";
 
 type SetupOptions = {
   service?: boolean;
@@ -34,6 +34,9 @@ type SetupOptions = {
 };
 
 const THIS_HOST = "/";
+const SELINUX_STEPS = `  load     Sojourn's module into SELinux, and label the hook and its folders
+  test     the hook and the sockets, with a small paused VM
+`;
 
 export function addSetup(program: Command): void {
   addCommand(program, "setup", {
@@ -55,52 +58,30 @@ export function addSetup(program: Command): void {
     .action(setup);
 }
 
+/** `before`, `after`: commands. `tested`: the steps that are tested under SELinux; undefined if no test is due. */
+type Plan = {
+  dataDir: string;
+  steps: PlannedStep[];
+  before: string[][];
+  after: string[][];
+  tested: PlannedStep[] | undefined;
+};
+
 async function setup(options: SetupOptions, command: Command): Promise<void> {
   if (!options.xen && !options.service && !options.libvirt)
     throw new UsageError(
       "say what this host is to be set up for: --service, --libvirt, or --xen before Xen is installed",
     );
-  const { stepsToSetUp, stepsToUndo, takeSteps } = await import("./setup/host-entries.ts");
-  const { hookEntry, installedHook, reloadLibvirt, wantedHook } = await import("./setup/libvirt.ts");
-  const { hasXen, packagedDataFolder, planRemoval, planSetup } = await import("./setup/plan.ts");
   const root = resolve(options.root);
-  const hasPackage = isPackaged(root);
-  if (options.undo && hasPackage)
-    throw new UsageError(
-      usesDnf(join(root, OS_RELEASE))
-        ? "the rpm package has set up this host; `dnf remove sojourn` removes that"
-        : "the Debian package has set up this host; `apt remove sojourn` removes that",
-    );
-  const forXen = options.xen === true || hasXen(root);
-  const isNamed = command.getOptionValueSource("dataDir") === "cli";
-  const dataDir = hasPackage && !isNamed ? packagedDataFolder(root) : dataFolder(options.dataDir);
-  const unit = { program: hasPackage ? [PACKAGED_PROGRAM] : programOf(options), dataDir };
-  const isHost = options.xen === true || options.service === true;
-  const own = options.undo || !isHost ? [] : await planSetup(unit, { root, forXen });
-  const hooks = () => (options.libvirt ? [wantedHook(dataDir, root)] : installedHook(dataDir, root));
-  const hook = options.undo ? [] : stepsToSetUp(hooks(), root);
-  const removal = () => (isHost ? planRemoval(unit, root) : stepsToUndo([hookEntry(dataDir)], root));
-  const steps = options.undo ? removal() : [...own, ...hook];
-  const isNothing = steps.every(({ action }) => action === "leave");
+  const plan = await planOf(options, { root, isNamed: command.getOptionValueSource("dataDir") === "cli" });
+  const { dataDir, tested } = plan;
+  const steps = [...plan.steps, ...(tested ?? [])];
+  const isNothing = tested === undefined && steps.every(({ action }) => action === "leave");
   if (options.undo) await refuseInUse(dataDir, root);
-  const commands =
-    root === THIS_HOST && !isNothing && (isHost || !options.undo)
-      ? commandsOf(options, isHost && forXen && !hasPackage)
-      : { before: [], after: [] };
-  if (root === THIS_HOST && options.libvirt && hook.length > 0) commands.after.push(...reloadLibvirt());
-  if (!options.json) process.stdout.write(formatSteps(steps, [...commands.before, ...commands.after]));
+  if (!options.json)
+    process.stdout.write(formatSteps(steps, [...plan.before, ...plan.after]) + (tested ? SELINUX_STEPS : ""));
   const isDone = !isNothing && (options.yes === true || (await isConfirmed(options)));
-  if (isDone) {
-    for (const words of commands.before) await run(words);
-    try {
-      takeSteps(steps, root);
-    } catch (cause) {
-      const { code, message } = cause as NodeJS.ErrnoException;
-      if (code !== "EACCES" && code !== "EPERM" && code !== "EROFS") throw cause;
-      throw new UsageError(`only root may change this host's system folders: ${message}`, { cause });
-    }
-    for (const words of commands.after) await run(words);
-  }
+  if (isDone) await carryOut(plan, root);
   const advice = options.undo || root !== THIS_HOST ? [] : await adviceFor(dataDir);
   if (options.json) {
     const shown = steps.map(({ action, path, what }) => ({ action, path, what }));
@@ -110,6 +91,57 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
   process.stdout.write(`${isNothing ? nothingLeft(options) : whatNext(options, { isDone, isMember })}\n`);
   if (advice.length > 0)
     process.stdout.write(`\nChange these settings of this host yourself:\n${formatFindings(advice)}`);
+}
+
+/** `isNamed`: the command line names the data folder. */
+async function planOf(
+  options: SetupOptions,
+  { root, isNamed }: { root: string; isNamed: boolean },
+): Promise<Plan> {
+  const { stepsToSetUp, stepsToUndo } = await import("./setup/host-entries.ts");
+  const { hookEntry, installedHook, libvirtEntries, reloadLibvirt } = await import("./setup/libvirt.ts");
+  const { hasXen, packagedDataFolder, planRemoval, planSetup } = await import("./setup/plan.ts");
+  const { needsTest, refuseHomeProgram, unloadCommands } = await import("./setup/selinux.ts");
+  const hasPackage = isPackaged(root);
+  if (options.undo && hasPackage)
+    throw new UsageError(
+      usesDnf(join(root, OS_RELEASE))
+        ? "the rpm package has set up this host; `dnf remove sojourn` removes that"
+        : "the Debian package has set up this host; `apt remove sojourn` removes that",
+    );
+  const forXen = options.xen === true || hasXen(root);
+  const dataDir = hasPackage && !isNamed ? packagedDataFolder(root) : dataFolder(options.dataDir);
+  const unit = { program: hasPackage ? [PACKAGED_PROGRAM] : programOf(options), dataDir };
+  const isHost = options.xen === true || options.service === true;
+  if (isHost && !options.undo) refuseHomeProgram(unit.program, root);
+  const tested = needsTest(options, root) ? stepsToSetUp(libvirtEntries(dataDir), root) : undefined;
+  const own = options.undo || !isHost ? [] : await planSetup(unit, { root, forXen });
+  const hooks = () => (options.libvirt ? [hookEntry(dataDir)] : installedHook(dataDir, root));
+  const hook = options.undo || tested ? [] : stepsToSetUp(hooks(), root);
+  const removal = () => (isHost ? planRemoval(unit, root) : stepsToUndo(libvirtEntries(dataDir), root));
+  const steps = options.undo ? removal() : [...own, ...hook];
+  const none = { before: [], after: [] };
+  if (root !== THIS_HOST || steps.every(({ action }) => action === "leave"))
+    return { dataDir, steps, tested, ...none };
+  const { before, after } =
+    isHost || !options.undo ? commandsOf(options, isHost && forXen && !hasPackage) : none;
+  const reload = options.libvirt && hook.length > 0 ? reloadLibvirt() : [];
+  return { dataDir, steps, tested, before, after: [...after, ...reload, ...unloadCommands(steps)] };
+}
+
+async function carryOut({ dataDir, steps, before, after, tested }: Plan, root: string): Promise<void> {
+  const { takeSteps } = await import("./setup/host-entries.ts");
+  const { setUpSelinux } = await import("./setup/selinux.ts");
+  for (const words of before) await run(words);
+  try {
+    takeSteps(steps, root);
+  } catch (cause) {
+    const { code, message } = cause as NodeJS.ErrnoException;
+    if (code !== "EACCES" && code !== "EPERM" && code !== "EROFS") throw cause;
+    throw new UsageError(`only root may change this host's system folders: ${message}`, { cause });
+  }
+  for (const words of after) await run(words);
+  if (tested !== undefined) await setUpSelinux(tested, dataDir);
 }
 
 /** Throws SETUP_IN_USE if a VM runs on this host, or if libvirt's hook keeps one from starting here. */

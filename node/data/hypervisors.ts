@@ -20,7 +20,7 @@ import { Elsewhere, hasLibvirt } from "../hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../hypervisors/libvirt/libvirt-hypervisor.ts";
-import { LibvirtSockets } from "../hypervisors/libvirt/sockets.ts";
+import { LibvirtSockets, type ServeExports } from "../hypervisors/libvirt/sockets.ts";
 import { StatusFile } from "../hypervisors/libvirt/status-file.ts";
 import { processBehind } from "../hypervisors/qemu/adoption.ts";
 import { parseQemuConfig, theirNodes } from "../hypervisors/qemu/config.ts";
@@ -62,7 +62,7 @@ export type HypervisorsDeps = {
   /** Called when a guest of QEMU or libvirt runs again after a pause. */
   onResume(domain: string): void;
   /** Lets guests' QEMUs reach our exports on one more socket. */
-  serveExports(unixPath: string): Promise<unknown>;
+  serveExports: ServeExports;
   /** Begins and ends NBD mode: moves a running VM's disk I/O to our exports, and back to its own files or devices. */
   window: NonNullable<XenHypervisorOptions["window"]>;
 };

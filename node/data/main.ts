@@ -224,7 +224,7 @@ function buildDomains(config: NodeConfig, host: HostDeps): DomainDeps {
     paths,
     log,
     harvestEveryMs: HARVEST_EVERY_MS,
-    serveExports: (unixPath) => exported.listen({ unixPath }),
+    serveExports: (unixPath, labelled) => exported.listen({ unixPath }, labelled),
     onEnd: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
     onResume: (domain) => void clocks.correct(domain),
     window: {

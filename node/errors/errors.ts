@@ -69,6 +69,12 @@ const WORDS = {
     ({ domains }) => `this host still has VMs: ${domains.join(", ")}; nothing was changed`,
     () => "`sojourn drain --to HOST` moves them to another host; `sojourn drain` shuts them down",
   ),
+  SETUP_SELINUX: entry<{ reason: string; remedy: string }>(
+    1,
+    "This host enforces SELinux, and a test VM could not use Sojourn's hook or sockets.",
+    ({ reason }) => `the test for SELinux has failed, so the setup for libvirt was undone: ${reason}`,
+    ({ remedy }) => remedy,
+  ),
   DAEMON_NEEDED: entry<{ domains: readonly string[] }>(
     1,
     "The daemon serves the disks of running VMs, whose I/O would wait without it.",

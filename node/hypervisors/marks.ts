@@ -4,11 +4,12 @@
  */
 
 import { readdirSync, readFileSync } from "node:fs";
-import { mkdir, rm } from "node:fs/promises";
+import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import { syncPath } from "../../storage/blocks/layer-file.ts";
 import { replaceFile } from "../system/replace-file.ts";
+import { makeHookFolder } from "./hook-folder.ts";
 
 const Mark = z.object({ hypervisor: z.string(), uuid: z.string().exactOptional() });
 /** `uuid`: the VM's UUID in libvirt. */
@@ -38,7 +39,7 @@ export function readMarks(dataDir: string): Map<string, Mark> {
 }
 
 export async function writeMark(dataDir: string, domain: string, mark: Mark): Promise<void> {
-  if (await mkdir(marksFolder(dataDir), { recursive: true, mode: 0o700 })) await syncPath(dataDir);
+  if (makeHookFolder(marksFolder(dataDir))) await syncPath(dataDir);
   await replaceFile(join(marksFolder(dataDir), domain), `${JSON.stringify(mark)}\n`);
 }
 

@@ -7,6 +7,7 @@ import { createHash } from "node:crypto";
 import { chmodSync, lstatSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { dirname } from "node:path";
 import { makeFolder } from "./make-folder.ts";
+import { withLabels } from "./selinux.ts";
 
 export const MARK = "Written by Sojourn; changes are overwritten.";
 
@@ -27,11 +28,14 @@ export function fileState(path: string, { text, mode }: { text: string; mode: nu
 
 /**
  * Writes one of Sojourn's files, or replaces it as a whole, so that no reader ever sees a part of it. Check
- * `fileState` first.
+ * `fileState` first. `label`: the file's SELinux label, if it must differ from its folder's.
  */
-export function writeMarked(path: string, { text, mode }: { text: string; mode: number }): void {
+export function writeMarked(
+  path: string,
+  { text, mode, label = "" }: { text: string; mode: number; label?: string },
+): void {
   makeFolder(dirname(path));
-  writeFileSync(`${path}.new`, text, { mode });
+  withLabels({ file: label }, () => writeFileSync(`${path}.new`, text, { mode }));
   // Set the mode again, because the umask may have removed permissions.
   chmodSync(`${path}.new`, mode);
   renameSync(`${path}.new`, path);

@@ -76,8 +76,9 @@ export class NbdServer {
   /**
    * Adds a listening address, and returns it with the port that was chosen. Only the owner can access a unix socket.
    * A socket left behind by a killed process is replaced; if a server answers on it, this throws `NBD_SOCKET_IN_USE`.
+   * `around` wraps the synchronous call that creates a unix socket, for example to give it a security label.
    */
-  async listen(address: NbdAddress): Promise<NbdAddress> {
+  async listen(address: NbdAddress, around = (create: () => void): void => create()): Promise<NbdAddress> {
     if ("unixPath" in address) await removeStaleSocket(address.unixPath);
     const server = createServer({ pauseOnConnect: true, allowHalfOpen: true }, (socket) =>
       this.#accept(socket),
@@ -85,7 +86,7 @@ export class NbdServer {
     await new Promise<void>((resolve, reject) => {
       server.once("error", reject);
       server.once("listening", resolve);
-      if ("unixPath" in address) server.listen(address.unixPath);
+      if ("unixPath" in address) around(() => server.listen(address.unixPath));
       else server.listen({ host: address.host, port: address.port });
     });
     server.on("error", (error) => this.#log?.warn("nbd listener failed", { error: error.message }));

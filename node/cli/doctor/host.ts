@@ -18,9 +18,8 @@ import { parseListen } from "../../config/listen.ts";
 import { doubtsOfPrograms } from "../../config/open-programs.ts";
 import { ControlClient } from "../../contract/client.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
-import { enforcesSelinux, SELINUX_REASON, SELINUX_REMEDY } from "../../hypervisors/libvirt/selinux.ts";
 import { marksFolder } from "../../hypervisors/marks.ts";
+import { runConfined } from "../setup/selinux.ts";
 import { examineClosedPorts } from "./closed-ports.ts";
 import { examineDom0 } from "./dom0.ts";
 import { type Finding, RUN_TIMEOUT_MS, type Run, run } from "./finding.ts";
@@ -28,6 +27,7 @@ import { examineHypervisors, SYSTEM_PATHS } from "./hypervisors.ts";
 import { examineKeptMemory, examineLeftOver } from "./left-over.ts";
 import { examineLibvirt } from "./libvirt.ts";
 import { examineNetworks, networksAt } from "./networks.ts";
+import { examineSelinux } from "./selinux.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineStorage } from "./storage.ts";
 import { examineVolumes } from "./volumes.ts";
@@ -65,7 +65,8 @@ export async function examineHost(
       examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
       examineVolumes("Xen", config.xen),
       examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }),
-    ]).then((findings) => [...findings.flat(), ...examineSelinux("/")]),
+      examineSelinux({ ...config.libvirt, dataDir: resolve(dataDir), root: "/", run: runConfined }),
+    ]).then((findings) => findings.flat()),
     examineDom0({ xl: config.xen.xl, ...unit }, { run, root: "/" }),
     examineStorage({ dataDir, metadataFolder: paths.metadata }).then(async (found) => {
       const leftOver = await examineLeftOver(config.api.socketPath);
@@ -235,13 +236,6 @@ function multicastError(): Promise<string | undefined> {
       }
     });
   });
-}
-
-/** Checks a host with libvirt that enforces SELinux. `root` is the folder with the host's files. */
-export function examineSelinux(root: string): Finding[] {
-  if (!hasLibvirt(root) || !enforcesSelinux(root)) return [];
-  const costs = "`setup --libvirt` and `create --from-libvirt` refuse, so VMs of libvirt cannot move";
-  return [{ what: "SELinux", state: "missing", found: SELINUX_REASON, costs, remedy: SELINUX_REMEDY }];
 }
 
 /**

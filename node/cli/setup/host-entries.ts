@@ -13,7 +13,7 @@ import { isAsWritten } from "./released-files.ts";
 
 /** A file, link or folder to install. `path`: where it belongs on the host. `what`: a description for the user. */
 export type HostEntry = { path: string; what: string } & (
-  | { kind: "file"; text: string; mode: number }
+  | { kind: "file"; text: string; mode: number; label?: string }
   | { kind: "link"; target: string }
   | { kind: "folder"; mode: number }
 );

@@ -10,17 +10,34 @@ import {
   hasHook,
   hookText,
 } from "../../hypervisors/libvirt/elsewhere.ts";
-import { enforcesSelinux, SELINUX_REASON, SELINUX_REMEDY } from "../../hypervisors/libvirt/selinux.ts";
+import { SELF_TEST_UUID } from "../../hypervisors/libvirt/self-test.ts";
+import { HOOK_TYPE, lacksPolicy, POLICY_PATH, policyText } from "../../hypervisors/libvirt/selinux-policy.ts";
 import { marksFolder } from "../../hypervisors/marks.ts";
 import { MARK } from "../../system/marked-file.ts";
-import { UsageError } from "../output.ts";
+import { fileLabel } from "../../system/selinux.ts";
 import type { HostEntry } from "./host-entries.ts";
 
 const SERVICES = ["libvirtd", "virtqemud"];
 
 export function hookEntry(dataDir: string): HostEntry {
   const what = "libvirt starts no VM here that is on another host";
-  return { kind: "file", path: HOOK_PATH, text: hookText(dataDir, MARK), mode: 0o755, what };
+  return {
+    kind: "file",
+    path: HOOK_PATH,
+    text: hookText(dataDir, MARK),
+    mode: 0o755,
+    label: fileLabel(HOOK_TYPE),
+    what,
+  };
+}
+
+/** Returns all that `setup --libvirt` installs on a host with SELinux. */
+export function libvirtEntries(dataDir: string): HostEntry[] {
+  const what = "SELinux's labels and rules for the hook and the guests' sockets";
+  return [
+    { kind: "file", path: POLICY_PATH, text: policyText(dataDir), mode: 0o644, what },
+    hookEntry(dataDir),
+  ];
 }
 
 /**
@@ -33,24 +50,19 @@ export function installedHook(dataDir: string, root: string): HostEntry[] {
   return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir)] : [];
 }
 
-/** Returns the hook for `setup --libvirt`. Throws a UsageError if `wouldOnlyHarm` is true. */
-export function wantedHook(dataDir: string, root: string): HostEntry {
-  if (wouldOnlyHarm(dataDir, root)) throw new UsageError(`${SELINUX_REASON}; ${SELINUX_REMEDY}`);
-  return hookEntry(dataDir);
-}
-
 /**
- * SELinux may deny the hook access to the data folder, and the hook then blocks every VM start. Accept that risk only
- * on a host where the hook has already had to protect a VM from running twice.
+ * Without Sojourn's module, SELinux may deny the hook access to the data folder, and the hook then blocks every VM start.
+ * Accept that risk only on a host where the hook has already had to protect a VM from running twice.
  */
 function wouldOnlyHarm(dataDir: string, root: string): boolean {
   const lists = [elsewhereFolder(dataDir), marksFolder(dataDir)];
-  return enforcesSelinux(root) && !lists.some((folder) => existsSync(join(root, folder)));
+  return lacksPolicy(root) && !lists.some((folder) => existsSync(join(root, folder)));
 }
 
 /** Returns the UUIDs of the libvirt VMs that have left this host. The hook refuses to start them here. */
 export function awayDomains(dataDir: string, root: string): string[] {
-  return quietly(() => readdirSync(join(root, elsewhereFolder(dataDir)))) ?? [];
+  const uuids = quietly(() => readdirSync(join(root, elsewhereFolder(dataDir)))) ?? [];
+  return uuids.filter((uuid) => uuid !== SELF_TEST_UUID);
 }
 
 /** Returns the commands that make libvirt load a new hook. They do not disturb running VMs. */

@@ -6,7 +6,7 @@ import { isPackaged, PACKAGED_DATA_FOLDER } from "../../config/package-places.ts
 import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../../hypervisors/xen/vif-script.ts";
 import { type HostEntry, type PlannedStep, stepsToSetUp, stepsToUndo } from "./host-entries.ts";
-import { hookEntry } from "./libvirt.ts";
+import { libvirtEntries } from "./libvirt.ts";
 import { isAsWritten } from "./released-files.ts";
 import { readServiceSettings } from "./service-settings.ts";
 import { limitEntries } from "./shutdown-limits.ts";
@@ -63,7 +63,7 @@ export function isChangedUnit({ kind, path }: HostEntry, root: string): boolean 
 export function planRemoval(unit: UnitOptions, root: string): PlannedStep[] {
   const ofDaemon: HostEntry = { kind: "file", ...vifScriptEntry(), what: "xl's script for network cards" };
   return stepsToUndo(
-    [hookEntry(unit.dataDir), ...xenEntries(unit), ofDaemon, FORMER_ENTRY, ...limitEntries(root)],
+    [...libvirtEntries(unit.dataDir), ...xenEntries(unit), ofDaemon, FORMER_ENTRY, ...limitEntries(root)],
     root,
   );
 }

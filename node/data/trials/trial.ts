@@ -134,7 +134,7 @@ export class Trial extends Reading<TrialOutcome> {
       bridge: this.#request.bridge,
       diskBytes,
       filesFolder: filesFolderOf(placesOf(this.#deps), this.#guest),
-      serveExports: (unixPath) => server.listen({ unixPath }),
+      serveExports: (unixPath, labelled) => server.listen({ unixPath }, labelled),
     });
   }
 

@@ -9,10 +9,11 @@
  */
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
-import { mkdir, open, rename, rm } from "node:fs/promises";
+import { open, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { quietly } from "../../../protocol/errors.ts";
 import { startTimeOf } from "../../system/process-start.ts";
+import { makeHookFolder } from "../hook-folder.ts";
 import { guardedLines } from "../libvirt-starts.ts";
 import { marksFolder } from "../marks.ts";
 import { parseLibvirtConfig } from "./config.ts";
@@ -90,7 +91,7 @@ export class Elsewhere {
     const text = `${lines.join("\n")}\n`;
     if (this.#durable.get(uuid) === text) return;
     const path = join(this.#folder, uuid);
-    await mkdir(this.#folder, { recursive: true, mode: 0o700 });
+    makeHookFolder(this.#folder);
     const file = await open(`${path}.new`, "w", 0o600);
     try {
       await file.writeFile(text);

@@ -64,7 +64,7 @@ import { LibvirtMachines } from "./machines.ts";
 import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
-import { settingsUnlessSelinux } from "./selinux.ts";
+import { settingsUnlessSelinux } from "./selinux-policy.ts";
 import type { LibvirtSockets } from "./sockets.ts";
 import { checkHere, surveyed } from "./survey.ts";
 

@@ -5,6 +5,7 @@
 
 import { randomUUID } from "node:crypto";
 import type { Writable } from "node:stream";
+import { selinuxMode } from "../../system/selinux.ts";
 import { listenToDomain } from "./domain-events.ts";
 import { hasGenid } from "./generation-id.ts";
 import type { Libvirt, Version } from "./libvirt.ts";
@@ -30,9 +31,10 @@ type Machine = { uuid: string; name: string };
 /**
  * True if a restore from a pipe will not do. A restore changes the VM's `<genid>`. Also, libvirt 12.8 reads the pipe
  * through a helper that buffers the header, so the restore never begins. Versions up to 11.3 are known to work.
+ * SELinux may let libvirt neither open nor relabel a pipe of ours. `root` is `/` except in tests.
  */
-export function needsTunnel(xml: string, { major, minor }: Version): boolean {
-  return hasGenid(xml) || major > 11 || (major === 11 && minor > 3);
+export function needsTunnel(xml: string, { major, minor }: Version, root = "/"): boolean {
+  return hasGenid(xml) || major > 11 || (major === 11 && minor > 3) || selinuxMode(root) !== "off";
 }
 
 /** Starts an incoming tunnelled migration. If this process dies, libvirt ends the partly received guest. */

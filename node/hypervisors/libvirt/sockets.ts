@@ -1,6 +1,7 @@
 /**
  * Finds the folder that libvirt makes for each running VM. The VM's QEMU can open sockets only there, because it runs
  * as another user and often under AppArmor. So the sockets of our exports and of the memory streams are put there.
+ * Under SELinux they get the labels of that one guest, as libvirt's own sockets for it do.
  */
 
 import { randomBytes } from "node:crypto";
@@ -8,9 +9,11 @@ import { existsSync } from "node:fs";
 import { readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { setSocketMode } from "../../../storage/files/own-files.ts";
+import { type Labels, selinuxMode, withLabels } from "../../system/selinux.ts";
 import { HypervisorError } from "../errors.ts";
 import { type OutgoingStream, serveStream } from "../qemu/outgoing-stream.ts";
 import type { Libvirt } from "./libvirt.ts";
+import { elementsAt, parseXml, textAt } from "./xml.ts";
 
 const FOLDERS = "/var/lib/libvirt/qemu";
 /** Lets QEMU's user open a socket. This mode is safe, because other users cannot enter the folder. */
@@ -19,16 +22,22 @@ const OPEN_TO_QEMU = 0o666;
 const SHORT_NAME_MAX = 20;
 
 /** `folder`: where temporary sockets for the VM's QEMU are created. `exports`: the socket of our NBD exports. */
-export type GuestSockets = { folder: string; exports: string };
+export type GuestSockets = { folder: string; exports: string; labelled: Labelled };
+/** Calls `listen`, and labels the socket for one guest. `listen` must create the socket before its first `await`. */
+type Labelled = <T>(listen: () => T) => T;
+/** Serves our NBD exports on a socket with the given path, which it creates inside `labelled`. */
+export type ServeExports = (unixPath: string, labelled: Labelled) => Promise<unknown>;
 
 export class LibvirtSockets {
   readonly #libvirt: Libvirt;
-  readonly #serveExports: (unixPath: string) => Promise<unknown>;
+  readonly #serveExports: ServeExports;
+  readonly #root: string;
   readonly #folders: string;
   readonly #known = new Map<string, Promise<GuestSockets>>();
 
-  /** `serveExports` serves our NBD exports on a socket with the given path. `root` is `/` except in tests. */
-  constructor(libvirt: Libvirt, serveExports: (unixPath: string) => Promise<unknown>, root = "/") {
+  /** `root` is `/` except in tests. */
+  constructor(libvirt: Libvirt, serveExports: ServeExports, root = "/") {
+    this.#root = root;
     this.#folders = join(root, FOLDERS);
     this.#libvirt = libvirt;
     this.#serveExports = serveExports;
@@ -48,8 +57,9 @@ export class LibvirtSockets {
   }
 
   async openStream(uuid: string): Promise<OutgoingStream> {
-    const path = join((await this.of(uuid)).folder, `m-${randomBytes(4).toString("hex")}`);
-    const stream = await serveStream(path);
+    const { folder, labelled } = await this.of(uuid);
+    const path = join(folder, `m-${randomBytes(4).toString("hex")}`);
+    const stream = await labelled(() => serveStream(path));
     try {
       setSocketMode(path, OPEN_TO_QEMU);
     } catch (error) {
@@ -71,10 +81,18 @@ export class LibvirtSockets {
     }
     const folder = join(this.#folders, name);
     const exports = join(folder, "sojourn");
-    await this.#serveExports(exports);
+    const labels = selinuxMode(this.#root) === "off" ? {} : labelsIn(await this.#libvirt.xml(uuid));
+    const labelled: Labelled = (listen) => withLabels(labels, listen, this.#root);
+    await this.#serveExports(exports, labelled);
     setSocketMode(exports, OPEN_TO_QEMU);
-    return { folder, exports };
+    return { folder, exports, labelled };
   }
+}
+
+/** Returns the labels of a running VM's QEMU and of its files. It has none if libvirt does not confine it. */
+function labelsIn(xml: string): Labels {
+  const own = elementsAt(parseXml(xml), "seclabel").find(({ attributes }) => attributes.model === "selinux");
+  return own === undefined ? {} : { socket: textAt(own, "label"), file: textAt(own, "imagelabel") };
 }
 
 function shortNamesOf(name: string): string[] {

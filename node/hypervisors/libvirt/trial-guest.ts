@@ -14,6 +14,7 @@ import { connect, createServer } from "node:net";
 import { join } from "node:path";
 import { makeFolder } from "../../../storage/files/own-files.ts";
 import { qemuImg } from "../../system/run.ts";
+import { selinuxMode } from "../../system/selinux.ts";
 import { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec, DomainStatus, TrialGuest, VbdAttachment } from "../hypervisor.ts";
@@ -26,7 +27,7 @@ import { askStatus } from "./domain-state.ts";
 import { unpacked } from "./firmware-state.ts";
 import { forThisHost } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
-import { LibvirtSockets } from "./sockets.ts";
+import { LibvirtSockets, type ServeExports } from "./sockets.ts";
 import { trialXml } from "./trial-xml.ts";
 
 export type LibvirtTrialDeps = {
@@ -38,7 +39,7 @@ export type LibvirtTrialDeps = {
   /** Per disk: the size of the disk that the guest sees. */
   diskBytes: readonly number[];
   /** Lets QEMU reach the guest's exports on a socket with this path. */
-  serveExports(unixPath: string): Promise<unknown>;
+  serveExports: ServeExports;
 };
 
 type BlockDevice = { qdev?: string; inserted?: { "node-name": string; image: { filename: string } } };
@@ -66,7 +67,11 @@ export class LibvirtTrialGuest implements TrialGuest {
     const { definition, xml, state } = parseLibvirtConfig(spec.config);
     const nvram = join(filesFolder, "VARS.fd");
     if (state?.nvram !== undefined) await writeFile(nvram, unpacked(state.nvram), { mode: 0o600 });
-    const serialPath = folder.streamPath("serial");
+    // libvirt creates and removes this socket. SELinux may let it do that only in its own folders.
+    const serialPath =
+      selinuxMode() === "off"
+        ? folder.streamPath("serial")
+        : join(libvirt.socketFolder, "qemu", `sojourn-${uuid}`);
     const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, overlays, nvram, serialPath, bridge };
     const transient = await libvirt.createTransient(trialXml(forThisHost(definition || xml, {}), machine));
     this.#ends.push(() => transient.close());

@@ -71,6 +71,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   XL_CONFIG: { file: "/etc/xen/web.cfg", problems: ["line 7: pci", "line 9: vfb"] },
   XL_AUTOSTART: { file: "/etc/xen/web.cfg", link: "/etc/xen/auto/web.cfg" },
   XL_RUNNING: { name: "web" },
+  SETUP_SELINUX: { reason: "libvirt's hook does not work", remedy: "send the report" },
   SETUP_IN_USE: { domains: ["3f2a"] },
   FAULTS_DISABLED: { spec: "source-frozen:kill" },
   DOMAIN_UNKNOWN: { query: "web" },

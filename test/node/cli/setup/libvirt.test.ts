@@ -4,9 +4,7 @@ import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, wri
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { examineSelinux } from "../../../../node/cli/doctor/host.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
-import { settingsUnlessSelinux } from "../../../../node/hypervisors/libvirt/selinux.ts";
 import { MARK } from "../../../../node/system/marked-file.ts";
 import { type Outcome, runSojourn } from "../run-sojourn.ts";
 
@@ -55,26 +53,16 @@ test("`setup` makes the system's folders open to all under any umask, and only t
   expect([DATA, `${DATA}/hooks`].map(modeOf)).toEqual(["700", "755"]);
 });
 
-test("where SELinux is enforced, `doctor` says so, and `setup --libvirt` and `create` refuse", async () => {
+test("`setup --libvirt --root` refuses a host that enforces SELinux, because it cannot test it", async () => {
   put(ENFORCE, "1");
-  expect(examineSelinux(root)).toEqual([]);
-  put("etc/libvirt/qemu.conf");
-  expect(examineSelinux(root)).toMatchObject([
-    { state: "missing", remedy: expect.stringMatching(/setenforce 0/) },
-  ]);
-  expect(() => settingsUnlessSelinux("{}", root)).toThrow(/enforces SELinux/);
   expect(await setUp("--libvirt")).toMatchObject({
     code: 2,
     stderr: expect.stringMatching(/enforces SELinux/),
   });
   expect(existsSync(join(root, HOOK_PATH))).toBe(false);
-
-  put(ENFORCE, "0");
-  expect(examineSelinux(root)).toEqual([]);
-  expect(settingsUnlessSelinux("{}", root)).toBe("{}");
 });
 
-test("where SELinux is enforced, an update renews the hook only if a domain has left the host", async () => {
+test("under SELinux without Sojourn's module, an update renews the hook only if a domain has left the host", async () => {
   put(ENFORCE, "1");
   put(HOOK_PATH, earlierHook(DATA));
   await setUp("--service");

@@ -3,9 +3,11 @@
 import {
   chmodSync,
   chownSync,
+  existsSync,
   lchownSync,
   mkdirSync,
   mkdtempSync,
+  readFileSync,
   rmSync,
   statSync,
   symlinkSync,
@@ -14,7 +16,8 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { gzipSync } from "node:zlib";
 import { afterEach, beforeEach, describe, expect, it, onTestFinished } from "vitest";
-import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
+import { needsTunnel } from "../../../../node/hypervisors/libvirt/migration-tunnel.ts";
+import { LibvirtSockets, type ServeExports } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
 import { RecordedHost } from "./recorded-host.ts";
@@ -108,7 +111,7 @@ describe("folders that an earlier release has left closed", () => {
 });
 
 describe("the sockets for a VM's QEMU", () => {
-  function socketsOf(name: string, serve?: (path: string) => Promise<unknown>): LibvirtSockets {
+  function socketsOf(name: string, serve?: ServeExports): LibvirtSockets {
     host.put("answers/domid", "3\n");
     host.put("answers/domname", `${name}\n`);
     const server = new NbdServer({ exports: new ExportRegistry() });
@@ -135,6 +138,38 @@ describe("the sockets for a VM's QEMU", () => {
     await expect(sockets.of(UUID)).rejects.toThrow("libvirt has no folder");
     makeFolders(`${QEMU}/domain-3-${short}`);
     expect((await sockets.of(UUID)).folder).toBe(join(host.root, QEMU, `domain-3-${short}`));
+  });
+
+  it("have their guest's labels under SELinux, where memory arrives by a tunnel", async () => {
+    const [label, imageLabel] = ["system_r:svirt_t", "object_r:svirt_image_t"].map(
+      (it) => `system_u:${it}:s0:c1,c2`,
+    );
+    const own = `<seclabel model='selinux'><label>${label}</label><imagelabel>${imageLabel}</imagelabel></seclabel>`;
+    host.put(
+      "answers/dumpxml",
+      `<domain><seclabel model='dac'><label>+1:+1</label></seclabel>${own}</domain>`,
+    );
+    host.put("/sys/fs/selinux/enforce", "1");
+    const files = ["sockcreate", "fscreate"].map((name) => host.put(`/proc/thread-self/attr/${name}`, ""));
+    const labels = (): string[] => files.map((path) => readFileSync(path, "utf8"));
+    makeFolders(`${QEMU}/domain-3-web`);
+    const server = new NbdServer({ exports: new ExportRegistry() });
+    onTestFinished(() => server.stop());
+    let whenCreated: unknown;
+    const sockets = socketsOf("web", (unixPath, labelled) =>
+      server.listen({ unixPath }, (create) =>
+        labelled(() => {
+          create();
+          whenCreated = existsSync(unixPath) && labels();
+        }),
+      ),
+    );
+    await sockets.of(UUID);
+    expect(whenCreated).toEqual([label, imageLabel]);
+    host.put("/proc/thread-self/attr/sockcreate", "");
+    (await sockets.openStream(UUID)).over();
+    expect(labels(), "both were set, and set back").toEqual(["\n", "\n"]);
+    expect(needsTunnel("<domain/>", { major: 9, minor: 0, micro: 0 }, host.root)).toBe(true);
   });
 
   it("change the mode of no file that a link in their place leads to", async () => {

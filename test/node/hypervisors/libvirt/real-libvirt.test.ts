@@ -1,7 +1,16 @@
 /** Tests the RPC client against one real libvirt, which locks disks with virtlockd. */
 
 import { once } from "node:events";
-import { mkdtempSync, readFileSync, rmSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdtempSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -13,7 +22,12 @@ import { type DomainSpec, type DomainState, isOff } from "../../../../node/hyper
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { askStatus } from "../../../../node/hypervisors/libvirt/domain-state.ts";
 import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
-import { Elsewhere } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import {
+  Elsewhere,
+  elsewhereFolder,
+  HOOK_PATH,
+  hookText,
+} from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
 import { differencesHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
@@ -24,6 +38,7 @@ import {
   MESSAGE_TYPE,
   MessageSplitter,
 } from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
+import { selfTest } from "../../../../node/hypervisors/libvirt/self-test.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
@@ -142,7 +157,7 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
   });
 
   it("answers a keep-alive ping", async () => {
-    const socket = connect(join(hosts.socketFolder(HOST), "libvirt-sock"));
+    const socket = connect(hosts.socketPath(HOST));
     onTestFinished(() => void socket.destroy());
     socket.write(
       encodeMessage({ procedure: "KEEPALIVE_PING", type: MESSAGE_TYPE.event, serial: 0, status: 0 }, []),
@@ -268,5 +283,16 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
     await hypervisor.destroy(ID);
     expect(states.filter((state) => !isOff(state))).toEqual([]);
     expect(await askStatus(libvirt, UUID)).not.toHaveProperty("isSilent");
+  });
+
+  it("passes the test of `setup` only with the hook, and keeps nothing of its VM", async () => {
+    const host = { libvirt, root, dataDir: join(folder, "tested"), imageFolder: "/var/lib/libvirt/images" };
+    await expect(selfTest(host)).rejects.toThrow("has started a VM that the hook forbids");
+    writeFileSync(hosts.path(HOST, HOOK_PATH), hookText(host.dataDir, ""), { mode: 0o755 });
+    hosts.reload(HOST);
+    await selfTest(host);
+    expect((await libvirt.domains()).map(({ uuid }) => uuid)).toEqual([UUID]);
+    expect(readdirSync(hosts.path(HOST, host.imageFolder))).toEqual(["guest.img"]);
+    expect(existsSync(elsewhereFolder(host.dataDir))).toBe(false);
   });
 });
