@@ -49,6 +49,17 @@ describe.skipIf(LACK !== undefined || !existsSync(MODULAR_FILES))(
       expect(await vm.virsh("domstate web")).toBe("running");
     }
 
+    it("for pools and networks stay up on a VM's host, because a shutdown could not start them", async () => {
+      const needed = ["virtstoraged", "virtnetworkd"];
+      const pids = () => needed.map((daemon) => stage.libvirt.pidOf("alpha", daemon));
+      for (const daemon of needed) await stage.libvirt.endDaemon("alpha", daemon, "SIGTERM");
+      await until("both run again", () => !pids().includes(undefined) || undefined);
+      const before = pids();
+      await vm.virsh("secret-list");
+      await untilExited("alpha", "virtsecretd");
+      expect(pids()).toEqual(before);
+    });
+
     it("wake up for an arriving VM", async () => {
       await untilExited("beta", "virtqemud");
       await vm.migrate(stage.beta);
