@@ -30,3 +30,5 @@ for daemon in "$@"; do
   cp "src/$daemon"{.service,.socket,-ro.socket,-admin.socket} /built/usr/lib/systemd/system
   cp "src/$daemon.conf" /built/etc/libvirt
 done
+# Without an address, Debian's virsh looks only for libvirtd.
+echo 'uri_default = "qemu:///system"' >/built/etc/libvirt/libvirt.conf
