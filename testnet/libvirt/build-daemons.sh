@@ -13,7 +13,8 @@ while read -r name; do
   patch -s -p1 <"debian/patches/$name"
 done <debian/patches/series
 
-features=(driver_{remote,libvirtd,qemu,network,secrets,interface} storage_dir udev pciaccess yajl)
+# Without libnl a daemon starts no netlink service, and Debian's library crashes when it removes a macvtap device.
+features=(driver_{remote,libvirtd,qemu,network,secrets,interface} storage_dir udev pciaccess yajl libnl)
 features=("${features[@]/%/=enabled}")
 meson setup build --prefix=/usr --libdir=lib/x86_64-linux-gnu --buildtype=plain --auto-features=disabled \
   -Drunstatedir=/run -Dinit_script=systemd -Dqemu_user=libvirt-qemu -Dqemu_group=libvirt-qemu "${features[@]/#/-D}"

@@ -23,7 +23,7 @@ const BUILD_TOOLS = [
   ...["base-files", "bash", "coreutils", "dash", "grep", "sed", "tar", "xz-utils", "patch", "make", "mawk"],
   ...["gcc", "meson", "perl", "pkgconf", "libxml2-utils", "xsltproc", "python3-docutils", "libvirt0"],
   ...["libc6-dev", "libglib2.0-dev", "libgnutls28-dev", "libtirpc-dev", "libxml2-dev", "libyajl-dev"],
-  ...["libpciaccess-dev", "libudev-dev"],
+  ...["libnl-3-dev", "libnl-route-3-dev", "libpciaccess-dev", "libudev-dev"],
 ];
 
 /** Builds the daemons, unless the cache has them. Takes about three minutes. */
