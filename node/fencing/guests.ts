@@ -72,7 +72,6 @@ class ProcessGuest implements Guest {
 
 async function processAt(place: Exclude<GuestPlace, { kind: "xen" }>): Promise<Process | undefined> {
   if (place.kind === "process") return JSON.parse(await readFile(place.file, "utf8")) as Process;
-  const textOf = (path: string): Promise<string> => readFile(path, "latin1").catch(() => "");
   for (const name of await readdir(place.folder)) {
     if (!name.endsWith(".pid")) continue;
     const pid = Number(await textOf(join(place.folder, name)));
@@ -83,6 +82,10 @@ async function processAt(place: Exclude<GuestPlace, { kind: "xen" }>): Promise<P
   return undefined;
 }
 
+function textOf(path: string): Promise<string> {
+  return readFile(path, "latin1").catch(() => "");
+}
+
 /** Byte offsets and flags in Xen's `xen_domctl_getdomaininfo`. */
 const [DOMID_AT, FLAGS_AT, UUID_AT] = [0, 4, 76];
 const [DYING, SHUT_DOWN, PAUSED] = [1, 4, 8];
@@ -90,21 +93,40 @@ const facts = Buffer.alloc(1024);
 
 class XenGuest implements Guest {
   readonly #uuid: string;
+  readonly #uuidFile: string | undefined;
+  #keptUuid = "";
+  #reading: Promise<void> | undefined;
   readonly #xl: string;
   readonly #destroying = new Set<number>();
   #domains: { domid: number; flags: number }[] = [];
 
-  constructor({ uuid, xl }: { uuid: string; xl: string }) {
+  constructor({ uuid, uuidFile, xl }: Extract<GuestPlace, { kind: "xen" }>) {
+    this.#uuidFile = uuidFile;
     this.#uuid = uuid.replaceAll("-", "");
     this.#xl = xl;
   }
 
-  async find(): Promise<void> {
+  find(): Promise<void> {
+    // Ask Xen at once, and again after the file is read: a hanging disk must not delay the guest's end.
+    this.#look();
+    this.#reading ??= this.#readUuid().finally(() => {
+      this.#reading = undefined;
+    });
+    return this.#reading;
+  }
+
+  async #readUuid(): Promise<void> {
+    if (this.#uuidFile === undefined || this.exists()) return;
+    this.#keptUuid = (await textOf(this.#uuidFile)).replaceAll("-", "");
+    this.#look();
+  }
+
+  #look(): void {
     this.#domains = [];
     try {
       for (let from = 1; xen().next(from, facts) === 1; from = facts.readUInt16LE(DOMID_AT) + 1) {
         const [domid, flags] = [facts.readUInt16LE(DOMID_AT), facts.readUInt32LE(FLAGS_AT)];
-        const isIt = facts.toString("hex", UUID_AT, UUID_AT + 16) === this.#uuid;
+        const isIt = [this.#uuid, this.#keptUuid].includes(facts.toString("hex", UUID_AT, UUID_AT + 16));
         if (isIt && (flags & DYING) === 0) this.#domains.push({ domid, flags });
       }
     } catch {

@@ -12,7 +12,8 @@ export type GuestPlace =
   | { kind: "process"; file: string }
   /** `folder` has a file with the process id for each QEMU of libvirt. */
   | { kind: "libvirt"; folder: string; uuid: string }
-  | { kind: "xen"; uuid: string; xl: string };
+  /** If `uuidFile` exists, it has another UUID under which Xen may have the VM. */
+  | { kind: "xen"; uuid: string; uuidFile?: string; xl: string };
 
 /** The deadline of one VM with failover, and how to find its guest. Times are those of `uptimeMs`. */
 export type Deadline = {

@@ -13,6 +13,7 @@ import { HOOK_PATH } from "../../hypervisors/libvirt/elsewhere.ts";
 import { guardedLines } from "../../hypervisors/libvirt-starts.ts";
 import type { Mark } from "../../hypervisors/marks.ts";
 import { xenRole } from "../../hypervisors/xen/dom0.ts";
+import { keptUuidFile } from "../../hypervisors/xen/kept-uuids.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 
 export type HostFacts = { paths: HostPaths; config: Pick<NodeConfig, "restart" | "xen"> };
@@ -27,7 +28,8 @@ export function markOf({ hypervisor, config }: FailoverCandidate): Mark {
 }
 
 export function placeOf(id: string, { hypervisor, uuid }: Mark, { paths, config }: HostFacts): GuestPlace {
-  if (traitsOf(hypervisor).fencing === "xen") return { kind: "xen", uuid: id, xl: config.xen.xl };
+  if (traitsOf(hypervisor).fencing === "xen")
+    return { kind: "xen", uuid: id, uuidFile: keptUuidFile(paths.runDir, id), xl: config.xen.xl };
   if (uuid !== undefined) return { kind: "libvirt", folder: LIBVIRT_PROCESSES, uuid };
   return { kind: "process", file: join(paths.runDir, id, "process.json") };
 }

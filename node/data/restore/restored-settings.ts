@@ -23,7 +23,7 @@ const CHANGES: Record<HypervisorKind, (config: string, as: RestoredAs) => string
   // `qmp` and `nodes` name the QEMU of another program. Sojourn starts a restored VM itself.
   qemu: (config) => changed(config, ({ qmp: _qmp, nodes: _nodes, ...settings }) => settings),
   libvirt: restoredLibvirtSettings,
-  xen: (config, { isClone }) => (isClone ? changed(config, withoutCardNames) : config),
+  xen: (config, { isClone }) => (isClone ? changed(config, asXenClone) : config),
 };
 
 const MAC_ADDRESS = /(?<![\da-f:])((?:[\da-f]{2}:){3})(?:[\da-f]{2}:){2}[\da-f]{2}(?![\da-f:])/gi;
@@ -47,8 +47,8 @@ export function restoredSettings(
   return { config: unique, notes: addresses.size > 0 ? [note] : [] };
 }
 
-/** A host can have only one network device of each name. */
-function withoutCardNames({ vifs, ...settings }: Settings): Settings {
+/** A host can have only one network device of each name, and one VM of each UUID. */
+function asXenClone({ vifs, uuid: _uuid, ...settings }: Settings): Settings {
   if (!Array.isArray(vifs)) return settings;
   return { ...settings, vifs: (vifs as Settings[]).map(({ vifname: _name, ...vif }) => vif) };
 }

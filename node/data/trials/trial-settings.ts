@@ -73,7 +73,7 @@ function qemuSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): 
  * Returns the test boot's Xen settings. The kernel serves its disks, because a VM's own QEMU needs files to begin with.
  */
 function xenSettings(text: string, { bridge, refuse }: Parameters<Change>[1]): string {
-  const { vifs, options, ...config } = parseXenConfig(text);
+  const { vifs, options, uuid: _uuid, ...config } = parseXenConfig(text);
   refuseBridge(
     vifs.map((vif) => vif.bridge),
     { bridge, refuse },

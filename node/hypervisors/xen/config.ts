@@ -100,6 +100,11 @@ const Settings = z.strictObject({
     .enum(["pygrub"])
     .exactOptional()
     .describe("pygrub boots the kernel that is on the first disk"),
+  uuid: z
+    .string()
+    .regex(/^[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}$/, "must be a UUID in lower case")
+    .exactOptional()
+    .describe("the UUID that the guest sees; the VM's id without it"),
   options: XenOptions.default({}).describe("further settings of xl.cfg, by their names there"),
   tscMode: z
     .enum(["default", "always_emulate", "native"])

@@ -18,6 +18,7 @@ import { DomainFolder } from "../domain-folder.ts";
 import { badStream, HypervisorError, processFailed } from "../errors.ts";
 import type { DomainSpec, Hypervisor, IncomingMemory, LiveImport } from "../hypervisor.ts";
 import { BackEndDisks } from "./back-end-disks.ts";
+import { parseXenConfig } from "./config.ts";
 import { hasQdisks } from "./known-disks.ts";
 import { neededXenBytes } from "./needed-memory.ts";
 import { XenOutgoingMemory } from "./outgoing-memory.ts";
@@ -42,8 +43,12 @@ export type LiveImportDeps = {
   command: string;
   runDir: string;
   copies: Pick<Hypervisor, "resume" | "destroy">;
-  /** Like `migrateIn`. `translate` changes the configuration at the head of the stream. */
-  receive(spec: DomainSpec, translate: (config: string) => string): Promise<IncomingMemory>;
+  /** Like `migrateIn`. `translate` changes the configuration at the head of the stream, and xl gets `arriving`. */
+  receive(
+    spec: DomainSpec,
+    translate: (config: string) => string,
+    arriving: DomainSpec,
+  ): Promise<IncomingMemory>;
   /** Throws if this host could not boot the VM. */
   checkBoot(spec: DomainSpec): Promise<unknown>;
   resumeSuspended(domid: number): Promise<void>;
@@ -76,6 +81,9 @@ export class XenLiveImport implements LiveImport {
     try {
       if (guest !== spec.name && domains.some(({ name }) => name === spec.name))
         throw new Error(`xl runs another VM with the name ${spec.name}`);
+      const twin = domains.find((each) => each !== original && each.uuid === uuid && !each.isDying);
+      if (twin !== undefined && parseXenConfig(spec.config).uuid === uuid)
+        throw new Error(`${twin.name} has the same UUID (take uuid out of the file)`);
       const obstacle = await this.#obstacleOf(original, spec);
       if (obstacle !== undefined) throw new Error(obstacle);
       await mkdir(this.#deps.runDir, { recursive: true });
@@ -108,6 +116,7 @@ export class XenLiveImport implements LiveImport {
     if (copy?.name.endsWith(INCOMING_SUFFIX)) await copies.resume(id);
     if (original !== undefined) await xl.destroy(original.domid);
     this.#continueMonitor(id);
+    if (copy !== undefined) await this.#takeOverReboot(copy);
     await this.#forget(id);
   }
 
@@ -146,12 +155,15 @@ export class XenLiveImport implements LiveImport {
   async #migrate(domid: number, spec: DomainSpec): Promise<void> {
     const { command, runDir, sysfs } = this.#deps;
     const folder = new DomainFolder({ runDir, id: spec.id });
-    const incoming = await this.#deps.receive(spec, (text) => {
+    const translate = (text: string): string => {
       const running = parseRunningConfig(text);
       const mismatch = mismatchOf(running, spec);
       if (mismatch !== undefined) throw badStream(mismatch);
       return asOurs(running, spec);
-    });
+    };
+    // The UUID in the settings is the original's.
+    const config = JSON.stringify({ ...parseXenConfig(spec.config), uuid: undefined });
+    const incoming = await this.#deps.receive(spec, translate, { ...spec, config });
     let outgoing: XenOutgoingMemory | undefined;
     try {
       outgoing = await XenOutgoingMemory.begin({
@@ -180,6 +192,17 @@ export class XenLiveImport implements LiveImport {
       original: domains.find(({ domid, uuid }) => domid === note?.domid && uuid === note.uuid),
       copy: domains.find(({ uuid }) => uuid === id),
     };
+  }
+
+  /**
+   * The copy's monitor would reboot it with its present UUID. Without a monitor, the daemon boots it with the UUID in
+   * its settings.
+   */
+  async #takeOverReboot({ uuid: id, domid }: XenDomain): Promise<void> {
+    const { runDir, logFolder } = this.#deps;
+    const file = await new DomainFolder({ runDir, id }).domain();
+    if (file !== undefined && parseXenConfig(file.spec.config).uuid !== undefined)
+      signalMonitor(domid, "SIGKILL", logFolder);
   }
 
   /** The original's monitor goes on if the original runs, and otherwise ends. */

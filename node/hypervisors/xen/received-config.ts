@@ -110,9 +110,10 @@ export type ReceivedDeps = {
  */
 export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDeps): string {
   const { c_info, b_info, disks, nics, vfbs } = parse(received);
-  if (c_info.name !== spec.name || c_info.uuid !== spec.id)
-    throw badStream("the received configuration belongs to another VM");
   const config = parseXenConfig(spec.config);
+  // A guest that was taken over while it ran has its id as its UUID, until it moves or reboots.
+  if (c_info.name !== spec.name || ![spec.id, config.uuid].includes(c_info.uuid))
+    throw badStream("the received configuration belongs to another VM");
   if (b_info.max_memkb * KIB > largestBytes(spec.memoryBytes, config) + MEMORY_SLACK_BYTES)
     throw badStream("the received configuration has more memory than the source announced");
   if (vfbs?.length && (config.type === "hvm" || config.options.vnc !== 1))

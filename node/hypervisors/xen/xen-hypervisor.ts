@@ -1,6 +1,6 @@
 /**
- * The `xen` hypervisor: runs VMs in dom0 of a Xen host, with the xl toolstack. A VM has the same UUID in Xen as in
- * Sojourn, so it is found whatever its name in xl is. The code here keeps no state that it cannot find again.
+ * The `xen` hypervisor: runs VMs in dom0 of a Xen host, with the xl toolstack. A VM is found by its UUID (see
+ * kept-uuids.ts), whatever its name in xl is. The code here keeps no state that it cannot find again.
  */
 
 import { existsSync } from "node:fs";
@@ -49,6 +49,7 @@ import {
   settingsIgnored,
 } from "./host-comparison.ts";
 import { incomingXen } from "./incoming-memory.ts";
+import { XlWithIds } from "./kept-uuids.ts";
 import { hasQdisks, KnownDisks } from "./known-disks.ts";
 import { XenLiveImport } from "./live-import.ts";
 import { neededXenBytes } from "./needed-memory.ts";
@@ -61,7 +62,6 @@ import { ShutdownWatch } from "./shutdown-watch.ts";
 import { installVifScript } from "./vif-script.ts";
 import type { XenDisks } from "./xen-vbds.ts";
 import { runningXen } from "./xen-versions.ts";
-import { Xl } from "./xl.ts";
 import { checkXenSpec, xlConfig } from "./xl-config.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
 import { afterShutdown, endedAmong, REBOOTS, SHUTDOWN, statusOf, type XenDomain } from "./xl-list.ts";
@@ -120,7 +120,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly changeSettings = changedXenSettings;
   readonly #runDir: string;
   readonly #host: XenHostOptions;
-  readonly #xl: Xl;
+  readonly #xl: XlWithIds;
   readonly #arrivals: Arrivals;
   readonly #log: Log | undefined;
   readonly #onEnd: (domain: string) => void;
@@ -153,7 +153,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.#disks = new KnownDisks(qmp);
     this.#window = window;
     this.#mayJoin = mayJoin ?? (() => false);
-    this.#xl = new Xl(host.xl);
+    this.#xl = new XlWithIds(host.xl, runDir);
     this.cpuCap = xenCpuCap({ xl: this.#xl, command: host.xl, runDir });
     this.#arrivals = new Arrivals(this.#xl);
     this.commonCpu = xenCommonCpu(this.#xl);
@@ -163,7 +163,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       command: host.xl,
       runDir,
       copies: this,
-      receive: (spec, translate) => this.#receive(spec, translate),
+      receive: (spec, translate, arriving) => this.#receive(spec, translate, arriving),
       checkBoot: (spec) => this.#textOf(spec),
       resumeSuspended,
     });
@@ -185,7 +185,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     const [ignored] = await settingsIgnored(this.#xl, parseXenConfig(spec.config));
     if (ignored !== undefined) throw badSpec("config", ignored);
     const text = await this.#textOf(spec);
-    await this.#makeRoom(spec.id);
+    await this.#makeRoom(spec);
     installBlockScript();
     const folder = this.#folder(spec.id);
     await folder.create(spec.id, { mode: "boot", spec });
@@ -397,23 +397,30 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   migrateIn(spec: DomainSpec): Promise<IncomingMemory> {
-    return this.#receive(spec, (received) => received);
+    return this.#receive(spec, (received) => received, spec);
   }
 
-  async #receive(spec: DomainSpec, translate: (config: string) => string): Promise<IncomingMemory> {
+  /** `arriving`: the VM as xl receives it. `spec` holds for its next boot. */
+  async #receive(
+    spec: DomainSpec,
+    translate: (config: string) => string,
+    arriving: DomainSpec,
+  ): Promise<IncomingMemory> {
     checkXenSpec(spec);
     parseXenConfig(spec.config);
-    await this.#makeRoom(spec.id);
+    await this.#makeRoom(arriving);
     installBlockScript();
     const folder = this.#folder(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });
+    await this.#xl.expect(arriving);
     this.#connected.add(spec.id);
     await this.#disks.of(spec).attachPlaceholders(() => folder.streamPath("vbd"));
     const host = { ...(await this.#hostFor(parseXenConfig(spec.config))), vifScript: installVifScript() };
     return incomingXen({
       xl: this.#host.xl,
       logPath: folder.logPath,
-      configure: (received) => ownConfig(translate(received), { spec, host, mayJoin: this.#mayJoin }),
+      configure: (received) =>
+        ownConfig(translate(received), { spec: arriving, host, mayJoin: this.#mayJoin }),
       keep: async () => {
         this.#log?.info("xl has received the VM", { domain: spec.id });
         // Move the VM's QEMU from the disks' own files to our exports at once, because an operator could unpause the VM
@@ -450,11 +457,13 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   /** Removes what is left in Xen of a VM that is off. Throws HYPERVISOR_DOMAIN_EXISTS if it is not off. */
-  async #makeRoom(id: string): Promise<void> {
+  async #makeRoom(spec: DomainSpec): Promise<void> {
+    const { id } = spec;
     if (!isOff((await this.status(id)).state)) {
       throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: id });
     }
     await this.#clear(id);
+    await this.#xl.refuseTwin(spec);
   }
 
   /** Removes the VM first, so that nothing can run, then its devices, then its folder. */
@@ -471,6 +480,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
    * files. So the guest stays paused until the QEMU has been moved to our exports.
    */
   async #create(spec: DomainSpec, path: string): Promise<void> {
+    await this.#xl.expect(spec);
     if (!hasQdisks(spec)) return this.#xl.create(path);
     await this.#xl.create(path, { isPaused: true });
     await this.#disks.of(spec).switchToExports();
@@ -506,6 +516,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.#leaving.delete(id);
     await this.#disks.of(spec).detach();
     this.#disks.forget(id);
+    await this.#xl.forget(id);
   }
 
   /**

@@ -82,7 +82,7 @@ function textOf(
   ];
   return [
     `name = "${spec.name}"`,
-    `uuid = "${spec.id}"`,
+    `uuid = "${config.uuid ?? spec.id}"`,
     `type = "${config.type}"`,
     `memory = ${spec.memoryBytes / MIB}`,
     `vcpus = ${config.cpus}`,

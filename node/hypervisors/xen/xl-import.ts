@@ -86,7 +86,7 @@ const TAKERS: Record<string, Taker> = {
     draft.name = textOf(value);
   },
   uuid: (value, draft) => {
-    draft.notes.push(`its UUID ${textOf(value)} is not kept: a VM of Sojourn gets one of its own`);
+    draft.config.uuid = textOf(value).toLowerCase();
   },
   type: (value, draft) => {
     draft.config.type = oneOf(value, ["pv", "pvh", "hvm"]);

@@ -270,7 +270,12 @@ it.skipIf(!isInstalled("cc") || !mayMount())(
       writeFileSync(join(folder, "next"), text);
       renameSync(join(folder, "next"), join(folder, "domains"));
     };
-    const inXen = (byte: string): GuestPlace => ({ kind: "xen", uuid: byte.repeat(16), xl });
+    const inXen = (byte: string): GuestPlace => ({
+      kind: "xen",
+      uuid: byte.repeat(16),
+      uuidFile: join(folder, byte),
+      xl,
+    });
     const wicks = { leased: deadline(inXen("aa"), LONG_MS), paused: deadline(inXen("bb"), 0, true) };
 
     setDomains("3 0 aa\n4 8 bb\n5 0 cc\n");
@@ -281,8 +286,9 @@ it.skipIf(!isInstalled("cc") || !mayMount())(
     await order(wicks, "xen");
     expect(textOf("calls")).toMatch(/^watchdog 0 5\n(watchdog 2 5\n)+$/);
 
-    // The paused domain has been started again by hand.
-    setDomains("3 0 aa\n5 0 cc\n9 0 bb\n");
+    // The paused domain has been started again by hand, with the UUID in its settings.
+    writeFileSync(join(folder, "bb"), "dddddddd-dddd-dddd-dddd-dddddddddddd");
+    setDomains("3 0 aa\n5 0 cc\n9 0 dd\n");
     await sees("xl", () => textOf("calls").includes("xl destroy 9\n"));
     await order({}, "xen");
     const calls = new Set(textOf("calls").trim().split("\n"));

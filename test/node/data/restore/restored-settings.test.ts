@@ -67,6 +67,11 @@ test("a Xen clone takes no card's name; its IPv6 address is not taken for a MAC 
   ]);
 });
 
+test("a restored Xen VM keeps its UUID, unless it is a clone", () => {
+  const saved = JSON.stringify({ uuid: SAVED });
+  expect([restored("xen", saved), restored("xen", saved, { isClone: true })]).toEqual([saved, "{}"]);
+});
+
 test("a restored QEMU VM does not name the socket of another program's QEMU", () => {
   expect(restored("qemu", '{"cpus":2,"qmp":"/run/web.qmp","nodes":["disk0"]}')).toBe('{"cpus":2}');
 });

@@ -54,6 +54,7 @@ describe("the settings of a throw-away guest", () => {
     const config = of(domain, undefined, "xen");
     expect(config.vifs).toEqual([{ mac, bridge: "sojourn-none" }]);
     expect([config.backend, config.options]).toEqual(["phy", { vnc: 1, on_crash: "preserve" }]);
+    expect(of({ uuid: "c7a5fdb0-cdaf-9455-926a-d65c16db1809" }, undefined, "xen").uuid).toBeUndefined();
     expect(of(domain, "test0", "xen").vifs).toEqual([{ mac, bridge: "test0" }]);
     expect(() => of(domain, "br0", "xen")).toThrow(/would take its traffic/);
     expect(() => of({}, "test0", "xen")).toThrow(/no network card/);

@@ -4,11 +4,13 @@ import { spawn } from "node:child_process";
 import { closeSync, mkdirSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, it, onTestFinished } from "vitest";
+import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { incomingXen } from "../../../../node/hypervisors/xen/incoming-memory.ts";
 import { XenLiveImport } from "../../../../node/hypervisors/xen/live-import.ts";
 import { ownConfig } from "../../../../node/hypervisors/xen/received-config.ts";
 import { Xl } from "../../../../node/hypervisors/xen/xl.ts";
+import { hasItsXl } from "../../../../node/hypervisors/xen/xl-monitor.ts";
 import { xlStreamHead } from "../../../../node/hypervisors/xen/xl-stream.ts";
 import { StandInXl } from "./stand-in-xl.ts";
 import { xlStream } from "./xl-streams.ts";
@@ -61,8 +63,8 @@ function runsWith(changes: object): void {
 function importer(): XenLiveImport {
   const host = { xl: "", kernelFolder: "", configFolder: "" };
   const idle = async (): Promise<void> => {};
-  const configure = (text: string): string => {
-    const own = ownConfig(text, { spec, host, mayJoin: () => false });
+  const configure = (text: string, arriving: DomainSpec): string => {
+    const own = ownConfig(text, { spec: arriving, host, mayJoin: () => false });
     const sent = readFileSync(at("stream"));
     const expected = Buffer.concat([xlStreamHead(own), sent.subarray(sent.indexOf("LibxlFmt"))]);
     writeFileSync(join(receiver.folder, "stream"), expected);
@@ -77,11 +79,11 @@ function importer(): XenLiveImport {
     copies: { resume: () => step("resume copy"), destroy: () => step("destroy copy") },
     checkBoot: idle,
     resumeSuspended: (domid) => step(`resume ${domid}`),
-    receive: (_spec, translate) =>
+    receive: (_spec, translate, arriving) =>
       incomingXen({
         xl: receiver.command,
         logPath: receiver.logPath,
-        configure: (text) => configure(translate(text)),
+        configure: (text) => configure(translate(text), arriving),
         ...{ begun: idle, keep: idle, forget: idle, remove: idle, discard: idle },
         lastWords: async () => "",
       }),
@@ -95,7 +97,7 @@ beforeEach(() => {
     id: ID,
     name: "web",
     memoryBytes: 96 << 20,
-    config: JSON.stringify({ vifs: [{ mac: MAC }] }),
+    config: JSON.stringify({ vifs: [{ mac: MAC }], uuid: UUID }),
     vbds,
   };
   for (const name of ["web.img", "steps", "info", `run/${ID}/guest.log`]) put(name, "");
@@ -122,6 +124,7 @@ it("copies the guest into a domain with our UUID and our disks, and lets neither
 
 it.each<[string, () => void]>([
   ["is paused", () => put("domains", RUNNING.replace("-b--", "--p-"))],
+  ["clone has the same UUID", () => put("domains", `${RUNNING}\n${RUNNING.replace("web 3", "clone 9")}`)],
   ["runs as type hvm", () => runsWith({ c_info: { type: "hvm" } })],
   ["MiB is 128, and the file says 96", () => runsWith({ b_info: { max_memkb: 128 << 10, target_memkb: 0 } })],
   ["on bridge:xenbr0.20, and", () => runsWith({ nics: [{ mac: MAC, vlan: "20" }] })],
@@ -167,6 +170,16 @@ it.each(["undo", "finish"] as const)("hides the suspended guest from xl's monito
   put("domains", [SUSPENDED, WAITING_COPY].join("\n"));
   await importer()[end](ID);
   expect(isStopped()).toBe(false);
+});
+
+it("ends the monitor that would reboot the guest with another UUID than its file had", async () => {
+  monitorOf(4);
+  await new DomainFolder({ runDir: at("run"), id: ID }).create(ID, { mode: "incoming", spec });
+  put("run/xl-imports.json", JSON.stringify({ [ID]: { domid: 3, uuid: UUID } }));
+  put("domains", [SUSPENDED, WAITING_COPY].join("\n"));
+  expect(hasItsXl("former-name-4")).toBe(true);
+  await importer().finish(ID);
+  await expect.poll(() => hasItsXl("former-name-4")).toBe(false);
 });
 
 it.each([

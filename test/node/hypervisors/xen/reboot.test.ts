@@ -124,6 +124,18 @@ describe("if a Xen domain's xl has ended, as it does when the domain is suspende
     expect(readFileSync(join(domain.path, "xl.cfg"), "utf8")).toContain(`uuid = "${SPEC.id}"`);
   });
 
+  it("a Xen domain reboots with the UUID in its settings, and is found under it", async () => {
+    const uuid = "c7a5fdb0-cdaf-9455-926a-d65c16db1809";
+    put("xl", XL.replace(SPEC.id, uuid));
+    await domain.create(SPEC.id, { mode: "boot", spec: { ...SPEC, config: JSON.stringify({ uuid }) } });
+    isThere("---s--", "1");
+    await until(
+      async () => (await hypervisor.status(SPEC.id)).detail === undefined && told().includes("create"),
+    );
+    expect(await hypervisor.inspect(SPEC.id)).toMatchObject({ state: "running", domid: 8 });
+    expect(readFileSync(join(domain.path, "xl.cfg"), "utf8")).toContain(`uuid = "${uuid}"`);
+  });
+
   it.each([
     ["has crashed, and its settings want a restart", "3", '{"options":{"on_crash":"restart"}}'],
     ["starts another kernel, which only its xl could follow", "5", "{}"],

@@ -59,6 +59,13 @@ describe("when a Xen domain arrives with its xl configuration", () => {
     expect(own(CONFIG)).toContain(`vif = [ "mac=${MAC}, bridge=br7, devid=0" ]`);
   });
 
+  it("an arriving domain gets the UUID in its settings, also if it has run under its id", () => {
+    const kept = "c7a5fdb0-cdaf-9455-926a-d65c16db1809";
+    const spec = { ...SPEC, config: JSON.stringify({ ...JSON.parse(SPEC.config), uuid: kept }) };
+    for (const uuid of [ID, kept])
+      expect(own({ ...CONFIG, c_info: { name: "web", uuid } }, spec)).toContain(`uuid = "${kept}"`);
+  });
+
   it("an arriving domain's configuration has no path, script or argument that the peer wrote", () => {
     const bad = {
       iomem: [{ start: 0, number: 666 }],

@@ -67,12 +67,12 @@ describe("when an xl configuration is imported", () => {
     expect(config.append).toBe(`root=/dev/xvda1 ro ${words}`);
   });
 
-  it("the import says what changes: the place of kernels, the UUID, and a MAC address that xl made up", () => {
+  it("the import says what changes: the place of kernels, and a MAC address that xl made up", () => {
     const { notes, config } = importXl(
-      `${WEB.replace("mac=00:16:3E:12:34:56, ", "")}uuid = "3f2a0000-0000-4000-8000-000000000000"`,
+      `${WEB.replace("mac=00:16:3E:12:34:56, ", "")}uuid = "3F2A0000-0000-4000-8000-000000000000"`,
     );
     expect(notes.join("\n")).toMatch(/vmlinuz-6.1 is taken from the host's folder of kernels/);
-    expect(notes.join("\n")).toMatch(/its UUID 3f2a.* is not kept/);
+    expect(config.uuid).toBe("3f2a0000-0000-4000-8000-000000000000");
     expect(notes.join("\n")).toContain(`keeps ${config.vifs![0]!.mac} from now on`);
     expect(config.vifs![0]!.mac).toMatch(/^00:16:3e:[0-7]/);
   });
