@@ -11,10 +11,8 @@
 
 import type { TLSSocket } from "node:tls";
 import {
-  type ComponentLogger,
   type ConnectionEncrypter,
   InvalidCryptoExchangeError,
-  type Logger,
   type MessageStream,
   type PeerId,
   type PrivateKey,
@@ -31,14 +29,14 @@ import { proveMembership } from "./cluster-proof.ts";
 import { shareSocket, socketOf } from "./counted-tcp.ts";
 import { type KeyRing, singleKey } from "./key-ring.ts";
 import { type AgreedKey, agreeOnKey } from "./keyed-admission.ts";
+import { hostOfCertificate, makeCredentials } from "./tls-certificate.ts";
 import { TlsConnection, takeOver } from "./tls-connection.ts";
 import { ALPN_LIBP2P, type Credentials, handshake } from "./tls-handshake.ts";
 
 const TLS_PROTOCOL = "/tls/1.0.0";
 const CLUSTER_TLS_PROTOCOL = "/sojourn/tls/1.0.0";
-const HOUR_MS = 60 * 60_000;
 
-export type NativeTlsComponents = { privateKey: PrivateKey; logger: ComponentLogger; upgrader: Upgrader };
+export type NativeTlsComponents = { privateKey: PrivateKey; upgrader: Upgrader };
 
 export type NativeTlsOptions = {
   /** If set, both ends must agree on one of these keys before the handshake. */
@@ -56,31 +54,6 @@ export function nativeTls(options: NativeTlsOptions = {}) {
   return (components: NativeTlsComponents): ConnectionEncrypter => new NativeTls(components, options);
 }
 
-/**
- * Loads libp2p's code for certificates only at the first handshake, because that code takes 5 MiB of memory, which an
- * idle host does not need.
- */
-function certificates(): Promise<typeof import("@libp2p/tls/utils")> {
-  return import("@libp2p/tls/utils");
-}
-
-/**
- * Makes a certificate that is valid from 1970 on, for a hundred years. libp2p's default begins an hour ago, so a host whose
- * clock is further behind would refuse every migration. The dates protect nothing anyway: the holder of the certificate's
- * key can write new dates into it.
- */
-async function generateCredentials(privateKey: PrivateKey): Promise<Credentials> {
-  const { generateCertificate } = await certificates();
-  const { now } = Date;
-  // Fake the clock. No other code sees this, because libp2p reads the clock once, before its first `await`.
-  Date.now = () => HOUR_MS;
-  try {
-    return generateCertificate(privateKey);
-  } finally {
-    Date.now = now;
-  }
-}
-
 const NONE: ReadonlyMap<string, StreamMuxerFactory> = new Map();
 
 type Role = "client" | "server";
@@ -90,7 +63,6 @@ type ProofOf = { agreed: AgreedKey; role: Role; remotePeer: PeerId; signal: Abor
 class NativeTls implements ConnectionEncrypter {
   readonly protocol: string;
   readonly #components: NativeTlsComponents;
-  readonly #log: Logger;
   readonly #keys: KeyRing | undefined;
   readonly #self: PeerId;
   readonly #certify: (privateKey: PrivateKey) => Promise<Credentials>;
@@ -101,11 +73,10 @@ class NativeTls implements ConnectionEncrypter {
   #credentials: Promise<Credentials> | undefined;
 
   constructor(components: NativeTlsComponents, options: NativeTlsOptions) {
-    const { clusterSecret, credentials = generateCredentials } = options;
+    const { clusterSecret, credentials = makeCredentials } = options;
     this.#keys = options.keys ?? (clusterSecret === undefined ? undefined : singleKey(clusterSecret));
     this.protocol = this.#keys === undefined ? TLS_PROTOCOL : CLUSTER_TLS_PROTOCOL;
     this.#components = components;
-    this.#log = components.logger.forComponent("sojourn:native-tls");
     this.#self = peerIdFromPrivateKey(components.privateKey);
     this.#certify = credentials;
   }
@@ -162,10 +133,7 @@ class NativeTls implements ConnectionEncrypter {
     const certificate = tls.getPeerX509Certificate();
     if (certificate === undefined) throw new InvalidCryptoExchangeError("the peer sent no certificate");
     if (tls.isSessionReused()) throw new InvalidCryptoExchangeError("resumed sessions are not accepted");
-    // Do not pass the expected peer to libp2p's check. Compare it here instead, so that a bad certificate and a wrong
-    // peer give different errors.
-    const { verifyPeerCertificate } = await certificates();
-    const peer = await verifyPeerCertificate(new Uint8Array(certificate.raw), undefined, this.#log);
+    const peer = await hostOfCertificate(certificate);
     if (expected !== undefined && !expected.equals(peer)) throw new UnexpectedPeerError();
     return peer;
   }
