@@ -8,7 +8,7 @@
  * compared.
  */
 
-import { createHash, randomUUID } from "node:crypto";
+import { hash, randomUUID } from "node:crypto";
 import { closeSync, constants, lstatSync, openSync, readlinkSync, statSync } from "node:fs";
 import { type FileHandle, open, readdir, readFile, stat } from "node:fs/promises";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -196,15 +196,27 @@ function deviceSizeOf(fd: number): number {
 
 async function hashSpots(file: FileHandle, sizeBytes: number, seed: string): Promise<string[]> {
   const spots = spotsOf(sizeBytes, seed);
-  const unread = new Set(spots).values();
   const hashes = new Map<number, string>();
+  const bufferOf = (block: number): Buffer =>
+    Buffer.allocUnsafeSlow(Math.min(BLOCK_SIZE_BYTES, sizeBytes - block * BLOCK_SIZE_BYTES));
+  const note = (block: number, bytes: Buffer): void =>
+    void hashes.set(block, hash("sha256", bytes).slice(0, 32));
+  const tryCache = (block: number): boolean => {
+    const buffer = bufferOf(block);
+    const isCached = linuxCalls()?.readCached(file.fd, block * BLOCK_SIZE_BYTES, buffer) === buffer.length;
+    if (isCached) note(block, buffer);
+    return isCached;
+  };
+  // A miss makes the kernel load the block. So the disk reads all blocks at once, and few need a thread.
+  const unread = [...new Set(spots)].filter((block) => !tryCache(block)).values();
   const read = async (): Promise<void> => {
     for (const block of unread) {
-      const position = block * BLOCK_SIZE_BYTES;
-      const length = Math.min(BLOCK_SIZE_BYTES, sizeBytes - position);
-      const { buffer, bytesRead } = await file.read({ buffer: new Uint8Array(length), position });
-      const hash = createHash("sha256").update(buffer.subarray(0, bytesRead));
-      hashes.set(block, hash.digest("hex").slice(0, 32));
+      if (tryCache(block)) continue;
+      const { buffer, bytesRead } = await file.read({
+        buffer: bufferOf(block),
+        position: block * BLOCK_SIZE_BYTES,
+      });
+      note(block, buffer.subarray(0, bytesRead));
     }
   };
   // Use only two readers: more would occupy the threads that serve the guests.
@@ -221,7 +233,7 @@ function spotsOf(sizeBytes: number, seed: string): number[] {
   if (blockCount === 0) return [];
   const spots = [0, blockCount - 1];
   for (let index = 0; index < SPOTS; index++) {
-    const random = createHash("sha256").update(`${index} ${seed}`).digest().readUIntBE(0, 6);
+    const random = hash("sha256", `${index} ${seed}`, "buffer").readUIntBE(0, 6);
     spots.push(random % blockCount);
   }
   return spots;
