@@ -71,6 +71,9 @@ type Row = {
   /** The guest's work per second during the migration, as a fraction of its work before. */
   guestSpeed: number | undefined;
   cpuSeconds: number;
+  /** Second counts: the time by this process's clock, and the CPU time of the whole machine. */
+  clockMs?: number;
+  machineSeconds?: number;
   /** The most memory that a data process of the two daemons has had since its start. */
   daemonBytes?: number;
   /** The CPU time of each host's busiest thread, in a daemon or in QEMU. */
@@ -310,15 +313,25 @@ class Bench {
     const source = withDescendants(pids()).filter((pid) => !destination.includes(pid));
     const meter = new ProcessMeter(pids);
     const [start] = await workOf(before, 0);
+    const begunMs = performance.now();
     const figures = await work();
+    const clockMs = performance.now() - begunMs;
     const cpuSeconds = meter.end();
+    const again = { clockMs, machineSeconds: meter.machineSeconds() };
     const [end] = await workOf(after(), 0);
     const busiest = (counts: (pid: number, tid: number) => boolean): ByHost => ({
       source: meter.busiestSeconds((pid, tid) => source.includes(pid) && counts(pid, tid)),
       destination: meter.busiestSeconds((pid, tid) => !source.includes(pid) && counts(pid, tid)),
     });
     const threads = { busiestSeconds: busiest(() => true), mainSeconds: busiest((pid, tid) => pid === tid) };
-    return { way, ...figures, ...threads, guestSpeed: speedOf(start, end) / usualSpeed, cpuSeconds };
+    return {
+      way,
+      ...figures,
+      ...threads,
+      ...again,
+      guestSpeed: speedOf(start, end) / usualSpeed,
+      cpuSeconds,
+    };
   }
 
   async #verify(whose: string, path: string): Promise<void> {
@@ -477,6 +490,16 @@ const COLUMNS: readonly Column<Row>[] = [
         ? NOTHING
         : `${((8 * gigabytesOf(row)) / Math.max(busiest.source, busiest.destination)).toFixed(1)} Gbit/s`,
   },
+  {
+    title: "CLOCK",
+    align: "right",
+    cell: ({ clockMs }) => (clockMs === undefined ? NOTHING : formatDuration(clockMs)),
+  },
+  {
+    title: "MACHINE'S CPU S",
+    align: "right",
+    cell: ({ machineSeconds }) => machineSeconds?.toFixed(1) ?? NOTHING,
+  },
   // Scripts read the CPU time from the end of a row, so these two columns stay last.
   { title: "CPU S", align: "right", cell: ({ cpuSeconds }) => cpuSeconds.toFixed(1) },
   {
@@ -493,6 +516,7 @@ function report(rows: readonly Row[], settings: Settings, errors: readonly strin
     formatSettings(settings),
     "the threads that run the guest's code are not counted among the processors' seconds\n",
     "BUSIEST THREAD, MAIN THREAD: of the source, and of the destination\n",
+    "CLOCK, MACHINE'S CPU S: second counts, from outside; they include preparing and ending, and all other work\n",
     "CEILING is calculated, not measured: the rate at which the busier of the two would fill a core\n",
     ...errors.map((error) => `${error}\n`),
   ].join("");

@@ -16,6 +16,11 @@ const SAMPLE_EVERY_MS = 50;
  * searches only in this many samples after a process or thread was started.
  */
 const SEARCHES = 2;
+/**
+ * A daemon has dozens of idle threads. Reading them all each time would slow it more than a program with few. So a thread
+ * is in every sample only if it is a vCPU or has used `busySeconds`, and otherwise in one of `everySamples`.
+ */
+const IDLE_THREADS = { busySeconds: 0.1, everySamples: 10 } as const;
 /** The names of QEMU's vCPU threads begin with this text, if QEMU has the option `debug-threads=on`. */
 const VCPU_THREAD = "CPU ";
 
@@ -33,6 +38,10 @@ export class ProcessMeter {
   #hasFoundProcess = false;
   #newestId = "";
   #searchesLeft = 0;
+  #samples = 0;
+  /** The names of each process's threads, as of the last search. */
+  readonly #names = new Map<number, Map<number, string>>();
+  readonly #startMachineSeconds: number;
   readonly #timer: NodeJS.Timeout;
 
   /**
@@ -42,6 +51,7 @@ export class ProcessMeter {
   constructor(roots: () => readonly number[]) {
     this.#roots = roots;
     this.#startSeconds = this.#sample();
+    this.#startMachineSeconds = this.#machineTotal();
     for (const thread of this.#threads.values()) thread.startSeconds = thread.seconds;
     this.#timer = setInterval(() => this.#sample(), SAMPLE_EVERY_MS);
   }
@@ -53,10 +63,24 @@ export class ProcessMeter {
   end({ mayBeNone = false } = {}): number {
     clearInterval(this.#timer);
     this.#searchesLeft = 1;
+    this.#samples = 0;
     const seconds = this.#sample() - this.#startSeconds;
     if (!this.#hasFoundProcess && !mayBeNone)
       throw new Error("the CPU meter has found no process to measure");
     return seconds;
+  }
+
+  /**
+   * A second count: the CPU seconds of the whole machine, without the vCPUs and this process. It includes the kernel's
+   * threads and all other work. Call it right after `end`.
+   */
+  machineSeconds(): number {
+    return this.#machineTotal() - this.#startMachineSeconds;
+  }
+
+  #machineTotal(): number {
+    const { user, system } = process.cpuUsage();
+    return busyTicks() / TICKS_PER_SECOND - (user + system) / 1e6 - sum([...this.#vcpuSeconds.values()]);
   }
 
   /** Returns the CPU seconds of the busiest of the chosen threads. Call it after `end`. */
@@ -69,12 +93,17 @@ export class ProcessMeter {
   #sample(): number {
     const before = this.#processes;
     const known = [...before.keys()];
-    this.#processes = accountsOf(this.#isSearchDue() ? withDescendants([...this.#roots(), ...known]) : known);
+    const isSearch = this.#isSearchDue();
+    const readsAll = this.#samples++ % IDLE_THREADS.everySamples === 0;
+    this.#processes = accountsOf(isSearch ? withDescendants([...this.#roots(), ...known]) : known);
     this.#hasFoundProcess ||= this.#processes.size > 0;
     for (const [pid, account] of before)
       if (!this.#processes.has(pid) && !this.#isInherited(account, before))
         this.#endedSeconds += totalOf(account);
-    for (const pid of this.#processes.keys()) this.#sampleThreads(pid);
+    for (const pid of this.#processes.keys()) {
+      if (isSearch) this.#names.set(pid, threadsOf(pid));
+      this.#sampleThreads(pid, { readsAll });
+    }
     const running = sum([...this.#processes.values()].map(totalOf));
     return running + this.#endedSeconds - sum([...this.#vcpuSeconds.values()]);
   }
@@ -92,8 +121,10 @@ export class ProcessMeter {
     return account !== undefined && (this.#processes.has(parent) || this.#isInherited(account, before));
   }
 
-  #sampleThreads(pid: number): void {
-    for (const [tid, name] of threadsOf(pid)) {
+  #sampleThreads(pid: number, { readsAll }: { readsAll: boolean }): void {
+    for (const [tid, name] of this.#names.get(pid) ?? []) {
+      const known = name.startsWith(VCPU_THREAD) ? undefined : this.#threads.get(tid);
+      if (!readsAll && known && known.seconds - known.startSeconds < IDLE_THREADS.busySeconds) continue;
       const account = cpuAccountOf(pid, tid);
       if (account === undefined) continue;
       const { seconds } = account;
