@@ -17,42 +17,58 @@ const RUN_HEAD_BYTES = 4;
 /** Largest delta for a page. Beyond it the page is sent whole, which compresses better than the XOR. */
 export const CHANGES_BYTES_MAX = PAGE_BYTES / 2;
 
-/** Holds the page that is being compared, because a page in a stream is not aligned to words. */
-const words = new Int32Array(PAGE_WORDS);
-const wordBytes = new Uint8Array(words.buffer);
+/** Holds the page that is being compared, and behind it the older one. A page in a stream is not aligned to words. */
+const compared = new Uint8Array(2 * PAGE_BYTES);
+const words = new Int32Array(compared.buffer);
 
 /**
  * Writes the changes from `older` to `page` into `target`, and returns their length; undefined if they are longer than
- * `CHANGES_BYTES_MAX`. `older` must be aligned to words, and `target` must have room for the longest changes.
+ * `CHANGES_BYTES_MAX`. `target` must have room for the longest changes.
  */
 export function writeChanges(page: Uint8Array, older: Uint8Array, target: Uint8Array): number | undefined {
-  wordBytes.set(page);
-  const before = new Int32Array(older.buffer, older.byteOffset, PAGE_WORDS);
-  const view = new DataView(target.buffer, target.byteOffset, target.length);
+  compared.set(page);
+  compared.set(older, PAGE_BYTES);
   let length = COUNT_BYTES;
   let runs = 0;
   let lastEnd = 0;
-  for (let start = 0; start < PAGE_WORDS; start++) {
-    if (words[start] === before[start]) continue;
-    const end = endOfRun(before, start);
+  for (let start = nextChange(0); start < PAGE_WORDS; start = nextChange(lastEnd)) {
+    const end = endOfRun(start);
     if (length + RUN_HEAD_BYTES + (end - start) * WORD_BYTES > CHANGES_BYTES_MAX) return undefined;
-    view.setUint16(length, start - lastEnd);
-    view.setUint16(length + 2, end - start);
+    setUint16(target, length, start - lastEnd);
+    setUint16(target, length + 2, end - start);
     length += RUN_HEAD_BYTES;
     for (let at = start * WORD_BYTES; at < end * WORD_BYTES; at++) target[length++] = page[at]! ^ older[at]!;
     runs += 1;
     lastEnd = end;
-    start = end;
   }
-  view.setUint16(0, runs);
+  setUint16(target, 0, runs);
   return length;
 }
 
+/** A `DataView` for each page would cost more than its changes. */
+function setUint16(target: Uint8Array, at: number, value: number): void {
+  target[at] = value >> 8;
+  target[at + 1] = value;
+}
+
+/** Returns the first changed word at or after `from`; `PAGE_WORDS` if there is none. */
+function nextChange(from: number): number {
+  let at = from;
+  // Most words are unchanged, and four at a time are compared twice as fast.
+  while (at + 4 <= PAGE_WORDS && (xorAt(at) | xorAt(at + 1) | xorAt(at + 2) | xorAt(at + 3)) === 0) at += 4;
+  while (at < PAGE_WORDS && xorAt(at) === 0) at++;
+  return at;
+}
+
+function xorAt(word: number): number {
+  return words[word]! ^ words[PAGE_WORDS + word]!;
+}
+
 /** Returns the end of a run of changed words. A single unchanged word does not end it: a new run costs as much. */
-function endOfRun(before: Int32Array, start: number): number {
+function endOfRun(start: number): number {
   let end = start + 1;
   for (let at = end; at < PAGE_WORDS && at <= end + 1; at++) {
-    if (words[at] !== before[at]) end = at + 1;
+    if (xorAt(at) !== 0) end = at + 1;
   }
   return end;
 }

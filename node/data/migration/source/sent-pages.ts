@@ -30,6 +30,8 @@ export class SentPages {
   /** The page that was last sent into each slot. */
   readonly #pages: StreamPage[] = [];
   #nextProbe = 0;
+  /** A message is built here, because its length is known only afterwards. */
+  #scratch = new Uint8Array(0);
 
   constructor(slotsMax = BANK_PAGES) {
     this.#slotsMax = slotsMax;
@@ -49,7 +51,8 @@ export class SentPages {
     pages: readonly StreamPage[],
   ): ChangesMessage | undefined {
     const cached: CachedPage[] = [];
-    const shorter = Buffer.allocUnsafe(data.length);
+    if (this.#scratch.length < data.length) this.#scratch = new Uint8Array(data.length);
+    const shorter = this.#scratch;
     let length = 0;
     let from = 0;
     for (const page of pages) {
@@ -67,7 +70,7 @@ export class SentPages {
       if (changesBytes === undefined) shorter.set(contents, length);
       length += changesBytes ?? PAGE_BYTES;
       older.set(contents);
-      this.#slots.set(page.number, slot);
+      if (known === undefined) this.#slots.set(page.number, slot);
       this.#pages[slot] = page;
       cached.push({ place, slot, isChanges: changesBytes !== undefined });
     }
@@ -75,7 +78,13 @@ export class SentPages {
     shorter.set(data.subarray(from), length);
     length += data.length - from;
     const digest = digestOf(data);
-    return { type: "memory-changes", offset, pages: cached, digest, data: shorter.subarray(0, length) };
+    return {
+      type: "memory-changes",
+      offset,
+      pages: cached,
+      digest,
+      data: Buffer.from(shorter.subarray(0, length)),
+    };
   }
 
   /** Forgets the pages that were sent from `offset` of the stream on: the destination may not have got them. */
