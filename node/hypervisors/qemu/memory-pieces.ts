@@ -1,12 +1,13 @@
 /**
  * Reads QEMU's memory stream, and puts it into frames that end with a whole page. Sending a frame to the other host takes
  * about the same time whatever its size is, so frames should be large. A Node stream would read at most 64 KiB at a time,
- * and QEMU writes 128 KiB at a time. So while the first pass flows fast, several reads are gathered into one frame.
+ * and QEMU writes 128 KiB at a time. So while a long pass flows fast, several reads are gathered into one frame.
  */
 
 import type { Socket } from "node:net";
 import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../protocol/limits.ts";
 import { type Receiver, receiveFrom } from "../../../storage/nbd/receiving-socket.ts";
+import { longFrameBuffer } from "../frame-buffers.ts";
 import { frameHead } from "../stream-frames.ts";
 import { QemuExtents } from "./stream-extents.ts";
 
@@ -19,15 +20,17 @@ const HEAD_BYTES = frameHead("data").length;
 const READ_BYTES = MEMORY_CHUNK_SIZE_MAX - HEAD_BYTES - PAGE_BYTES;
 /** At most this many frames are buffered: one that is being sent, and one that is ready when the reader returns. */
 const WAITING_MAX = 2;
-/** A read that is shorter than this ends its frame: QEMU has no more to send for now. */
-const LONG_READ_BYTES = 32 << 10;
+/** A gathered frame ends when it has less room than this. */
+const ROOM_BYTES_MIN = 32 << 10;
+/** Reads are gathered only after this much of a pass. A shorter pass may be the last, for which a frozen guest waits. */
+const LONG_PASS_BYTES = 8 << 20;
 /** A gathered frame waits at most this long for the next read. */
 const GATHER_MS = 2;
 /**
  * Gather reads only if the last `bytes` took at most `ms`: on a slower link, buffered frames delay a frozen guest. The
- * buffers on the path hold 16 MiB, so fewer bytes would not show the link's rate.
+ * first MiB only fill the buffers on the path, so fewer bytes would not show the link's rate.
  */
-const FAST = { bytes: 24 << 20, ms: 600 } as const;
+const FAST = { bytes: 8 << 20, ms: 200 } as const;
 
 export class MemoryPieces implements Receiver {
   readonly receivesPayload = true;
@@ -40,7 +43,7 @@ export class MemoryPieces implements Receiver {
   #length = HEAD_BYTES;
   #gathering: NodeJS.Timeout | undefined;
   #flow: { sinceMs: number; bytes: number; isFast: boolean };
-  #isFirstPass = true;
+  #passBytes = 0;
   #lastAddress = -1;
   #isOver = false;
   #wake: (() => void) | undefined;
@@ -57,7 +60,8 @@ export class MemoryPieces implements Receiver {
   }
 
   received(bytes: Buffer, length: number): void {
-    const gathers = this.#isFirstPass && this.#isFast(length) && length >= LONG_READ_BYTES;
+    this.#passBytes += length;
+    const gathers = this.#isFast(length) && this.#passBytes >= LONG_PASS_BYTES;
     if (this.#length + length > (gathers ? LONG_CHUNK_SIZE_MAX : MEMORY_CHUNK_SIZE_MAX)) this.#endFrame();
     if (this.#length + length > this.#frame.length)
       this.#enlarge(gathers ? LONG_CHUNK_SIZE_MAX : this.#length + length);
@@ -66,11 +70,11 @@ export class MemoryPieces implements Receiver {
       bytes.copy(this.#frame, this.#length, 0, length);
     this.#length += length;
     const address = this.#finder.push(bytes.subarray(0, length)).at(-1)?.address ?? this.#lastAddress;
-    if (address < this.#lastAddress) this.#isFirstPass = false;
+    if (address < this.#lastAddress) this.#passBytes = 0;
     this.#lastAddress = address;
     if (!gathers) this.#endFrame();
     else this.#gathering = this.#gathering?.refresh() ?? setTimeout(() => this.#gathered(), GATHER_MS);
-    if (LONG_CHUNK_SIZE_MAX - this.#length >= LONG_READ_BYTES) return;
+    if (LONG_CHUNK_SIZE_MAX - this.#length >= ROOM_BYTES_MIN) return;
     this.#endFrame();
     this.#enlarge(LONG_CHUNK_SIZE_MAX);
   }
@@ -104,7 +108,7 @@ export class MemoryPieces implements Receiver {
   }
 
   #enlarge(bytes: number): void {
-    const frame = Buffer.allocUnsafeSlow(bytes);
+    const frame = bytes === LONG_CHUNK_SIZE_MAX ? longFrameBuffer() : Buffer.allocUnsafeSlow(bytes);
     this.#frame.copy(frame, 0, 0, this.#length);
     this.#frame = frame;
   }
@@ -121,17 +125,20 @@ export class MemoryPieces implements Receiver {
 
   /** Called after `GATHER_MS` without data. If frames are still queued, the socket may only have been paused. */
   #gathered(): void {
-    if (this.#waiting.length === 0) this.#endFrame();
+    if (this.#waiting.length === 0) this.#endFrame({ isReadInto: true });
   }
 
-  /** Emits the current frame. Keeps the last `heldBytes`, an incomplete page, for the next frame. */
-  #endFrame(heldBytes = this.#finder.begunPageBytes): void {
+  /**
+   * Emits the current frame. Keeps the last `heldBytes`, an incomplete page, for the next frame. `isReadInto`: the socket
+   * has its `room` in this buffer, so the reader gets a copy and cannot free it.
+   */
+  #endFrame({ heldBytes = this.#finder.begunPageBytes, isReadInto = false } = {}): void {
     const end = this.#length - heldBytes;
     if (end === HEAD_BYTES) return;
     const frame = this.#frame.subarray(0, end);
     frame.set(frameHead("data", end - HEAD_BYTES));
     // Copy a small frame out of its large buffer: the sender's memory limit counts frame bytes, not buffer sizes.
-    this.#waiting.push(2 * end < this.#frame.length ? Buffer.from(frame) : frame);
+    this.#waiting.push(isReadInto || 2 * end < this.#frame.length ? Buffer.from(frame) : frame);
     this.#frame = Buffer.concat([frameHead("data"), this.#frame.subarray(end, this.#length)]);
     this.#length = this.#frame.length;
     if (this.#waiting.length >= WAITING_MAX) this.#socket.pause();
@@ -142,7 +149,7 @@ export class MemoryPieces implements Receiver {
     clearTimeout(this.#gathering);
     this.#gathering = undefined;
     // Send the bytes that were held back: the finder may have mistaken them for the beginning of a page.
-    this.#endFrame(0);
+    this.#endFrame({ heldBytes: 0 });
     this.#isOver = true;
     this.#wake?.();
   }

@@ -7,6 +7,7 @@ import { BANK_PAGES, DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
+import { lasting } from "../../../hypervisors/frame-buffers.ts";
 import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
 import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
 import { DigestTable } from "../digest-table.ts";
@@ -107,11 +108,13 @@ export class MemoryPages {
       if (areNeeded) this.#notePages(extent);
     }
     if (this.#file === undefined) return;
+    // The file is written later.
+    const bytes = lasting(data);
     const extents = [...this.#open, ...found];
     this.#open = extents.filter((extent) => extent.offset + extent.length > end);
     for (const extent of extents) {
       const from = Math.max(offset, extent.offset);
-      const part = data.subarray(from - offset, extent.offset + extent.length - offset);
+      const part = bytes.subarray(from - offset, extent.offset + extent.length - offset);
       if (part.length > 0) this.#file.write(extent.address + from - extent.offset, part);
     }
   }

@@ -10,6 +10,7 @@ import {
   WIDE_DATA_SIZE_MAX,
 } from "../../../../protocol/limits.ts";
 import { takeBuffer } from "../../../../storage/blocks/lane-buffers.ts";
+import { freeFrame, lasting } from "../../../hypervisors/frame-buffers.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../network/network.ts";
 import { codec } from "../../transfer/codec.ts";
@@ -75,7 +76,7 @@ export class MemoryRelay {
   readonly #takesLongChunks: () => boolean;
   readonly #pages: MemoryPages | undefined;
   readonly #isWindowFull: () => boolean;
-  readonly #retained: Chunk[] = [];
+  readonly #retained: (Chunk & { endsFrame: boolean })[] = [];
   /** Present limit of the bytes that are kept. When it is reached, the hypervisor's stream has to wait. */
   #window = RETAINED_BYTES_MAX;
   #isNarrow = false;
@@ -139,7 +140,7 @@ export class MemoryRelay {
       const chunkBytes = Math.min(this.#chunkBytesMax(), this.#limiter.pieceBytesMax);
       for (let from = 0; from < bytes.length; from += chunkBytes) {
         const data = bytes.subarray(from, from + chunkBytes);
-        this.#retained.push({ offset: this.#produced, data });
+        this.#retained.push({ offset: this.#produced, data, endsFrame: from + data.length === bytes.length });
         this.#produced += data.length;
         this.#wakeUp();
         while (this.#isFull() && !this.#stopped) await this.#change();
@@ -177,7 +178,11 @@ export class MemoryRelay {
         this.#onSent?.(chunk.data.length, message.type === "memory-short" ? message.places.length : 0);
         // What was left out does not fill the link, so the hypervisor may produce more.
         if (message.type !== "memory") this.#wakeUp();
-        for (const whole of codec.encode(message, { isSparse: this.#hasSparseSums() })) {
+        // After a lost link, the destination may take a chunk from the old channel while this one still queues it.
+        const data = lasting(message.data, (bytes) =>
+          takesWide() ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes),
+        );
+        for (const whole of codec.encode({ ...message, data }, { isSparse: this.#hasSparseSums() })) {
           const frame = await pack(whole, { stream: packing, hasChanges: message.type === "memory-changes" });
           const wait = this.#limiter.take(lengthOf(frame));
           if (wait !== undefined) await wait;
@@ -237,7 +242,7 @@ export class MemoryRelay {
     this.#measure();
     const kept = this.#retained.findIndex((chunk) => endOf(chunk) > this.#taken);
     const dropped = kept < 0 ? this.#retained.length : kept;
-    this.#retained.splice(0, dropped);
+    for (const { data, endsFrame } of this.#retained.splice(0, dropped)) if (endsFrame) freeFrame(data);
     this.#next = Math.max(0, this.#next - dropped);
     // After a lost link, the destination may still take bytes that came over the old one. They have just been dropped
     // here, so do not send them again.
@@ -306,7 +311,7 @@ export class MemoryRelay {
       parts.push(chunk.data.subarray(0, bytesMax - length));
       length += parts.at(-1)!.length;
     }
-    const whole = { offset: part.offset, data: parts.length === 1 ? part.data : Buffer.concat(parts) };
+    const whole = { offset: part.offset, data: joined(parts, length) };
     return { ...whole, data: whole.data.subarray(0, this.#pages.lengthOf(whole)) };
   }
 
@@ -342,6 +347,17 @@ export class MemoryRelay {
   #wakeUp(): void {
     for (const resolve of this.#waiters.splice(0)) resolve();
   }
+}
+
+/** Joins parts of the stream. Neighbours in one buffer need no copy. */
+function joined(parts: readonly Uint8Array[], length: number): Uint8Array {
+  const { buffer, byteOffset } = parts[0]!;
+  let end = byteOffset;
+  for (const part of parts) {
+    if (part.buffer !== buffer || part.byteOffset !== end) return Buffer.concat(parts);
+    end += part.length;
+  }
+  return Buffer.from(buffer, byteOffset, length);
 }
 
 function endOf({ offset, data }: Chunk): number {

@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setImmediate } from "node:timers/promises";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { freeFrame, lasting } from "../../../../node/hypervisors/frame-buffers.ts";
 import { MemoryPieces } from "../../../../node/hypervisors/qemu/memory-pieces.ts";
 import { QemuExtents } from "../../../../node/hypervisors/qemu/stream-extents.ts";
 import { FrameReader } from "../../../../node/hypervisors/stream-frames.ts";
@@ -62,10 +63,10 @@ describe("QEMU's memory stream in frames", () => {
     expect(new QemuExtents().push(frames).map(({ length }) => length)).toEqual(Array(12).fill(4096));
   });
 
-  /** Gives 40 MiB of a first pass, and 4 MiB of a second one, to `pieces`. Returns the frames' lengths by pass. */
-  async function lengthsOfPasses(): Promise<{ first: number[]; second: number[] }> {
+  /** Gives 40 MiB of a first pass, and a second one, to `pieces`. Returns the frames' lengths by pass. */
+  async function lengthsOfPasses(secondPages = 1024): Promise<{ first: number[]; second: number[] }> {
     const page = Buffer.alloc(4096, 7);
-    const passes = [10_240, 1024].map((count) =>
+    const passes = [10_240, secondPages].map((count) =>
       Array.from({ length: count }, (_, number) => ({ number, page })),
     );
     const stream = qemuStreamOf(passes.flat());
@@ -89,7 +90,7 @@ describe("QEMU's memory stream in frames", () => {
     return lengths;
   }
 
-  it("a fast first pass has long frames, and a later pass has short ones", async () => {
+  it("a fast first pass has long frames, and a short later pass has short ones", async () => {
     const { first, second } = await lengthsOfPasses();
     expect(Math.max(...first)).toBeGreaterThan(3 * MEMORY_CHUNK_SIZE_MAX);
     expect(Math.max(...first)).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);
@@ -107,7 +108,12 @@ describe("QEMU's memory stream in frames", () => {
       const room = pieces.room();
       // The timer ends the frame, although the next read has its place in it already.
       if (count % 23 === 0)
-        while ((pieces.room()?.byteOffset ?? 0) > 8192) frames.push((await reader.next()).value);
+        while ((pieces.room()?.byteOffset ?? 0) > 8192) {
+          const frame: Uint8Array = (await reader.next()).value;
+          frames.push(lasting(frame));
+          freeFrame(frame);
+        }
+      expect(room?.length).not.toBe(0);
       const target = room ?? Buffer.alloc(130_000);
       const length = stream.copy(target, 0, from, from + (count % 31 === 0 ? 100 : 130_000));
       pieces.received(target, length);
@@ -118,6 +124,10 @@ describe("QEMU's memory stream in frames", () => {
     for await (const frame of reader) frames.push(frame);
     expect(dataIn(Buffer.concat(frames)).equals(stream)).toBe(true);
     expect(straightBytes).toBeGreaterThan(8 << 20);
+  });
+
+  it("a long later pass has long frames too", async () => {
+    expect(Math.max(...(await lengthsOfPasses(4096)).second)).toBeGreaterThan(3 * MEMORY_CHUNK_SIZE_MAX);
   });
 
   it("a slow stream has short frames", async () => {
