@@ -21,6 +21,7 @@ import { Turns } from "../turns.ts";
 import { type BlockStore, type Completion, checkRange } from "./block-store.ts";
 import { BulkReader, LONG_BYTES, onBulkThread, readFullyLater } from "./bulk-reader.ts";
 import { isForThread } from "./lane-buffers.ts";
+import { ReadOrder } from "./read-order.ts";
 
 /** Most bytes zeroed in one call. This blocks the event loop for about 0.1 ms. */
 const ZEROES_AT_ONCE_BYTES = 1 << 20;
@@ -54,6 +55,7 @@ export abstract class FdBlockStore implements BlockStore {
   readonly #sync = new SharedSync(() => this.#fdatasync());
   /** Serialises writes on threads: the file system locks the file for each, so other threads would only spin. */
   readonly #threadWrites = new Turns();
+  readonly #threadReads = new ReadOrder();
   #dropped: Promise<void> = Promise.resolve();
   /** Set at the first bulk read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
   #bulk: { reader: BulkReader | undefined } | undefined;
@@ -107,7 +109,10 @@ export abstract class FdBlockStore implements BlockStore {
   read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
     checkRange(offset, target.length, this.sizeBytes);
     const fd = this.openFd("read");
-    if (isForThread(target)) return this.track(this.#readLater(fd, offset, target));
+    if (isForThread(target))
+      return this.track(
+        this.#threadReads.run({ offset, length: target.length }, () => this.#readLater(fd, offset, target)),
+      );
     const bulk = purpose === "bulk" ? this.#bulkReader(fd) : undefined;
     if (bulk !== undefined) {
       const done = bulk.read(offset, target);
