@@ -13,7 +13,7 @@ import type {
   StreamMuxerFactory,
 } from "@libp2p/interface";
 import { ping } from "@libp2p/ping";
-import { tls } from "@libp2p/tls";
+import { type TLSComponents, tls } from "@libp2p/tls";
 import { generateCertificate } from "@libp2p/tls/utils";
 import { yamux } from "@libp2p/yamux";
 import { multiaddr } from "@multiformats/multiaddr";
@@ -176,7 +176,7 @@ function encryptionOf(connection: unknown): string {
 }
 
 async function stranger(
-  encrypter: (components: NativeTlsComponents) => ConnectionEncrypter,
+  encrypter: (components: NativeTlsComponents & TLSComponents) => ConnectionEncrypter,
   onMuxer: (connection: MessageStream) => void = () => {},
 ): Promise<Libp2p> {
   const muxer = (): StreamMuxerFactory => {
