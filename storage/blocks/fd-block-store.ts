@@ -8,7 +8,7 @@
  * asynchronous. So are long reads and writes of a lane's buffer (lane-buffers.ts).
  */
 
-import { closeSync, write } from "node:fs";
+import { closeSync, openSync, write } from "node:fs";
 import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import { isDiskFull, StorageError, storageErrorOf } from "../errors.ts";
@@ -56,6 +56,8 @@ export abstract class FdBlockStore implements BlockStore {
   /** Serialises writes on threads: the file system locks the file for each, so other threads would only spin. */
   readonly #threadWrites = new Turns();
   readonly #threadReads = new ReadOrder();
+  /** See `#readingFd`. */
+  #secondFd: number | undefined;
   #dropped: Promise<void> = Promise.resolve();
   /** Set at the first bulk read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
   #bulk: { reader: BulkReader | undefined } | undefined;
@@ -201,10 +203,22 @@ export abstract class FdBlockStore implements BlockStore {
   /** Tries to read or write without filling the page cache. On false, the caller falls back to normal I/O. */
   async #movedUncached(operation: "read" | "write", offset: number, bytes: Uint8Array): Promise<boolean> {
     const calls = this.#triesUncached ? linuxCalls() : undefined;
-    const count =
-      calls && (await onBulkThread(() => calls.uncachedLater(operation, this.#fd, offset, bytes)));
+    if (calls === undefined) return false;
+    const fd = operation === "read" ? this.#readingFd() : this.#fd;
+    const count = await onBulkThread(() => calls.uncachedLater(operation, fd, offset, bytes));
     if (count === -1) this.#triesUncached = false;
     return count === bytes.length;
+  }
+
+  /** The kernel keeps one read-ahead state for each open file, which the guest's reads would upset. */
+  #readingFd(): number {
+    try {
+      this.#secondFd ??= openSync(`/proc/self/fd/${this.#fd}`, "r");
+      return this.#secondFd;
+    } catch {
+      // The first descriptor is only slower.
+      return this.#fd;
+    }
   }
 
   async #readLater(fd: number, offset: number, target: Uint8Array): Promise<void> {
@@ -228,6 +242,7 @@ export abstract class FdBlockStore implements BlockStore {
   async #close(): Promise<void> {
     await Promise.allSettled(this.#inFlight);
     await this.#sync.idle();
+    if (this.#secondFd !== undefined) closeSync(this.#secondFd);
     closeSync(this.#fd);
     this.#fd = -1;
   }
