@@ -11,7 +11,7 @@ import { LinkProxy } from "../link-proxy.ts";
 import { killQuietly } from "../processes.ts";
 import { vbdArguments } from "../qemu/plain-guest.ts";
 import { pause } from "../waiting.ts";
-import { untilBooted } from "./busy-guest.ts";
+import { untilBooted, untilChecked } from "./busy-guest.ts";
 
 /** `pauseMs` is absent if the guest has not arrived. `cpuShare`: the least of its CPU time that the guest was left. */
 export type BusyResult = {
@@ -61,7 +61,7 @@ export async function migrateWithQemu(cell: QemuCell): Promise<BusyResult> {
   try {
     const { client: source, folder } = await launch("boot");
     await untilBooted(folder.consoleLogPath);
-    const { client: destination } = await launch("incoming");
+    const { client: destination, folder: there } = await launch("incoming");
     const [targetPort = 0] = await freePorts(1);
     const link = new LinkProxy({ targetPort, bytesPerSecondMax: cell.linkBytesPerSecond });
     await link.start();
@@ -96,6 +96,7 @@ export async function migrateWithQemu(cell: QemuCell): Promise<BusyResult> {
       bytes: link.bytes().sent,
       cpuShare: 1 - throttle / 100,
     };
+    if (resumedAtMs !== undefined) await untilChecked(there.consoleLogPath);
     return resumedAtMs === undefined
       ? { ...figures, note: "not there yet" }
       : { ...figures, pauseMs: resumedAtMs - stoppedAtMs };
