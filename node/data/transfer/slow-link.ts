@@ -13,6 +13,9 @@ const LINK_BYTES_PER_SECOND_MAX = 30e6;
 /** Comparing a page with its older version is this many times faster than hashing it and looking for it. */
 const COMPARING_SPEED = 5;
 
+/** A shaped link may exceed its rate by this factor for a moment. */
+const PROOF_MARGIN = 1.5;
+
 /** Whether comparing pages with their older versions is faster than sending them: up to a little over 1 Gbit/s. */
 export function isSlowerThanComparing(
   link: Pace | undefined,
@@ -20,6 +23,15 @@ export function isSlowerThanComparing(
   slowness = coreSlowness(),
 ): boolean {
   return isSlow(link, limiter, slowness / COMPARING_SPEED);
+}
+
+/** Whether a link that has carried data at this rate is clearly not slow, whatever the kernel has measured. */
+export function hasProvedFast(
+  carriedBytesPerSecond: number,
+  limiter: Pick<RateLimiter, "bytesPerSecond">,
+  slowness = coreSlowness(),
+): boolean {
+  return !isSlow({ bytesPerSecond: carriedBytesPerSecond / PROOF_MARGIN }, limiter, slowness);
 }
 
 export function isSlow(

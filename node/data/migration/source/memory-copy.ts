@@ -16,7 +16,7 @@ import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
-import { isSlow, paceFrom } from "../../transfer/slow-link.ts";
+import { hasProvedFast, isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { agreedBanks, banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
@@ -49,6 +49,7 @@ type Stream = {
   attempt: number;
   source: OutgoingMemory;
   relay: MemoryRelay;
+  pages: MemoryPages | undefined;
   gauge: MemoryGauge;
   judge: FreezeJudge;
 };
@@ -160,6 +161,8 @@ export class MemoryCopy {
     const banks = agreedBanks(banksFor(memoryBytes, process.availableMemory()), (name) =>
       this.#link.has(name),
     );
+    const pages =
+      source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges, banks });
     const relay: MemoryRelay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
@@ -167,11 +170,10 @@ export class MemoryCopy {
       isWindowFull: () => judge.isWindowFull,
       hasSparseSums: () => this.#link.has("sparse-sums"),
       takesLongChunks: () => this.#link.has("long-chunks"),
-      pages:
-        source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges, banks }),
+      pages,
     });
     const { gauge, judge } = this.#judge(source, relay);
-    this.#stream = { attempt, source, relay, gauge, judge };
+    this.#stream = { attempt, source, relay, pages, gauge, judge };
     source.onPass((pass) => {
       deps.memoryPassed(pass.remainingBytes, judge.progress()?.cpuShare ?? 1);
       relay.shorten();
@@ -332,6 +334,18 @@ export class MemoryCopy {
   forget(offset: number): void {
     this.#stream?.relay.forget(offset);
     this.#stream?.judge.taken();
+    this.#reviewReuse();
+  }
+
+  /** After a short pre-copy, the link's speed rests on one or two measurements. A busy host may have spoilt them. */
+  #reviewReuse(): void {
+    const { limiter, deps } = this.#run;
+    if (this.#stream === undefined || (this.#file === undefined && this.#known.isEmpty)) return;
+    if (!hasProvedFast(this.#stream.gauge.provenBytesPerSecond, limiter)) return;
+    this.#stream.pages?.stopReusing();
+    if (this.#file === undefined) return;
+    deps.log.info("the link is fast after all, so the VM's memory is not kept for its return");
+    this.#dropping = this.#dropFile();
   }
 
   /**

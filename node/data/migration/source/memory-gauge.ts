@@ -52,6 +52,11 @@ export class MemoryGauge {
     return this.#now.streamBytes > 0;
   }
 
+  /** The best rate at which the link has really carried the stream; 0 until that is measured. */
+  get provenBytesPerSecond(): number {
+    return 1000 * (this.#wireBytesPerMs ?? 0);
+  }
+
   answered(roundTripMs: number): void {
     this.#roundTripMs = Math.min(this.#roundTripMs ?? roundTripMs, roundTripMs);
   }

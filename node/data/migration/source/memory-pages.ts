@@ -60,7 +60,7 @@ export type MemoryPagesDeps = {
 export class MemoryPages {
   #finder: ExtentFinder | undefined;
   readonly #known: KnownPages;
-  readonly #file: MemoryFile | undefined;
+  #file: MemoryFile | undefined;
   readonly #wantsChanges: (resentBytes: number) => boolean;
   readonly #sent: SentPages;
   /** Extents of guest memory whose data has not completely appeared in the stream yet. */
@@ -151,6 +151,12 @@ export class MemoryPages {
     this.#refusals += 1;
     this.#sent.clear();
     if (this.#refusals >= REFUSALS_MAX) this.#sendsChanges = false;
+  }
+
+  /** Call this if the link is not slow after all. No more memory is kept here, or looked up among the destination's. */
+  stopReusing(): void {
+    this.#file = undefined;
+    this.#known.forget();
   }
 
   /** False if `messageOf` would send every piece as it is. */

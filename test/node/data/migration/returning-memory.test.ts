@@ -3,14 +3,18 @@
  * hypervisor gets every byte of it all the same.
  */
 
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { open } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, describe, expect, it } from "vitest";
+import { MemoryFile } from "../../../../node/data/domains/copies/kept-memory.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
 import { KnownPages, MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
+import { hasProvedFast } from "../../../../node/data/transfer/slow-link.ts";
+import { freeFrame, longFrameBuffer } from "../../../../node/hypervisors/frame-buffers.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";
 import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
 import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/test-guest/layout.ts";
@@ -116,6 +120,36 @@ describe("a returning domain", () => {
     expect(known.digestOf(page)).toBeDefined();
     known.forget();
     expect(known.digestOf(page)).toBeUndefined();
+  });
+
+  it("has its memory kept from frames that are freed, until the link proves fast", async () => {
+    const memory = Buffer.alloc(PAGES * PAGE_BYTES);
+    scribble(memory, [600, 610, 620, 630], seeded(SEED));
+    const stream = streamOf(memory);
+    const path = join(folder, "proved");
+    const file = new MemoryFile(await open(path, "w"), { sizeMax: memory.length });
+    const known = new KnownPages();
+    known.add(digestOf(memory));
+    const pages = new MemoryPages(new WasmExtents(), { known, file });
+    const offset = stream.indexOf(memory.subarray(630 * PAGE_BYTES, 631 * PAGE_BYTES));
+    const frame = longFrameBuffer().fill(stream).subarray(0, offset);
+    pages.see({ offset: 0, data: frame });
+    freeFrame(frame);
+    expect(pages.mayLeaveOut()).toBe(true);
+    pages.stopReusing();
+    pages.see({ offset, data: stream.subarray(offset) });
+    await file.close();
+    expect(pages.mayLeaveOut()).toBe(false);
+    expect(readFileSync(path).equals(memory.subarray(0, 621 * PAGE_BYTES))).toBe(true);
+  });
+
+  it.each([
+    { carried: 0, limit: Infinity, isFast: false },
+    { carried: 40e6, limit: Infinity, isFast: false },
+    { carried: 100e6, limit: 10e6, isFast: false },
+    { carried: 100e6, limit: Infinity, isFast: true },
+  ])("has a fast link after $carried B/s under a limit of $limit: $isFast", ({ carried, limit, isFast }) => {
+    expect(hasProvedFast(carried, { bytesPerSecond: limit }, 1)).toBe(isFast);
   });
 
   it("gets no digests of its pages after the migration has ended", async () => {
