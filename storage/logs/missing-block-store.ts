@@ -14,7 +14,7 @@
  *   dropped; if it fails, the block is stored. So one of the two versions always survives.
  * - A write waits for an arriving block in progress, because the inner store promises no order between the two.
  *
- * Guest reads and partial writes wait as long as the link is lost; only `close` ends them.
+ * Guest reads and partial writes wait as long as the link is lost; only `refuseWaiting` and `close` end them.
  */
 
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -214,10 +214,15 @@ export class MissingBlockStore implements BlockStore {
     return this.#closing;
   }
 
-  async #close(): Promise<void> {
+  /** Fails the operations that wait for a missing block. */
+  refuseWaiting(): void {
     this.#waits.rejectAll(
       new StorageError({ code: "STORAGE_PULL_FAILED", operation: "close", reason: "the disk was closed" }),
     );
+  }
+
+  async #close(): Promise<void> {
+    this.refuseWaiting();
     await Promise.all([this.#superseding.allReleased(), this.#arriving.allReleased(), this.#flushes.idle()]);
     try {
       await this.#store.close();

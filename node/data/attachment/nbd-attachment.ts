@@ -139,10 +139,12 @@ export class NbdAttachment implements Attachment {
   readonly #throttle: WriteThrottle;
   readonly #since: WritesSince | undefined;
   readonly #incoming: NbdAttachmentOptions["incoming"];
+  /** True until the handover, if the disks were exported before it. */
+  #isStaged: boolean;
   #closing: Promise<void> | undefined;
 
   private constructor(
-    { generation, exports, since, incoming }: NbdAttachmentOptions,
+    { generation, exports, since, incoming, held = false }: NbdAttachmentOptions,
     stacks: readonly Stack[],
     { throttle, waiting }: { throttle: WriteThrottle; waiting: readonly SpaceWaitingStore[] },
   ) {
@@ -153,6 +155,7 @@ export class NbdAttachment implements Attachment {
     this.#stacks = stacks;
     this.#since = since;
     this.#incoming = incoming;
+    this.#isStaged = held;
     if (stacks.some(({ untrusted }) => untrusted !== undefined)) since?.lose();
   }
 
@@ -282,6 +285,7 @@ export class NbdAttachment implements Attachment {
   }
 
   unfence(): void {
+    this.#isStaged = false;
     for (const { tracked } of this.#stacks) tracked.unfence();
   }
 
@@ -410,6 +414,8 @@ export class NbdAttachment implements Attachment {
     // request is answered.
     this.stopWaiting();
     for (const { tracked } of this.#stacks) tracked.refuseHeld();
+    // Without the handover, no missing block arrives. After it, the guest runs and must get no error.
+    if (this.#isStaged) for (const { missing } of this.#stacks) missing?.refuseWaiting();
     const names = this.#stacks.flatMap(({ vbd: { exportName } }) => [exportName, readersNameOf(exportName)]);
     await Promise.all(names.map((name) => this.#exports.remove(name)));
     for (const stack of this.#stacks) await closeStack(stack);

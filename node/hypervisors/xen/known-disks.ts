@@ -22,7 +22,9 @@ export class KnownDisks {
     if (known !== undefined) return known;
     const config = parseXenConfig(text);
     const disks =
-      config.backend === "qdisk" ? new XenQdisks({ id, vbds, config }, this.#qmp) : new XenVbds(id, vbds);
+      config.backend === "qdisk"
+        ? new XenQdisks({ id, vbds, config }, this.#qmp)
+        : new XenVbds(id, vbds, { areCached: hasEmulatedDisks({ config: text }) });
     this.#disks.set(id, disks);
     return disks;
   }
@@ -30,6 +32,11 @@ export class KnownDisks {
   forget(id: string): void {
     this.#disks.delete(id);
   }
+}
+
+/** True if the VM's QEMU also opens its devices, through dom0's page cache, for a guest without PV drivers. */
+export function hasEmulatedDisks({ config }: Pick<DomainSpec, "config">): boolean {
+  return parseXenConfig(config).type === "hvm";
 }
 
 /** True if a QEMU of the VM's own serves its disks. */

@@ -50,7 +50,7 @@ import {
 } from "./host-comparison.ts";
 import { incomingXen } from "./incoming-memory.ts";
 import { XlWithIds } from "./kept-uuids.ts";
-import { hasQdisks, KnownDisks } from "./known-disks.ts";
+import { hasEmulatedDisks, hasQdisks, KnownDisks } from "./known-disks.ts";
 import { XenLiveImport } from "./live-import.ts";
 import { neededXenBytes } from "./needed-memory.ts";
 import { XenOutgoingMemory } from "./outgoing-memory.ts";
@@ -232,7 +232,9 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.#ready.delete(id);
     this.#connected.add(id);
     // The kernel's devices can be switched while xl loads the memory. With qdisks, QEMU is only there after that.
-    if (hasQdisks(spec)) await loaded;
+    // An HVM guest's QEMU reads the start of each disk when it starts. On an export, a missing block would make it wait
+    // for the handover, which waits for that QEMU.
+    if (hasQdisks(spec) || hasEmulatedDisks(spec)) await loaded;
     await this.#disks.of(spec).switchToExports();
     await loaded;
     this.#ready.add(id);
@@ -414,7 +416,9 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     await folder.create(spec.id, { mode: "incoming", spec });
     await this.#xl.expect(arriving);
     this.#connected.add(spec.id);
-    await this.#disks.of(spec).attachPlaceholders(() => folder.streamPath("vbd"));
+    const attachPlaceholders = (): Promise<void> =>
+      this.#disks.of(spec).attachPlaceholders(() => folder.streamPath("vbd"));
+    await attachPlaceholders();
     const host = { ...(await this.#hostFor(parseXenConfig(spec.config))), vifScript: installVifScript() };
     return incomingXen({
       xl: this.#host.xl,
@@ -437,6 +441,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
         await this.#remove(spec.id);
         // If the source begins its memory stream again, a new QEMU starts, and needs the disks attached again.
         if (hasQdisks(spec)) await this.#disks.of(spec).attach();
+        else if (hasEmulatedDisks(spec)) await this.#disks.of(spec).detach().then(attachPlaceholders);
       },
       discard: () => this.#clear(spec.id),
       lastWords: () => folder.lastWords(),

@@ -7,6 +7,7 @@ import { mkdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import type { VbdAttachment } from "../hypervisor.ts";
+import { command } from "../kernel/commands.ts";
 import { DEVICES_FOLDER } from "../kernel/udev-rules.ts";
 import { VbdDevice } from "../kernel/vbd-device.ts";
 
@@ -20,8 +21,11 @@ export class XenVbds {
   readonly #vbds: readonly VbdAttachment[];
   readonly #devices: readonly VbdDevice[];
   readonly #folder: string;
+  readonly #areCached: boolean;
 
-  constructor(domain: string, vbds: readonly VbdAttachment[]) {
+  /** `areCached`: the guest may use the devices through dom0's page cache. */
+  constructor(domain: string, vbds: readonly VbdAttachment[], { areCached = false } = {}) {
+    this.#areCached = areCached;
     this.#vbds = vbds;
     this.#devices = vbds.map((vbd) => new VbdDevice(domain, vbd));
     this.#folder = join(DEVICES_FOLDER, domain);
@@ -40,6 +44,9 @@ export class XenVbds {
   /** Moves the devices to our exports, from placeholders or from lost connections. Resolves when the exports answer. */
   async switchToExports(): Promise<void> {
     await Promise.all(this.#devices.map((device, index) => device.ensureServed(this.#vbds[index]!)));
+    // The cache may hold a placeholder's zeroes.
+    if (this.#areCached && this.#devices.length > 0)
+      await command("blockdev", "--flushbufs", ...this.#devices.map(({ path }) => path));
   }
 
   get areThere(): boolean {

@@ -68,6 +68,41 @@ test("what a copy lacks stays known when the vbd of a qcow2 image grows", async 
   expect(writes.take()?.map((blocks) => [...blocks])).toEqual([[7, count + 5], [count]]);
 });
 
+describe("a read that waits for a missing block while the attachment closes", () => {
+  async function waitingRead(): Promise<{ attachment: NbdAttachment; read: Promise<boolean> }> {
+    const path = mkdtempSync(join(tmpdir(), "sojourn-attachment-"));
+    const folder = new AttachmentFolder(path);
+    const missing = [new BlockBitmap(blockCountOf(VBD_BYTES))];
+    missing[0]!.add(0);
+    const pulled = Promise.withResolvers<void>();
+    const incoming = { missing, pull: () => pulled.resolve(), complete: () => {} };
+    await folder.begin(incoming);
+    onTestFinished(async () => {
+      await folder.end();
+      rmSync(path, { recursive: true });
+    });
+    const attachment = await NbdAttachment.open({ ...folder.options(incoming), held: true });
+    const read = nbdGuest(folder).holds(0, 0, BLOCK_SIZE_BYTES, 0x51);
+    await pulled.promise;
+    return { attachment, read };
+  }
+
+  test("fails before the handover, so that the migration can end", async () => {
+    const { attachment, read } = await waitingRead();
+    await Promise.all([expect(read).rejects.toThrow(), attachment.close()]);
+  });
+
+  test("gets no error after the handover", async () => {
+    const { attachment, read } = await waitingRead();
+    attachment.unfence();
+    const closed = attachment.close();
+    const data = Buffer.alloc(BLOCK_SIZE_BYTES, 0x51);
+    await attachment.arrive(0, { runs: [{ start: 0, count: 1 }], zeroes: [], data });
+    expect(await read).toBe(true);
+    await closed;
+  });
+});
+
 describe("if an attachment is opened before its domain has arrived", () => {
   let path: string;
   let folder: AttachmentFolder;

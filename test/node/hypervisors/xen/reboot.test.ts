@@ -254,3 +254,17 @@ describe.each(["xl-web.log", "xl-web--incoming.log.1"])(
     });
   },
 );
+
+describe("the disks of an arriving guest", () => {
+  // The disk has no device here, so the error tells which step came first.
+  it.each([
+    ["pvh", "at once", /is gone/],
+    ["hvm", "only when its QEMU has read from them", /xl has failed/],
+  ])("of type %s go to the exports %s", async (type, _, error) => {
+    const vbds = [{ name: "root", sizeBytes: 1 << 20, socketPath: join(folder, "nbd"), exportName: "root" }];
+    await domain.write({ mode: "incoming", spec: { ...SPEC, config: JSON.stringify({ type }), vbds } });
+    const loaded = Promise.reject(new Error("xl has failed"));
+    loaded.catch(() => undefined);
+    await expect(hypervisor.makeReady(SPEC.id, loaded)).rejects.toThrow(error);
+  });
+});
