@@ -4,7 +4,7 @@ import { readFile } from "node:fs/promises";
 import { basename } from "node:path";
 import { untilOnHost } from "../nested-host.ts";
 import { xenImages } from "../xen/dom0-image.ts";
-import { KERNEL_ARGUMENTS } from "../xen/guest-domain.ts";
+import { KERNEL_ARGUMENTS } from "../xen/guest-boot.ts";
 import { XEN_CACHE, xenPackages } from "../xen/packages.ts";
 import { XenCluster } from "../xen/xen-cluster.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "../xen/xen-host.ts";

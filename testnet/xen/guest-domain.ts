@@ -1,6 +1,7 @@
 /** Creates the domains of `npm run xen` on their first host, with Sojourn or from an xl configuration. */
 
 import { makeVolume } from "../nested-host.ts";
+import { bootDiskCommands, GUEST_GROUP, HVM_HARDWARE, KERNEL_ARGUMENTS } from "./guest-boot.ts";
 import { LAN, NETWORK } from "./network.ts";
 import { untilItWorks, writeLines } from "./shell.ts";
 import { consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
@@ -9,9 +10,6 @@ import { type GuestType, isJourney, type XenRunOptions } from "./xen-options.ts"
 /** One of the domains that travel. */
 export type Guest = { name: string; type: GuestType; mac: string };
 
-export const KERNEL_ARGUMENTS: readonly string[] = [
-  ...["console=hvc0", "quiet", "mitigations=off", "nokaslr", "random.trust_cpu=on", "panic=1"],
-];
 /** No name is the beginning of another one, so that each finds its own consoles. */
 const GUESTS: Readonly<Record<GuestType, Guest>> = {
   pvh: { name: "linux", type: "pvh", mac: "00:16:3e:5a:00:01" },
@@ -19,15 +17,8 @@ const GUESTS: Readonly<Record<GuestType, Guest>> = {
   pv: { name: "wiki", type: "pv", mac: "00:16:3e:5a:00:03" },
   pvshim: { name: "forum", type: "pvshim", mac: "00:16:3e:5a:00:04" },
 };
-/** The name of the volume group that a guest makes on its first disk, if its hosts run Debian's system. */
-export const GUEST_GROUP = "inner";
 /** Where the logical volume with the guest's files begins on that disk. */
 export const GUEST_VOLUME_BYTES = 1 << 20;
-/**
- * The guest needs a device model (a QEMU process that emulates its hardware), but no screen. The BIOS reads from an AHCI disk
- * by DMA. From an IDE disk it would read octet by octet, which takes minutes on an emulated host.
- */
-const HARDWARE = { vga: '"none"', vnc: 0, usb: 0, hdtype: '"ahci"' };
 const IMAGE = "/var/lib/sojourn/image.ext4";
 const IMAGES = "/var/lib/sojourn/images";
 const BOOT_DISK_BYTES = 48 << 20;
@@ -130,7 +121,7 @@ async function takeOver(host: XenHost, guest: Guest, options: XenRunOptions): Pr
   const disk = Object.entries(disks).map(([vdev, name]) => `"${at(name)},raw,${vdev},rw"`);
   const settings = [
     ...[`name = "${guest.name}"`, 'type = "hvm"', `memory = ${memory >> 20}`, 'tsc_mode = "native"'],
-    ...Object.entries(HARDWARE).map(([key, value]) => `${key} = ${value}`),
+    ...HVM_HARDWARE,
     ...[
       `disk = [ ${disk.join(", ")} ]`,
       `vif = [ "mac=${guest.mac}, bridge=${bridgeOf(options)}, type=vif" ]`,
@@ -139,47 +130,17 @@ async function takeOver(host: XenHost, guest: Guest, options: XenRunOptions): Pr
   const make = [
     `mkdir -p ${folder} && cd ${folder}`,
     writeLines(file, settings),
-    ...bootImageCommands(options),
+    `truncate -s ${BOOT_DISK_BYTES} boot.img`,
+    ...bootDiskCommands("boot.img", {
+      initrd: "/lab/guest-initrd.gz",
+      append: `${argumentsOf(options)} data_disk=xvdb block_disk=xvdc`,
+    }),
     `truncate -s ${diskSize} data.ext4 && mke2fs -q -F -t ext4 data.ext4`,
     `truncate -s ${secondSize} blocks.img`,
     `sojourn create --from-xl ${file} --address ${DATA_DIR}/api.sock`,
   ];
   await host.must(make.join(" &&\n"));
   return "xvdb";
-}
-
-/** Returns the commands that make `boot.img` in the current folder, from which a BIOS boots the guest. */
-function bootImageCommands(options: XenRunOptions): string[] {
-  const append = [...argumentsOf(options).split(" "), "data_disk=xvdb", "block_disk=xvdc"].join(" ");
-  const loader = ["default linux", "label linux", "kernel vmlinuz", "initrd guest.gz", `append ${append}`];
-  return [
-    writeLines("/tmp/syslinux.cfg", loader),
-    `truncate -s ${BOOT_DISK_BYTES} boot.img && mkfs.fat boot.img`,
-    "mcopy -i boot.img /lab/vmlinuz ::vmlinuz && mcopy -i boot.img /lab/guest-initrd.gz ::guest.gz",
-    "mcopy -i boot.img /tmp/syslinux.cfg ::syslinux.cfg && syslinux --install boot.img",
-  ];
-}
-
-/** Lets xl alone run a PVH or HVM guest on logical volumes. An HVM guest boots from a file. xl chooses the MAC address. */
-export async function startWithXl(host: XenHost, guest: Guest, options: XenRunOptions): Promise<void> {
-  const isHvm = guest.type === "hvm";
-  const data = (await volumes(host, guest, options)).map(({ path }) => path);
-  const disks = isHvm ? [`${IMAGES}/boot.img`, ...data] : data;
-  const settings = [
-    ...[`name = "${guest.name}"`, `type = "${guest.type}"`, `memory = ${options.memory >> 20}`],
-    ...(isHvm
-      ? Object.entries(HARDWARE).map(([key, value]) => `${key} = ${value}`)
-      : ['kernel = "/lab/vmlinuz"', 'ramdisk = "/lab/guest-initrd.gz"', `extra = "${argumentsOf(options)}"`]),
-    `disk = [ ${disks.map((path, index) => `"${path},raw,xvd${"abc"[index]},rw"`).join(", ")} ]`,
-    ...[`vif = [ "bridge=${LAN}, type=vif" ]`, 'tsc_mode = "native"'],
-  ];
-  const make = [
-    ...(isHvm ? [`mkdir -p ${IMAGES} && cd ${IMAGES}`, ...bootImageCommands(options)] : []),
-    `mke2fs -q -F -t ext4 ${data[0]}`,
-    writeLines(fileOf(guest), settings),
-    `xl create -q ${fileOf(guest)}`,
-  ];
-  await host.must(make.join(" &&\n"));
 }
 
 /**
@@ -252,7 +213,7 @@ function bridgeOf({ network }: XenRunOptions): string {
 }
 
 /** Returns where xl's configuration of the domain is on its first host. */
-export function fileOf({ name }: Guest): string {
+function fileOf({ name }: Guest): string {
   return `/root/${name}.cfg`;
 }
 

@@ -57,6 +57,7 @@ const TOOLS = [
     "python3",
     "systemd-sysv",
     "sysvinit-utils",
+    "thin-provisioning-tools",
     "udev",
   ],
   // These packages have the device model of HVM domains (a QEMU that emulates their hardware), and the tools to make

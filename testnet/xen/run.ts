@@ -12,11 +12,12 @@ import { type Dom0, type XenImages, xenImages } from "./dom0-image.ts";
 import { XEN_CACHE, xenPackages } from "./packages.ts";
 import { tellStory } from "./story.ts";
 import { XenCluster } from "./xen-cluster.ts";
+import { QEMU } from "./xen-host.ts";
 import { isJourney, parseXenOptions, RELEASES } from "./xen-options.ts";
 import { formatXenRun, summaryOf } from "./xen-report.ts";
 import { XenRun } from "./xen-run.ts";
+import { hostsFor } from "./xl-guests.ts";
 
-const QEMU = "qemu-system-x86_64";
 /** For each guest, its host needs this much memory more than the guest has. */
 const GUEST_OVERHEAD_MIB = 76;
 
@@ -44,8 +45,8 @@ async function main(): Promise<boolean> {
     qemu: QEMU,
     say,
     guestMemoryMib: (options.memory >> 20) + GUEST_OVERHEAD_MIB,
-    guestCount: options.type.length + (options.volumes ? 1 : 0),
-    hasVolumes: options.volumes === true,
+    guestCount: options.type.length,
+    ...(options.volumes && hostsFor(options.guests)),
     hasPvhDom0: options.pvhDom0 === true,
     hasWitness: options.restart === true,
     sendsKernels: isJourney(options),

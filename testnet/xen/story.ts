@@ -8,7 +8,7 @@ import { migrateWithXl } from "./plain-xl.ts";
 import { restarts } from "./restarts.ts";
 import { tryCopy } from "./trials.ts";
 import { upgradeHosts } from "./upgrade.ts";
-import { type Trip, takeStep, VOLUME_STEPS } from "./volumes.ts";
+import { onVolumes } from "./volumes.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { isJourney, type XenRunOptions } from "./xen-options.ts";
 import type { XenSummary } from "./xen-report.ts";
@@ -20,7 +20,7 @@ export async function tellStory(
   runs: readonly XenRun[],
   { options, say }: { options: XenRunOptions; say: (what: string) => void },
 ): Promise<Pick<XenSummary, "fsck" | "checks" | "plainXl">> {
-  if (options.volumes) return { fsck: "not run", checks: await onVolumes(cluster, runs, { options, say }) };
+  if (options.volumes) return { fsck: "not run", checks: await onVolumes(cluster, { options, say }) };
   const [run] = runs as [XenRun];
   const begun: Check[] = [];
   if (options.network) {
@@ -54,20 +54,6 @@ export async function tellStory(
   const parts = [travelled, broken, cut, upgraded, restarted, finished];
   const checks = [...begun, ...parts.flatMap((part) => part?.checks ?? [])];
   return { fsck: finished.fsck, checks, plainXl };
-}
-
-/** The guests begin on the two hosts in turn. */
-async function onVolumes(
-  { hosts }: XenCluster,
-  runs: readonly XenRun[],
-  shared: Pick<Trip, "options" | "say">,
-): Promise<Check[]> {
-  const checks: Check[] = [];
-  for (const [index, run] of runs.entries()) {
-    const trip = { ...shared, run, home: hosts[index % 2]!, away: hosts[(index + 1) % 2]! };
-    for (const step of Object.keys(VOLUME_STEPS)) checks.push(...(await takeStep(trip, step)));
-  }
-  return checks;
 }
 
 async function journey(

@@ -15,6 +15,8 @@ export class Switch {
   readonly heard = new Beats();
   readonly #server: Server;
   readonly #ports = new Set<Socket>();
+  /** Ports that get only broadcasts, and the frames for this address. */
+  readonly #stations = new Map<Socket, Buffer>();
   #isCut = false;
   #byPort = new Map<Socket, Beats>();
 
@@ -29,6 +31,12 @@ export class Switch {
       it.#server.listen(path, resolve);
     });
     return it;
+  }
+
+  /** Connects a machine that would answer the frames for others, too. */
+  addStation(socket: Socket, mac: string): void {
+    this.#stations.set(socket, Buffer.from(mac.replaceAll(":", ""), "hex"));
+    this.#join(socket);
   }
 
   /** Begins to keep the beats of each port apart. A host that boots again gets a new port. */
@@ -71,8 +79,19 @@ export class Switch {
     this.#byPort.get(from)!.take(frames);
     if (this.#isCut) return;
     for (const port of this.#ports) {
-      if (port !== from && port.writableLength < QUEUE_BYTES_MAX) port.write(frames);
+      if (port === from || port.writableLength >= QUEUE_BYTES_MAX) continue;
+      const mac = this.#stations.get(port);
+      for (const part of mac === undefined ? [frames] : framesFor(mac, frames)) port.write(part);
     }
+  }
+}
+
+function* framesFor(mac: Buffer, frames: Buffer): Generator<Buffer> {
+  for (let at = 0; at < frames.length; ) {
+    const frame = frames.subarray(at, at + HEAD_BYTES + frames.readUInt32BE(at));
+    const to = frame.subarray(HEAD_BYTES, HEAD_BYTES + mac.length);
+    if (to.equals(mac) || to.every((octet) => octet === 0xff)) yield frame;
+    at += frame.length;
   }
 }
 

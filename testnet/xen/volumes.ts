@@ -5,95 +5,111 @@
 
 import { messageOf } from "../../protocol/errors.ts";
 import { insist, untilOnHost } from "../nested-host.ts";
-import { type Check, check } from "../tour-checks.ts";
-import { fileOf, startWithXl } from "./guest-domain.ts";
-import { consolesOf, DATA_DIR, type XenHost } from "./xen-host.ts";
-import type { XenRunOptions } from "./xen-options.ts";
-import { bytesAllowed } from "./xen-report.ts";
-import type { XenRun } from "./xen-run.ts";
+import { bytesMax, type Check, check } from "../tour-checks.ts";
+import { LanClient } from "./lan-client.ts";
+import { maintainHosts } from "./maintain.ts";
+import { livesOn, meet, type Trip } from "./trip.ts";
+import type { XenCluster } from "./xen-cluster.ts";
+import { DATA_DIR, type XenHost } from "./xen-host.ts";
+import { addressOf, RARE_FEATURE, startWithXl, XL_GUESTS, type XlGuestName, xlFileOf } from "./xl-guests.ts";
 
 const FAILING_HOOK = "/etc/xen/scripts/vif-post.d/fail.hook";
 
-/** A guest, the host on which xl starts it, and the other host. */
-export type Trip = {
-  run: XenRun;
-  home: XenHost;
-  away: XenHost;
-  options: XenRunOptions;
-  say(what: string): void;
-};
+export type VolumeOptions = { guests: readonly XlGuestName[]; only?: readonly string[]; maintain?: boolean };
+
+type Step = (trips: readonly Trip[]) => Promise<Check[]>;
 
 /** Each step may assume that the ones before it have passed. */
-export const VOLUME_STEPS: Readonly<Record<string, (trip: Trip) => Promise<Check[]>>> = {
-  boot: async ({ run, home, options }) => {
-    await startWithXl(home, run.guest, options);
-    await run.works(home);
-    return [];
-  },
-  "failed create": failedCreate,
-  create,
-  there: async (trip) => [...(await move(trip, trip.home, trip.away)), await hasVolumes(trip)],
-  back: (trip) => move(trip, trip.away, trip.home),
-  replica,
-  restore,
+export const VOLUME_STEPS: Readonly<Record<string, Step>> = {
+  boot: each(async (trip) => {
+    await startWithXl(trip.home, trip.name);
+    await meet(trip);
+    return livesOn(trip, trip.home);
+  }),
+  "failed-create": ([first]) => failedCreate(first!),
+  create: each(create),
+  there: each(async (trip) => [...(await move(trip, trip.away)), await hasVolumes(trip)]),
+  back: each((trip) => move(trip, trip.home)),
+  maintain: maintainHosts,
+  replica: each(replica),
+  restore: each(restore),
+  processors: ([first]) => otherProcessor(first!),
 };
 
-/** Runs one step. Its error becomes a failed check, so that a slow run goes on. */
-export async function takeStep(trip: Trip, step: string): Promise<Check[]> {
-  const title = `${trip.run.guest.name}: ${step}`;
-  trip.say(title);
-  const checks = await VOLUME_STEPS[step]!(trip).catch((error) => [
-    check("no error", false, messageOf(error)),
-  ]);
-  return checks.map((each) => ({ ...each, name: `${title}: ${each.name}` }));
+/** The guests begin on the two hosts in turn. A step's error becomes a failed check, so that a slow run goes on. */
+export async function onVolumes(
+  cluster: XenCluster,
+  { options, say }: { options: VolumeOptions; say: Trip["say"] },
+): Promise<Check[]> {
+  const { hosts } = cluster;
+  const client = await LanClient.start(cluster, Object.keys(XL_GUESTS).map(addressOf));
+  const trips = options.guests.map((name, index) => {
+    return { name, home: hosts[index % 2]!, away: hosts[(index + 1) % 2]!, client, say };
+  });
+  const all = Object.keys(VOLUME_STEPS).filter((step) => step !== "maintain" || options.maintain);
+  const checks: Check[] = [];
+  for (const step of options.only ?? all) {
+    say(step);
+    const results = await titled(step, VOLUME_STEPS[step]!(trips));
+    for (const { name, ok, detail } of results) say(`${ok ? "ok" : "FAILED"} ${name}: ${detail}`);
+    checks.push(...results);
+  }
+  client.stop();
+  return checks;
+}
+
+/** The guests take the step at the same time. */
+function each(step: (trip: Trip) => Promise<Check[]>): Step {
+  return async (trips) => (await Promise.all(trips.map((trip) => titled(trip.name, step(trip))))).flat();
+}
+
+async function titled(title: string, work: Promise<Check[]>): Promise<Check[]> {
+  const checks = await work.catch((error) => [check("no error", false, messageOf(error))]);
+  return checks.map((one) => ({ ...one, name: `${title}: ${one.name}` }));
 }
 
 /** The copy's network card fails, which xl notices only when the guest is suspended. */
-async function failedCreate({ run, home }: Trip): Promise<Check[]> {
-  const { name } = run.guest;
+async function failedCreate(trip: Trip): Promise<Check[]> {
+  const { name, home } = trip;
   await home.must(
     `mkdir -p $(dirname ${FAILING_HOOK}) && echo 'fatal no card' >${FAILING_HOOK} && chmod +x ${FAILING_HOOK}`,
   );
-  const { code, output } = await home.run(sojourn(`create --from-xl ${fileOf(run.guest)}`));
-  await home.must(`rm -f ${FAILING_HOOK} ${consolesOf(`${name}--incoming`)}`);
+  const { code, output } = await home.run(sojourn(`create --from-xl ${xlFileOf(name)}`));
+  await home.must(`rm -f ${FAILING_HOOK}`);
   const names = (await home.call("list", {})).map((row) => row.name);
   return [
     check("it is refused", code === 1 && output.includes("stays with xl"), output),
     check("Sojourn has no such VM", !names.includes(name), names.join()),
-    ...(await works(run, home)),
+    ...(await livesOn(trip, home)),
   ];
 }
 
-async function create({ run, home }: Trip): Promise<Check[]> {
-  const { name } = run.guest;
-  const said = await home.must(sojourn(`create --from-xl ${fileOf(run.guest)}`));
-  await home.must(`rm /var/log/xen/console/guest-${name}.log`);
+async function create(trip: Trip): Promise<Check[]> {
+  const { name, home } = trip;
+  const said = await home.must(sojourn(`create --from-xl ${xlFileOf(name)}`));
   const { vbdFiles = [] } = await home.call("show", { domain: name });
   const ways = [...new Set(vbdFiles.map(({ attachment }) => attachment))].join();
   return [
     check("what it says", said.includes("without a reboot"), said),
     check("the kernel tracks its writes", ways === "dm, native", ways),
-    ...(await works(run, home)),
-    await hasNotBooted(run, home),
+    ...(await livesOn(trip, home)),
   ];
 }
 
-async function move({ run, home }: Trip, from: XenHost, to: XenHost): Promise<Check[]> {
-  const domain = run.guest.name;
-  await to.must(`rm -f ${consolesOf(domain)}`);
-  const report = await from.call("migrate", { domain, to: to.name });
-  const isSmall = report.rung === "bitmaps" && report.diskBytesSent <= bytesAllowed(report);
+async function move(trip: Trip, to: XenHost): Promise<Check[]> {
+  const { name, home, away } = trip;
+  const report = await (to === home ? away : home).call("migrate", { domain: name, to: to.name });
+  const isSmall =
+    report.rung === "bitmaps" && report.diskBytesSent <= bytesMax(report.blocksChanged, report.blocksResent);
   const sent = `${report.rung}, ${report.diskBytesSent} bytes: ${report.reason}`;
   return [
     ...(to === home ? [check("only changes are sent", isSmall, sent)] : []),
-    ...(await works(run, to)),
-    await hasNotBooted(run, to),
+    ...(await livesOn(trip, to)),
   ];
 }
 
 async function replica(trip: Trip): Promise<Check[]> {
-  const { run, home, away, say } = trip;
-  const domain = run.guest.name;
+  const { name: domain, home, away, say } = trip;
   await insist(say, () => home.call("protect", { domain, host: away.name, everyMs: 3_600_000 }));
   await untilOnHost("the first point arrives", async () =>
     (await home.call("points", { domain })).some(({ point }) => point !== undefined),
@@ -103,34 +119,46 @@ async function replica(trip: Trip): Promise<Check[]> {
   return [check("`check` finds no damage", ok, JSON.stringify(copies)), await hasVolumes(trip)];
 }
 
-async function restore({ run, home }: Trip): Promise<Check[]> {
-  const domain = run.guest.name;
-  const folder = `/srv/backup-${domain}`;
-  await home.must(`mkdir -p /srv && ${sojourn(`backup ${domain} --to ${folder}`)}`);
-  await home.must(sojourn(`restore ${domain} --from ${folder} --force --yes`));
-  await home.must(`rm -f ${consolesOf(domain)}`);
-  await home.call("start", { domain });
-  await run.works(home);
-  return works(run, home);
-}
-
-async function works(run: XenRun, host: XenHost): Promise<Check[]> {
-  const names = (await host.must(`xl list | grep -o '^${run.guest.name}[^ ]*'`)).trim();
-  const errors = await run.verify(host);
+async function restore(trip: Trip): Promise<Check[]> {
+  const { name, home } = trip;
+  const folder = `/srv/backup-${name}`;
+  const { filesSum } = trip.life!;
+  await home.must(`mkdir -p /srv && ${sojourn(`backup ${name} --to ${folder}`)}`);
+  // This also changes the guest's files.
+  const before = await livesOn(trip, home);
+  await home.must(sojourn(`restore ${name} --from ${folder} --force --yes`));
+  await home.call("start", { domain: name });
+  const restored = await meet(trip);
   return [
-    check("Xen has one such guest", names === run.guest.name, names),
-    check("the guest's verification", errors === 0, `${errors} errors`),
+    ...before,
+    check("it has the files of the backup", restored === filesSum, restored),
+    ...(await livesOn(trip, home)),
   ];
 }
 
-async function hasNotBooted({ guest }: XenRun, host: XenHost): Promise<Check> {
-  const { code, output } = await host.run(`grep '"type":"ready"' ${consolesOf(guest.name)}`);
-  return check("the guest has not booted", code === 1, output);
+/** The guest boots with a feature that the other host lacks. Then it follows the refusal's remedy. */
+async function otherProcessor(trip: Trip): Promise<Check[]> {
+  const { name: domain, home, away } = trip;
+  const seesFeatureAfter = async (setting: string): Promise<boolean> => {
+    await home.call("stop", { domain });
+    trip.say(await home.must(sojourn(`set ${domain} ${setting}`)));
+    await home.call("start", { domain });
+    await meet(trip);
+    return (await trip.life!.shell.ask(`grep -cw ${RARE_FEATURE} /proc/cpuinfo`)) !== "0";
+  };
+  const sawIt = await seesFeatureAfter(`--config '{"options":{"cpuid":null}}'`);
+  const refusal = await home.call("migrate", { domain, to: away.name }).then(() => "it has moved", messageOf);
+  const seesIt = await seesFeatureAfter("--cpu-common");
+  return [
+    check("the move is refused", sawIt && refusal.toLowerCase().includes(`lacks ${RARE_FEATURE},`), refusal),
+    check("`set --cpu-common` hides the feature", !seesIt, RARE_FEATURE),
+    ...(await move(trip, away)),
+  ];
 }
 
-async function hasVolumes({ run, away }: Trip): Promise<Check> {
-  const { id, vbds } = await away.call("show", { domain: run.guest.name });
-  const { output } = await away.run("lvs --noheadings --options lv_name,segtype vg0");
+async function hasVolumes({ name: domain, away }: Trip): Promise<Check> {
+  const { id, vbds } = await away.call("show", { domain });
+  const { output } = await away.run(`lvs --noheadings --options lv_name,segtype vg0 | grep ${id}`);
   const isEach = vbds.every(({ name }) => output.includes(` sojourn-${id}-${name} `));
   return check(`each disk has a logical volume on ${away.name}`, isEach, output);
 }

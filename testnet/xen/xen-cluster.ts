@@ -29,6 +29,9 @@ const START = {
   debian: "systemctl start sojourn",
   minimal: `(${unitSettings()} exec setsid sojourn up --data-dir ${DATA_DIR}) >>${DAEMON_LOG} 2>&1 & disown`,
 };
+/** Each frame costs an emulated host an interrupt. This lasts over a reboot. */
+const LARGE_FRAMES =
+  "echo 'ip link set eth1 mtu 9000; ip link set xenbr0 mtu 9000' | tee -a /lab/network | sh";
 const GUEST_MEMORY_MIB = 220;
 const DOM0_MEMORY_MIB = 760;
 const XEN_MEMORY_MIB = 160;
@@ -53,8 +56,10 @@ export type XenClusterParts = {
   hasWitness?: boolean;
   /** Only the first host has the guests' kernel and ramdisks. The others get them as layers. */
   sendsKernels?: boolean;
-  /** Arriving disks get logical volumes. */
+  /** Arriving disks get logical volumes. dom0 has a fixed size, and xl runs no other VMs. */
   hasVolumes?: boolean;
+  /** Features that only the first host's processor has. */
+  rareFeatures?: readonly string[];
 };
 
 export const WITNESS = "witness";
@@ -88,7 +93,10 @@ export class XenCluster {
     const { guestMemoryMib = GUEST_MEMORY_MIB, guestCount = 1 } = deps;
     const leastMib = DOM0_MEMORY_MIB + guestCount * guestMemoryMib + XEN_MEMORY_MIB;
     const memory = {
-      debian: { memoryMib: leastMib + DEBIAN_MEMORY_MIB },
+      debian: {
+        memoryMib: leastMib + DEBIAN_MEMORY_MIB,
+        ...(deps.hasVolumes && { dom0MemoryMib: DOM0_MEMORY_MIB + DEBIAN_MEMORY_MIB }),
+      },
       minimal: { memoryMib: leastMib, dom0MemoryMib: DOM0_MEMORY_MIB },
     };
     const hosts = names.map((name, index) => {
@@ -103,6 +111,7 @@ export class XenCluster {
         countsInstructions,
         isPlain: name === WITNESS,
         hasPvhDom0: deps.hasPvhDom0 === true && name !== WITNESS,
+        lacks: index === 0 ? [] : (deps.rareFeatures ?? []),
         controlPort: ports[2 * index]!,
         apiPort: ports[2 * index + 1]!,
         ...memory[images.dom0],
@@ -117,8 +126,9 @@ export class XenCluster {
       if (debians.length > 0) {
         say("the hosts are set up");
         await Promise.all(debians.map((host) => prepareDebian(host)));
-        await startBystanders(debians[0]!);
+        if (!deps.hasVolumes) await startBystanders(debians[0]!);
       }
+      if (deps.hasVolumes) await Promise.all(hosts.map((host) => host.must(LARGE_FRAMES)));
       say("the hosts form a cluster");
       await cluster.form(deps);
       return cluster;
@@ -152,8 +162,8 @@ export class XenCluster {
       }),
     );
     // systemd starts the daemon only on a host that is set up. One without other members can still join another cluster.
-    for (const host of [first, ...others.filter(({ isDebian }) => isDebian)])
-      await host.must(`sojourn init --data-dir ${DATA_DIR} --json`);
+    const founders = [first, ...others.filter(({ isDebian }) => isDebian)];
+    await Promise.all(founders.map((host) => host.must(`sojourn init --data-dir ${DATA_DIR} --json`)));
     await Promise.all(this.members.map((host) => this.up(host)));
     if (others.length === 0) return;
     // The token allows several attempts for each host: an emulated host may get its answer too late, and then joins

@@ -48,7 +48,11 @@ export type XenHostOptions = {
   isPlain?: boolean;
   /** Runs dom0 as a PVH domain. Its system calls do not pass through Xen, which costs an emulated PV dom0 most of its time. */
   hasPvhDom0?: boolean;
+  /** Features that its processor does not have, by QEMU's names. */
+  lacks?: readonly string[];
 };
+
+export const QEMU = "qemu-system-x86_64";
 
 /** The daemon's data folder on every host. */
 export const DATA_DIR = "/var/lib/sojourn";
@@ -60,6 +64,8 @@ export function consolesOf(domain: string): string {
 
 const BOOT_TIMEOUT_MS = 600_000;
 const SHUTDOWN_TIMEOUT_MS = 1_800_000;
+/** The cache of translated code. QEMU empties it when it is full: with 256 MiB, twice a minute. */
+const TRANSLATED_MIB = 1536;
 const POLL_MS = 250;
 /** Finds the end of a command's output: its last line has the exit code. */
 const END = /^([\s\S]*?)\n?=(\d+)\n$/;
@@ -132,6 +138,12 @@ export class XenHost {
     // The host may end before the command has answered.
     await this.run("systemctl reboot").catch(() => undefined);
     await within(`${this.name} shuts down`, exited, SHUTDOWN_TIMEOUT_MS);
+    await this.#boot();
+  }
+
+  /** Waits until the host has shut down by itself, and boots it again. */
+  async rebooted(signal: AbortSignal): Promise<void> {
+    await once(this.#qemu!, "exit", { signal });
     await this.#boot();
   }
 
@@ -250,6 +262,7 @@ export class XenHost {
     const { isPlain = false, countsInstructions = false } = this.#options;
     const pvh = this.#options.hasPvhDom0 ? PVH : { machine: [], cpu: "", device: "", xen: [], linux: [] };
     const mac = (kind: string): string => `52:54:00:${kind}:00:0${number}`;
+    const cpu = [CPU + pvh.cpu, ...(this.#options.lacks ?? []).map((feature) => `-${feature}`)].join();
     const xen = [...this.#xenArguments(), ...pvh.xen];
     const linux = [...this.#linuxArguments(), ...pvh.linux];
     const drive = (id: string, file: string, more: string): string[] => [
@@ -257,8 +270,8 @@ export class XenHost {
       ...["-device", `virtio-blk-pci,drive=${id}${pvh.device}`],
     ];
     return [
-      ...["-name", `xen-${name}`, "-cpu", CPU + pvh.cpu, ...pvh.machine],
-      ...["-accel", `tcg,thread=${countsInstructions ? "single" : "multi"},tb-size=256`],
+      ...["-name", `xen-${name}`, "-cpu", cpu, ...pvh.machine],
+      ...["-accel", `tcg,thread=${countsInstructions ? "single" : "multi"},tb-size=${TRANSLATED_MIB}`],
       // With `shift=3`, each instruction advances the emulated clock by eight nanoseconds.
       ...(countsInstructions ? ["-icount", "shift=3"] : []),
       ...["-smp", isPlain ? "2" : "1"],
@@ -300,6 +313,8 @@ export class XenHost {
     ];
     return [
       ...[`console=${isPlain ? "ttyS0" : "hvc0"}`, "quiet", "mitigations=off", "nokaslr"],
+      // With random addresses, QEMU translates the libraries again for each process.
+      "norandmaps",
       ...["random.trust_cpu=on", "panic=5", `host=${name}`, `address=${this.address}`],
       ...(images.dom0 === "debian" ? systemd : []),
     ];

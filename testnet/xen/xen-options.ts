@@ -4,8 +4,10 @@ import { Command, InvalidArgumentError, Option } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { hopsOf, route } from "../tour-options.ts";
 import { BREAKS } from "./breaks.ts";
+import { VOLUME_STEPS, type VolumeOptions } from "./volumes.ts";
+import { XL_GUESTS } from "./xl-guests.ts";
 
-export type XenRunOptions = {
+export type XenRunOptions = VolumeOptions & {
   dom0: (typeof DOM0S)[number];
   pvhDom0?: boolean;
   debian?: keyof typeof RELEASES;
@@ -86,12 +88,6 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     )
     .option("--route <hosts>", "where the VM goes, one name after the other", route, ROUTE)
     .option("--fast", `two hosts: ${FAST_ROUTE.join(",")}`)
-    .addOption(
-      new Option(
-        "--volumes",
-        "instead of the journey: running guests of xl are taken over, and move between volume groups",
-      ).conflicts(["fast", "dom0", "disks", "break", "restart", "try", "network"]),
-    )
     .option("--reboot", "the guest reboots after the first hop, and after what was broken")
     .addOption(
       new Option(
@@ -124,7 +120,7 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     .option("--beside-xl", "at the end `xl migrate` alone moves a VM of the same size, to compare the pauses")
     .option("--keep", "leave the hosts running at the end, until Ctrl-C")
     .option("--json", "one JSON object per hop, then the summary");
-  withGuestOptions(command).parse(argv, { from: "user" });
+  withGuestOptions(withVolumeOptions(command)).parse(argv, { from: "user" });
   const options = command.opts<XenRunOptions>();
   const conflict = conflictIn(options);
   if (conflict !== undefined) command.error(`error: ${conflict}`);
@@ -133,6 +129,28 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
   const chosen = isShort ? { ...options, route: FAST_ROUTE } : options;
   hopsOf(chosen);
   return chosen;
+}
+
+function withVolumeOptions(command: Command): Command {
+  const [guests, steps] = [Object.keys(XL_GUESTS), Object.keys(VOLUME_STEPS)];
+  const options = [
+    new Option(
+      "--volumes",
+      "instead of the journey: running guests of xl are taken over, and move between volume groups",
+    ),
+    new Option("--guests <names>", `for --volumes, with commas between: ${guests.join(", ")}`)
+      .argParser((text: string) => namesOf(text, guests))
+      .default(["linux", "shop"], "linux,shop"),
+    new Option("--only <steps>", `of --volumes, with commas between: ${steps.join(", ")}`).argParser(
+      (text: string) => namesOf(text, steps),
+    ),
+    new Option("--maintain", "--volumes on Debian hosts, which `sojourn maintain` also reboots").implies({
+      dom0: "debian",
+    }),
+  ];
+  const ofJourneys = ["fast", "type", "memory", "disks", "break", "restart", "try", "network"];
+  for (const option of options) command.addOption(option.implies({ volumes: true }).conflicts(ofJourneys));
+  return command;
 }
 
 function withGuestOptions(command: Command): Command {
@@ -164,6 +182,7 @@ function conflictIn({
   const isBroken = options.break.length > 0 || powerCut || options.restart || options.try;
   if (dom0 === "minimal" && (hostReboot || upgrade))
     return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
+  if (dom0 !== "debian" && options.maintain) return "--maintain needs --dom0 debian: it uses systemd";
   if (dom0 !== "minimal" && isBroken)
     return "--break, --power-cut, --try and --restart need --dom0 minimal: systemd starts a daemon by itself";
   if ((options.busy || options.network) && isBroken)
