@@ -78,11 +78,13 @@ export async function installAndTest(steps: readonly PlannedStep[], host: Selinu
       await run(LOAD_POLICY);
       hasLoaded = true;
     }
-    await run(["restorecon", "-R", "-F", "-i", HOOK_PATH, ...hookFolders(dataDir)]);
+    // Missing ones get their label when they are created. `restorecon` fails on a missing parent, even with -i.
+    const paths = [HOOK_PATH, ...hookFolders(dataDir)].filter((path) => existsSync(join(root, path)));
+    if (paths.length > 0) await run(["restorecon", "-R", "-F", ...paths]);
     await installHook();
     await host.test();
   } catch (cause) {
-    const reason = messageOf(cause);
+    const reason = messageOf(cause).trim().replaceAll("\n", "; ");
     if (selinuxMode(root) !== "enforcing") {
       await installHook();
       const remedy = await report(reason, sinceMs, host);

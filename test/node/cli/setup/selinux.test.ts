@@ -52,6 +52,7 @@ beforeEach(() => {
   put(ENFORCE, "1");
   put("etc/libvirt/qemu.conf", "");
   put(AUDIT_LOG, "");
+  put(`${DATA}/leases/mark`, "");
 });
 afterEach(() => rmSync(host.root, { recursive: true }));
 
@@ -60,6 +61,8 @@ async function run(words: readonly string[]): Promise<string> {
   if (option === "--install") loaded = read(POLICY_PATH);
   if (option === "--remove") loaded = undefined;
   if (option === "--list-modules") return loaded ? "sojourn\nvirt" : "virt";
+  const isMissing = (word: string): boolean => word.startsWith("/") && !existsSync(join(host.root, word));
+  if (program === "restorecon" && words.some(isMissing)) throw new Error("No such file or directory");
   if (program === "restorecon" && loaded) types[`${DATA}/leases`] = "virt_var_lib_t";
   if (program === "stat") return `system_u:object_r:${types[words.at(-1)!] ?? ""}:s0`;
   return program === "systemctl" ? "77" : "";
