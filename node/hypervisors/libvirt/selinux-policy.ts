@@ -48,6 +48,10 @@ ${[labelLine(pathPattern(HOOK_PATH), HOOK_TYPE), ...folders].join("\n")}
 (allow sojourn_libvirt self (fifo_file (relabelfrom)))
 (allow sojourn_libvirt svirt_image_t (fifo_file (getattr read write relabelto)))
 
+; libvirt gives the socket of a test boot's console to its guest.
+(allow sojourn_libvirt svirt_image_t (sock_file (relabelto)))
+(optional sojourn_console (allow sojourn_libvirt svirt_runtime_t (sock_file (relabelfrom))))
+
 ; The programs that Sojourn runs inherit sockets as their standard streams.
 (allow sojourn_tool sojourn_own (unix_stream_socket (getattr ioctl read write)))
 `;
