@@ -9,8 +9,10 @@ export type GuestKind = {
   name: string;
   /** The last byte of its MAC address and of its IP address. */
   number: number;
-  /** The processor that `virt-install` gives it. Without one it is a `qemu` domain of Sojourn's own. */
+  /** Its processor in libvirt. Without one it is a `qemu` domain of Sojourn's own. */
   cpu?: "host-model" | "host-passthrough";
+  /** True if it has a BIOS, no TPM and few devices, so that it boots and moves fast. Its raw disk begins as a file. */
+  isSmall?: boolean;
   /** True if its image is an overlay on a base image, and it has a CD. */
   hasLayers?: boolean;
 };
@@ -21,11 +23,12 @@ export type GuestState = { bootId: string; note: string; lastEnd: string; clockE
 export const WEB: GuestKind = { name: "web", number: 0x11, cpu: "host-model" };
 export const DB: GuestKind = { name: "db", number: 0x12, cpu: "host-passthrough", hasLayers: true };
 export const PLAIN: GuestKind = { name: "plain", number: 0x13 };
+export const SMALL: GuestKind = { name: "small", number: 0x14, cpu: "host-model", isSmall: true };
 
 export const IMAGES = "/var/lib/libvirt/images";
 const BASE = "/srv/base.qcow2";
 const CD = `${IMAGES}/seed.iso`;
-const VOLUME_BYTES = 4 << 20;
+export const VOLUME_BYTES = 8 << 20;
 /** A boot with UEFI takes five minutes while the host moves two other guests. */
 const BOOT_TIMEOUT_MS = 900_000;
 const ANSWER_TIMEOUT_S = 60;
@@ -47,9 +50,9 @@ export class Guest {
     this.#address = `192.168.122.${kind.number}`;
   }
 
-  /** Makes the guest with a qcow2 image and a logical volume, and resolves when it has booted. */
+  /** Makes the guest with a qcow2 image and a raw disk, and resolves when it has booted. */
   async install(host: KvmHost): Promise<void> {
-    const { name, cpu, hasLayers } = this.#kind;
+    const { name, cpu, isSmall, hasLayers } = this.#kind;
     const image = `${cpu === undefined ? "/srv" : IMAGES}/${name}.qcow2`;
     await host.must(`qemu-img convert -O qcow2 /srv/guest.raw ${hasLayers ? BASE : image}`);
     if (hasLayers)
@@ -57,8 +60,13 @@ export class Guest {
         `qemu-img create -f qcow2 -F qcow2 -b ${BASE} ${image} && xorrisofs -quiet -o ${CD} /etc/hosts && ` +
           `chmod 600 ${BASE} ${CD} && sha256sum ${BASE} >${BASE}.sha256`,
       );
-    const volume = await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
-    if (cpu === undefined) {
+    const volume = isSmall ? `${IMAGES}/${name}.raw` : await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
+    if (isSmall) {
+      await host.must(
+        `truncate -s ${VOLUME_BYTES} ${volume} && echo '${this.#smallXml(image, volume)}' >/tmp/${name}.xml && ` +
+          `virsh 'define /tmp/${name}.xml; start ${name}'`,
+      );
+    } else if (cpu === undefined) {
       const nics = [{ mac: this.#mac, backend: { type: "bridge", bridge: "virbr0" } }];
       await host.must(
         `sojourn create ${name} --hypervisor qemu --memory 160MiB --vbd root=${image} --vbd data=${volume} ` +
@@ -76,7 +84,27 @@ export class Guest {
       await host.must(`virt-install ${options.join(" ")}`);
     }
     await this.untilItAnswers(host);
-    if (this.isOfLibvirt) await this.shell(host, "firmware mark");
+    if (this.#hasUefi) await this.shell(host, "firmware mark");
+  }
+
+  get #hasUefi(): boolean {
+    return this.isOfLibvirt && !this.#kind.isSmall;
+  }
+
+  #smallXml(image: string, raw: string): string {
+    return `<domain type="kvm">
+      <name>${this.name}</name> <memory unit="MiB">160</memory> <cpu mode="${this.#kind.cpu}"/>
+      <os><type machine="pc">hvm</type></os> <features><acpi/></features>
+      <devices>
+        <disk type="file"><driver type="qcow2"/><source file="${image}"/><target dev="vda"/></disk>
+        <disk type="file"><driver type="raw"/><source file="${raw}"/><target dev="vdb"/></disk>
+        <interface type="network">
+          <mac address="${this.#mac}"/><source network="default"/><model type="virtio"/><rom enabled="no"/>
+        </interface>
+        <channel type="unix"><target type="virtio" name="org.qemu.guest_agent.0"/></channel>
+        <serial type="pty"/> <controller type="usb" model="none"/> <memballoon model="none"/>
+      </devices>
+    </domain>`;
   }
 
   /** Returns the host on which the guest's QEMU runs. Throws unless there is exactly one such process. */
@@ -159,9 +187,11 @@ export class Guest {
       const { code, output } = await this.#lab.hosts[0].run(`sha256sum -c ${BASE}.sha256`);
       expect("has left its base image unchanged", code === 0, output);
     }
-    if (this.isOfLibvirt) {
+    if (this.#hasUefi) {
       const marks = await this.shell(host, "firmware");
       expect("has its UEFI variables and its TPM", marks === "uefi\ntpm", `found: ${marks}`);
+    }
+    if (this.isOfLibvirt) {
       const label = await this.label(host);
       const isDue = (await host.run("grep -q '^security_driver' /etc/libvirt/qemu.conf")).code !== 0;
       if (isDue) expect("is confined by AppArmor", /^libvirt-\S+ \(enforce\)$/.test(label), label);

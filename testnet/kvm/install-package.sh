@@ -16,5 +16,9 @@ rm "$ROOT/tmp/sojourn.deb"
 # A real host does not boot between the installation and `sojourn init`. Without its key, the daemon would fail.
 mkdir "$ROOT/etc/systemd/system/sojourn.service.d"
 printf '[Unit]\nConditionPathExists=/var/lib/sojourn/host.key\n' >"$ROOT/etc/systemd/system/sojourn.service.d/lab.conf"
+# Node then compiles the program once, and not for each command.
+CACHE=NODE_COMPILE_CACHE=/var/cache/node
+echo "$CACHE" >>"$ROOT/etc/environment"
+echo "DefaultEnvironment=$CACHE" >>"$ROOT/etc/systemd/system.conf"
 umount -R "$ROOT"
 rmdir "$ROOT"

@@ -8,6 +8,7 @@ import { existsSync, readFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import type { Api, ApiMethod, ApiResponse } from "../../node/contract/api.ts";
 import { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
 import { type Answer, hasBooted, type NestedHost, untilOnHost } from "../nested-host.ts";
 import { until } from "../waiting.ts";
@@ -91,6 +92,7 @@ export class KvmHost implements NestedHost {
       ["-qmp", `unix:${this.#file("qmp")},server=on,wait=off`],
       ["-D", this.#file("errors"), "-pidfile", this.#file("pid"), "-daemonize"],
     ];
+    await this.#disconnect();
     await run(...network.inside([qemu, ...options.flat()]));
     await untilOnHost(`${name} answers`, async () => (await this.#ssh("true", 90_000)).code === 0);
     await hasBooted(this);
@@ -100,7 +102,6 @@ export class KvmHost implements NestedHost {
   async shutDownForReboot(): Promise<void> {
     await this.run("systemctl reboot");
     await until(`${this.name} shuts down`, () => !this.isOn || undefined, { timeoutMs: SHUTDOWN_TIMEOUT_MS });
-    await this.#disconnect();
   }
 
   async cutPower(): Promise<void> {
@@ -135,6 +136,17 @@ export class KvmHost implements NestedHost {
     const { code, output } = await this.run(script, options);
     if (code !== 0) throw new Error(`${this.name}: \`${script}\` ended with ${code}: ${output.slice(-2000)}`);
     return output;
+  }
+
+  /** Reads from the daemon's socket. The command line needs ten seconds to start on an emulated host. */
+  async ask<M extends ApiMethod>(method: M, params: Api[M]["params"]): Promise<Api[M]["result"]> {
+    const line = await this.must(
+      `coproc nc -U /var/lib/sojourn/api.sock; exec 3<&"\${COPROC[0]}"; trap "kill $!" EXIT; ` +
+        `echo '${JSON.stringify({ id: 1, method, params })}' >&"\${COPROC[1]}"; head -n 1 <&3`,
+    );
+    const response = JSON.parse(line) as ApiResponse;
+    if (!("result" in response)) throw new Error(`${this.name} answers ${method} with ${line}`);
+    return response.result as Api[M]["result"];
   }
 
   /** Copies a file of this machine to the host. */

@@ -6,10 +6,11 @@
 import { basename } from "node:path";
 import { insist, makeVolumeGroup, SLOW_HOST_SETTINGS, untilOnHost } from "../nested-host.ts";
 import { rememberFiles } from "./audit.ts";
-import { DB, Guest, type GuestKind, IMAGES, PLAIN, WEB } from "./guest.ts";
+import { DB, Guest, type GuestKind, IMAGES, PLAIN, SMALL, WEB } from "./guest.ts";
 import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
 import { migrate, travel, travelBusy, travelOnNetwork } from "./moves.ts";
+import { maintain, moveToVolume, purgeVolume, VOLUME_STORES } from "./night.ts";
 import { withWitness } from "./witness.ts";
 
 export type Step = {
@@ -25,6 +26,10 @@ export type Step = {
 export const STEPS: readonly Step[] = [
   { name: "boot", what: "installs the package on two new hosts, and boots them", isNeeded: true, run: boot },
   { name: "cluster", what: "forms a cluster", isNeeded: true, run: formCluster },
+  { name: "create-small", what: "makes small on beta", run: (lab) => takeOver(lab, SMALL, lab.hosts[1]) },
+  { name: "volume", what: "moves small to alpha, onto a new logical volume", run: moveToVolume },
+  { name: "maintain", what: "reboots both hosts with `sojourn maintain`; small runs on", run: maintain },
+  { name: "purge", what: "shuts small down, and deletes its thin volume on beta", run: purgeVolume },
   { name: "create-web", what: "makes web with virt-install", run: (lab) => takeOver(lab, WEB) },
   {
     name: "create-db",
@@ -74,6 +79,7 @@ async function boot(lab: Lab): Promise<void> {
     await host.must("test -c /dev/kvm && aa-enabled");
     await rememberFiles(lab, host);
   });
+  await lab.hosts[1].must(`lvcreate -qq --size 256M --thinpool ${VOLUME_STORES.beta}`);
   // `virt-install` would define this pool itself, but two of them at once collide there.
   await lab.hosts[0].must(
     `virsh 'pool-define-as images dir --target ${IMAGES}; pool-start images; pool-autostart images'`,
@@ -85,7 +91,8 @@ async function boot(lab: Lab): Promise<void> {
 async function formCluster(lab: Lab): Promise<void> {
   const [alpha, beta] = lab.hosts;
   await lab.onBoth(async (host) => {
-    await host.must(`umask 077; echo '${JSON.stringify(SLOW_HOST_SETTINGS)}' >/var/lib/sojourn/config.json`);
+    const settings = { ...SLOW_HOST_SETTINGS, libvirt: { volumeGroup: VOLUME_STORES[host.name] } };
+    await host.must(`umask 077; echo '${JSON.stringify(settings)}' >/var/lib/sojourn/config.json`);
     await host.must("mkdir -p /etc/qemu && echo 'allow virbr0' >/etc/qemu/bridge.conf");
     await host.must("sojourn setup --libvirt --yes");
   });
@@ -110,9 +117,8 @@ async function installPackage(lab: Lab): Promise<void> {
   });
 }
 
-/** Only alpha gets guests of libvirt, so the first TPM that beta's libvirt sees is one that Sojourn brings. */
-async function takeOver(lab: Lab, kind: GuestKind): Promise<void> {
-  const [host] = lab.hosts;
+/** Only alpha gets guests with a TPM, so the first TPM that beta's libvirt sees is one that Sojourn brings. */
+async function takeOver(lab: Lab, kind: GuestKind, host = lab.hosts[0]): Promise<void> {
   const guest = new Guest(lab, kind);
   await guest.install(host);
   await rememberFiles(lab, host);
