@@ -1,4 +1,4 @@
-/** What is checked on both hosts after every step: AppArmor has denied nothing, and libvirt's files are as it made them. */
+/** What is checked on both hosts after every step: nothing was denied, and libvirt's files are as it made them. */
 
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -14,7 +14,7 @@ const IMAGES = "/var/lib/libvirt/images/";
 /** Prints the denials since it last ran, also those of earlier boots. */
 const NEW_DENIALS =
   "journalctl -q -o cat --cursor-file=/var/lib/lab-cursor _TRANSPORT=kernel _TRANSPORT=audit >/run/lab-journal && " +
-  "{ grep 'apparmor=\"DENIED\"' /run/lab-journal || true; }";
+  "{ grep -E 'apparmor=\"DENIED\"|avc: +denied|SELINUX_ERR' /run/lab-journal || true; }";
 
 /** Debian denies these also to guests that Sojourn does not know. */
 const DEBIANS_OWN = [
@@ -35,7 +35,7 @@ export async function audit(lab: Lab, step: string): Promise<void> {
     if (!host.isOn) return;
     const lines = (await host.must(NEW_DENIALS)).split("\n");
     const denials = lines.filter((line) => !DEBIANS_OWN.some((own) => own.test(line))).join("\n");
-    lab.expect(`${step}: AppArmor has denied nothing on ${host.name}`, denials === "", denials);
+    lab.expect(`${step}: nothing was denied on ${host.name}`, denials === "", denials);
     const worse = changesForTheWorse(reference(lab), await listFiles(host));
     lab.expect(`${step}: libvirt's files on ${host.name}`, worse.length === 0, worse.join("; "));
   });

@@ -60,7 +60,9 @@ export class Guest {
         `qemu-img create -f qcow2 -F qcow2 -b ${BASE} ${image} && xorrisofs -quiet -o ${CD} /etc/hosts && ` +
           `chmod 600 ${BASE} ${CD} && sha256sum ${BASE} >${BASE}.sha256`,
       );
-    const volume = isSmall ? `${IMAGES}/${name}.raw` : await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
+    const volume = isSmall
+      ? `${IMAGES}/${name}.raw`
+      : await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
     if (isSmall) {
       await host.must(
         `truncate -s ${VOLUME_BYTES} ${volume} && echo '${this.#smallXml(image, volume)}' >/tmp/${name}.xml && ` +
@@ -194,15 +196,22 @@ export class Guest {
     if (this.isOfLibvirt) {
       const label = await this.label(host);
       const isDue = (await host.run("grep -q '^security_driver' /etc/libvirt/qemu.conf")).code !== 0;
-      if (isDue) expect("is confined by AppArmor", /^libvirt-\S+ \(enforce\)$/.test(label), label);
+      const { code, output: mode } = await host.run("cat /sys/fs/selinux/enforce");
+      if (code === 0)
+        expect(
+          "is confined by SELinux",
+          mode === "1" && /:svirt_t:s0:c\d+,c\d+/.test(label),
+          `${label}, enforce=${mode}`,
+        );
+      else if (isDue) expect("is confined by AppArmor", /^libvirt-\S+ \(enforce\)$/.test(label), label);
     }
     return state;
   }
 
-  /** The AppArmor profile of the guest's QEMU. */
+  /** The AppArmor profile or the SELinux label of the guest's QEMU. */
   async label(host: KvmHost): Promise<string> {
     const [pid] = await this.pids(host);
-    return host.must(`cat /proc/${pid}/attr/current`);
+    return host.must(`tr -d '\\0' </proc/${pid}/attr/current`);
   }
 
   /** Has the workload compare its memory and disks with what it wrote. It speaks on the serial console. */

@@ -6,6 +6,7 @@ import { globSync, readFileSync } from "node:fs";
 import { mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
+import { buildModularDaemons, MODULAR_DAEMONS, MODULAR_FILES } from "../libvirt/modular-daemons.ts";
 import { compile } from "../qemu/guest-image.ts";
 
 export const CODE_NAMES = { "12": "bookworm", "13": "trixie" } as const;
@@ -20,7 +21,7 @@ const run = promisify(execFile);
 /** Returns the image's files. First builds the layers whose sources have changed. */
 export async function hostImage(
   folder: string,
-  { release, say }: { release: Release; say: (what: string) => void },
+  { release, hasSelinux, say }: { release: Release; hasSelinux: boolean; say: (what: string) => void },
 ): Promise<HostImage> {
   await mkdir(folder, { recursive: true });
   const root = join(folder, "root");
@@ -37,7 +38,16 @@ export async function hostImage(
     await compile(WORKLOAD_SOURCE, join(folder, "workload"));
     await runLogged(join(folder, "disk.log"), [make, folder]);
   });
-  return imageIn(folder);
+  const image = imageIn(folder);
+  if (!hasSelinux) return image;
+  const add = join(HERE, "add-selinux.sh");
+  const disk = join(folder, "selinux.raw");
+  await layer(join(folder, "selinux.sources"), [...sources, add], async () => {
+    say("adding SELinux, firewalld and libvirt's modular daemons");
+    await buildModularDaemons();
+    await runLogged(join(folder, "selinux.log"), [add, image.disk, disk, MODULAR_FILES, ...MODULAR_DAEMONS]);
+  });
+  return { ...image, disk };
 }
 
 /** Makes `copy`, a disk like the image's on which the package is installed. */

@@ -20,5 +20,14 @@ printf '[Unit]\nConditionPathExists=/var/lib/sojourn/host.key\n' >"$ROOT/etc/sys
 CACHE=NODE_COMPILE_CACHE=/var/cache/node
 echo "$CACHE" >>"$ROOT/etc/environment"
 echo "DefaultEnvironment=$CACHE" >>"$ROOT/etc/systemd/system.conf"
+POLICY=/etc/selinux/default
+if [ -d "$ROOT$POLICY" ]; then
+  cp "$(dirname "$0")/debian-gaps.cil" "$ROOT/srv/"
+  # Node compiles code as it runs.
+  echo allow_execmem=1 >"$ROOT/var/lib/selinux/default/active/booleans.local"
+  chroot "$ROOT" semodule --noreload --install /srv/debian-gaps.cil
+  umount "$ROOT/proc"
+  chroot "$ROOT" setfiles -m -F $POLICY/contexts/files/file_contexts /
+fi
 umount -R "$ROOT"
 rmdir "$ROOT"

@@ -15,6 +15,14 @@ import { until } from "../waiting.ts";
 import type { HostImage } from "./host-image.ts";
 import type { Network } from "./network.ts";
 
+/** The kernel's options for each security module. `permissive` is an SELinux that only logs its denials. */
+const SECURITY_OPTIONS = {
+  apparmor: "",
+  selinux: "security=selinux enforcing=1",
+  permissive: "security=selinux enforcing=0",
+};
+export type Security = keyof typeof SECURITY_OPTIONS;
+
 export type HostOptions = {
   name: string;
   /** The last byte of its addresses. */
@@ -24,13 +32,14 @@ export type HostOptions = {
   image: HostImage;
   network: Network;
   qemu: string;
+  security: Security;
   /** Gets each command with its output and duration. */
   log: (text: string) => void;
 };
 
 /** The features that are left out are slow to emulate. */
 const CPU = "max,-la57,-smap,-xsave,-xsaveopt,-avx,-avx2,-f16c,-fma,-vaes,-pku,-mpx";
-/** Without a limit on its rate, the kernel logs each of AppArmor's denials. */
+/** Without a limit on its rate, the kernel logs each denial. */
 const KERNEL_OPTIONS = "root=/dev/vda console=ttyS0 quiet mitigations=off sysctl.kernel.printk_ratelimit=0";
 /**
  * QEMU's emulation of SVM aborts ("assertion failed: (bql_locked())") if a guest writes CR8 while an interrupt waits.
@@ -76,14 +85,14 @@ export class KvmHost implements NestedHost {
   }
 
   /** Turns the host on, and resolves when systemd has started all units. */
-  async boot(): Promise<void> {
+  async boot(security = this.#options.security): Promise<void> {
     const { name, number, image, network, qemu } = this.#options;
     const options = [
       ["-name", name, "-uuid", `00000000-0000-4000-8000-00000000000${number}`],
       ["-machine", "q35", "-accel", "tcg,tb-size=1024", "-cpu", CPU, "-m", "3072"],
       ["-nodefaults", "-display", "none", "-no-reboot", "-device", "virtio-rng-pci"],
       ["-kernel", image.kernel, "-initrd", image.initrd],
-      ["-append", `${KERNEL_OPTIONS} ${SLOW_TICKS} systemd.hostname=${name}`],
+      ["-append", `${KERNEL_OPTIONS} ${SLOW_TICKS} ${SECURITY_OPTIONS[security]} systemd.hostname=${name}`],
       ["-chardev", `file,id=console,append=on,path=${this.#file("console")}`, "-serial", "chardev:console"],
       ["-drive", `file=${this.#file("qcow2")},if=virtio,cache=unsafe`],
       ["-drive", `file=${this.#file("volumes.qcow2")},if=virtio,cache=unsafe`],

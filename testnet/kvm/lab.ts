@@ -6,13 +6,14 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Check, check } from "../tour-checks.ts";
 import { type HostImage, type Release, withPackage } from "./host-image.ts";
-import { KvmHost } from "./kvm-host.ts";
+import { KvmHost, type Security } from "./kvm-host.ts";
 import { Network } from "./network.ts";
 
 export type LabOptions = {
   release: Release;
   image: HostImage;
   qemu: string;
+  security: Security;
   /** Returns the path of the Debian package to install. */
   packageFile: () => Promise<string>;
   say: (what: string) => void;
@@ -25,13 +26,15 @@ export class Lab {
   readonly folder: string;
   readonly network: Network;
   readonly hosts: readonly [KvmHost, KvmHost];
+  readonly hasSelinux: boolean;
   readonly checks: Check[] = [];
   readonly packageFile: () => Promise<string>;
   readonly say: (what: string) => void;
   readonly #image: HostImage;
 
-  constructor({ release, image, qemu, packageFile, say }: LabOptions) {
-    const name = `sojourn-kvm-${release}`;
+  constructor({ release, image, qemu, security, packageFile, say }: LabOptions) {
+    this.hasSelinux = security !== "apparmor";
+    const name = `sojourn-kvm-${release}${this.hasSelinux ? "-selinux" : ""}`;
     const folder = join(tmpdir(), name);
     const network = new Network(name);
     const log = (text: string): void =>
@@ -39,8 +42,8 @@ export class Lab {
     this.folder = folder;
     this.network = network;
     this.hosts = [
-      new KvmHost({ name: "alpha", number: 1, folder, image, network, qemu, log }),
-      new KvmHost({ name: "beta", number: 2, folder, image, network, qemu, log }),
+      new KvmHost({ name: "alpha", number: 1, folder, image, network, qemu, security, log }),
+      new KvmHost({ name: "beta", number: 2, folder, image, network, qemu, security, log }),
     ];
     this.packageFile = packageFile;
     this.say = say;

@@ -18,12 +18,18 @@ const REWRITE =
 export async function travel(lab: Lab, kind: GuestKind): Promise<void> {
   const guest = new Guest(lab, kind);
   await migrate(lab, guest, "there");
-  const { host, report } = await migrate(lab, guest, "back");
-  expectOnlyChanges(lab, "back", report);
+  const host = await moveBack(lab, guest);
   const { bootId } = await guest.state(host);
   await guest.shell(host, "setsid /sbin/shutdown -r </dev/null >/dev/null 2>&1 & true");
   await guest.untilItAnswers(host, bootId);
   await migrate(lab, guest, "after its reboot");
+}
+
+/** Migrates the guest to the host that it came from, and returns that host. */
+export async function moveBack(lab: Lab, guest: Guest): Promise<KvmHost> {
+  const { host, report } = await migrate(lab, guest, "back");
+  expectOnlyChanges(lab, "back", report);
+  return host;
 }
 
 /** Migrates the guest to the other host, and checks it there. */

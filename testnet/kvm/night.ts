@@ -38,13 +38,19 @@ export async function moveToVolume(lab: Lab): Promise<void> {
 export async function maintain(lab: Lab): Promise<void> {
   const [alpha, beta] = lab.hosts;
   const small = new Guest(lab, SMALL);
-  await alpha.must(`rm -f ${HOOK_RUNS}; cd /var/lib/sojourn/hooks && echo '${HOOK}' >maintain && chmod +x maintain`);
+  await alpha.must(
+    `rm -f ${HOOK_RUNS}; cd /var/lib/sojourn/hooks && echo '${HOOK}' >maintain && chmod +x maintain`,
+  );
   await beta.must("sojourn allow alpha --maintain");
   const noteAtHome = await small.writeNote(alpha);
   const { bootId } = await small.state(alpha);
   const plan: MaintenancePlan = await alpha.ask("maintain-plan", { hosts: ["alpha", "beta"] });
   const [trip] = plan.turns[0]?.trips ?? [];
-  lab.expect("maintain: the plan counts the volume", trip?.rereadBytes === VOLUME_BYTES, JSON.stringify(plan));
+  lab.expect(
+    "maintain: the plan counts the volume",
+    trip?.rereadBytes === VOLUME_BYTES,
+    JSON.stringify(plan),
+  );
   lab.say(await alpha.must("sojourn maintain alpha beta --yes --detach"));
 
   const note = await duringReboot(lab, alpha, async () => {
@@ -61,7 +67,9 @@ export async function maintain(lab: Lab): Promise<void> {
   lab.expect("maintain: the hook ran once, in its own unit", /^\S+\/sojourn-maintain-\S+$/.test(runs), runs);
   const drained = (await alpha.ask("members", {})).filter(({ maintenance }) => maintenance !== undefined);
   lab.expect("maintain: no host stays in maintenance", drained.length === 0, JSON.stringify(drained));
-  const reports = (await beta.ask("migrations", {})).flatMap(({ name, report }) => (name === small.name && report) || []);
+  const reports = (await beta.ask("migrations", {})).flatMap(
+    ({ name, report }) => (name === small.name && report) || [],
+  );
   expectCheapReturn(lab, reports.toSorted((a, b) => b.generation - a.generation)[0]!);
 }
 
@@ -112,7 +120,8 @@ function expectCheapReturn(lab: Lab, report: HopReport): void {
     `small came home to ${to}: ${formatSize(changedBytes)} changed, ${formatSize(diskBytesSent)} sent, ` +
       `${formatSize(comparedBytes)} read to compare`,
   );
-  const isCheap = diskBytesSent <= bytesMax(blocksChanged, blocksResent) && changedBytes < report.bytesAllocated / 2;
+  const isCheap =
+    diskBytesSent <= bytesMax(blocksChanged, blocksResent) && changedBytes < report.bytesAllocated / 2;
   lab.expect("maintain: small comes home by its changes", to === "alpha" && isCheap, detail);
   lab.expect("maintain: only its volume is read whole", comparedBytes === VOLUME_BYTES, detail);
 }

@@ -14,10 +14,12 @@ import { qemuPackages } from "../qemu/packages.ts";
 import { audit } from "./audit.ts";
 import { CODE_NAMES, hostImage, imageIn, type Release } from "./host-image.ts";
 import { Lab } from "./lab.ts";
-import { STEPS, type Step } from "./steps.ts";
+import { SELINUX_STEPS, STEPS, type Step } from "./steps.ts";
 
 type Options = {
   debian: Release;
+  selinux?: boolean;
+  permissive?: boolean;
   package?: string;
   only?: string[];
   from?: string;
@@ -36,27 +38,36 @@ function say(what: string): void {
 }
 
 function parseOptions(): Options {
-  const names = STEPS.map(({ name }) => name);
-  const steps = STEPS.map(({ name, what }) => `  ${name.padEnd(12)} ${what}`).join("\n");
+  const list = (steps: readonly Step[]): string =>
+    steps.map(({ name, what }) => `  ${name.padEnd(12)} ${what}`).join("\n");
   return new Command("npm run kvm --")
     .description("runs Sojourn's package on two nested Debian hosts with KVM, libvirt, AppArmor and systemd")
     .addOption(
       new Option("--debian <release>", "of the hosts").choices(Object.keys(CODE_NAMES)).default("12"),
     )
+    .option("--selinux", "hosts with SELinux, firewalld and libvirt's modular daemons; Debian 12 only")
+    .addOption(
+      new Option("--permissive", "the same, but SELinux only logs its denials").implies({ selinux: true }),
+    )
     .option("--package <file>", "the Debian package to install (default: one made of this checkout)")
-    .addOption(new Option("--only <steps...>", "run these steps, in this order").choices(names))
-    .addOption(new Option("--from <step>", "begin with this step").choices(names).conflicts("only"))
+    .option("--only <steps...>", "run these steps, in this order")
+    .addOption(new Option("--from <step>", "begin with this step").conflicts("only"))
     .option("--keep", "pause the hosts at the end, for a later run with --only or --from")
     .option("--build", "only build the hosts' disk")
     .option("--end", "only end the hosts that were kept")
-    .addHelpText("after", `\nSteps:\n${steps}`)
+    .addHelpText("after", `\nSteps:\n${list(STEPS)}\n\nWith --selinux:\n${list(SELINUX_STEPS)}`)
     .parse()
     .opts<Options>();
 }
 
-function chosenSteps({ only, from }: Options): readonly Step[] {
-  if (only !== undefined) return only.map((name) => STEPS.find((step) => step.name === name)!);
-  return from === undefined ? STEPS : STEPS.slice(STEPS.findIndex(({ name }) => name === from));
+function chosenSteps({ selinux, only, from }: Options): readonly Step[] {
+  const all = selinux ? SELINUX_STEPS : STEPS;
+  const named = (name: string): Step => {
+    const step = all.find((each) => each.name === name);
+    if (step === undefined) throw new Error(`these hosts have no step ${name}; --help lists the steps`);
+    return step;
+  };
+  return only?.map(named) ?? all.slice(from === undefined ? 0 : all.indexOf(named(from)));
 }
 
 async function buildPackage(folder: string): Promise<string> {
@@ -69,7 +80,7 @@ async function buildPackage(folder: string): Promise<string> {
 
 /** Runs the steps. One that throws is a failed check, and the next one begins unless it needs that one. */
 async function runSteps(lab: Lab, steps: readonly Step[]): Promise<void> {
-  const succeeds = async (name: string, work: Promise<void>): Promise<boolean> => {
+  const succeeds = async (name: string, work: Promise<unknown>): Promise<boolean> => {
     try {
       await work;
       return true;
@@ -94,7 +105,7 @@ async function runSteps(lab: Lab, steps: readonly Step[]): Promise<void> {
 /** Puts the steps together that run at the same time in a whole run. */
 function groupsOf(steps: readonly Step[]): Step[][] {
   const leaderOf = (step: Step): Step | undefined =>
-    STEPS.slice(0, STEPS.indexOf(step) + 1).findLast(({ isAlongside }) => !isAlongside);
+    step.isAlongside ? STEPS.slice(0, STEPS.indexOf(step)).findLast(({ isAlongside }) => !isAlongside) : step;
   return [...Map.groupBy(steps, leaderOf).values()];
 }
 
@@ -102,19 +113,23 @@ async function main(): Promise<boolean> {
   const options = parseOptions();
   if (process.getuid?.() !== 0) throw new Error("only root can install Debian and make the hosts' network");
   const release = options.debian;
+  const hasSelinux = options.selinux === true;
+  if (hasSelinux && release !== "12")
+    throw new Error("libvirt's modular daemons are built only for Debian 12");
   const folder = join(CACHE, "kvm", `debian-${release}`);
   const steps = chosenSteps(options);
   const isNew = steps[0] === STEPS[0] && !options.end;
   const { executable: qemu } = await qemuPackages(join(CACHE, "qemu"), say);
   // Kept hosts boot the kernel that they have modules for, so their image is not built again.
-  const image = isNew ? await hostImage(folder, { release, say }) : imageIn(folder);
+  const image = isNew ? await hostImage(folder, { release, hasSelinux, say }) : imageIn(folder);
   if (options.build) return true;
   let built = options.package === undefined ? undefined : Promise.resolve(resolve(options.package));
   const packageFile = (): Promise<string> => {
     built ??= buildPackage(join(folder, "package"));
     return built;
   };
-  const lab = new Lab({ release, image, qemu, packageFile, say });
+  const security = options.permissive ? "permissive" : hasSelinux ? "selinux" : "apparmor";
+  const lab = new Lab({ release, image, qemu, security, packageFile, say });
   const finish = (): Promise<void> => (options.keep ? lab.pause() : lab.end());
   if (options.end) return lab.end().then(() => true);
   for (const signal of ["SIGINT", "SIGTERM"])

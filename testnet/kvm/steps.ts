@@ -9,8 +9,9 @@ import { rememberFiles } from "./audit.ts";
 import { DB, Guest, type GuestKind, IMAGES, PLAIN, SMALL, WEB } from "./guest.ts";
 import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
-import { migrate, travel, travelBusy, travelOnNetwork } from "./moves.ts";
+import { migrate, moveBack, travel, travelBusy, travelOnNetwork } from "./moves.ts";
 import { maintain, moveToVolume, purgeVolume, VOLUME_STORES } from "./night.ts";
+import { openPorts, visitAppArmor } from "./selinux.ts";
 import { withWitness } from "./witness.ts";
 
 export type Step = {
@@ -20,12 +21,16 @@ export type Step = {
   isNeeded?: boolean;
   /** True if it runs at the same time as the step before it. Most commands keep only one of the hosts busy. */
   isAlongside?: boolean;
-  run: (lab: Lab) => Promise<void>;
+  run: (lab: Lab) => Promise<unknown>;
 };
 
-export const STEPS: readonly Step[] = [
+const FIRST_STEPS: readonly Step[] = [
   { name: "boot", what: "installs the package on two new hosts, and boots them", isNeeded: true, run: boot },
   { name: "cluster", what: "forms a cluster", isNeeded: true, run: formCluster },
+];
+
+export const STEPS: readonly Step[] = [
+  ...FIRST_STEPS,
   { name: "create-small", what: "makes small on beta", run: (lab) => takeOver(lab, SMALL, lab.hosts[1]) },
   { name: "volume", what: "moves small to alpha, onto a new logical volume", run: moveToVolume },
   { name: "maintain", what: "reboots both hosts with `sojourn maintain`; small runs on", run: maintain },
@@ -57,9 +62,18 @@ export const STEPS: readonly Step[] = [
   },
   { name: "network", what: "moves db there and back with an open connection", run: travelOnNetwork },
   { name: "busy", what: "moves web while it writes too much memory", run: travelBusy },
-  { name: "protect", what: "replicates web with --quiesce, and backs up its replica", run: protect },
-  { name: "try", what: "boots web's replica", run: tryReplica },
-  { name: "backup", what: "backs up db and plain on their hosts", isAlongside: true, run: backUp },
+  {
+    name: "protect",
+    what: "replicates web with --quiesce, and backs up its replica",
+    run: (lab) => protect(lab, WEB),
+  },
+  { name: "try", what: "boots web's replica", run: (lab) => tryReplica(lab, WEB) },
+  {
+    name: "backup",
+    what: "backs up db and plain on their hosts",
+    isAlongside: true,
+    run: (lab) => backUp(lab, [PLAIN, DB]),
+  },
   { name: "update", what: "installs the package again, under the guests", run: update },
   { name: "reboot", what: "reboots both hosts, whose guests shut down and start again", run: reboot },
   { name: "power-cut", what: "cuts the power of web's host; web fails over", run: cutPower },
@@ -67,8 +81,30 @@ export const STEPS: readonly Step[] = [
   { name: "no-apparmor", what: "moves db to a libvirt without AppArmor, and back", run: leaveAppArmor },
 ];
 
+export const SELINUX_STEPS: readonly Step[] = [
+  ...FIRST_STEPS,
+  { name: "install-db", what: "makes db with virt-install", isNeeded: true, run: (lab) => install(lab, DB) },
+  { name: "register", what: "registers db", isNeeded: true, run: (lab) => register(lab, DB) },
+  {
+    name: "there",
+    what: "moves db to beta",
+    isNeeded: true,
+    run: (lab) => migrate(lab, new Guest(lab, DB), "there"),
+  },
+  { name: "back", what: "moves db back by its changes", run: (lab) => moveBack(lab, new Guest(lab, DB)) },
+  { name: "backup", what: "backs db up on its host", run: (lab) => backUp(lab, [DB]) },
+  {
+    name: "protect",
+    what: "replicates db with --quiesce, and backs up its replica",
+    run: (lab) => protect(lab, DB),
+  },
+  { name: "try", what: "boots db's replica", run: (lab) => tryReplica(lab, DB) },
+  { name: "apparmor", what: "reboots beta with AppArmor; db moves there, and back", run: visitAppArmor },
+];
+
 const WAIT_MS = 300_000;
 const TRY_TIMEOUT_MS = 1_200_000;
+const LIKE_RHEL = "selinuxenabled && pgrep -x firewalld && pgrep -x virtnetworkd && ! pgrep -x libvirtd";
 const TPM_FOLDER = "/var/lib/libvirt/swtpm";
 
 async function boot(lab: Lab): Promise<void> {
@@ -76,7 +112,7 @@ async function boot(lab: Lab): Promise<void> {
   await lab.onBoth(async (host) => {
     await makeVolumeGroup(host, "/dev/vdb");
     await host.must("virsh 'net-autostart default; net-start default'");
-    await host.must("test -c /dev/kvm && aa-enabled");
+    await host.must(`test -c /dev/kvm && ${lab.hasSelinux ? LIKE_RHEL : "aa-enabled"}`);
     await rememberFiles(lab, host);
   });
   await lab.hosts[1].must(`lvcreate -qq --size 256M --thinpool ${VOLUME_STORES.beta}`);
@@ -99,9 +135,13 @@ async function formCluster(lab: Lab): Promise<void> {
   const start = "systemctl start sojourn sojourn-domains";
   // libvirt probes its QEMU at the first question, which takes a minute. Each host does so while the other one is busy.
   const probe = "virsh domcapabilities --virttype kvm --machine q35 >/dev/null";
-  await together([alpha.must(`sojourn init && ${start}`), beta.must(probe)]);
+  const enter = async (host: KvmHost, command: string): Promise<void> => {
+    const advice = await host.must(command);
+    if (lab.hasSelinux) await openPorts(host, advice);
+  };
+  await together([enter(alpha, "sojourn init").then(() => alpha.must(start)), beta.must(probe)]);
   const { token } = JSON.parse(await alpha.must("sojourn invite --json")) as { token: string };
-  await insist(lab.say, () => beta.must(`sojourn join ${token}`));
+  await insist(lab.say, () => enter(beta, `sojourn join ${token}`));
   await together([beta.must(start), alpha.must(probe)]);
   await lab.onBoth(async (host) => {
     const { code, output } = await host.run("sojourn doctor");
@@ -119,45 +159,57 @@ async function installPackage(lab: Lab): Promise<void> {
 
 /** Only alpha gets guests with a TPM, so the first TPM that beta's libvirt sees is one that Sojourn brings. */
 async function takeOver(lab: Lab, kind: GuestKind, host = lab.hosts[0]): Promise<void> {
-  const guest = new Guest(lab, kind);
-  await guest.install(host);
+  await install(lab, kind, host);
+  await register(lab, kind);
+}
+
+async function install(lab: Lab, kind: GuestKind, host = lab.hosts[0]): Promise<void> {
+  await new Guest(lab, kind).install(host);
   await rememberFiles(lab, host);
-  await host.must(`sojourn create --from-libvirt ${guest.name}`);
 }
 
-async function protect(lab: Lab): Promise<void> {
-  const web = new Guest(lab, WEB);
-  const host = await web.place();
-  const note = await web.writeNote(host);
-  await host.must(`sojourn protect web --on ${lab.other(host).name} --every 30s --quiesce`);
-  await untilReplicated(lab.other(host), note);
+async function register(lab: Lab, kind: GuestKind): Promise<void> {
+  const host = await new Guest(lab, kind).place();
+  await host.must(`sojourn create --from-libvirt ${kind.name}`);
+}
+
+async function protect(lab: Lab, kind: GuestKind): Promise<void> {
+  const guest = new Guest(lab, kind);
+  const host = await guest.place();
+  const note = await guest.writeNote(host);
+  await host.must(`sojourn protect ${guest.name} --on ${lab.other(host).name} --every 30s --quiesce`);
+  await untilReplicated(guest, lab.other(host), note);
   // The guest could not flush a note if it were still frozen.
-  await web.verify(host, { when: "protect", note: await web.writeNote(host) });
+  await guest.verify(host, { when: "protect", note: await guest.writeNote(host) });
 }
 
-/** Resolves when the note is in a backup of web's replica on this host. */
-async function untilReplicated(host: KvmHost, note: string): Promise<void> {
-  const script = `sojourn backup web --to /srv/replica && grep -rq ${note} /srv/replica`;
-  await untilOnHost(`${host.name} gets web's note`, async () => (await host.run(script)).code === 0, {
-    timeoutMs: WAIT_MS,
-  });
+/** Resolves when the note is in a backup of the guest's replica on this host. */
+async function untilReplicated(guest: Guest, host: KvmHost, note: string): Promise<void> {
+  const script = `sojourn backup ${guest.name} --to /srv/replica && grep -rq ${note} /srv/replica`;
+  await untilOnHost(
+    `${host.name} gets ${guest.name}'s note`,
+    async () => (await host.run(script)).code === 0,
+    {
+      timeoutMs: WAIT_MS,
+    },
+  );
 }
 
-async function tryReplica(lab: Lab): Promise<void> {
-  const web = new Guest(lab, WEB);
-  const host = await web.place();
-  const { note, bootId } = await web.state(host);
-  await untilReplicated(lab.other(host), note);
-  const command = `sojourn try web --expect "booted with the note ${note}" --for 15m`;
+async function tryReplica(lab: Lab, kind: GuestKind): Promise<void> {
+  const guest = new Guest(lab, kind);
+  const host = await guest.place();
+  const { note, bootId } = await guest.state(host);
+  await untilReplicated(guest, lab.other(host), note);
+  const command = `sojourn try ${guest.name} --expect "booted with the note ${note}" --for 15m`;
   await lab.other(host).must(command, { timeoutMs: TRY_TIMEOUT_MS });
-  const after = await web.verify(host, { when: "try", note });
-  lab.expect("try: web ran on", after.bootId === bootId, after.bootId);
+  const after = await guest.verify(host, { when: "try", note });
+  lab.expect(`try: ${guest.name} ran on`, after.bootId === bootId, after.bootId);
   // A recovery point every 30 s takes much of an emulated host's time.
-  await host.must("sojourn protect web --off all");
+  await host.must(`sojourn protect ${guest.name} --off all`);
 }
 
-async function backUp(lab: Lab): Promise<void> {
-  for (const guest of [new Guest(lab, PLAIN), new Guest(lab, DB)]) {
+async function backUp(lab: Lab, kinds: readonly GuestKind[]): Promise<void> {
+  for (const guest of kinds.map((kind) => new Guest(lab, kind))) {
     const host = await guest.place();
     const folder = `/srv/backup-${guest.name}`;
     const image = `${folder}/${guest.isOfLibvirt ? "vda" : "root"}.qcow2`;
@@ -274,7 +326,7 @@ async function cutPower(lab: Lab): Promise<void> {
     await lost.must(
       `sojourn protect web --on ${heir.name} --every 30s --restart --witness ${witness} --patience 5`,
     );
-    await untilReplicated(heir, ofWeb.note);
+    await untilReplicated(web, heir, ofWeb.note);
     const isReady = async (): Promise<boolean> =>
       /"state": ?"ready"/.test(await heir.must("sojourn show web --json"));
     await untilOnHost(`${heir.name} would take over`, isReady, { timeoutMs: WAIT_MS });
