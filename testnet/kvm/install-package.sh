@@ -26,8 +26,7 @@ if [ -d "$ROOT$POLICY" ]; then
   # Node compiles code as it runs.
   echo allow_execmem=1 >"$ROOT/var/lib/selinux/default/active/booleans.local"
   chroot "$ROOT" semodule --noreload --install /srv/debian-gaps.cil
-  umount "$ROOT/proc"
-  chroot "$ROOT" setfiles -m -F $POLICY/contexts/files/file_contexts /
+  chroot "$ROOT" setfiles -m -F -e /proc $POLICY/contexts/files/file_contexts /
 fi
 umount -R "$ROOT"
 rmdir "$ROOT"

@@ -47,6 +47,8 @@ const KERNEL_OPTIONS = "root=/dev/vda console=ttyS0 quiet mitigations=off sysctl
  * by then. With this option periodic timers tick once a second. Linux uses none once it has booted.
  */
 const SLOW_TICKS = "kvm.min_timer_period_us=1000000";
+/** Fixed addresses help the emulator to find the code that it has translated. */
+const SLOW_HOST = "norandmaps systemd.default_timeout_start_sec=900";
 const SSH_OPTIONS = [
   "IdentitiesOnly=yes",
   "BatchMode=yes",
@@ -92,7 +94,7 @@ export class KvmHost implements NestedHost {
       ["-machine", "q35", "-accel", "tcg,tb-size=1024", "-cpu", CPU, "-m", "3072"],
       ["-nodefaults", "-display", "none", "-no-reboot", "-device", "virtio-rng-pci"],
       ["-kernel", image.kernel, "-initrd", image.initrd],
-      ["-append", `${KERNEL_OPTIONS} ${SLOW_TICKS} ${SECURITY_OPTIONS[security]} systemd.hostname=${name}`],
+      ["-append", `${KERNEL_OPTIONS} ${SLOW_TICKS} ${SLOW_HOST} ${SECURITY_OPTIONS[security]} systemd.hostname=${name}`],
       ["-chardev", `file,id=console,append=on,path=${this.#file("console")}`, "-serial", "chardev:console"],
       ["-drive", `file=${this.#file("qcow2")},if=virtio,cache=unsafe`],
       ["-drive", `file=${this.#file("volumes.qcow2")},if=virtio,cache=unsafe`],
