@@ -11,7 +11,7 @@ export type GuestKind = {
   number: number;
   /** Its processor in libvirt. Without one it is a `qemu` domain of Sojourn's own. */
   cpu?: "host-model" | "host-passthrough";
-  /** True if it has a BIOS, no TPM and few devices, so that it boots and moves fast. Its raw disk begins as a file. */
+  /** True if it has a BIOS, no TPM and few devices, so that it boots and moves fast. */
   isSmall?: boolean;
   /** True if its image is an overlay on a base image, and it has a CD. */
   hasLayers?: boolean;
@@ -50,7 +50,7 @@ export class Guest {
     this.#address = `192.168.122.${kind.number}`;
   }
 
-  /** Makes the guest with a qcow2 image and a raw disk, and resolves when it has booted. */
+  /** Makes the guest with a qcow2 image and a logical volume, and resolves when it has booted. */
   async install(host: KvmHost): Promise<void> {
     const { name, cpu, isSmall, hasLayers } = this.#kind;
     const image = `${cpu === undefined ? "/srv" : IMAGES}/${name}.qcow2`;
@@ -60,12 +60,10 @@ export class Guest {
         `qemu-img create -f qcow2 -F qcow2 -b ${BASE} ${image} && xorrisofs -quiet -o ${CD} /etc/hosts && ` +
           `chmod 600 ${BASE} ${CD} && sha256sum ${BASE} >${BASE}.sha256`,
       );
-    const volume = isSmall
-      ? `${IMAGES}/${name}.raw`
-      : await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
+    const volume = await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
     if (isSmall) {
       await host.must(
-        `truncate -s ${VOLUME_BYTES} ${volume} && echo '${this.#smallXml(image, volume)}' >/tmp/${name}.xml && ` +
+        `echo '${this.#smallXml(image, volume)}' >/tmp/${name}.xml && ` +
           `virsh 'define /tmp/${name}.xml; start ${name}'`,
       );
     } else if (cpu === undefined) {
@@ -93,13 +91,13 @@ export class Guest {
     return this.isOfLibvirt && !this.#kind.isSmall;
   }
 
-  #smallXml(image: string, raw: string): string {
+  #smallXml(image: string, volume: string): string {
     return `<domain type="kvm">
       <name>${this.name}</name> <memory unit="MiB">160</memory> <cpu mode="${this.#kind.cpu}"/>
       <os><type machine="pc">hvm</type></os> <features><acpi/></features>
       <devices>
         <disk type="file"><driver type="qcow2"/><source file="${image}"/><target dev="vda"/></disk>
-        <disk type="file"><driver type="raw"/><source file="${raw}"/><target dev="vdb"/></disk>
+        <disk type="block"><driver type="raw"/><source dev="${volume}"/><target dev="vdb"/></disk>
         <interface type="network">
           <mac address="${this.#mac}"/><source network="default"/><model type="virtio"/><rom enabled="no"/>
         </interface>

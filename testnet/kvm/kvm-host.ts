@@ -94,7 +94,10 @@ export class KvmHost implements NestedHost {
       ["-machine", "q35", "-accel", "tcg,tb-size=1024", "-cpu", CPU, "-m", "3072"],
       ["-nodefaults", "-display", "none", "-no-reboot", "-device", "virtio-rng-pci"],
       ["-kernel", image.kernel, "-initrd", image.initrd],
-      ["-append", `${KERNEL_OPTIONS} ${SLOW_TICKS} ${SLOW_HOST} ${SECURITY_OPTIONS[security]} systemd.hostname=${name}`],
+      [
+        "-append",
+        `${KERNEL_OPTIONS} ${SLOW_TICKS} ${SLOW_HOST} ${SECURITY_OPTIONS[security]} systemd.hostname=${name}`,
+      ],
       ["-chardev", `file,id=console,append=on,path=${this.#file("console")}`, "-serial", "chardev:console"],
       ["-drive", `file=${this.#file("qcow2")},if=virtio,cache=unsafe`],
       ["-drive", `file=${this.#file("volumes.qcow2")},if=virtio,cache=unsafe`],

@@ -1,85 +1,92 @@
-/** The steps with the guest `small`: it arrives on logical volumes, and runs on while `sojourn maintain` reboots both hosts. */
+/** The steps in which `sojourn maintain` reboots both hosts, and disks arrive on new logical volumes. */
 
-import type { HopReport, MaintenancePlan, MaintenanceRun } from "../../node/contract/api.ts";
+import type { HopReport, MaintenanceRun } from "../../node/contract/api.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { untilOnHost } from "../nested-host.ts";
 import { bytesMax } from "../tour-checks.ts";
-import { Guest, SMALL, VOLUME_BYTES } from "./guest.ts";
+import { Guest, IMAGES, SMALL, VOLUME_BYTES } from "./guest.ts";
 import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
-import { migrate } from "./moves.ts";
 
 /** Each host's `libvirt.volumeGroup`. beta has a thin pool. */
 export const VOLUME_STORES: Readonly<Record<string, string>> = { alpha: "vg0", beta: "vg0/pool" };
 
 const HOOK_RUNS = "/var/lib/lab-hook-runs";
-/** Restarts the daemon as an update of the package does. Then notes its own unit, and asks for a reboot. */
+/** Notes its own unit, and asks for a reboot. */
 const HOOK = `#!/bin/sh -e
-systemctl restart sojourn
 cat /proc/self/cgroup >>${HOOK_RUNS}
 touch "$SOJOURN_REBOOT"`;
 const TURN_TIMEOUT_MS = 1_800_000;
 
-export async function moveToVolume(lab: Lab): Promise<void> {
+/** beta goes first, so the run has to outlive the host on which it was typed. alpha has no hook. */
+export async function maintain(lab: Lab): Promise<void> {
   const [alpha, beta] = lab.hosts;
+  const small = new Guest(lab, SMALL);
+  await beta.must(
+    `rm -f ${HOOK_RUNS}; cd /var/lib/sojourn/hooks && echo '${HOOK}' >maintain && chmod +x maintain`,
+  );
   // The new volume gets these extents. The guest would find any of their bytes that Sojourn has left there.
   await alpha.must(
     `lvcreate -qq -y -L ${VOLUME_BYTES}b -n used vg0 && yes | head -c ${VOLUME_BYTES} >/dev/vg0/used && ` +
       "lvremove -qq -y vg0/used",
   );
-  await migrate(lab, new Guest(lab, SMALL), "volume");
-  await expectOnVolume(lab, alpha, "linear");
-  // Without its old files, beta has to make a volume, too.
-  await beta.must("sojourn purge small");
+  await alpha.must("sojourn allow beta --maintain");
+  const noteAtHome = await small.writeNote(beta);
+  const { bootId } = await small.state(beta);
+  const plan = await beta.must("sojourn maintain beta alpha --yes --detach --timeout 2h");
+  lab.say(plan);
+  lab.expect("maintain: the plan counts the volume", plan.includes(`reads ${formatSize(VOLUME_BYTES)}`), plan);
+
+  const note = await duringReboot(lab, beta, async () => {
+    await small.verify(alpha, { when: "maintain, away", note: noteAtHome });
+    await expectOnVolume(lab, alpha);
+    return small.writeNote(alpha);
+  });
+  await duringReboot(lab, alpha, async () => {
+    const reports = (await beta.ask("migrations", {})).flatMap(
+      ({ name, report }) => (name === small.name && report) || [],
+    );
+    expectCheapReturn(lab, reports.toSorted((a, b) => b.generation - a.generation)[0]!);
+    await small.verify(beta, { when: "maintain, at home", note });
+  });
+  lab.say(await beta.must("sojourn maintain --follow"));
+
+  const after = await small.state(beta);
+  lab.expect("maintain: small ran on", after.bootId === bootId, `boot ${bootId}, now ${after.bootId}`);
+  const runs = await beta.must(`cat ${HOOK_RUNS}`);
+  lab.expect("maintain: the hook ran once, in its own unit", /^\S+\/sojourn-maintain-\S+$/.test(runs), runs);
+  const drained = (await beta.ask("members", {})).filter(({ maintenance }) => maintenance !== undefined);
+  lab.expect("maintain: no host stays in maintenance", drained.length === 0, JSON.stringify(drained));
 }
 
-/** alpha goes first, so the run has to outlive the host on which it was typed. beta has no hook. */
-export async function maintain(lab: Lab): Promise<void> {
+/** Moves a VM that is off into beta's thin pool. Only its first MiB has data. */
+export async function moveToThinPool(lab: Lab): Promise<void> {
   const [alpha, beta] = lab.hosts;
-  const small = new Guest(lab, SMALL);
-  await alpha.must(
-    `rm -f ${HOOK_RUNS}; cd /var/lib/sojourn/hooks && echo '${HOOK}' >maintain && chmod +x maintain`,
+  const file = `${IMAGES}/cold.raw`;
+  const xml = `<domain type="kvm">
+    <name>cold</name> <memory unit="MiB">64</memory> <os><type machine="pc">hvm</type></os>
+    <devices><disk type="file"><driver type="raw"/><source file="${file}"/><target dev="vda"/></disk></devices>
+  </domain>`;
+  const sum = await alpha.must(
+    `umask 077; head -c 1M /dev/urandom >${file} && truncate -s ${VOLUME_BYTES} ${file} && cksum <${file}`,
   );
-  await beta.must("sojourn allow alpha --maintain");
-  const noteAtHome = await small.writeNote(alpha);
-  const { bootId } = await small.state(alpha);
-  const plan: MaintenancePlan = await alpha.ask("maintain-plan", { hosts: ["alpha", "beta"] });
-  const [trip] = plan.turns[0]?.trips ?? [];
-  lab.expect(
-    "maintain: the plan counts the volume",
-    trip?.rereadBytes === VOLUME_BYTES,
-    JSON.stringify(plan),
-  );
-  lab.say(await alpha.must("sojourn maintain alpha beta --yes --detach"));
-
-  const note = await duringReboot(lab, alpha, async () => {
-    await small.verify(beta, { when: "maintain, away", note: noteAtHome });
-    await expectOnVolume(lab, beta, "thin");
-    return small.writeNote(beta);
-  });
-  await duringReboot(lab, beta, () => small.verify(alpha, { when: "maintain, at home", note }));
-  lab.say(await alpha.must("sojourn maintain --follow"));
-
-  const after = await small.state(alpha);
-  lab.expect("maintain: small ran on", after.bootId === bootId, `boot ${bootId}, now ${after.bootId}`);
-  const runs = await alpha.must(`cat ${HOOK_RUNS}`);
-  lab.expect("maintain: the hook ran once, in its own unit", /^\S+\/sojourn-maintain-\S+$/.test(runs), runs);
-  const drained = (await alpha.ask("members", {})).filter(({ maintenance }) => maintenance !== undefined);
-  lab.expect("maintain: no host stays in maintenance", drained.length === 0, JSON.stringify(drained));
-  const reports = (await beta.ask("migrations", {})).flatMap(
-    ({ name, report }) => (name === small.name && report) || [],
-  );
-  expectCheapReturn(lab, reports.toSorted((a, b) => b.generation - a.generation)[0]!);
+  await alpha.must(`echo '${xml}' >/tmp/cold.xml && virsh define /tmp/cold.xml`);
+  await alpha.must("sojourn create --from-libvirt cold && sojourn migrate cold beta");
+  const volume = await beta.must("virsh domblklist cold | grep -o '/dev/vg0/sojourn-.*'");
+  const arrived = await beta.must(`cksum <${volume}`);
+  lab.expect("thin: the volume has the disk's contents", arrived === sum, `${arrived}, sent: ${sum}`);
+  const used = await beta.must(`lvs --noheadings -o segtype,data_percent ${volume}`);
+  lab.expect("thin: only the data takes space", /^ *thin +12\.50$/.test(used), used);
 }
 
 export async function purgeVolume(lab: Lab): Promise<void> {
   const [alpha, beta] = lab.hosts;
-  await beta.must("sojourn purge small");
-  const { id } = await alpha.ask("show", { domain: "small" });
-  const volumes = await beta.must("lvs --noheadings -o lv_name");
-  lab.expect("purge: beta has no volume of small", !volumes.includes(id), volumes);
-  await alpha.must("sojourn stop small");
+  await alpha.must("sojourn purge small");
+  const { id } = await beta.ask("show", { domain: "small" });
+  const volumes = await alpha.must("lvs --noheadings -o lv_name");
+  lab.expect("purge: alpha has no volume of small", !volumes.includes(id), volumes);
+  await beta.must("sojourn stop small");
 }
 
 /** Waits until the run has rebooted the host, which ends its emulator. Turns it on again, and calls `look` meanwhile. */
@@ -101,15 +108,15 @@ async function duringReboot<T>(lab: Lab, host: KvmHost, look: () => Promise<T>):
   return looking;
 }
 
-/** Checks that small's QEMU has opened a volume of this type, which Sojourn has made. */
-async function expectOnVolume(lab: Lab, host: KvmHost, type: "linear" | "thin"): Promise<void> {
+/** Checks that small's QEMU has opened a thick volume that Sojourn has made. */
+async function expectOnVolume(lab: Lab, host: KvmHost): Promise<void> {
   const [pid] = await new Guest(lab, SMALL).pids(host);
   const volume = await host.must(
     `minor=$(ls -l /proc/${pid}/fd | sed -n 's|.* /dev/dm-||p' | sort -u); ` +
       'lvs --noheadings -o lv_name,segtype -S "lv_kernel_minor=$minor"',
   );
-  const isRight = new RegExp(`^ *sojourn-\\S+-vdb +${type}$`).test(volume);
-  lab.expect(`small runs on a ${type} volume on ${host.name}`, isRight, volume);
+  const isRight = /^ *sojourn-\S+-vdb +linear$/.test(volume);
+  lab.expect(`maintain: small runs on a new volume on ${host.name}`, isRight, volume);
 }
 
 function expectCheapReturn(lab: Lab, report: HopReport): void {
@@ -122,6 +129,6 @@ function expectCheapReturn(lab: Lab, report: HopReport): void {
   );
   const isCheap =
     diskBytesSent <= bytesMax(blocksChanged, blocksResent) && changedBytes < report.bytesAllocated / 2;
-  lab.expect("maintain: small comes home by its changes", to === "alpha" && isCheap, detail);
+  lab.expect("maintain: small comes home by its changes", to === "beta" && isCheap, detail);
   lab.expect("maintain: only its volume is read whole", comparedBytes === VOLUME_BYTES, detail);
 }

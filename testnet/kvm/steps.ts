@@ -10,7 +10,7 @@ import { DB, Guest, type GuestKind, IMAGES, PLAIN, SMALL, WEB } from "./guest.ts
 import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
 import { migrate, moveBack, travel, travelBusy, travelOnNetwork } from "./moves.ts";
-import { maintain, moveToVolume, purgeVolume, VOLUME_STORES } from "./night.ts";
+import { maintain, moveToThinPool, purgeVolume, VOLUME_STORES } from "./night.ts";
 import { openPorts, visitAppArmor } from "./selinux.ts";
 import { withWitness } from "./witness.ts";
 
@@ -32,9 +32,9 @@ const FIRST_STEPS: readonly Step[] = [
 export const STEPS: readonly Step[] = [
   ...FIRST_STEPS,
   { name: "create-small", what: "makes small on beta", run: (lab) => takeOver(lab, SMALL, lab.hosts[1]) },
-  { name: "volume", what: "moves small to alpha, onto a new logical volume", run: moveToVolume },
   { name: "maintain", what: "reboots both hosts with `sojourn maintain`; small runs on", run: maintain },
-  { name: "purge", what: "shuts small down, and deletes its thin volume on beta", run: purgeVolume },
+  { name: "thin", what: "moves a VM that is off into beta's thin pool", run: moveToThinPool },
+  { name: "purge", what: "shuts small down, and deletes its volume on alpha", run: purgeVolume },
   { name: "create-web", what: "makes web with virt-install", run: (lab) => takeOver(lab, WEB) },
   {
     name: "create-db",
