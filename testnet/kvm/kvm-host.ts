@@ -152,7 +152,7 @@ export class KvmHost implements NestedHost {
     return output;
   }
 
-  /** Reads from the daemon's socket. The command line needs ten seconds to start on an emulated host. */
+  /** Reads from the daemon's socket. The command line needs seconds to start on an emulated host. */
   async ask<M extends ApiMethod>(method: M, params: Api[M]["params"]): Promise<Api[M]["result"]> {
     const line = await this.must(
       `coproc nc -U /var/lib/sojourn/api.sock; exec 3<&"\${COPROC[0]}"; trap "kill $!" EXIT; ` +
