@@ -7,7 +7,7 @@ import { untilOnHost } from "../nested-host.ts";
 import { bytesMax } from "../tour-checks.ts";
 import { Guest, IMAGES, SMALL, VOLUME_BYTES } from "./guest.ts";
 import type { KvmHost } from "./kvm-host.ts";
-import { type Lab, together } from "./lab.ts";
+import type { Lab } from "./lab.ts";
 
 /** Each host's `libvirt.volumeGroup`. beta has a thin pool. */
 export const VOLUME_STORES: Readonly<Record<string, string>> = { alpha: "vg0", beta: "vg0/pool" };
@@ -88,14 +88,14 @@ export async function moveToThinPool(lab: Lab): Promise<void> {
 
 export async function purgeVolume(lab: Lab): Promise<void> {
   const [alpha, beta] = lab.hosts;
-  await alpha.must("sojourn purge small");
+  await alpha.must("sojourn destroy small --purge");
   const { id } = await beta.ask("show", { domain: "small" });
   const volumes = await alpha.must("lvs --noheadings -o lv_name");
   lab.expect("purge: alpha has no volume of small", !volumes.includes(id), volumes);
   await beta.must("sojourn stop small");
 }
 
-/** Waits until the run has rebooted the host, which ends its emulator. Turns it on again, and calls `look` meanwhile. */
+/** Waits until the run has rebooted the host, which ends its emulator. Calls `look`, and turns the host on again. */
 async function duringReboot<T>(lab: Lab, host: KvmHost, look: () => Promise<T>): Promise<T> {
   let told = "";
   const isOff = async (): Promise<boolean> => {
@@ -109,9 +109,7 @@ async function duringReboot<T>(lab: Lab, host: KvmHost, look: () => Promise<T>):
     return false;
   };
   await untilOnHost(`${host.name} reboots`, isOff, { timeoutMs: TURN_TIMEOUT_MS });
-  const looking = look();
-  await together<unknown>([looking, host.boot()]);
-  return looking;
+  return look().finally(() => host.boot());
 }
 
 /** Checks that small's QEMU has opened a thick volume that Sojourn has made. */
