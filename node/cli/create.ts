@@ -31,7 +31,7 @@ type CreateCliOptions = ApiOptions & {
 /** The keys of --config for each kind of hypervisor. `configuration.md` explains them. */
 export const SETTING_KEYS = {
   qemu: "machine cpus cpuModel kernel initrd append nics agent arguments qmp nodes qcow2 layers",
-  xen: "type cpus kernel initrd append vifs vdevs readOnly noDiscard cdroms backend bootloader options tscMode layers",
+  xen: "type cpus kernel initrd append vifs vdevs readOnly noDiscard cdroms backend bootloader uuid options tscMode layers",
   wasm: "workload seed fillBytes workingSetBytes opsPerSecond memoryPagesPerSecond touchedMemoryBytes imageOpsPerSecond imageVbds wholeBlocks depth",
 } as const;
 
