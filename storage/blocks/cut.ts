@@ -218,7 +218,7 @@ export class Cut {
     if (!this.#aside.mayAdd(count * BLOCK_SIZE_BYTES))
       throw new StorageError({ code: "STORAGE_CUT_FULL", maxBytes: this.savedBytes });
     this.#file ??= openNameless(this.#aside.file, this.#sizeBytes);
-    void this.#file.write(start * BLOCK_SIZE_BYTES, bytes);
+    this.#file.writeSync(start * BLOCK_SIZE_BYTES, bytes);
     this.#taking.addRange(start, count);
   }
 
@@ -231,7 +231,7 @@ export class Cut {
       const to = Math.min(offset + target.length, range.offset + range.length);
       const bytes = target.subarray(from - offset, to - offset);
       if (this.#file === undefined) bytes.fill(0);
-      else void this.#file.read(from, bytes);
+      else this.#file.readSync(from, bytes);
     }
   }
 

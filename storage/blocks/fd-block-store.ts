@@ -120,8 +120,12 @@ export abstract class FdBlockStore implements BlockStore {
       const done = bulk.read(offset, target);
       return done && this.track(done);
     }
-    const count = readFully(fd, offset, target);
-    if (count === target.length) return;
+    this.readSync(offset, target);
+  }
+
+  /** Reads within the call, also into a lane's buffer. */
+  readSync(offset: number, target: Uint8Array): void {
+    if (readFully(this.openFd("read"), offset, target) === target.length) return;
     throw new StorageError({ code: "STORAGE_IO", operation: "read", reason: "the file was truncated" });
   }
 
@@ -136,6 +140,11 @@ export abstract class FdBlockStore implements BlockStore {
     if (isForThread(data))
       return this.track(this.#threadWrites.run(() => this.#writeLater(fd, offset, data)));
     writeFully(fd, offset, data);
+  }
+
+  /** Writes within the call, also from a lane's buffer. The range must lie within the store. */
+  writeSync(offset: number, data: Uint8Array): void {
+    writeFully(this.#writableFd("write"), offset, data);
   }
 
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {

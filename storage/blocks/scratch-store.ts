@@ -37,7 +37,7 @@ export class ScratchStore implements BlockStore {
     for (const run of runsIn(this.#written, blocks)) {
       const range = byteRangeOf(run, this.sizeBytes);
       const from = Math.max(offset, range.offset);
-      void this.#file.read(from, target.subarray(from - offset, range.offset + range.length - offset));
+      this.#file.readSync(from, target.subarray(from - offset, range.offset + range.length - offset));
     }
   }
 
@@ -94,7 +94,7 @@ export class ScratchStore implements BlockStore {
     const contents = Buffer.allocUnsafe(Math.min(BLOCK_SIZE_BYTES, this.sizeBytes - offset));
     await this.#base.read(offset, contents);
     if (this.#written.has(block)) return;
-    void this.#file.write(offset, contents);
+    this.#file.writeSync(offset, contents);
     this.#written.add(block);
   }
 }

@@ -4,6 +4,7 @@ import * as fc from "fast-check";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { BlockStore } from "../../storage/blocks/block-store.ts";
+import { takeBuffer } from "../../storage/blocks/lane-buffers.ts";
 
 /** This size is not a multiple of the block size or the sector size, so the last block is short. */
 const SIZE_BYTES = 37 * BLOCK_SIZE_BYTES + 1234;
@@ -37,6 +38,16 @@ export function blockStoreContract(name: string, factory: BlockStoreFactory): vo
         }
       }
       expectSameBytes(await bytesOf(store), expected);
+    });
+
+    it("a lane's buffer, which files use on a thread, is written and read like any other", async () => {
+      const expected = pattern(SIZE_BYTES, 1);
+      const data = takeBuffer(SIZE_BYTES);
+      data.set(expected);
+      await store.write(0, data);
+      data.fill(0xee);
+      await store.read(0, data, "bulk");
+      expectSameBytes(data, expected);
     });
 
     it("the caller may change its buffer once a write has completed", async () => {

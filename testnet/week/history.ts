@@ -56,14 +56,14 @@ export class History {
   expect(what: string, contents: Contents, candidates: readonly State[]): State {
     const state = candidates.findLast((each) => isSame(contents, each.contents));
     if (state !== undefined) return state;
-    const wanted = candidates.at(-1) ?? this.present;
+    const wanted = candidates.length > 0 ? candidates : [this.present];
+    const differences = wanted.map(
+      (each) => `unlike those after write ${each.number}, ${differenceOf(contents, each.contents)}`,
+    );
     const found = this.find(contents);
     const is =
       found === undefined ? "a state that the disks never had" : `the disks after write ${found.number}`;
-    throw new Fault(
-      "wrong-contents",
-      `${what} should have the disks after write ${wanted.number}, and has ${is}: ${differenceOf(contents, wanted.contents)}`,
-    );
+    throw new Fault("wrong-contents", `${what} has ${is}: ${differences.join("; ")}`);
   }
 }
 

@@ -6,6 +6,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { CutStore } from "../../../storage/blocks/cut-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { takeBuffer } from "../../../storage/blocks/lane-buffers.ts";
 import { SpaceMeter } from "../../../storage/files/free-space.ts";
 import {
   blockStoreContract,
@@ -51,6 +52,19 @@ blockStoreContract("store with a cut", async (options) => {
 });
 
 describe("cut: a vbd's contents at one instant, while the guest writes on", () => {
+  it("a lane's buffer has the overwritten blocks as soon as the read has ended", async () => {
+    const before = pattern(at(256), 1);
+    const store = new CutStore(newFile({ sizeBytes: before.length }));
+    await store.write(0, before);
+    const cut = store.cut(all(before.length), aside());
+    // Each run is long enough to be read on a thread, and there are more runs than threads.
+    for (let run = 0; run < 15; run++) await store.write(at(17 * run), pattern(at(16), 5));
+    const bytes = takeBuffer(before.length);
+    await cut.read(0, bytes);
+    expectSameBytes(bytes, before);
+    await store.close();
+  });
+
   it("a cut reads as the vbd was, whatever the guest writes, zeroes, trims or adds, and no write has to wait", async () => {
     const { below, store, before } = await filled(new MemoryBlockStore({ sizeBytes: SIZE_BYTES }));
     const cut = store.cut(all(), aside());
