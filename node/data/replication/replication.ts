@@ -429,6 +429,7 @@ export class Replication {
       // Offer the layers again next time: the other host may have lost one, for example to a purge.
       schedule.layersThere = undefined;
       this.#conclude(schedule, await this.#reasonOf(error, schedule));
+      schedule.isProblemPassing ||= signal.aborted;
       if (!signal.aborted)
         log.info("a point was cut short", { domain, peer: host, reason: schedule.problem });
     }
@@ -441,6 +442,7 @@ export class Replication {
     schedule.sending = undefined;
     schedule.problem = problem;
     schedule.failures = schedule.problem === undefined ? 0 : schedule.failures + 1;
+    schedule.isProblemPassing = schedule.failures === 1;
     const retryAtMs =
       clock.nowMs() + backOffMs(schedule.failures, { firstMs: 500, maxMs: Math.min(everyMs, RETRY_MS) });
     // If a point took longer than the interval, the next one begins at once.

@@ -26,6 +26,8 @@ export type Schedule = {
   dueAtMs: number;
   /** Why the last attempt failed, or why there was none; undefined if the last one succeeded. */
   problem?: string | undefined;
+  /** The last attempt gave way to another job, or was the first to fail. Its `problem` ends when the next one sends. */
+  isProblemPassing?: boolean;
   /** How many attempts in a row have failed. */
   failures: number;
   /** How many of the failed attempts were refused by the other host. */
@@ -62,9 +64,10 @@ export function lookOf(
   sending: OutgoingPoint | undefined,
   copies: LackingCopies | undefined,
 ): ReplicaStatus {
-  const { record, more, problem, isLast, notFrozen, refusals = 0 } = schedule;
+  const { record, more, isLast, notFrozen, refusals = 0 } = schedule;
   const { host, everyMs, point } = record;
   const leftBytes = sending?.leftBytes ?? schedule.layerBytesLeft;
+  const problem = schedule.isProblemPassing && leftBytes !== undefined ? undefined : schedule.problem;
   const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
   const since = copies?.since(host, point);
   const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
