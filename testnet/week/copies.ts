@@ -27,6 +27,8 @@ export async function readPoint(operator: Operator, host: string, point: string)
   const { site, model } = operator;
   const folder = site.path("scratch");
   rmSync(folder, { recursive: true, force: true });
+  // A printed remedy may have named this folder, as that of the host's last backup.
+  model.backups.delete("scratch");
   await operator.type(command(host, `backup ${model.vm.name} --point ${point} --to scratch`), {
     mustWork: true,
   });
