@@ -20,7 +20,7 @@ export async function replicaObstacles(
   if (record.hypervisor !== "xen") return [];
   const asked = hypervisorDifferences(ask(), { domain: askedAs(record), needs: NEEDS_WHEN_OFF });
   const differences = await untilAborted(asked, AbortSignal.timeout(REPLICA_ANSWER_MS)).catch(() => []);
-  return differences.filter(({ isFatal }) => isFatal).map(({ text }) => text);
+  return differences.map(({ text }) => text);
 }
 
 /** Returns what another host may know of the VM. */

@@ -69,7 +69,9 @@ async function protect(
   const record = await deps.metadata.domains.get(domain);
   const obstacles = record === undefined ? [] : await replicaObstacles(record, () => deps.peers.ask(host));
   const notes = [
-    ...obstacles.map((text) => `${hostName} keeps the replica, but cannot boot ${name}: ${text}`),
+    ...obstacles.map(
+      (text) => `${hostName} keeps the replica, but cannot run ${name} as it is configured: ${text}`,
+    ),
     ...(outrun === undefined
       ? []
       : [

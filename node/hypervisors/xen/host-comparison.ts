@@ -13,6 +13,7 @@ import { parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts
 import { neededXenBytes } from "./needed-memory.ts";
 import { type CpuWords, cpuWordsOf, missingFeatures, offeredPart, vendorOf } from "./processor-features.ts";
 import { parseRunningConfig } from "./running-config.ts";
+import { unappliedVlans } from "./vlan-scripts.ts";
 import { isOlder, isTooNew, newerSettings, olderXenText } from "./xen-versions.ts";
 import type { Xl } from "./xl.ts";
 
@@ -119,7 +120,7 @@ export async function differencesHere(
 ): Promise<HostDifference[]> {
   const { xen: theirs, processor = {}, isStrict = false, isOff } = Needs.parse(JSON.parse(needs));
   const config = parseXenConfig(text);
-  const obstacles = await bootObstacles(here, config);
+  const obstacles = [...(await bootObstacles(here, config)), ...unappliedVlans(config).map(warning)];
   if (isOff) return obstacles;
   const [ours, policies] = await Promise.all([versionOf(here.xl), here.xl.cpuPolicy()]);
   const lack = processorLack(processor, possibleIn(policies, config.type));

@@ -158,12 +158,14 @@ test("a VM that is off needs its bridges, and a Xen that knows its VLAN", async 
       { config },
       NEEDS_WHEN_OFF,
     );
+  const noScript = { text: expect.stringContaining("ignore vlan=20"), isFatal: false };
   expect(await on("4.17")).toEqual([
     { text: expect.stringContaining("no bridge lan"), isFatal: true },
     { text: expect.stringContaining("would ignore the VM's setting vlan"), isFatal: true },
+    noScript,
   ]);
   writeFileSync(join(folder, "lan"), "");
-  expect(await on("4.20")).toEqual([]);
+  expect(await on("4.20")).toEqual([noScript]);
 });
 
 test.each([
