@@ -119,8 +119,7 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     const [wholeMs, sentBytes, guest] = [Date.now(), await sentBy(link), await guestFigures(owner, domain)];
     const copies = await keeper.call("points", { domain });
     const { name, at } = copies.find(({ host }) => host === keeper.hostId)!.point!;
-    const { vbdFiles = [] } = await keeper.call("show", { domain });
-    const sums = await readBlockSums(vbdFiles[0]!.path);
+    const sums = await sumsOn(keeper, domain);
     await keeper.call("arm-fault", { point: WHOLE, action: "release" });
     held = await hold();
     return { name, atMs: Date.parse(at), wholeMs, sentBytes, guest, sums };
@@ -139,10 +138,18 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     });
     last = now;
   }
-  await owner.call("unprotect", { domain });
   await keeper.call("arm-fault", { point: WHOLE, action: "release" });
-  await owner.call("destroy", { domain });
+  await owner.call("stop", { domain });
+  await untilShown(owner, domain, ({ isLast }) => isLast);
+  const differing = countDiffering(await sumsOn(owner, domain), await sumsOn(keeper, domain));
+  if (differing > 0) throw new Error(`the replica differs from the stopped VM in ${differing} blocks`);
+  await owner.call("unprotect", { domain });
   return rows;
+}
+
+async function sumsOn(host: ClusterHost, domain: string): ReturnType<typeof readBlockSums> {
+  const { vbdFiles = [] } = await host.call("show", { domain });
+  return readBlockSums(vbdFiles[0]!.path);
 }
 
 /** Returns the guest's rate of writes without points and with them, in bits per second, and what `show` says of the copy. */
