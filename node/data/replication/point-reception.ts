@@ -28,7 +28,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
-import { type CopiesDeps, describedFields, examineCopies } from "../domains/copies/copies.ts";
+import { type CopiesDeps, describedFields, examineCopies, ownedHere } from "../domains/copies/copies.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
@@ -120,6 +120,8 @@ export class PointReception {
     const { domain, migration } = this.#begin;
     await this.#refuseUnsettled(domain);
     const known = await metadata.domains.get(domain.id);
+    // Do not leave this to `#examined`: if this host is fenced until then, its last state would get no undo log.
+    if (known?.owner === this.#deps.self) throw ownedHere(known, this.#deps.hostName);
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);

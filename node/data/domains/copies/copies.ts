@@ -72,14 +72,13 @@ export async function examineCopies(deps: CopiesDeps, arrival: Arrival): Promise
   // owner may hand the VM over. A later generation may have any owner.
   const isForeign =
     known !== undefined && known.generation === generation && ![source, NOBODY].includes(known.owner);
-  if (known !== undefined && (isForeign || known.generation > generation || known.owner === self)) {
+  if (known?.owner === self) throw ownedHere(known, hostName);
+  if (known !== undefined && (isForeign || known.generation > generation))
     throw new NodeError("NOT_OWNER", {
       domain: domain.name,
-      owner: known.owner === self ? hostName : known.owner,
+      owner: known.owner,
       generation: known.generation,
-      ...(known.owner === self && { isHere: true }),
     });
-  }
   await refuseNamesake(deps, domain, { isNew: known === undefined });
   // Examine the files during the hypervisor's dry run. If both fail, report the hypervisor's error.
   const dryRun = hypervisor.compatibility?.tryOut(domain) ?? Promise.resolve();
@@ -88,6 +87,11 @@ export async function examineCopies(deps: CopiesDeps, arrival: Arrival): Promise
   const examined = await examining;
   await room.refuse(examined.need, hypervisor);
   return examined;
+}
+
+/** The refusal of a VM that this host owns itself. */
+export function ownedHere({ name, generation }: DomainRecord, hostName: string): NodeError {
+  return new NodeError("NOT_OWNER", { domain: name, owner: hostName, generation, isHere: true });
 }
 
 /** Examines this host's files for the arriving VM without changing them. `known`: this host's record of the VM. */

@@ -364,6 +364,32 @@ async function keepOwnEnd(): Promise<void> {
   await metadata.journal.commit({ keptPoints: { ...kept, newest } });
 }
 
+test("an own end survives a point that begins to arrive just before its host is fenced", async () => {
+  await keepOwnEnd();
+  const { journal, domains, replicas } = hosts.beta.metadata;
+  const [domain, label] = [(await domains.get(ID))!, (await replicas.get(ID, "beta"))!];
+  await journal.commit({
+    domain: { ...domain, owner: "beta", generation: 4 },
+    replicas: [{ ...label, updatedAt: 1 }],
+  });
+  const { metadata } = hosts.alpha;
+  await metadata.journal.commit({ domain: { ...(await metadata.domains.get(ID))!, generation: 5 } });
+  const get = replicas.get.bind(replicas);
+  const fence = () => {
+    replicas.get = get;
+    return journal.commit({ domain: { ...domain, generation: 5 }, replicas: [label] });
+  };
+  // The fence is stored when the reception has just found that there is no point.
+  replicas.get = (...asked) => get(...asked).finally(fence);
+  await hosts.write(0, 9, 90);
+  await hosts.send().catch((error) => {
+    expect(error).toMatchObject({ code: "NOT_OWNER" });
+    return fence();
+  });
+  await send(1, 1);
+  expect(await names()).toContain("3.1");
+});
+
 test("`purge` deletes an own end that is the only point, and the next point makes a new replica", async () => {
   await keepOwnEnd();
   const files = await hosts.points.leftOver();
