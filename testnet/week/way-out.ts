@@ -35,7 +35,8 @@ export async function findWayOut(operator: Operator, { first, follow, act }: Way
     isReplicated: () => isReplicated(operator),
   };
   // A replica with a long interval may refuse its next recovery point only in the check, and name the remedy then.
-  for (let left = 2; left > 0; left--) {
+  // Another remedy may move the VM first, and its new host learns of the refusal only in the next check.
+  for (let left = 3; left > 0; left--) {
     await followRemedies(desk);
     if (await doWritesArrive(operator, act)) return true;
   }
