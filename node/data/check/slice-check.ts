@@ -65,7 +65,7 @@ export class SliceCheck {
     const { tally } = this.#pass;
     const { name: disk, live } = this.#disk;
     const { found, suspects } = await this.#read(run);
-    for (const blocks of batchesOf([...suspects])) await this.#mend(blocks, found, suspects);
+    for (const blocks of batchesOf([...suspects])) await this.#mendSuspects(blocks, found, suspects);
     const compared = await live?.compare(found);
     const isCutShort = compared !== undefined && compared.count < found.count;
     if (isCutShort) found.count = compared.count;
@@ -88,6 +88,16 @@ export class SliceCheck {
     const conflicts = await this.#keepConflicts([...differing.values()], found);
     const unsent = damaged.filter((block) => written?.has(block - found.start) === false);
     for (const blocks of batchesOf([...conflicts, ...unsent])) await live?.resend(blocks);
+    const unsummed = conflicts.filter((block) => this.#disk.sums.unknown.has(block));
+    for (const blocks of batchesOf(unsummed)) {
+      // Otherwise these bytes would get a sum, and the present point would count as sound with them.
+      const { mended } = await this.#mend(
+        new Map(blocks.map((block) => [block, differing.get(block)!.sum])),
+        found,
+      );
+      damaged.push(...blocks.filter((block) => !mended.has(block) && !this.#isOverwritten(block)));
+    }
+    damaged.sort((a, b) => a - b);
     await this.#storeSums(found, { renewed, damaged, written });
 
     addFinding(tally.findings, { kind: "sums-renewed", disk }, renewed);
@@ -110,14 +120,29 @@ export class SliceCheck {
   }
 
   /** Repairs the blocks where possible, and updates `found` and `suspects` accordingly. */
-  async #mend(blocks: readonly BlockIndex[], found: Slice, suspects: Set<BlockIndex>): Promise<void> {
-    const { domain, name: disk, path, sums } = this.#disk;
+  async #mendSuspects(blocks: readonly BlockIndex[], found: Slice, suspects: Set<BlockIndex>): Promise<void> {
+    const { name: disk, sums } = this.#disk;
     const wanted = new Map(blocks.map((start) => [start, sums.get({ start, count: 1 })[0]!]));
+    const { mended, unverified } = await this.#mend(wanted, found);
+    for (const block of mended) suspects.delete(block);
+    addFinding(
+      this.#pass.tally.findings,
+      { kind: "mended", disk },
+      [...mended].filter((block) => !unverified.has(block)),
+    );
+  }
+
+  /** Gives each block bytes with the wanted sum, if a host has them, and updates `found`. */
+  async #mend(
+    wanted: ReadonlyMap<BlockIndex, number>,
+    found: Slice,
+  ): Promise<{ mended: Set<BlockIndex>; unverified: Set<BlockIndex> }> {
+    const { domain, name: disk, path } = this.#disk;
     const matching = await this.#pass.fetch({ disk, wanted });
-    if (matching.size === 0) return;
     let [mended, unverified]: [BlockIndex[], Set<BlockIndex>] = [[], new Set()];
+    if (matching.size === 0) return { mended: new Set(), unverified };
     await this.#disk.mend(async (file) => {
-      mended = blocks.filter((block) => matching.has(block) && !this.#isOverwritten(block));
+      mended = [...wanted.keys()].filter((block) => matching.has(block) && !this.#isOverwritten(block));
       unverified = await this.#keepUnverified(mended, wanted);
       await replaceBlocks(
         this.#deps,
@@ -125,15 +150,8 @@ export class SliceCheck {
         new Map(mended.map((block) => [block, matching.get(block)!])),
       );
     });
-    for (const block of mended) {
-      found.add(block, Uint32Array.of(wanted.get(block)!), Infinity);
-      suspects.delete(block);
-    }
-    addFinding(
-      this.#pass.tally.findings,
-      { kind: "mended", disk },
-      mended.filter((block) => !unverified.has(block)),
-    );
+    for (const block of mended) found.add(block, Uint32Array.of(wanted.get(block)!), Infinity);
+    return { mended: new Set(mended), unverified };
   }
 
   /**

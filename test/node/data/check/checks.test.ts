@@ -228,6 +228,9 @@ describe("a check", () => {
     });
     expect(row.notes).toBeUndefined();
     await resolve("accept");
+    // No further point has come, and the present one counts as sound now.
+    expect(byteOf(beta, 3)).toBe(byteOf(alpha, 3));
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
     await hosts.rot(beta, 4, 900);
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "mended" });
   });
