@@ -197,6 +197,7 @@ export class ReplicaCheck {
         return undefined;
       },
       resend: async (blocks) => void (await links.ask(owner, "resend", { domain, disk, blocks })),
+      hasOlderPoints: async () => ((await this.#deps.metadata.keptPoints.get(domain))?.older.length ?? 0) > 0,
     };
   }
 

@@ -41,6 +41,7 @@ export type CheckedDisk = {
     /** Returns undefined if the slice was not compared. */
     compare(slice: Slice): Promise<Compared | undefined>;
     resend(blocks: BlockIndex[]): Promise<void>;
+    hasOlderPoints(): Promise<boolean>;
   };
 };
 
@@ -90,12 +91,8 @@ export class SliceCheck {
     for (const blocks of batchesOf([...conflicts, ...unsent])) await live?.resend(blocks);
     const unsummed = conflicts.filter((block) => this.#disk.sums.unknown.has(block));
     for (const blocks of batchesOf(unsummed)) {
-      // Otherwise these bytes would get a sum, and the present point would count as sound with them.
-      const { mended } = await this.#mend(
-        new Map(blocks.map((block) => [block, differing.get(block)!.sum])),
-        found,
-      );
-      damaged.push(...blocks.filter((block) => !mended.has(block) && !this.#isOverwritten(block)));
+      const liveSums = new Map(blocks.map((block) => [block, differing.get(block)!.sum]));
+      damaged.push(...(await this.#followLive(liveSums, found)));
     }
     damaged.sort((a, b) => a - b);
     await this.#storeSums(found, { renewed, damaged, written });
@@ -130,6 +127,17 @@ export class SliceCheck {
       { kind: "mended", disk },
       [...mended].filter((block) => !unverified.has(block)),
     );
+  }
+
+  /**
+   * Gives conflicting blocks without sums the VM's bytes, because their own must not count as sound. Returns the blocks
+   * that keep their own: all of them if older points share them, since the live disk may be the damaged side.
+   */
+  async #followLive(liveSums: ReadonlyMap<BlockIndex, number>, found: Slice): Promise<BlockIndex[]> {
+    const mended = (await this.#disk.live?.hasOlderPoints())
+      ? undefined
+      : (await this.#mend(liveSums, found)).mended;
+    return [...liveSums.keys()].filter((block) => !mended?.has(block) && !this.#isOverwritten(block));
   }
 
   /** Gives each block bytes with the wanted sum, if a host has them, and updates `found`. */

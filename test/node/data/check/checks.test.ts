@@ -235,6 +235,26 @@ describe("a check", () => {
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "mended" });
   });
 
+  test.each([
+    { keep: 1, kinds: ["conflict"], byte: 9 },
+    { keep: 3, kinds: ["conflict", "damaged"], byte: 8 },
+  ])(
+    "keeps a live disk's damage out of older points without sums: $keep kept",
+    async ({ keep, kinds, byte }) => {
+      await start({ keep });
+      await hosts.write(0, 5, 1);
+      await hosts.point();
+      await dropSums();
+      await hosts.rot(alpha, 3);
+      const { findings } = await hosts.checkBeta();
+      expect(byteOf(beta, 3)).toBe(byte);
+      expect([...new Set(findings.map(({ kind }) => kind))].sort()).toEqual(kinds);
+      await hosts.turnOff();
+      await resolve("put-back-unverified");
+      expect(byteOf(alpha, 3)).toBe(8);
+    },
+  );
+
   test("says so if it takes sums without a comparison", async () => {
     await start();
     await dropSums();
