@@ -12,7 +12,7 @@ const ANSWER_MS = 30_000;
 /** `protect` waits only this long, because it also takes a host that is down. */
 const REPLICA_ANSWER_MS = 10_000;
 
-/** Asks what keeps a host from booting a Xen VM from its replica. Returns nothing if the host cannot be asked. */
+/** Asks what keeps a host from running a Xen VM as it is configured. Returns nothing if the host cannot be asked. */
 export async function replicaObstacles(
   record: DomainRecord,
   ask: () => Promise<HostAsker>,

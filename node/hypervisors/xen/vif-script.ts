@@ -12,10 +12,10 @@ import { installScript, SCRIPTS_FOLDER } from "./block-script.ts";
 
 const VIF_SCRIPT = "vif-sojourn";
 /** The files that make up Xen's own network script. */
-const THEIRS = ["vif-bridge", "vif-common.sh", "xen-network-common.sh"];
+export const THEIRS: readonly string[] = ["vif-bridge", "vif-common.sh", "xen-network-common.sh"];
 /** The checksum of the files in `THEIRS`, as Debian 12 and 13 ship them. */
 const KNOWN = "cc3c1ff31fcffc15";
-const HOOKS_FOLDER = "vif-post.d";
+export const HOOKS_FOLDER = "vif-post.d";
 
 const SCRIPT = `#!/bin/bash
 # Connects a network card of a domain that Sojourn has moved here. ${MARK}

@@ -1,12 +1,12 @@
 /** xl only writes a card's `vlan=` to xenstore. A hotplug script has to apply it, which those of Debian 13 do not. */
 
-import { globSync, readFileSync } from "node:fs";
+import { accessSync, constants, globSync, readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { SCRIPTS_FOLDER } from "./block-script.ts";
 import type { XenConfig } from "./config.ts";
+import { HOOKS_FOLDER, THEIRS } from "./vif-script.ts";
 
-/** Xen's own script for bridges, and the files that it includes. */
-const SCRIPTS = ["vif-bridge", "vif-common.sh", "xen-network-common.sh", "vif-post.d/*.hook"];
+const SCRIPTS = [...THEIRS, `${HOOKS_FOLDER}/*.hook`];
 
 /** Returns a warning if a card has a VLAN, and none of this host's scripts mentions VLANs. */
 export function unappliedVlans({ vifs }: XenConfig, folder: string = SCRIPTS_FOLDER): string[] {
@@ -20,9 +20,10 @@ export function unappliedVlans({ vifs }: XenConfig, folder: string = SCRIPTS_FOL
 
 function mentionsVlans(path: string): boolean {
   try {
+    if (path.endsWith(".hook")) accessSync(path, constants.X_OK);
     return readFileSync(path, "latin1").includes("vlan");
   } catch {
-    // A link that leads nowhere is not run either.
+    // Xen skips a hook that is not executable.
     return false;
   }
 }

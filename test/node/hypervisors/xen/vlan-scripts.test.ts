@@ -1,4 +1,4 @@
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { chmodSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
@@ -18,5 +18,7 @@ test("a card's VLAN gets a warning until a hook of the host applies it", () => {
   ]);
   mkdirSync(join(folder, "vif-post.d"));
   writeFileSync(join(folder, "vif-post.d", "own.hook"), 'bridge vlan add dev "$dev" vid 20\n');
+  expect(unappliedVlans(withCard({ vlan: "20" }), folder)).toHaveLength(1);
+  chmodSync(join(folder, "vif-post.d", "own.hook"), 0o755);
   expect(unappliedVlans(withCard({ vlan: "20" }), folder)).toEqual([]);
 });
