@@ -23,6 +23,7 @@ export const program = defineConfig({
     bin: "node/bin.ts",
     main: "node/data/main.ts",
     "lane-thread": "node/data/transfer/lanes/lane-thread.ts",
+    "hash-thread": "storage/blocks/hash-thread.ts",
     fuse: "node/fencing/fuse.ts",
     switch: "node/switch/switch.ts",
     "guest-process": "node/test-guest/guest-process.ts",

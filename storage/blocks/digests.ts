@@ -164,6 +164,15 @@ export function digestOf(bytes: Uint8Array): Uint8Array {
   return hash("sha256", bytes, "buffer").subarray(0, DIGEST_SIZE_BYTES);
 }
 
+/** Returns the digest of each unit of the bytes, back to back. The last unit may be short. */
+export function unitDigestsOf(bytes: Uint8Array, unitBytes: number): Uint8Array {
+  const count = Math.ceil(bytes.length / unitBytes);
+  const digests = new Uint8Array(count * DIGEST_SIZE_BYTES);
+  for (let unit = 0; unit < count; unit++)
+    digests.set(digestOf(bytes.subarray(unit * unitBytes, (unit + 1) * unitBytes)), unit * DIGEST_SIZE_BYTES);
+  return digests;
+}
+
 function digestOfZeroes(known: Map<number, Uint8Array>, length: number): Uint8Array {
   let digest = known.get(length);
   if (digest === undefined) known.set(length, (digest = digestOf(new Uint8Array(length))));

@@ -3,7 +3,6 @@
  * is complete, checked and on disk, so no crash leaves half a layer under a layer's name.
  */
 
-import { createHash, type Hash } from "node:crypto";
 import { constants, statSync } from "node:fs";
 import { type FileHandle, open, rename, rm } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
@@ -12,6 +11,7 @@ import { errnoOf } from "../errors.ts";
 import { alignedBuffer } from "../files/aligned-buffer.ts";
 import { onBulkThread } from "./bulk-reader.ts";
 import { isZero } from "./digests.ts";
+import { type RunningHash, runningHash } from "./hashing.ts";
 import { otherFileOf } from "./qcow2-layout.ts";
 
 export const PIECE_BYTES = 1 << 20;
@@ -64,10 +64,14 @@ export async function* piecesOf(
   }
 }
 
-export async function hashOf(source: LayerSource): Promise<Hash> {
-  const hash = createHash("sha256");
-  for await (const piece of piecesOf(source)) hash.update(piece);
-  return hash;
+export async function sha256Of(source: LayerSource): Promise<string> {
+  const hash = runningHash(statSync(source.path).size);
+  try {
+    for await (const piece of piecesOf(source)) await hash.add(piece);
+    return await hash.hex();
+  } finally {
+    hash.close();
+  }
 }
 
 /** `onRead` is called after each piece. It may wait, to limit the rate. */
@@ -84,19 +88,22 @@ export async function storedSha256(
   const buffer = alignedBuffer(PIECE_BYTES);
   const hashWith = async (flags: number): Promise<string> => {
     const file = await open(path, flags);
+    let hash: RunningHash | undefined;
     try {
-      const hash = createHash("sha256");
-      for (let position = 0, { size } = await file.stat(); position < size; ) {
+      const { size } = await file.stat();
+      hash = runningHash(size);
+      for (let position = 0; position < size; ) {
         signal?.throwIfAborted();
         const { bytesRead } = await onBulkThread(() => file.read(buffer, { position }));
         if (bytesRead === 0) break;
-        hash.update(buffer.subarray(0, bytesRead));
+        await hash.add(buffer.subarray(0, bytesRead));
         onPiece?.(position, buffer.subarray(0, bytesRead));
         position += bytesRead;
         await onRead?.(bytesRead);
       }
-      return hash.digest("hex");
+      return await hash.hex();
     } finally {
+      hash?.close();
       await file.close();
     }
   };
@@ -114,10 +121,14 @@ export class LayerWriter {
   readonly #path: string;
   readonly #layer: Layer;
   readonly #file: FileHandle;
-  readonly #hash: Hash;
+  readonly #hash: RunningHash;
   #unsyncedBytes = 0;
 
-  private constructor(path: string, layer: Layer, part: { file: FileHandle; hash: Hash; offset: number }) {
+  private constructor(
+    path: string,
+    layer: Layer,
+    part: { file: FileHandle; hash: RunningHash; offset: number },
+  ) {
     this.#path = path;
     this.#layer = layer;
     this.#file = part.file;
@@ -130,10 +141,13 @@ export class LayerWriter {
     const part = partOf(path);
     if ((statSync(part, { throwIfNoEntry: false })?.size ?? 0) > layer.sizeBytes) await rm(part);
     const file = await open(part, constants.O_RDWR | constants.O_CREAT | constants.O_NOFOLLOW, 0o600);
+    let hash: RunningHash | undefined;
     try {
-      const hash = await hashOf({ path: part });
+      hash = runningHash(layer.sizeBytes);
+      for await (const piece of piecesOf({ path: part })) await hash.add(piece);
       return new LayerWriter(path, layer, { file, hash, offset: (await file.stat()).size });
     } catch (error) {
+      hash?.close();
       await file.close();
       throw error;
     }
@@ -152,7 +166,7 @@ export class LayerWriter {
         at += (await this.#file.write(bytes, at, end - at, this.offset + at)).bytesWritten;
       this.#unsyncedBytes += end - start;
     }
-    this.#hash.update(bytes);
+    await this.#hash.add(bytes);
     this.offset += bytes.length;
     if (this.#unsyncedBytes < SYNC_EVERY_BYTES) return;
     this.#unsyncedBytes = 0;
@@ -162,7 +176,7 @@ export class LayerWriter {
   /** Verifies the file and gives it its final name. `below`: the only backing file allowed. Throws `WrongLayer`. */
   async finish(below: string | undefined): Promise<void> {
     const { sha256, format } = this.#layer;
-    if (this.#hash.digest("hex") !== sha256) await this.#discard("its SHA-256 does not match");
+    if ((await this.#hash.hex()) !== sha256) await this.#discard("its SHA-256 does not match");
     // The file is still too short if it ends with a hole.
     await this.#file.truncate(this.offset);
     const other = format === "qcow2" ? otherFileOf(partOf(this.#path), below) : undefined;
@@ -177,6 +191,7 @@ export class LayerWriter {
   }
 
   close(): Promise<void> {
+    this.#hash.close();
     return this.#file.close();
   }
 

@@ -98,7 +98,7 @@ async function fetchDisk(
     const range = rangeOfPiece(piece, sizeBytes);
     // Concurrent guest writes are harmless: the same buffer is hashed and then reused.
     const known = present && (await contentsOf(present, range).catch(() => undefined));
-    const packed = await source.read(index, piece, known && digestsOfPiece(known));
+    const packed = await source.read(index, piece, known && (await digestsOfPiece(known, sizeBytes)));
     await writeSparse(
       image,
       { offset: range.offset, contents: unpackPiece(packed, range.length, known) },

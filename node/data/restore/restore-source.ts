@@ -8,8 +8,9 @@ import { LAYERS_MAX } from "../../../protocol/layers.ts";
 import { DIGEST_SIZE_BYTES, VBD_SIZE_BYTES_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { digestOf, isZero } from "../../../storage/blocks/digests.ts";
+import { isZero } from "../../../storage/blocks/digests.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
+import { pieceDigests } from "../../../storage/blocks/hashing.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import { contentsOf, dataPieces } from "../backup/image-blocks.ts";
 
@@ -82,11 +83,13 @@ export function sourceOf(
     pieces: (vbd, first) => piecesWithData(stores[vbd]!, first),
     read: async (vbd, piece, digests) => {
       const store = stores[vbd]!;
-      const chunks = chunksOf(await contentsOf(store, rangeOfPiece(piece, store.sizeBytes)));
+      const contents = await contentsOf(store, rangeOfPiece(piece, store.sizeBytes));
+      const own = digests && (await digestsOfPiece(contents, store.sizeBytes));
+      const chunks = chunksOf(contents);
       const kinds = chunks.map((chunk, index) => {
         if (isZero(chunk)) return CHUNK.zero;
-        const known = digests?.subarray(index * DIGEST_SIZE_BYTES, (index + 1) * DIGEST_SIZE_BYTES);
-        return known !== undefined && Buffer.compare(known, digestOf(chunk)) === 0 ? CHUNK.same : CHUNK.data;
+        if (digests === undefined || own === undefined) return CHUNK.data;
+        return Buffer.compare(digestAt(digests, index), digestAt(own, index)) === 0 ? CHUNK.same : CHUNK.data;
       });
       return Buffer.concat([Buffer.from(kinds), ...chunks.filter((_, index) => kinds[index] === CHUNK.data)]);
     },
@@ -94,8 +97,12 @@ export function sourceOf(
   };
 }
 
-export function digestsOfPiece(contents: Uint8Array): Uint8Array {
-  return Buffer.concat(chunksOf(contents).map(digestOf));
+export function digestsOfPiece(contents: Uint8Array, diskBytes: number): Promise<Uint8Array> {
+  return pieceDigests(contents, { unitBytes: CHUNK_BYTES, fileBytes: diskBytes });
+}
+
+function digestAt(digests: Uint8Array, chunk: number): Uint8Array {
+  return digests.subarray(chunk * DIGEST_SIZE_BYTES, (chunk + 1) * DIGEST_SIZE_BYTES);
 }
 
 /** Returns the contents of a piece from the result of `read`. `known`: the data whose digests `read` has got. */

@@ -15,12 +15,12 @@ import {
   withHashes,
 } from "../../../../protocol/layers.ts";
 import {
-  hashOf,
   identityOf,
   type LayerSource,
   LayerWriter,
   piecesOf,
   type ReadPace,
+  sha256Of,
   storedSha256,
   syncPath,
   WrongLayer,
@@ -254,7 +254,7 @@ function refuseOtherFiles({ layer, below, path }: Placed): void {
 
 async function sha256Now(source: LayerSource): Promise<string> {
   try {
-    return (await hashOf(source)).digest("hex");
+    return await sha256Of(source);
   } catch (cause) {
     const reason = `the file cannot be read (${errnoOf(cause)})`;
     const remedy = "the daemon's user must be able to read it";

@@ -13,6 +13,7 @@ import type { Connection, Network } from "../../../../node/network/network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { type CloseLater, closing } from "../../../../node/system/closing.ts";
 import { RESTORE_PROTOCOL } from "../../../../protocol/limits.ts";
+import { THREAD_BYTES_MIN } from "../../../../storage/blocks/hashing.ts";
 import type { MemoryConnection } from "../../network/memory-network.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
@@ -105,7 +106,7 @@ test("only what differs from the present disk travels, and newer points do not d
     await hosts.write(0, 9, 200);
     await hosts.send();
     const [present] = hosts.alpha.disks();
-    const packed = await source.read(0, 0, digestsOfPiece(present!));
+    const packed = await source.read(0, 0, await digestsOfPiece(present!, THREAD_BYTES_MIN));
     expect(packed.length).toBeLessThan(17 << 10);
     expect(wanted!.equals(unpackPiece(packed, wanted!.length, present))).toBe(true);
     await source.confirm();
