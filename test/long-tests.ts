@@ -74,6 +74,8 @@ export const LONGEST_TESTS = [
   "test/e2e/damaged-backups.test.ts",
   "test/e2e/network-health.test.ts",
   "test/e2e/{trip,libvirt-trip}.test.ts",
+  "test/e2e/{joining,networks,undialable,busy-guests,qemu-adopted}.test.ts",
+  "test/testnet/sites/sites.test.ts",
   "test/interop/systemd.test.ts",
   "test/page/{checks,cluster,failover,maintenance}.test.ts",
 ];
