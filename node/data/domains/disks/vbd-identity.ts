@@ -54,8 +54,10 @@ export async function identifiedAsHeld(vbd: VbdRecord, held: readonly HeldFile[]
 export async function changeOf({ path, identity }: VbdRecord): Promise<string | undefined> {
   if (identity === undefined) return "it was not closed cleanly";
   const before = identity as unknown as FileIdentity;
-  const difference = compareIdentity(before, await asFarAs(before, path));
-  return difference === undefined ? undefined : `it was modified by someone else: ${difference}`;
+  const after = await asFarAs(before, path);
+  const difference = compareIdentity(before, after);
+  if (difference === undefined) return undefined;
+  return isUncountedAndAlike(before, after) ? difference : `it was modified by someone else: ${difference}`;
 }
 
 /**
