@@ -5,6 +5,8 @@ export type ManagedDisk = {
   name: string;
   path: string;
   isQcow2: boolean;
+  /** The paths of the backing files that the manager lists. */
+  backing: readonly string[];
   /** How many backing files the manager lists below it; undefined if it does not list them all. */
   depth: number | undefined;
   /** Throws HYPERVISOR_IMMOVABLE if Sojourn cannot take this disk over. */

@@ -256,6 +256,20 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
+    it("a file that `blockcopy` has left is no replaced disk, also while the next job keeps the records old", async () => {
+      await create("raw");
+      await alpha.kill9();
+      const copy = `virsh blockcopy ${domain} vda --format raw --transient-job --wait --dest ${disk}`;
+      await sh(`${copy}-2 --pivot; ${copy}-3`);
+      await alpha.start();
+      await guestWrites();
+      await expect(backedUp()).rejects.toThrow("a block job");
+      const { wants } = await alpha.call("status", {});
+      expect(wants.filter(({ code }) => code === "DISK_REPLACED")).toEqual([]);
+      await sh(`virsh blockjob ${domain} vda --pivot`);
+      expect(await backedUp()).toEqual([FIRST, WRITTEN]);
+    });
+
     it("a link that is retargeted while the daemon is down is noticed, and so is a restart on its new target", async () => {
       await create("raw", () => `mv ${disk} ${disk}-target; ln -s ${disk}-target ${disk}`);
       await alpha.stop();

@@ -53,7 +53,8 @@ export class LibvirtMachines implements ManagedMachines {
       const { name, path, isQcow2 } = disk;
       const { files, isComplete } = chains.get(name)!;
       const depth = isComplete ? files.length : undefined;
-      return { name, path, isQcow2, depth, check: () => this.#check(vm, xml, disk) };
+      const backing = files.map((file) => file.path);
+      return { name, path, isQcow2, backing, depth, check: () => this.#check(vm, xml, disk) };
     });
   }
 

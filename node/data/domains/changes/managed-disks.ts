@@ -44,6 +44,8 @@ type Host = { vbds: HostVbds; layers: HostLayers; locks: HostLocks; jobs: Jobs }
  */
 type Difference = { other: ManagedDisk[]; former: VbdRecord[] };
 
+const NO_DIFFERENCE: Difference = { other: [], former: [] };
+
 type NewDisk = { vbd: VbdRecord; isQcow2: boolean; overlays: NewOverlay[] };
 
 export class ManagedDisks {
@@ -91,9 +93,7 @@ export class ManagedDisks {
    * the VM has other disks than `record` says. Never rejects: `follow` meets the same errors.
    */
   async prepare(record: DomainRecord): Promise<boolean> {
-    const { other, former } = await this.#difference(record).catch(
-      (): Difference => ({ other: [], former: [] }),
-    );
+    const { other, former } = await this.#difference(record).catch(() => NO_DIFFERENCE);
     for (const disk of other) await this.#examine(record, disk, undefined).catch(() => undefined);
     return changedDisk(record, { other, former }) !== undefined;
   }
@@ -106,6 +106,20 @@ export class ManagedDisks {
   /** Returns the names of the disks whose current data is not in the files on record. */
   async unrecorded(record: DomainRecord): Promise<string[]> {
     return (await this.#difference(record)).other.map(({ name }) => name);
+  }
+
+  /**
+   * Like `HostVbds.displacement`, but ignores a file that the manager has given up, as by `virsh blockcopy --pivot`. The
+   * records name that file until the next `follow` succeeds.
+   */
+  async displacement(record: DomainRecord): Promise<NodeError | undefined> {
+    const error = this.#host.vbds.displacement(record.id);
+    if (error === undefined) return undefined;
+    // If the manager does not answer, the file may still be in use.
+    const { other, former } = await this.#difference(record).catch(() => NO_DIFFERENCE);
+    const { path } = (error as NodeError<"VBD_REPLACED">).detail;
+    const isListed = other.some((disk) => disk.path === path || disk.backing.includes(path));
+    return former.some((vbd) => vbd.path === path) && !isListed ? undefined : error;
   }
 
   /** Throws if the VM's disks are no longer those of `record`. Call this when a snapshot of them has been taken. */
@@ -121,7 +135,7 @@ export class ManagedDisks {
     const machines = this.#deps.hypervisors.get(record.hypervisor)?.manager?.machines;
     const vbds = machines === undefined ? [] : await this.#host.vbds.vbdsOf(record);
     const disks = await machines?.disksOf(this.#host.vbds.spec(record, vbds));
-    if (disks === undefined) return { other: [], former: [] };
+    if (disks === undefined) return NO_DIFFERENCE;
     const fits = (disk: ManagedDisk, vbd: VbdRecord): boolean =>
       isRecordOf(disk, vbd, record) && !this.#host.layers.hasRewrittenBitmaps(record, vbd);
     return {
