@@ -76,6 +76,8 @@ export function summaryOf(
 
 export function formatXenRun(hops: readonly XenHop[], summary: XenSummary): string {
   const { xenVersion, guestErrors, fsck, plainXl } = summary;
+  // The steps of `--volumes` print their own checks, and count nothing here.
+  if (hops.length === 0) return `Xen ${xenVersion}, nested.\n`;
   const beside =
     plainXl === undefined
       ? ""
