@@ -20,6 +20,7 @@ import {
 import { dirname, join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { LastBackup, Restored } from "../../node/contract/api.ts";
+import { THREAD_BYTES_MIN } from "../../storage/blocks/hashing.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 import { until } from "../../testnet/waiting.ts";
@@ -182,7 +183,8 @@ test("after a resize and changes of disks and memory, the VM is as in the backup
 }, 120_000);
 
 test("a VM goes back to a point that another host keeps; replica and incremental backup follow", async () => {
-  const [disk, folder] = [newDisk("mail"), inFolder("of-mail")];
+  // With this size, both hosts hash the disk on a thread.
+  const [disk, folder] = [newDisk("mail", THREAD_BYTES_MIN / MIB), inFolder("of-mail")];
   await createOff("mail", { root: disk });
   // The start below sends a point, too, which must not displace the first one.
   const keep = 5;
