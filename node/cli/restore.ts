@@ -135,7 +135,7 @@ function resultText({ name, isDone, notes, replaced, unkept }: Restored, plan: R
     replaced === undefined
       ? []
       : [
-          `its state from before is kept${lack}: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${toType`sojourn purge ${name}`} deletes it`,
+          `its state from before is kept${lack}: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${toType`sojourn purge ${name}`} deletes it, with the VM's other left-over files`,
         ];
   return linesOf([
     ...notes.filter((note) => !plan.notes.includes(note)).map((note) => `note: ${note}`),

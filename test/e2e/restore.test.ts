@@ -11,6 +11,7 @@ import {
   openSync,
   readdirSync,
   readFileSync,
+  renameSync,
   rmSync,
   statSync,
   truncateSync,
@@ -180,6 +181,28 @@ test("after a resize and changes of disks and memory, the VM is as in the backup
   await alpha.call("unprotect", { domain: "db" });
   const stale = await refusal(beta, ["backup", "db", "--to", folder], "BACKUP_REFUSED");
   expect(stale.message).toContain("gets no more points");
+}, 120_000);
+
+test("the old copy of a disk that comes back can be moved away, so that no purge deletes a replaced state", async () => {
+  const [domain, data, folder] = ["wiki", newDisk("wiki-data"), inFolder("of-wiki")];
+  await createOff(domain, { root: newDisk("wiki-root"), data });
+  await sojournJson(alpha, "backup", domain, "--to", folder);
+  const saved = sha256(data);
+  const { replaced } = await restore(alpha, domain, "--from", folder);
+  const later = write(data, 1);
+  await alpha.call("migrate", { domain, to: "beta" });
+  await beta.call("set", { domain, removedVbds: ["data"] });
+  await beta.call("migrate", { domain, to: "alpha" });
+
+  const { remedy } = await refusal(alpha, ["restore", domain, "--from", folder, "--yes"], "RESTORE_REFUSED");
+  expect(remedy).toContain(`move ${data} away`);
+  expect(remedy).toContain("with the VM's other left-over files");
+  renameSync(data, `${data}-old`);
+  await restore(alpha, domain, "--from", folder);
+  expect([existsSync(replaced!), sha256(`${data}-old`)]).toEqual([true, later]);
+  await alpha.call("migrate", { domain, to: "beta" });
+  const { vbdFiles } = await beta.call("show", { domain });
+  expect(sha256(vbdFiles!.find(({ name }) => name === "data")!.path)).toBe(saved);
 }, 120_000);
 
 test("a VM goes back to a point that another host keeps; replica and incremental backup follow", async () => {

@@ -40,6 +40,6 @@ export function newerCopies({
     domain: name,
     host,
     says: `The host of ${name} has gone back to an earlier state; ${host} keeps the later one, of ${timeOf(atMs)}, until ${timeOf(untilMs)}`,
-    remedy: `${toType`sojourn backup ${name} --point ${point} --to FOLDER`} on ${host} saves its disks; ${toType`sojourn purge ${name}`} there deletes it`,
+    remedy: `${toType`sojourn backup ${name} --point ${point} --to FOLDER`} on ${host} saves its disks; ${toType`sojourn purge ${name}`} there deletes it, with the VM's other left-over files`,
   }));
 }

@@ -226,19 +226,31 @@ async function planOver(
     losses.push(`its disk ${vbd.name} is removed, because the backup does not have it`);
 
   const former = (await metadata.vbds.list(id)).filter((each) => vbds.every((vbd) => vbd.name !== each.name));
-  const inTheWay =
-    removed.find(({ kept }) => kept !== undefined) ??
-    former.find((each) => disks.some((disk) => disk.name === each.name));
-  if (inTheWay !== undefined)
-    refuse(
-      name,
-      `an older replica of its disk ${inTheWay.name} is in the way`,
-      `${toType`sojourn purge ${name}`} deletes it`,
-    );
+  const returning = former.filter((each) => disks.some((disk) => disk.name === each.name));
+  refuseOlderReplicas(name, { vbds, removed, returning });
   for (const { path, present } of disks)
     if (present === undefined && existsSync(path) && removed.every((vbd) => vbd.path !== path))
       refuse(name, `${path} already exists`, "move that file away");
   return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
+}
+
+/**
+ * Throws RESTORE_REFUSED if the restore would drop the record of an older replica, which may be the last one of its disk.
+ * `vbds`: the present disks. `returning`: this host's records of former disks that the VM gets back.
+ */
+function refuseOlderReplicas(
+  name: string,
+  { vbds, removed, returning }: Record<"vbds" | "removed" | "returning", readonly VbdRecord[]>,
+): void {
+  const purge = `${toType`sojourn purge ${name}`} deletes it, with the VM's other left-over files`;
+  const inTheWay = (vbd: VbdRecord): string => `an older replica of its disk ${vbd.name} is in the way`;
+  for (const vbd of [...removed, ...returning])
+    if (vbd.kept !== undefined) refuse(name, inTheWay(vbd), purge);
+  for (const vbd of returning) {
+    // If the user has deleted the file, a present disk may have got its path since.
+    if (existsSync(vbd.path) && vbds.every(({ path }) => path !== vbd.path))
+      refuse(name, inTheWay(vbd), `move ${vbd.path} away, and run this again; or ${purge}`);
+  }
 }
 
 /** Warns about disks whose files are gone. They cannot be saved, so a replica may have their only recent copy. */

@@ -82,7 +82,7 @@ export function vbdChanges(domain: Domain, wish: Wish): VbdChanges {
 function settled({ name: domain }: Domain, vbd: VbdRecord): VbdRecord {
   if (vbd.kept === undefined) return vbd;
   throw usage(
-    `older replicas of disk ${vbd.name} are kept beside it: ${toType`sojourn purge ${domain}`} deletes them, then run this again`,
+    `older replicas of disk ${vbd.name} are kept beside it: ${toType`sojourn purge ${domain}`} deletes them, with the VM's other left-over files; then run this again`,
   );
 }
 
@@ -97,7 +97,7 @@ function refuseTaken({ id, name: domain, vbds, known, paths }: Domain, name: str
   const former = known.find((vbd) => vbd.name === name);
   if (former !== undefined)
     throw usage(
-      `${former.path} is an older replica of a disk ${name} that ${domain} had: ${toType`sojourn purge ${domain}`} deletes it; or choose another name`,
+      `${former.path} is an older replica of a disk ${name} that ${domain} had: ${toType`sojourn purge ${domain}`} deletes it, with the VM's other left-over files; or choose another name`,
     );
   const path = paths.vbdFile(id, name);
   if (existsSync(path)) throw usage(`${path} is there already: move it away, or choose another name`);

@@ -186,7 +186,7 @@ function refuseFixedPlaces(
   if (present.some(({ record }) => (record?.kept?.length ?? 0) >= KEPT_MAX)) {
     refuse(
       `${proof}, and ${KEPT_MAX} older replicas are kept beside it already`,
-      `${toType`sojourn purge ${domain.id}`} on ${host} deletes those`,
+      `${toType`sojourn purge ${domain.id}`} on ${host} deletes those, with the VM's other left-over files`,
     );
   }
 }

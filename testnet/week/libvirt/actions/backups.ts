@@ -4,7 +4,8 @@ import { basename, resolve } from "node:path";
 import type { Contents } from "../../contents.ts";
 import { includes, type State } from "../../history.ts";
 import { readBackup, readExport, type SavedFiles } from "../../saved-files.ts";
-import { command, OWNER, optionOf } from "../../steps.ts";
+import { command, OWNER, optionOf, type Step } from "../../steps.ts";
+import type { Output } from "../../terminal.ts";
 import { expectPoint } from "../checks.ts";
 import { listDisks, readImages } from "../images.ts";
 import { NAME } from "../model.ts";
@@ -111,10 +112,11 @@ const restore: Action = {
     };
     const sinceMs = Date.now();
     const mustWork = hasOwner && point === undefined && model.job === undefined;
-    const output = await operator.type(
-      { host, words: given.words.map((word) => values[word] ?? word) },
-      { mustWork },
-    );
+    const output = await typeRestore(operator, {
+      host,
+      words: given.words.map((word) => values[word] ?? word),
+    });
+    operator.expect(output.code === 0 || !mustWork, "refused", `the restore fails: ${output.text}`);
     if (output.code !== 0 && point !== undefined && model.job === undefined) {
       const isReplaced = (await operator.pointOn(keeper!))?.at !== point.at;
       const hasOtherDisks = Date.parse(point.at) < model.disksSinceMs;
@@ -145,3 +147,13 @@ const restore: Action = {
 };
 
 export const BACKUP_ACTIONS: readonly Action[] = [backup, exportVm, restore];
+
+/** Follows the remedy for each old copy of a disk that the VM gets back. */
+async function typeRestore(operator: Operator, step: Step): Promise<Output> {
+  for (;;) {
+    const output = await operator.type(step);
+    const path = /older replica.*remedy: move (\S+) away/s.exec(output.text)?.[1];
+    if (path === undefined) return output;
+    await operator.type({ host: step.host, words: ["mv", path, `${path}-old`] }, { mustWork: true });
+  }
+}
