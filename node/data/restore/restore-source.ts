@@ -84,7 +84,8 @@ export function sourceOf(
     read: async (vbd, piece, digests) => {
       const store = stores[vbd]!;
       const contents = await contentsOf(store, rangeOfPiece(piece, store.sizeBytes));
-      const own = digests && (await digestsOfPiece(contents, store.sizeBytes));
+      const isCompared = digests !== undefined && !isZero(contents);
+      const own = isCompared ? await digestsOfPiece(contents, store.sizeBytes) : undefined;
       const chunks = chunksOf(contents);
       const kinds = chunks.map((chunk, index) => {
         if (isZero(chunk)) return CHUNK.zero;

@@ -75,7 +75,7 @@ export class StatusService implements StatusSide {
     const attachment = domains.vbds.attachment(id);
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
     const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
-    const replaced = hasGuest ? await domains.disks.displacement(record) : undefined;
+    const replaced = hasGuest ? await domains.disks.displacement(record, status) : undefined;
     const saveWarnings = [domains.saveWarnings.get(id) ?? [], replication.warnings(record)].flat();
     const isAsked = options.guest && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;

@@ -112,10 +112,10 @@ export class ManagedDisks {
    * Like `HostVbds.displacement`, but ignores a file that the manager has given up, as by `virsh blockcopy --pivot`. The
    * records name that file until the next `follow` succeeds.
    */
-  async displacement(record: DomainRecord): Promise<NodeError | undefined> {
+  async displacement(record: DomainRecord, status: { isSilent?: boolean }): Promise<NodeError | undefined> {
     const error = this.#host.vbds.displacement(record.id);
-    if (error === undefined) return undefined;
     // If the manager does not answer, the file may still be in use.
+    if (error === undefined || status.isSilent) return error;
     const { other, former } = await this.#difference(record).catch(() => NO_DIFFERENCE);
     const { path } = (error as NodeError<"VBD_REPLACED">).detail;
     const isListed = other.some((disk) => disk.path === path || disk.backing.includes(path));
