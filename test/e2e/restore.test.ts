@@ -184,8 +184,8 @@ test("after a resize and changes of disks and memory, the VM is as in the backup
 }, 120_000);
 
 test("the old copy of a disk that comes back can be moved away, so that no purge deletes a replaced state", async () => {
-  const [domain, data, folder] = ["wiki", newDisk("wiki-data"), inFolder("of-wiki")];
-  await createOff(domain, { root: newDisk("wiki-root"), data });
+  const [domain, data, folder] = ["forum", newDisk("forum-data"), inFolder("of-forum")];
+  await createOff(domain, { root: newDisk("forum-root"), data });
   await sojournJson(alpha, "backup", domain, "--to", folder);
   const saved = sha256(data);
   const { replaced } = await restore(alpha, domain, "--from", folder);
