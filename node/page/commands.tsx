@@ -40,6 +40,10 @@ export function isAsking(): boolean {
   return question.value !== undefined;
 }
 
+function forgetQuestion(): void {
+  question.value = undefined;
+}
+
 export function Dialog() {
   const asked = question.value;
   const dialog = useRef<HTMLDialogElement>(null);
@@ -74,9 +78,9 @@ export function Dialog() {
     <dialog
       ref={dialog}
       aria-labelledby="question"
-      onClose={() => {
-        question.value = undefined;
-      }}
+      // `close` comes a frame after Escape. Without `cancel`, a key that is typed meanwhile would be ignored.
+      onCancel={forgetQuestion}
+      onClose={forgetQuestion}
     >
       {asked && (
         <>

@@ -91,14 +91,13 @@ test.skipIf(LACKING !== undefined)(
     const { keyboard } = page;
     await keyboard.press("g");
     await keyboard.press("h");
-    await page.getByRole("link", { name: "alpha", exact: true }).waitFor();
+    await page.getByRole("row").getByRole("link", { name: "alpha", exact: true }).waitFor();
     await keyboard.press("j");
     await keyboard.press("Enter");
     await page.getByRole("heading", { name: "alpha", level: 1 }).waitFor();
     await keyboard.press("?");
     await page.getByRole("dialog").getByText("find a VM or a host").waitFor();
     await keyboard.press("Escape");
-    await page.getByRole("dialog").waitFor({ state: "hidden" });
     await keyboard.press("/");
     await page.locator("#find:focus").waitFor();
     await keyboard.type("nothing like it");
