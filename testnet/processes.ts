@@ -71,10 +71,15 @@ export function cpuAccountOf(pid: number, tid?: number): CpuAccount | undefined 
 export function threadsOf(pid: number): Map<number, string> {
   try {
     const tids = readdirSync(`/proc/${pid}/task`).map(Number);
-    return new Map(tids.map((tid) => [tid, read(`/proc/${pid}/task/${tid}/comm`)?.trimEnd() ?? ""]));
+    return new Map(tids.map((tid) => [tid, threadNameOf(pid, tid)]));
   } catch {
     return new Map();
   }
+}
+
+/** Empty if the thread no longer exists. */
+export function threadNameOf(pid: number, tid: number): string {
+  return read(`/proc/${pid}/task/${tid}/comm`)?.trimEnd() ?? "";
 }
 
 /**

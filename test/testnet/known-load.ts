@@ -31,6 +31,8 @@ const ORDERS: Record<string, (size: number) => unknown> = {
 };
 
 if (!isMainThread) {
+  // The meter meets the thread before it has its name.
+  burnUntil((workerData as number) / 2, process.threadCpuUsage);
   writeFileSync("/proc/thread-self/comm", "CPU 0/TCG");
   burnUntil(workerData as number, process.threadCpuUsage);
   // A vCPU, too, stands still before it ends: its guest was paused for the handover.

@@ -121,6 +121,8 @@ describe("ProcessMeter", () => {
     });
     await load.order("burn 0.5");
     const before = samples;
+    // The meter asks for its processes only after a process has started.
+    await once(spawn("true"), "exit");
     await until("the next sample", () => samples > before || undefined);
     await load.end();
     expectSeconds(meter.end(), 0.5);

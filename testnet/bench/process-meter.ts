@@ -8,7 +8,14 @@
  */
 
 import { readFileSync } from "node:fs";
-import { type CpuAccount, cpuAccountOf, TICKS_PER_SECOND, threadsOf, withDescendants } from "../processes.ts";
+import {
+  type CpuAccount,
+  cpuAccountOf,
+  TICKS_PER_SECOND,
+  threadNameOf,
+  threadsOf,
+  withDescendants,
+} from "../processes.ts";
 
 const SAMPLE_EVERY_MS = 50;
 /**
@@ -39,8 +46,8 @@ export class ProcessMeter {
   #newestId = "";
   #searchesLeft = 0;
   #samples = 0;
-  /** The names of each process's threads, as of the last search. */
-  readonly #names = new Map<number, Map<number, string>>();
+  /** The ids of each process's threads, as of the last search. */
+  readonly #tids = new Map<number, number[]>();
   readonly #startMachineSeconds: number;
   readonly #timer: NodeJS.Timeout;
 
@@ -101,7 +108,7 @@ export class ProcessMeter {
       if (!this.#processes.has(pid) && !this.#isInherited(account, before))
         this.#endedSeconds += totalOf(account);
     for (const pid of this.#processes.keys()) {
-      if (isSearch) this.#names.set(pid, threadsOf(pid));
+      if (isSearch) this.#tids.set(pid, [...threadsOf(pid).keys()]);
       this.#sampleThreads(pid, { readsAll });
     }
     const running = sum([...this.#processes.values()].map(totalOf));
@@ -122,14 +129,17 @@ export class ProcessMeter {
   }
 
   #sampleThreads(pid: number, { readsAll }: { readsAll: boolean }): void {
-    for (const [tid, name] of this.#names.get(pid) ?? []) {
-      const known = name.startsWith(VCPU_THREAD) ? undefined : this.#threads.get(tid);
+    for (const tid of this.#tids.get(pid) ?? []) {
+      const known = this.#threads.get(tid);
       if (!readsAll && known && known.seconds - known.startSeconds < IDLE_THREADS.busySeconds) continue;
       const account = cpuAccountOf(pid, tid);
       if (account === undefined) continue;
       const { seconds } = account;
-      if (name.startsWith(VCPU_THREAD)) this.#vcpuSeconds.set(tid, seconds);
-      else this.#threads.set(tid, { pid, startSeconds: 0, ...this.#threads.get(tid), seconds });
+      // A thread names itself some time after its start.
+      if (this.#vcpuSeconds.has(tid) || threadNameOf(pid, tid).startsWith(VCPU_THREAD)) {
+        this.#vcpuSeconds.set(tid, seconds);
+        this.#threads.delete(tid);
+      } else this.#threads.set(tid, { pid, startSeconds: 0, ...known, seconds });
     }
   }
 }
