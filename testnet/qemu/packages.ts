@@ -246,8 +246,8 @@ async function machineSources(): Promise<{ name: string; text: string }[]> {
 
 /** Replaces a release by another in apt's list of sources. */
 export function ofRelease(text: string, from: string, to: string): string {
-  // Unstable has no updates, backports or security archive.
-  if (to === UNSTABLE) {
+  // Unstable has no updates, backports or security archive, and Debian 11 has no backports any more.
+  if (to === UNSTABLE || to === "bullseye") {
     const isMain = (entry: string): boolean =>
       new RegExp(`^(?:Suites:|\\s*deb).*\\s${from}(?:\\s|$)`, "m").test(entry);
     const entries = text.split(text.includes("Suites:") ? /\n\s*\n/ : "\n").filter(isMain);

@@ -4,12 +4,20 @@ import type { HopReport, MigrateOptions, MigrationSummary } from "../../node/con
 import { messageOf } from "../../protocol/errors.ts";
 import { untilOnHost } from "../nested-host.ts";
 import { type Check, check } from "../tour-checks.ts";
+import { livesOn, type Trip } from "./trip.ts";
 import { DATA_DIR, type XenHost } from "./xen-host.ts";
 
 /** Sojourn's default, which the hosts of this lab have turned off. */
 export const SLOWING: MigrateOptions = { ifBusy: ["slow"] };
 
 const CAP_TIMEOUT_MS = 120_000;
+/** Keeps each vCPU busy: it copies two files in memory over a third in turn, and notes whether the copy is right. */
+const BUSY_VCPUS = `cd /run; for file in a b; do head -c 2000000 /dev/urandom >$file; done
+  for cpu in $(seq $(nproc)); do taskset $((1 << cpu - 1)) sh -c '
+    until [ -e stop ]; do for file in a b; do
+      cp $file $0; [ "$(md5sum <$file)" = "$(md5sum <$0)" ] && echo right$0 || echo wrong$0
+    done; done' $cpu >>rounds 2>&1 &
+  done`;
 
 type Move = { domain: string; source: XenHost; destination: XenHost };
 
@@ -20,6 +28,29 @@ export async function checkSlowed({ slowed }: HopReport, move: Move): Promise<Ch
     check("the guest was slowed", slowed !== undefined && slowed.cpuShare < 1, JSON.stringify(slowed ?? {})),
     check("the cap has not travelled", cap === 0, `${cap} %`),
     await checkNoRemains(move.source),
+  ];
+}
+
+/** A guest of `--volumes` that is away comes home while all its vCPUs rewrite memory without a rest. */
+export async function returnBusy(trip: Trip): Promise<Check[]> {
+  const { name: domain, home, away } = trip;
+  const { shell } = trip.life!;
+  const rounds = (): Promise<string> => shell.ask("sort -u /run/rounds");
+  const all = await shell.ask("seq $(nproc) | sed s/^/right/");
+  const allWork = (): Promise<unknown> =>
+    untilOnHost("each vCPU works", async () => (await rounds()) === all);
+  // dom0 shares its only processor with these vCPUs.
+  for (const host of [home, away]) await host.must("xl sched-credit2 -d 0 -w 2048");
+  shell.type(BUSY_VCPUS);
+  await allWork();
+  const report = await away.call("migrate", { domain, to: home.name, options: SLOWING });
+  const during = await shell.ask("sort -u /run/rounds; : >/run/rounds");
+  await allWork();
+  shell.type("touch /run/stop");
+  return [
+    check("each vCPU has read what it wrote", during === all, during),
+    ...(await checkSlowed(report, { domain, source: away, destination: home })),
+    ...(await livesOn(trip, home)),
   ];
 }
 

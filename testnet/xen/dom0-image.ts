@@ -43,10 +43,13 @@ export type XenImages = {
   /** Images with an ext4 file system. `root`: dom0's root. `product`: the built package. */
   root: string;
   product: string;
+  /** A library for the hosts' QEMU; see interrupt-lock.c. */
+  preload: string;
 };
 
 const ROOT = join(import.meta.dirname, "..", "..");
 const SOURCES = import.meta.dirname;
+const PRELOAD_SOURCE = join(SOURCES, "interrupt-lock.c");
 const INITRAMFS_MODULES = ["virtio_pci", "virtio_blk", "crc32c_generic", "ext4", "overlay"];
 const DOM0_MODULES = [
   ...["virtio_net", "loop", "nbd", "xenfs", "xen_privcmd", "xen_evtchn", "xen_gntdev", "xen_gntalloc"],
@@ -57,7 +60,9 @@ const DOM0_MODULES = [
   // For pygrub: dom0 gets the guest's disk for a moment, as a guest would.
   "xen_blkfront",
 ];
-const GUEST_MODULES = ["xen_blkfront", "xen_netfront", "crc32c_generic", "ext4"];
+const GUEST_MODULES = ["crc32c_generic", "ext4"];
+const PV_DRIVERS = ["xen_blkfront", "xen_netfront"];
+const EMULATED_DRIVERS = ["ahci", "sd_mod", "8139cp"];
 /** The programs that a guest needs to keep its file system on a logical volume. */
 const VOLUME_PROGRAMS = ["usr/sbin/lvm", "usr/sbin/mke2fs"];
 /** The files and folders that dom0's root is made from, besides the packages. */
@@ -94,7 +99,10 @@ export async function xenImages(
     initrd: at("dom0-initrd.gz"),
     root: at(`${dom0}.ext4`),
     product: at(dom0 === "debian" ? "package.ext4" : "product.ext4"),
+    preload: at("interrupt-lock.so"),
   };
+  if (!(await isNewer(images.preload, [PRELOAD_SOURCE])))
+    await run("gcc", ["-O2", "-shared", "-fPIC", "-o", images.preload, PRELOAD_SOURCE]);
   if (!(await isNewer(images.root, [...ROOT_SOURCES, packages.complete]))) {
     say("making dom0's image");
     await writeFile(images.hypervisor, gunzipSync(await readFile(packages.hypervisor)));
@@ -121,9 +129,11 @@ async function dom0Initrd({ modules, busybox }: XenPackages): Promise<Buffer> {
 }
 
 /** `programs` has the paths of the packages' programs that the guest needs, besides its workload. */
+type GuestParts = { cacheDir: string; drivers?: readonly string[]; programs?: readonly string[] };
+
 async function guestInitrd(
   packages: XenPackages,
-  { cacheDir, programs = [] }: { cacheDir: string; programs?: readonly string[] },
+  { cacheDir, drivers = PV_DRIVERS, programs = [] }: GuestParts,
 ): Promise<Buffer> {
   const { modules, busybox } = packages;
   const workload = join(cacheDir, "workload");
@@ -135,7 +145,11 @@ async function guestInitrd(
     folders: ["bin", "data", "dev", "modules", "proc", "run", "sys", ...(files.length > 0 ? folders : [])],
     busybox,
     init: join(SOURCES, "guest", "init"),
-    modules: await modulesInOrder(modules, [...GUEST_MODULES, ...(files.length > 0 ? ["dm_mod"] : [])]),
+    modules: await modulesInOrder(modules, [
+      ...drivers,
+      ...GUEST_MODULES,
+      ...(files.length > 0 ? ["dm_mod"] : []),
+    ]),
     more: await Promise.all([
       { path: "workload", mode: MODE.executable, data: await readFile(workload) },
       ...files.map(async (path) => {
@@ -201,6 +215,8 @@ async function makeRoot(
   for (const name of ["control", "init", "network"])
     await copyFile(join(SOURCES, "dom0", name), join(folder, "lab", name));
   await writeFile(join(folder, "lab", "guest-initrd.gz"), await guestInitrd(packages, { cacheDir }));
+  const emulated = await guestInitrd(packages, { cacheDir, drivers: EMULATED_DRIVERS });
+  await writeFile(join(folder, "lab", "emulated-initrd.gz"), emulated);
   await copyFile(packages.kernel, join(folder, "lab", "vmlinuz"));
   if (dom0 === "minimal") await completeMinimal(folder, packages);
   else {

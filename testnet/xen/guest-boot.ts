@@ -16,12 +16,13 @@ export const GUEST_GROUP = "inner";
  */
 export const HVM_HARDWARE: readonly string[] = ['vga = "none"', "vnc = 0", "usb = 0", 'hdtype = "ahci"'];
 
-/** Returns the commands that fill a disk from which a BIOS boots the guest. */
+/** Returns the commands that fill a disk from which a BIOS or UEFI's shell boots the guest. */
 export function bootDiskCommands(disk: string, { initrd, append }: Boot): string[] {
   const loader = ["default linux", "label linux", "kernel vmlinuz", "initrd guest.gz", `append ${append}`];
   return [
     writeLines("/tmp/syslinux.cfg", loader),
+    writeLines("/tmp/startup.nsh", ["fs0:", `vmlinuz initrd=guest.gz ${append}`]),
     `mkfs.fat ${disk} && mcopy -i ${disk} /lab/vmlinuz ::vmlinuz && mcopy -i ${disk} ${initrd} ::guest.gz`,
-    `mcopy -i ${disk} /tmp/syslinux.cfg ::syslinux.cfg && syslinux --install ${disk}`,
+    `mcopy -i ${disk} /tmp/syslinux.cfg /tmp/startup.nsh :: && syslinux --install ${disk}`,
   ];
 }

@@ -8,6 +8,7 @@ import { execFile } from "node:child_process";
 import { mkdir, readdir, readFile, rename, rm, symlink, writeFile } from "node:fs/promises";
 import { join, relative } from "node:path";
 import { promisify } from "node:util";
+import { messageOf } from "../../protocol/errors.ts";
 import { Apt } from "../qemu/packages.ts";
 
 /** Where the packages and the hosts' images are kept. */
@@ -62,10 +63,12 @@ const TOOLS = [
   ],
   // These packages have the device model of HVM domains (a QEMU that emulates their hardware), and the tools to make
   // a disk that a BIOS can boot.
-  ...["qemu-system-xen", "syslinux", "mtools", "dosfstools"],
+  ...["qemu-system-xen", "syslinux", "mtools", "dosfstools", "ipxe-qemu"],
 ];
+/** The UEFI firmware of later releases is built without Xen's support. */
+const FIRMWARE = { name: "ovmf", release: "bullseye" };
 /** The list of packages that is stored in the cache. If it differs from this one, everything is downloaded again. */
-const CONTENTS = `${TOOLS.join("\n")}\n`;
+const CONTENTS = `${[...TOOLS, FIRMWARE.name].join("\n")}\n`;
 const LIBRARIES = "usr/lib/x86_64-linux-gnu";
 const LOADER = "ld-linux-x86-64.so.2";
 export const MERGED = ["bin", "lib", "lib32", "lib64", "libx32", "sbin"];
@@ -135,10 +138,21 @@ async function fetchPackages({ cacheDir, folder, release, say }: Fetching): Prom
     const part = /\/linux-image-\d/.test(file) ? "kernel" : /\/xen-hypervisor-\d/.test(file) ? "xen" : "root";
     await unpack(file, join(partial, part));
   }
+  // An old release leaves the mirrors one day, and only one guest needs it.
+  await addFirmware(cacheDir, join(partial, "root")).catch((error: unknown) =>
+    say(`no guest can boot with UEFI: ${messageOf(error)}`),
+  );
   await writeFile(join(partial, "complete"), CONTENTS);
   await rm(folder, { recursive: true, force: true });
   await rename(partial, folder);
   await rm(join(cacheDir, "apt", "archives"), { recursive: true, force: true });
+}
+
+async function addFirmware(cacheDir: string, root: string): Promise<void> {
+  const apt = await Apt.open(join(cacheDir, "firmware-apt"), FIRMWARE.release);
+  await apt.update();
+  await apt.download([FIRMWARE.name]);
+  for (const file of await apt.packages()) await unpack(file, root);
 }
 
 /** Unpacks a package into a folder. Some folders there, such as `/bin` and `/lib`, are links, which must stay. */

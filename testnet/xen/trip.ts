@@ -13,6 +13,7 @@ export type Trip = {
   home: XenHost;
   away: XenHost;
   client: LanClient;
+  vlan: number | undefined;
   say(what: string): void;
   /** What is known of the guest since its last boot. */
   life?: { shell: GuestShell; machine: string; blocksWritten: number; filesSum: string };
@@ -27,12 +28,12 @@ const ADD_MARK = "head -c 20000 /dev/urandom >>/data/marks; sync";
 /** The destination's QEMU reads the first block of an HVM guest's disk. This makes sure that it is missing then. */
 const REWRITE_BOOT =
   "while sleep 5; do dd if=$boot of=$boot bs=4096 count=1 conv=fsync; done >/dev/null 2>&1 &";
-const CONSOLE_TIMEOUT_S = 500;
+const CONSOLE_TIMEOUT_S = 1800;
 
 /** Waits for the guest's boot at home, and opens the TCP connection that has to last. Returns its files' checksum. */
 export async function meet(trip: Trip): Promise<string> {
   const { name, home, client } = trip;
-  const { type, targetMib } = XL_GUESTS[name];
+  const { type, targetMib, proof } = XL_GUESTS[name];
   await onConsole(trip, home, { until: "status" });
   if (targetMib !== undefined) {
     await home.must(`xl mem-set ${name} ${targetMib}m`);
@@ -41,7 +42,9 @@ export async function meet(trip: Trip): Promise<string> {
   }
   trip.life?.shell.close();
   const shell = client.connect(addressOf(name));
-  if (type === "hvm") shell.type(`boot=$(ls /dev/*da); ${REWRITE_BOOT}`);
+  if (proof !== undefined && (await shell.ask(`${proof}; echo $?`)) !== "0")
+    throw new Error(`this fails in the guest: ${proof}`);
+  if (type === "hvm") shell.type(`boot=/dev/xvda; ${REWRITE_BOOT}`);
   trip.life = {
     shell,
     machine: await shell.ask(MACHINE),
@@ -81,10 +84,11 @@ function onConsole(
   host: XenHost,
   { commands = [], until }: { commands?: readonly string[]; until: string },
 ): Promise<string> {
+  const port = XL_GUESTS[name].lacksPvDrivers ? "serial/0" : "console";
   const script = [
-    `exec 3<>"$(xenstore-read /local/domain/$(xl domid ${name})/console/tty)"`,
+    `exec 3<>"$(xenstore-read /local/domain/$(xl domid ${name})/${port}/tty)"`,
     ...commands.map((command) => `echo ${command} >&3`),
     `timeout ${CONSOLE_TIMEOUT_S} grep -a -m 1 -B 20 '"type":"${until}"' <&3`,
   ];
-  return host.must(script.join(" && "));
+  return host.must(script.join(" && "), { timeoutMs: 2000 * CONSOLE_TIMEOUT_S });
 }

@@ -6,26 +6,32 @@
 import { messageOf } from "../../protocol/errors.ts";
 import { insist, untilOnHost } from "../nested-host.ts";
 import { bytesMax, type Check, check } from "../tour-checks.ts";
+import { returnBusy } from "./busy.ts";
 import { LanClient } from "./lan-client.ts";
 import { maintainHosts } from "./maintain.ts";
 import { livesOn, meet, type Trip } from "./trip.ts";
+import { useVlan } from "./vlan.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { DATA_DIR, type XenHost } from "./xen-host.ts";
-import { addressOf, RARE_FEATURE, startWithXl, XL_GUESTS, type XlGuestName, xlFileOf } from "./xl-guests.ts";
+import { addressOf, makeXlGuest, RARE_FEATURE, XL_GUESTS, type XlGuestName, xlFileOf } from "./xl-guests.ts";
 
 const FAILING_HOOK = "/etc/xen/scripts/vif-post.d/fail.hook";
+const CREATE_TIMEOUT_MS = 3_600_000;
 
-export type VolumeOptions = { guests: readonly XlGuestName[]; only?: readonly string[]; maintain?: boolean };
+export type VolumeOptions = {
+  guests: readonly XlGuestName[];
+  only?: readonly string[];
+  maintain?: boolean;
+  busy?: boolean;
+  vlan?: number;
+};
 
 type Step = (trips: readonly Trip[]) => Promise<Check[]>;
 
 /** Each step may assume that the ones before it have passed. */
 export const VOLUME_STEPS: Readonly<Record<string, Step>> = {
-  boot: each(async (trip) => {
-    await startWithXl(trip.home, trip.name);
-    await meet(trip);
-    return livesOn(trip, trip.home);
-  }),
+  boot: each((trip) => boot(trip, `xl create -q ${xlFileOf(trip.name)}`)),
+  "create-off": each((trip) => boot(trip, sojourn(`create --from-xl ${xlFileOf(trip.name)}`))),
   "failed-create": ([first]) => failedCreate(first!),
   create: each(create),
   there: each(async (trip) => [...(await move(trip, trip.away)), await hasVolumes(trip)]),
@@ -34,6 +40,7 @@ export const VOLUME_STEPS: Readonly<Record<string, Step>> = {
   replica: each(replica),
   restore: each(restore),
   processors: ([first]) => otherProcessor(first!),
+  busy: ([first]) => returnBusy(first!),
 };
 
 /** The guests begin on the two hosts in turn. A step's error becomes a failed check, so that a slow run goes on. */
@@ -44,9 +51,15 @@ export async function onVolumes(
   const { hosts } = cluster;
   const client = await LanClient.start(cluster, Object.keys(XL_GUESTS).map(addressOf));
   const trips = options.guests.map((name, index) => {
-    return { name, home: hosts[index % 2]!, away: hosts[(index + 1) % 2]!, client, say };
+    return { name, home: hosts[index % 2]!, away: hosts[(index + 1) % 2]!, client, vlan: options.vlan, say };
   });
-  const all = Object.keys(VOLUME_STEPS).filter((step) => step !== "maintain" || options.maintain);
+  if (options.vlan !== undefined) await useVlan(hosts, options.vlan);
+  const isWanted: Record<string, boolean> = {
+    "create-off": false,
+    maintain: !!options.maintain,
+    busy: !!options.busy,
+  };
+  const all = Object.keys(VOLUME_STEPS).filter((step) => isWanted[step] ?? true);
   const checks: Check[] = [];
   for (const step of options.only ?? all) {
     say(step);
@@ -68,6 +81,13 @@ async function titled(title: string, work: Promise<Check[]>): Promise<Check[]> {
   return checks.map((one) => ({ ...one, name: `${title}: ${one.name}` }));
 }
 
+async function boot(trip: Trip, command: string): Promise<Check[]> {
+  await makeXlGuest(trip.home, trip.name, trip.vlan);
+  await trip.home.must(command);
+  await meet(trip);
+  return livesOn(trip, trip.home);
+}
+
 /** The copy's network card fails, which xl notices only when the guest is suspended. */
 async function failedCreate(trip: Trip): Promise<Check[]> {
   const { name, home } = trip;
@@ -86,7 +106,9 @@ async function failedCreate(trip: Trip): Promise<Check[]> {
 
 async function create(trip: Trip): Promise<Check[]> {
   const { name, home } = trip;
-  const said = await home.must(sojourn(`create --from-xl ${xlFileOf(name)}`));
+  const said = await home.must(sojourn(`create --from-xl ${xlFileOf(name)}`), {
+    timeoutMs: CREATE_TIMEOUT_MS,
+  });
   const { vbdFiles = [] } = await home.call("show", { domain: name });
   const ways = [...new Set(vbdFiles.map(({ attachment }) => attachment))].join();
   return [

@@ -229,12 +229,13 @@ export class XenHost {
   }
 
   async #boot(): Promise<void> {
-    const { qemu, folder } = this.#options;
+    const { qemu, folder, images } = this.#options;
     // Keep the console's output of the previous boot, which has the host's shutdown.
     await rename(this.serialPath, `${this.serialPath}.before`).catch(() => undefined);
     await writeFile(this.serialPath, "");
     const log = openSync(join(folder, `${this.name}.qemu.log`), "a");
-    const child = spawn(qemu, this.#arguments(this.#disk!.url), { stdio: ["ignore", log, log] });
+    const env = { ...process.env, LD_PRELOAD: images.preload };
+    const child = spawn(qemu, this.#arguments(this.#disk!.url), { env, stdio: ["ignore", log, log] });
     this.#qemu = child;
     process.once("exit", () => child.kill("SIGKILL"));
     const deadline = performance.now() + BOOT_TIMEOUT_MS;

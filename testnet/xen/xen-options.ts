@@ -144,6 +144,9 @@ function withVolumeOptions(command: Command): Command {
     new Option("--only <steps>", `of --volumes, with commas between: ${steps.join(", ")}`).argParser(
       (text: string) => namesOf(text, steps),
     ),
+    new Option("--vlan <id>", "--volumes on Debian 13, with the guests' cards in this VLAN")
+      .argParser(integer({ min: 2, max: 4094 }))
+      .implies({ debian: "13" }),
     new Option("--maintain", "--volumes on Debian hosts, which `sojourn maintain` also reboots").implies({
       dom0: "debian",
     }),

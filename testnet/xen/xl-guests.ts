@@ -13,20 +13,48 @@ export type XlGuest = {
   memoryMib: number;
   /** Further lines of its file. */
   settings?: readonly string[];
+  kernelArguments?: readonly string[];
   /** After the boot, its balloon shrinks it to this size. */
   targetMib?: number;
+  /** It does not know that it runs on Xen, and uses the disks, card and serial port that QEMU emulates. */
+  lacksPvDrivers?: boolean;
+  /** A command that succeeds only in such a guest. */
+  proof?: string;
 };
 
-export type XlGuestName = "linux" | "shop";
+export type XlGuestName = "linux" | "shop" | "legacy" | "uefi" | "large";
 
 export const XL_GUESTS: Readonly<Record<XlGuestName, XlGuest>> = {
   linux: { type: "pvh", memoryMib: 152, targetMib: 128, settings: ["vcpus = 2"] },
   shop: { type: "hvm", memoryMib: 128 },
+  legacy: {
+    type: "hvm",
+    memoryMib: 152,
+    settings: ["xen_platform_pci = 0", 'serial = "pty"'],
+    kernelArguments: ["emulated=1", "nopv", "no_timer_check", "console=ttyS0"],
+    lacksPvDrivers: true,
+    proof: "! ls /sys/bus/xen/devices/* 2>/dev/null",
+  },
+  uefi: {
+    type: "hvm",
+    memoryMib: 200,
+    // The firmware polls its keyboard in timer ticks. Its clock must stand still meanwhile, or its stack overflows.
+    settings: ['firmware = "uefi"', 'timer_mode = "delay_for_missed_ticks"'],
+    proof: "[ -d /sys/firmware/efi ]",
+  },
+  // Xen gives it only the pages that it touches. An emulated host would need hours to read all of them.
+  large: {
+    type: "hvm",
+    memoryMib: 216,
+    settings: ["maxmem = 4200"],
+    kernelArguments: ["init_on_alloc=0", "xen_scrub_pages=0", "swiotlb=noforce"],
+    proof: "grep -q '^100000000-.*System RAM' /proc/iomem",
+  },
 };
 
 /** Only the first host's processor has this feature. The guests' files hide it. */
 export const RARE_FEATURE = "adx";
-const DISK_MIB = { boot: 16, root: 20, second: 4 };
+const DISK_MIB = { boot: 24, root: 20, second: 4 };
 const OVERHEAD_MIB = 96;
 /** Little work, because all guests share one emulated processor with dom0. */
 const WORK = [
@@ -53,9 +81,14 @@ export function xlFileOf(name: XlGuestName): string {
   return `/root/${name}.cfg`;
 }
 
-/** Makes the guest's volumes and its file, and boots it. xl chooses the MAC address. */
-export async function startWithXl(host: XenHost, name: XlGuestName): Promise<void> {
-  const { type, memoryMib, settings = [] } = XL_GUESTS[name];
+/** Makes the guest's volumes and its file. xl chooses the MAC address. */
+export async function makeXlGuest(host: XenHost, name: XlGuestName, vlan?: number): Promise<void> {
+  const { type, memoryMib, lacksPvDrivers, settings = [] } = XL_GUESTS[name];
+  const card = [
+    `bridge=${LAN}`,
+    lacksPvDrivers ? "model=rtl8139" : "type=vif",
+    ...(vlan ? [`vlan=${vlan}`] : []),
+  ];
   const disks: string[] = [];
   for (const [disk, mib] of Object.entries(DISK_MIB).slice(type === "hvm" ? 0 : 1))
     disks.push(await makeVolume(host, { name: `${name}-${disk}`, sizeBytes: mib << 20 }));
@@ -66,7 +99,7 @@ export async function startWithXl(host: XenHost, name: XlGuestName): Promise<voi
       ? HVM_HARDWARE
       : ['kernel = "/lab/vmlinuz"', `ramdisk = "${initrd}"`, `extra = "${append}"`]),
     `disk = [ ${disks.map((path, index) => `"${path},raw,xvd${"abc"[index]},rw"`).join(", ")} ]`,
-    `vif = [ "bridge=${LAN}, type=vif" ]`,
+    `vif = [ "${card.join(", ")}" ]`,
     `cpuid = "host,${RARE_FEATURE}=0"`,
     ...settings,
   ];
@@ -74,19 +107,20 @@ export async function startWithXl(host: XenHost, name: XlGuestName): Promise<voi
     ...(type === "hvm" ? bootDiskCommands(disks[0]!, { initrd, append }) : []),
     ...(append.includes("volume_group=") ? [] : [`mke2fs -q -F -t ext4 ${disks.at(-2)}`]),
     writeLines(xlFileOf(name), lines),
-    `xl create -q ${xlFileOf(name)}`,
   ];
   await host.must(make.join(" &&\n"));
 }
 
 /** On a Debian host, a PVH guest keeps its files in a volume group of its own. */
 function bootOf(host: XenHost, name: XlGuestName): Boot {
-  const { type } = XL_GUESTS[name];
+  const { type, lacksPvDrivers, kernelArguments = [] } = XL_GUESTS[name];
   const shared = [...KERNEL_ARGUMENTS, ...WORK.map((each) => `work.${each}`), `address=${addressOf(name)}`];
   const boot = (kind: string, ...words: string[]): Boot => ({
     initrd: `/lab/${kind}-initrd.gz`,
-    append: [...shared, ...words].join(" "),
+    append: [...shared, ...words, ...kernelArguments].join(" "),
   });
-  if (type === "hvm") return boot("guest", "data_disk=xvdb", "block_disk=xvdc");
+  const disks = ["data_disk=xvdb", "block_disk=xvdc"];
+  if (lacksPvDrivers) return boot("emulated", ...disks);
+  if (type === "hvm") return boot("guest", ...disks);
   return host.isDebian ? boot("volume", `volume_group=${GUEST_GROUP}`) : boot("guest");
 }
