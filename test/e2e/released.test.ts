@@ -264,6 +264,7 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         };
         await until("beta names the machine", async () => ((await faulty(beta)) ? true : undefined));
         expect(await faulty(beta)).toEqual(["carded"]);
+        await machineWorks(beta, carded);
         const process = processesOf(join(beta.runDir, carded))[0]!;
         await tellToReset(join(beta.runDir, carded, "serial"));
         await until("it runs in another process", async () => {
