@@ -67,13 +67,12 @@ export function cpuAccountOf(pid: number, tid?: number): CpuAccount | undefined 
   };
 }
 
-/** Returns the names of a process's threads by their ids; none if the process no longer exists. */
-export function threadsOf(pid: number): Map<number, string> {
+/** Returns the ids of a process's threads; none if the process no longer exists. */
+export function threadsOf(pid: number): number[] {
   try {
-    const tids = readdirSync(`/proc/${pid}/task`).map(Number);
-    return new Map(tids.map((tid) => [tid, threadNameOf(pid, tid)]));
+    return readdirSync(`/proc/${pid}/task`).map(Number);
   } catch {
-    return new Map();
+    return [];
   }
 }
 

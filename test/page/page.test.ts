@@ -99,6 +99,7 @@ test.skipIf(LACKING !== undefined)(
     await page.getByRole("dialog").getByText("find a VM or a host").waitFor();
     await keyboard.press("Escape");
     await keyboard.press("/");
+    await page.getByRole("dialog").waitFor({ state: "hidden" });
     await page.locator("#find:focus").waitFor();
     await keyboard.type("nothing like it");
     expect(await page.locator("#find").inputValue()).toBe("nothing like it");

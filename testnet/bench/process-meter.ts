@@ -108,7 +108,7 @@ export class ProcessMeter {
       if (!this.#processes.has(pid) && !this.#isInherited(account, before))
         this.#endedSeconds += totalOf(account);
     for (const pid of this.#processes.keys()) {
-      if (isSearch) this.#tids.set(pid, [...threadsOf(pid).keys()]);
+      if (isSearch) this.#tids.set(pid, threadsOf(pid));
       this.#sampleThreads(pid, { readsAll });
     }
     const running = sum([...this.#processes.values()].map(totalOf));

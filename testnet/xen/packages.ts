@@ -140,7 +140,7 @@ async function fetchPackages({ cacheDir, folder, release, say }: Fetching): Prom
   }
   // An old release leaves the mirrors one day, and only one guest needs it.
   await addFirmware(cacheDir, join(partial, "root")).catch((error: unknown) =>
-    say(`no guest can boot with UEFI: ${messageOf(error)}`),
+    say(`no guest can boot with UEFI until ${folder} is removed and fetched again: ${messageOf(error)}`),
   );
   await writeFile(join(partial, "complete"), CONTENTS);
   await rm(folder, { recursive: true, force: true });

@@ -186,6 +186,7 @@ function conflictIn({
   if (dom0 === "minimal" && (hostReboot || upgrade))
     return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
   if (dom0 !== "debian" && options.maintain) return "--maintain needs --dom0 debian: it uses systemd";
+  if (options.vlan && options.maintain) return "--vlan excludes --maintain: a reboot undoes the VLAN";
   if (dom0 !== "minimal" && isBroken)
     return "--break, --power-cut, --try and --restart need --dom0 minimal: systemd starts a daemon by itself";
   if ((options.busy || options.network) && isBroken)

@@ -38,7 +38,7 @@ export const XL_GUESTS: Readonly<Record<XlGuestName, XlGuest>> = {
   uefi: {
     type: "hvm",
     memoryMib: 200,
-    // The firmware polls its keyboard in timer ticks. Its clock must stand still meanwhile, or its stack overflows.
+    // The firmware polls its keyboard in timer ticks. With two other modes, it hung there or rebooted.
     settings: ['firmware = "uefi"', 'timer_mode = "delay_for_missed_ticks"'],
     proof: "[ -d /sys/firmware/efi ]",
   },
