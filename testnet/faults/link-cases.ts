@@ -151,8 +151,8 @@ async function breakLink(
   const before = await guestFigures(stage.source, actor.name);
   const reach = await phase.arrange(stage, actor);
   // In this phase no data has been sent yet. If the outage is long, the migration gives up, and its caller learns
-  // that the host cannot be reached.
-  const givesUp = phase.name === "negotiating" && outageMs > PATIENCE_MS;
+  // that the host cannot be reached. But a stalled handshake outlasts it: with `wan` timings, that may take 45 s.
+  const givesUp = phase.name === "negotiating" && how === "cut" && outageMs > PATIENCE_MS;
   // For this phase, break the link before the migration connects. Otherwise the phase may be over too soon.
   if (phase.name === "negotiating") await all(how);
   try {
