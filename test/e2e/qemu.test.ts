@@ -8,7 +8,7 @@ import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { killQuietly } from "../../testnet/processes.ts";
 import { pause, until } from "../../testnet/waiting.ts";
-import { tellToReset } from "../node/hypervisors/qemu/sector-guest.ts";
+import { tellToPanic, tellToPowerOff, tellToReset } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 const POLL_MS = 20;
@@ -72,6 +72,27 @@ describe.skipIf(!CAN_RUN_QEMU)("QEMU domains on real daemons", () => {
     await alpha.call("start", { domain: name });
     await works(alpha);
     await stage.comesTo(beta, "running");
+  });
+
+  test.each([
+    { how: "panicked", tell: tellToPanic, isUnseen: false },
+    { how: "powered off while its daemon was dead", tell: tellToPowerOff, isUnseen: true },
+  ])("a guest that $how starts again, though its QEMU has the disk open", async ({ tell, isUnseen }) => {
+    if (isUnseen) await alpha.kill9();
+    await tell(join(alpha.runDir, id, "serial"));
+    if (isUnseen) await alpha.start();
+    await until("the guest has ended", async () => (await stateOn(alpha)) !== "running" || undefined);
+    await alpha.call("start", { domain: name });
+    await works(alpha);
+  });
+
+  test("a guest that panicked can be migrated, though its QEMU has the disk open", async () => {
+    await tellToPanic(join(alpha.runDir, id, "serial"));
+    await stage.comesTo(alpha, "crashed");
+    await alpha.call("migrate", { domain: name, to: "beta" });
+    await beta.call("start", { domain: name });
+    await works(beta);
+    expect(guestOf(alpha)).toBeUndefined();
   });
 
   test("a QEMU domain that resets its machine during a migration still arrives and boots", async () => {

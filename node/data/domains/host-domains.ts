@@ -402,8 +402,12 @@ export class HostDomains {
     if (record !== fitting) await this.closeLeft(record);
     const hypervisor = this.hypervisor(record.hypervisor);
     const vbds = await this.vbds.vbdsOf(record);
-    // Refuse files that another process has open: we could not track its writes.
-    if (!isTheirs(hypervisor, record)) for (const { path } of vbds) await refuseOpenElsewhere(path);
+    if (!isTheirs(hypervisor, record)) {
+      // QEMU outlives a guest that has powered off or panicked. This makes it close the files.
+      await this.beginLastWindow(record.id);
+      // Refuse files that another process has open: we could not track its writes.
+      for (const { path } of vbds) await refuseOpenElsewhere(path);
+    }
     await refuseOtherDomains(this.#deps.metadata, vbds, ({ id }) => this.vbds.attachment(id) !== undefined);
     try {
       const isLeft = this.vbds.attachment(record.id) !== undefined;
@@ -449,7 +453,7 @@ export class HostDomains {
     // Refuse to drain a guest whose disk file was deleted: its shutdown would lose the only copy.
     const files = this.vbds.guestFiles(id);
     if (shutdown.isDrain && files?.hasDeleted) files.refuseDisplaced();
-    const isKnown = await this.#beginLastWindow(id);
+    const isKnown = await this.beginLastWindow(id);
     if (shutdown.isDrain) await this.#drained.add(record);
     else await this.#drained.remove(id);
     try {
@@ -489,7 +493,7 @@ export class HostDomains {
     // hypervisor does not answer.
     const begun = this.fitIfPossible(record)
       .then((fitting) => this.closeLeft(fitting))
-      .then(() => this.#beginLastWindow(id));
+      .then(() => this.beginLastWindow(id));
     const isKnown = await Promise.race([begun.catch(() => false), after(LAST_WINDOW_TIMEOUT_MS)]);
     await this.#drained.remove(id);
     await this.hypervisor(record.hypervisor).destroy(id);
@@ -582,14 +586,14 @@ export class HostDomains {
       // block counts as written.
       await this.exclusive(id, open).catch(() => undefined);
     }
-    await this.#beginLastWindow(id);
+    await this.beginLastWindow(id);
   }
 
   /**
    * Moves a VM's I/O to our exports before the VM ends, because its hypervisor's record of its writes will end with it.
    * Returns false if that failed: the last writes are then not known.
    */
-  async #beginLastWindow(domain: string): Promise<boolean> {
+  async beginLastWindow(domain: string): Promise<boolean> {
     try {
       await this.vbds.attachment(domain)?.beginWindow();
       return true;
@@ -622,7 +626,7 @@ export class HostDomains {
     const left = this.vbds.attachment(record.id);
     if (left === undefined) return;
     if (!hasEnded(await this.hypervisor(record.hypervisor).status(record.id))) return;
-    const isKnown = await this.#beginLastWindow(record.id);
+    const isKnown = await this.beginLastWindow(record.id);
     if (isKnown) await left.distrustChanged();
     await this.#closeEnded(record, { isKnown });
   }

@@ -16,7 +16,7 @@ const STATES: Readonly<Record<string, DomainStatus>> = {
   "finish-migrate": { state: "suspended" },
   postmigrate: { state: "suspended" },
   inmigrate: { state: "incoming" },
-  shutdown: { state: "shutoff" },
+  shutdown: { state: "shutoff", holdsDisks: true },
   "io-error": { state: "suspended", detail: "stopped because a disk failed; `start` lets it try again" },
   watchdog: { state: "suspended", detail: "stopped by the guest's watchdog" },
   "guest-panicked": { state: "crashed", detail: "the guest's kernel panicked" },

@@ -101,7 +101,7 @@ export class StartUpChecks {
       const status = await hypervisor.status(id);
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);
-      if (status.state !== "shutoff") await this.#openLeft(record);
+      if (status.state !== "shutoff" || status.holdsDisks) await this.#openLeft(record);
       // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the
       // record again: its disks may have grown.
       if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))

@@ -22,6 +22,8 @@ export async function movable(
   const hypervisor = domains.hypervisor(record.hypervisor);
   const { state, isSilent, isRebooting } = await hypervisor.status(id);
   if (isOff(state) && !isSilent && !isRebooting) {
+    // QEMU outlives a guest that has powered off or panicked. This makes it close the files.
+    if (hypervisor.manager === undefined) await domains.beginLastWindow(id);
     for (const { name, path } of await domains.vbds.vbdsOf(record))
       await refuseOpenElsewhere(path, { vbd: `${record.name}/${name} (${path})` });
     const hasCrashed = state === "crashed" || record.state === "crashed";

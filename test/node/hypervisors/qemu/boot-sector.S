@@ -1,7 +1,8 @@
 # A guest in one sector, for tests that cannot wait for a Linux to boot. In rounds it reads 64 sectors and 64 pages,
 # each of which must carry the number of the round before, and writes them with the number of this one. Over the
 # serial port it says `B` when it boots, `.` after each round, `E` where something was not as written. It powers off
-# when asked to or told `O`, and resets its machine when it is told `R`. If it has a virtio network card, it is a driver that can
+# when asked to or told `O`, resets its machine when told `R`, and panics when told `P`.
+# If it has a virtio network card, it is a driver that can
 # announce itself; told `U`, it resets the card, as a driver does that lets go of it. With GROWS, each round also
 # writes its number to the next 64 KiB of the disk's first GiB, and checks that of the round before.
 
@@ -12,6 +13,8 @@
 	.set SERIAL_STATUS, 0x3fd
 	.set KEYBOARD, 0x64
 	.set RESET, 0xfe
+	.set PVPANIC, 0x505
+	.set PANICKED, 1
 	.set PM1_STATUS, 0x600		# of the q35's power management, as SeaBIOS sets it up
 	.set PM1_ENABLE, 0x602
 	.set PM1_CONTROL, 0x604
@@ -71,6 +74,8 @@ sector:	movw $PM1_STATUS, %dx
 	je unplug
 	cmpb $'O', %al
 	je off
+	cmpb $'P', %al
+	je panic
 	cmpb $'R', %al
 	jne work
 	movb $RESET, %al
@@ -137,6 +142,11 @@ unplug:	xorb %al, %al
 	movb $'U', %al
 	call say
 	jmp work
+
+panic:	movw $PVPANIC, %dx
+	movb $PANICKED, %al
+	outb %al, %dx
+	jmp panic
 
 off:	movw $PM1_CONTROL, %dx
 	movw $SLEEP_ENABLE, %ax

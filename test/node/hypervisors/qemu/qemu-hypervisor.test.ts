@@ -243,7 +243,7 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
       await expect(read).rejects.toMatchObject({ detail: { reason: "the guest powered off" } });
       await expect(outgoing.freeze()).rejects.toMatchObject({ detail: { reason: "the guest powered off" } });
       await outgoing.cancel();
-      expect(await hypervisor.status(ID)).toEqual({ state: "shutoff" });
+      expect(await hypervisor.status(ID)).toEqual({ state: "shutoff", holdsDisks: true });
     });
 
     it("a QEMU domain runs on after 20 migrations that were cancelled as soon as they had begun", async () => {

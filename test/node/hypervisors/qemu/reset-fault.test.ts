@@ -102,7 +102,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
       await move(0);
       await known();
       await ended(() => tellToReset(folder.serialPath));
-      expect(await hypervisor.status(ID)).toEqual({ state: "shutoff", isRebooting: true });
+      expect(await hypervisor.status(ID)).toEqual({ state: "shutoff", holdsDisks: true, isRebooting: true });
       await hypervisor.start(spec);
       await vbds.stores[0]!.further(20);
       expect(await hypervisor.status(ID)).toEqual({ state: "running" });

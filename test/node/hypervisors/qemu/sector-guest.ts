@@ -59,6 +59,11 @@ export function tellToPowerOff(serialPath: string): Promise<void> {
   return tell(serialPath, "O");
 }
 
+/** Tells the guest to report a panic of its kernel. */
+export function tellToPanic(serialPath: string): Promise<void> {
+  return tell(serialPath, "P");
+}
+
 /** Tells the guest to let go of its network card. */
 export function tellToUnplug(serialPath: string): Promise<void> {
   return tell(serialPath, "U");
