@@ -43,9 +43,10 @@ export const XL_GUESTS: Readonly<Record<XlGuestName, XlGuest>> = {
     proof: "[ -d /sys/firmware/efi ]",
   },
   // Xen gives it only the pages that it touches. An emulated host would need hours to read all of them.
+  // With 216 MiB, its balloon cannot take the rest, and its kernel panics.
   large: {
     type: "hvm",
-    memoryMib: 216,
+    memoryMib: 288,
     settings: ["maxmem = 4200"],
     kernelArguments: ["init_on_alloc=0", "xen_scrub_pages=0", "swiotlb=noforce"],
     proof: "grep -q '^100000000-.*System RAM' /proc/iomem",
