@@ -131,7 +131,7 @@ async function planOf(
 
 async function carryOut({ dataDir, steps, before, after, tested }: Plan, root: string): Promise<void> {
   const { takeSteps } = await import("./setup/host-entries.ts");
-  const { setUpSelinux } = await import("./setup/selinux.ts");
+  const { runConfined, setUpSelinux } = await import("./setup/selinux.ts");
   for (const words of before) await run(words);
   try {
     takeSteps(steps, root);
@@ -140,7 +140,7 @@ async function carryOut({ dataDir, steps, before, after, tested }: Plan, root: s
     if (code !== "EACCES" && code !== "EPERM" && code !== "EROFS") throw cause;
     throw new UsageError(`only root may change this host's system folders: ${message}`, { cause });
   }
-  for (const words of after) await run(words);
+  for (const words of after) await (words[0] === "semodule" ? runConfined(words) : run(words));
   if (tested !== undefined) await setUpSelinux(tested, dataDir);
 }
 

@@ -115,8 +115,11 @@ export async function isPolicyLoaded(run: SelinuxHost["run"]): Promise<boolean> 
 
 /** Runs a tool of SELinux with pipes as its standard streams. It is confined, and may not use Node's sockets. */
 export function runConfined(words: readonly string[]): Promise<string> {
-  const script =
+  const withPipes =
     'if out=$("$@" 2>&1 </dev/null); then printf %s "$out"; else printf %s "$out" >&2; exit 1; fi';
+  // These start `load_policy`, which may not even inherit the pipes. So they get them only to explain a failure.
+  const loads = words === LOAD_POLICY || words === UNLOAD_POLICY;
+  const script = loads ? `"$@" >/dev/null 2>&1 </dev/null || ${withPipes}` : withPipes;
   return runProgram("sh", ["-c", script, "sh", ...words], { timeoutMs: SLOW_MS, closesDescriptors: true });
 }
 

@@ -13,8 +13,8 @@ import { marksFolder } from "../marks.ts";
 import { elsewhereFolder, HOOK_PATH } from "./elsewhere.ts";
 
 export const POLICY_NAME = "sojourn";
-/** `semodule` names a module after its file. */
-export const POLICY_PATH = `/etc/selinux/${POLICY_NAME}.cil`;
+/** `semodule` names a module after its file. Debian's policy does not let it map a file of /etc. */
+export const POLICY_PATH = `/usr/local/share/selinux/${POLICY_NAME}.cil`;
 /** Every policy lets libvirt run a program of this type. Debian's does not let it run a file of /etc/libvirt. */
 export const HOOK_TYPE = "bin_t";
 /** The types in which Sojourn runs unconfined: as a service of RHEL, as one of Debian, and from root's shell. */
