@@ -60,6 +60,8 @@ export class Guest {
         `qemu-img create -f qcow2 -F qcow2 -b ${BASE} ${image} && xorrisofs -quiet -o ${CD} /etc/hosts && ` +
           `chmod 600 ${BASE} ${CD} && sha256sum ${BASE} >${BASE}.sha256`,
       );
+    // libvirt may not read a file with the label of /srv.
+    if (hasLayers && this.#lab.hasSelinux) await host.must(`chcon -t virt_image_t ${BASE}`);
     const volume = await makeVolume(host, { name, sizeBytes: VOLUME_BYTES });
     if (isSmall) {
       await host.must(

@@ -14,6 +14,15 @@ export async function openPorts(host: KvmHost, advice: string): Promise<void> {
   await host.must(commands.join(" && "));
 }
 
+/** Removes the hook and the module from beta, and installs them again beside its running daemon. */
+export async function undoSetup(lab: Lab): Promise<void> {
+  const [, beta] = lab.hosts;
+  await beta.must("sojourn setup --libvirt --undo --yes");
+  const modules = await beta.must("ls /var/lib/selinux/default/active/modules/400");
+  lab.expect("undo: the module is gone", modules.trim() === "debian-gaps", modules);
+  await beta.must("sojourn setup --libvirt --yes");
+}
+
 /** Boots the host that does not run db as Debian has it, with AppArmor and `libvirtd`. db moves there, and back. */
 export async function visitAppArmor(lab: Lab): Promise<void> {
   const db = new Guest(lab, DB);

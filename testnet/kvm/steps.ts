@@ -11,7 +11,7 @@ import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
 import { migrate, moveBack, travel, travelBusy, travelOnNetwork } from "./moves.ts";
 import { maintain, moveToThinPool, purgeVolume, VOLUME_STORES } from "./night.ts";
-import { openPorts, visitAppArmor } from "./selinux.ts";
+import { openPorts, undoSetup, visitAppArmor } from "./selinux.ts";
 import { withWitness } from "./witness.ts";
 
 export type Step = {
@@ -83,6 +83,7 @@ export const STEPS: readonly Step[] = [
 
 export const SELINUX_STEPS: readonly Step[] = [
   ...FIRST_STEPS,
+  { name: "undo", what: "undoes `setup` on beta, and repeats it", isNeeded: true, run: undoSetup },
   { name: "install-db", what: "makes db with virt-install", isNeeded: true, run: (lab) => install(lab, DB) },
   { name: "register", what: "registers db", isNeeded: true, run: (lab) => register(lab, DB) },
   {
