@@ -131,7 +131,7 @@ async function planOf(
 
 async function carryOut({ dataDir, steps, before, after, tested }: Plan, root: string): Promise<void> {
   const { takeSteps } = await import("./setup/host-entries.ts");
-  const { runConfined, setUpSelinux } = await import("./setup/selinux.ts");
+  const { setUpSelinux } = await import("./setup/selinux.ts");
   for (const words of before) await run(words);
   try {
     takeSteps(steps, root);
@@ -140,7 +140,7 @@ async function carryOut({ dataDir, steps, before, after, tested }: Plan, root: s
     if (code !== "EACCES" && code !== "EPERM" && code !== "EROFS") throw cause;
     throw new UsageError(`only root may change this host's system folders: ${message}`, { cause });
   }
-  for (const words of after) await (words[0] === "semodule" ? runConfined(words) : run(words));
+  for (const words of after) await run(words);
   if (tested !== undefined) await setUpSelinux(tested, dataDir);
 }
 
@@ -222,9 +222,12 @@ const COMMAND_MS = 3_600_000;
  * Runs a command. If the command fails, only prints that: the files are installed already, and the user can repeat
  * the command.
  */
-async function run([command = "", ...args]: readonly string[]): Promise<void> {
+async function run(words: readonly string[]): Promise<void> {
+  const { runConfined } = await import("./setup/selinux.ts");
+  const [command = "", ...args] = words;
   try {
-    await runProgram(command, args, { timeoutMs: COMMAND_MS });
+    if (command === "semodule") await runConfined(words);
+    else await runProgram(command, args, { timeoutMs: COMMAND_MS });
   } catch (error) {
     const { message } = error as Error;
     process.stderr.write(`sojourn: ${toType`${[command, ...args]}`}: ${printable(message)}\n`);
