@@ -103,7 +103,9 @@ async function planOf(
   const { hasXen, packagedDataFolder, planRemoval, planSetup } = await import("./setup/plan.ts");
   const { needsTest, refuseHomeProgram, unloadCommands } = await import("./setup/selinux.ts");
   const hasPackage = isPackaged(root);
-  if (options.undo && hasPackage)
+  const isHost = options.xen === true || options.service === true;
+  // libvirt's hook is no part of the package.
+  if (options.undo && hasPackage && isHost)
     throw new UsageError(
       usesDnf(join(root, OS_RELEASE))
         ? "the rpm package has set up this host; `dnf remove sojourn` removes that"
@@ -112,7 +114,6 @@ async function planOf(
   const forXen = options.xen === true || hasXen(root);
   const dataDir = hasPackage && !isNamed ? packagedDataFolder(root) : dataFolder(options.dataDir);
   const unit = { program: hasPackage ? [PACKAGED_PROGRAM] : programOf(options), dataDir };
-  const isHost = options.xen === true || options.service === true;
   if (isHost && !options.undo) refuseHomeProgram(unit.program, root);
   const tested = needsTest(options, root) ? stepsToSetUp(libvirtEntries(dataDir), root) : undefined;
   const own = options.undo || !isHost ? [] : await planSetup(unit, { root, forXen });

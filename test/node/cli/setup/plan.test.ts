@@ -189,3 +189,14 @@ describe("when a host has the Debian package", () => {
     expect((await examineService(UNIT, root))[0]?.found).toContain(`/${DOMAINS_UNIT}: changed here`);
   });
 });
+
+test("on a host with the package, `--undo` removes libvirt's hook, but not the units", async () => {
+  const hook = "etc/libvirt/hooks/qemu.d/sojourn";
+  const setup = (...words: string[]) => runSojourn(["setup", ...words, "--yes", "--root", root]);
+  put("usr/lib/systemd/system/sojourn.service");
+  await setup("--libvirt");
+  expect((await setup("--service", "--libvirt", "--undo")).stderr).toContain("`apt remove sojourn`");
+  expect(isThere(hook)).toBe(true);
+  expect(await setup("--libvirt", "--undo")).toMatchObject({ code: 0 });
+  expect(isThere(hook)).toBe(false);
+});
