@@ -202,7 +202,7 @@ async function planOver(
   if (config !== before.config) losses.push("its settings become those in the backup");
 
   const vbds = await domains.vbds.vbdsOf(before);
-  const displaced = isOffState(known.state) ? undefined : domains.vbds.displacement(known.id);
+  const displaced = isOffState(known.state) ? undefined : await domains.disks.displacement(known, {});
   if (displaced !== undefined)
     losses.push(`the guest's present disk cannot be kept, because ${displaced.message}`);
   losses.push(...(await lossesOfMissingDisks(deps, { record: before, vbds, state })));

@@ -109,17 +109,19 @@ export class ManagedDisks {
   }
 
   /**
-   * Like `HostVbds.displacement`, but ignores a file that the manager has given up, as by `virsh blockcopy --pivot`. The
-   * records name that file until the next `follow` succeeds.
+   * The first of `HostVbds.displacements` whose file the manager has not given up, as by `virsh blockcopy --pivot`. The
+   * records name such a file until the next `follow` succeeds.
    */
   async displacement(record: DomainRecord, status: { isSilent?: boolean }): Promise<NodeError | undefined> {
-    const error = this.#host.vbds.displacement(record.id);
+    const errors = this.#host.vbds.displacements(record.id);
     // If the manager does not answer, the file may still be in use.
-    if (error === undefined || status.isSilent) return error;
+    if (errors.length === 0 || status.isSilent) return errors[0];
     const { other, former } = await this.#difference(record).catch(() => NO_DIFFERENCE);
-    const { path } = (error as NodeError<"VBD_REPLACED">).detail;
-    const isListed = other.some((disk) => disk.path === path || disk.backing.includes(path));
-    return former.some((vbd) => vbd.path === path) && !isListed ? undefined : error;
+    return errors.find((error) => {
+      const { path } = (error as NodeError<"VBD_REPLACED">).detail;
+      const isListed = other.some((disk) => disk.path === path || disk.backing.includes(path));
+      return isListed || !former.some((vbd) => vbd.path === path);
+    });
   }
 
   /** Throws if the VM's disks are no longer those of `record`. Call this when a snapshot of them has been taken. */

@@ -95,14 +95,15 @@ export class GuestFiles implements GuestBond {
     this.#hasOtherFiles = false;
   }
 
-  /** Says which file is displaced, and what to do; undefined if none is. */
-  get displacement(): NodeError | undefined {
-    const file = this.held.find(({ isDisplaced }) => isDisplaced);
-    return file && displacedError(this.#domain, file.path, this.#guestsLinkTo(file) ?? file.link);
+  /** Says which files are displaced, and what to do. */
+  get displacements(): NodeError[] {
+    return this.held
+      .filter(({ isDisplaced }) => isDisplaced)
+      .map((file) => displacedError(this.#domain, file.path, this.#guestsLinkTo(file) ?? file.link));
   }
 
   refuseDisplaced(): void {
-    const { displacement } = this;
+    const [displacement] = this.displacements;
     if (displacement !== undefined) throw displacement;
   }
 

@@ -91,10 +91,10 @@ export class HostVbds {
     return attachment && this.#files.get(attachment);
   }
 
-  /** Returns VBD_REPLACED if a disk's path no longer leads to the file that the VM's guest uses. */
-  displacement(domain: string): NodeError | undefined {
-    const files = this.guestFiles(domain);
-    return files === undefined ? this.#refusals.get(domain) : files.displacement;
+  /** Returns VBD_REPLACED for each disk whose path no longer leads to the file that the VM's guest uses. */
+  displacements(domain: string): NodeError[] {
+    const refusal = this.#refusals.get(domain);
+    return this.guestFiles(domain)?.displacements ?? (refusal === undefined ? [] : [refusal]);
   }
 
   /** Opens and exports the VM's disks. Throws NOT_OWNER if this host does not own the VM, and VBD_REPLACED. */

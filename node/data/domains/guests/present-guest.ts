@@ -57,7 +57,7 @@ export async function fitToGuest(
 export function isInLine(domains: Pick<Domains, "vbds" | "hypervisor">, record: DomainRecord): boolean {
   const { vbds } = domains;
   const files = vbds.guestFiles(record.id);
-  if (vbds.displacement(record.id) !== undefined) return false;
+  if (vbds.displacements(record.id).length > 0) return false;
   if (domains.hypervisor(record.hypervisor).manager === undefined) return files?.isOutdated !== true;
   return files !== undefined && !isOfOtherGuest(vbds, record);
 }

@@ -115,7 +115,7 @@ describe("a guest that Sojourn has started", () => {
     const files = await open();
     execFileSync("ln", ["-sfn", next, path]);
     expect(textAt(wayTo(files))).toBe("first");
-    expect(files.displacement?.remedy).toContain(`\`ln -sfn ${first} ${path}\``);
+    expect(files.displacements[0]?.remedy).toContain(`\`ln -sfn ${first} ${path}\``);
   });
 });
 
