@@ -159,3 +159,13 @@ describe("a guest that libvirt has started", () => {
     await expect(open()).rejects.toMatchObject({ code: "VBD_REPLACED" });
   });
 });
+
+test("each replaced disk is named, not only the first", async () => {
+  const second = join(folder, "second");
+  writeFileSync(second, "");
+  domain = { ...domain, paths: [path, second] };
+  startGuest();
+  const files = await open();
+  for (const each of domain.paths) renameSync(each, `${each}.old`);
+  expect(files.displacements).toMatchObject([{ detail: { path } }, { detail: { path: second } }]);
+});
