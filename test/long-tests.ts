@@ -75,7 +75,10 @@ export const LONGEST_TESTS = [
   "test/e2e/network-health.test.ts",
   "test/e2e/{trip,libvirt-trip}.test.ts",
   "test/e2e/{joining,networks,undialable,busy-guests,qemu-adopted}.test.ts",
+  "test/e2e/{descriptors,far-reading,thin-link,forecast,long-copy,returning-memory}.test.ts",
+  "test/testnet/{tour,cluster,meters,growth,link-proxy}.test.ts",
+  "test/simulation/churn/*.test.ts",
   "test/testnet/sites/sites.test.ts",
   "test/interop/systemd.test.ts",
-  "test/page/{checks,cluster,failover,maintenance}.test.ts",
+  "test/page/{checks,cluster,failover,large,maintenance}.test.ts",
 ];
