@@ -67,7 +67,7 @@ export type DomainStatus = {
   state: DomainState;
   detail?: string;
   isSilent?: true;
-  /** The guest has powered off, but its process is still there, and has the disks open. */
+  /** The guest has powered off or panicked, but its process is still there, and may have the disks open. */
   holdsDisks?: true;
   /**
    * Disks with a write that waits in the hypervisor because the host's storage is full. The VM counts as running, but

@@ -1,9 +1,10 @@
 /** Tests QEMU domains with real daemons, and what happens if a process dies during a migration. */
 
-import { chmod, mkdir, readFile, rm, writeFile } from "node:fs/promises";
+import { chmod, mkdir, open, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
+import { findOpenElsewhere } from "../../storage/files/file-identity.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { FaultLog } from "../../testnet/faults/stage.ts";
 import { killQuietly } from "../../testnet/processes.ts";
@@ -93,6 +94,32 @@ describe.skipIf(!CAN_RUN_QEMU)("QEMU domains on real daemons", () => {
     await beta.call("start", { domain: name });
     await works(beta);
     expect(guestOf(alpha)).toBeUndefined();
+  });
+
+  test.each([
+    { how: "panicked", tell: tellToPanic, isUnseen: false },
+    { how: "panicked while its daemon was dead", tell: tellToPanic, isUnseen: true },
+    { how: "powered off while its daemon was dead", tell: tellToPowerOff, isUnseen: true },
+  ])("a repair of the disk of a guest that $how goes home with it", async ({ tell, isUnseen }) => {
+    const [text, at] = ["repaired", 3 << 20];
+    await alpha.call("migrate", { domain: name, to: "beta" });
+    await works(beta);
+    const pid = guestOf(beta);
+    const way = async () => (await beta.call("show", { domain: name })).vbdFiles?.[0]?.attachment;
+    await expect.poll(way).toContain("native");
+    if (isUnseen) await beta.kill9();
+    await tell(join(beta.runDir, id, "serial"));
+    if (isUnseen) await beta.start();
+    await until("the guest has ended", async () => (await stateOn(beta)) !== "running" || undefined);
+    await expect.poll(async () => (await way()) ?? "closed").not.toContain("native");
+    await expect
+      .poll(() => findOpenElsewhere(stage.vbdFile(beta)))
+      .not.toContainEqual(expect.objectContaining({ pid }));
+    const file = await open(stage.vbdFile(beta), "r+");
+    await file.write(text, at);
+    await file.close();
+    await beta.call("migrate", { domain: name, to: "alpha" });
+    expect((await readFile(stage.vbdFile(alpha))).toString("latin1", at, at + text.length)).toBe(text);
   });
 
   test("a QEMU domain that resets its machine during a migration still arrives and boots", async () => {

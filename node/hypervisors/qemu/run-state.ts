@@ -19,7 +19,7 @@ const STATES: Readonly<Record<string, DomainStatus>> = {
   shutdown: { state: "shutoff", holdsDisks: true },
   "io-error": { state: "suspended", detail: "stopped because a disk failed; `start` lets it try again" },
   watchdog: { state: "suspended", detail: "stopped by the guest's watchdog" },
-  "guest-panicked": { state: "crashed", detail: "the guest's kernel panicked" },
+  "guest-panicked": { state: "crashed", detail: "the guest's kernel panicked", holdsDisks: true },
   "internal-error": { state: "crashed", detail: "QEMU reports an internal error" },
 };
 

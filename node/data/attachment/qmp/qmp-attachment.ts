@@ -169,8 +169,9 @@ export class QmpAttachment extends WindowedAttachment {
     client.onEvent(({ event }) => {
       if (event === "RESUME") this.relax();
       // The guest has shut down, so QEMU may end next and lose its record of the guest's writes. Move the disks to
-      // our exports now, which saves the record.
-      if (event === "SHUTDOWN") this.later(() => this.openWindow());
+      // our exports now, which saves the record. From then on, other programs' writes are noticed, such as a repair
+      // after a panic.
+      if (event === "SHUTDOWN" || event === "GUEST_PANICKED") this.later(() => this.openWindow());
       if (event === "DEVICE_DELETED") this.later(async () => this.#holder(lease).guardExports?.());
     });
     client.onLoss(() => {

@@ -7,6 +7,7 @@ import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { HostVbds, HostVbdsDeps } from "../disks/host-vbds.ts";
 import { tellSizes } from "../disks/vbd-growth.ts";
 import type { Jobs } from "../jobs.ts";
+import { isTheirs } from "./boot.ts";
 import { twinsOf } from "./twins.ts";
 
 type Deps = Pick<HostVbdsDeps, "self" | "metadata" | "hypervisors" | "log">;
@@ -101,10 +102,14 @@ export class StartUpChecks {
       const status = await hypervisor.status(id);
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);
-      if (status.state !== "shutoff" || status.holdsDisks) await this.#openLeft(record);
+      const wasOn = record.state === "running" || record.state === "suspended";
+      // Another program may have written to the disks since the guest's unseen end. So end the process, whose list of
+      // changed blocks lacks those writes. The disks are then compared.
+      if (wasOn && status.holdsDisks && !isTheirs(hypervisor, record)) await hypervisor.destroy(id);
+      else if (status.state !== "shutoff") await this.#openLeft(record);
       // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the
       // record again: its disks may have grown.
-      if (hasEnded(status) && (record.state === "running" || record.state === "suspended"))
+      if (hasEnded(status) && wasOn)
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {
       this.#deps.log.error("a VM's disks could not be served to its guest", {
