@@ -16,6 +16,7 @@ const RELEASED = {
   de56945: "de56945afeaba99e9095e474c273e731b37415bc",
   "5344a258": "5344a2584809e28637942863fa4a33e0cdb1deb8",
   b772e3d4: "b772e3d490155b1dc505819deca58c5d88e026f1",
+  e5120dfa: "e5120dfaf74f51fa41faa78f20e20862edf7bcb5",
 } as const;
 export type ReleasedVersion = keyof typeof RELEASED;
 
