@@ -60,7 +60,7 @@ test("a migration can be started over HTTP, and its progress, result and figures
   );
 });
 
-test.each(["de56945", "5344a258", "b772e3d4"])(
+test.each(["de56945", "5344a258", "b772e3d4", "e5120dfa"])(
   "every metric of %s is there, with its labels",
   async (version) => {
     const recorded = readFileSync(new URL(`../released/${version}.txt`, import.meta.url), "utf8").split("\n");

@@ -8,7 +8,7 @@ import { brokenLines, interfaceLines } from "./interface-lines.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
 
-test.each(["de56945", "5344a258", "b772e3d4"])(
+test.each(["de56945", "5344a258", "b772e3d4", "e5120dfa"])(
   "what ran against %s runs on: commands, settings, errors, RPC methods, HTTP",
   async (version) => {
     const released = readFileSync(join(import.meta.dirname, `${version}.txt`), "utf8")
