@@ -1,19 +1,22 @@
 import { availableParallelism } from "node:os";
 import { defineConfig } from "vitest/config";
-import { LONG_TESTS, LONGEST_TESTS } from "./test/long-tests.ts";
+import { FileReport } from "./test/runner/file-report.ts";
+import { LONG_TESTS } from "./test/runner/long-tests.ts";
+import { LongestFirst } from "./test/runner/longest-first.ts";
 
 /** `npm test` runs the first, `npm run test:all` all. A file that is named runs in whichever it belongs to. */
 const PROJECTS = {
   quick: { include: ["test/**/*.test.ts"], exclude: LONG_TESTS },
-  long: { include: LONG_TESTS, exclude: LONGEST_TESTS },
-  longest: { include: LONGEST_TESTS },
+  long: { include: LONG_TESTS },
 };
 
 export default defineConfig({
   test: {
     // Most of the time goes by in waiting for daemons: two workers leave two cores idle for half of it.
     maxWorkers: Math.max(3, availableParallelism() - 1),
-    globalSetup: ["test/bundle.ts"],
+    globalSetup: ["test/runner/bundle.ts"],
+    sequence: { sequencer: LongestFirst },
+    ...(process.env.SOJOURN_NO_SKIPS === "1" && { reporters: ["default", new FileReport()] }),
     projects: Object.entries(PROJECTS).map(([name, files]) => ({
       test: {
         name,
@@ -23,7 +26,7 @@ export default defineConfig({
         testTimeout: 200_000,
         hookTimeout: 200_000,
         expect: { poll: { timeout: 60_000 } },
-        setupFiles: ["test/last-words.ts"],
+        setupFiles: ["test/runner/cpu-time.ts", "test/runner/last-words.ts"],
       },
     })),
   },

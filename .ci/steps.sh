@@ -1,13 +1,15 @@
-# What `.ci/run` and `.ci/long` share. Both source this file in the checkout's top folder.
+# The functions of `.ci/run`. Source this file in the checkout's top folder.
 
 # Installs what the checks need; works on a Debian machine that has never seen the project.
 prepare() {
   if command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
-    # Real NBD clients and QEMU for the tests that are skipped by name where these are absent; what builds the guest.
+    # The programs without which a test is skipped, and those that build the guests.
     need=()
     for tool in nbdinfo:libnbd-bin qemu-io:qemu-utils fio:fio nbdkit:nbdkit lvmconfig:lvm2 \
       qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git openssl:openssl sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap \
-      nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping rpmbuild:rpm; do
+      nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping rpmbuild:rpm \
+      restic:restic strace:strace zsh:zsh fish:fish mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fincore:util-linux-extra \
+      systemd-analyze:systemd jq:jq fusermount3:fuse3; do
       command -v "${tool%%:*}" >/dev/null || need+=("${tool##*:}")
     done
     # A C library's headers are only recommended by gcc.
@@ -69,14 +71,9 @@ summarize() {
   echo
   printf '%s\n' "${summary[@]}"
   [ -z "$running" ] || echo " FAILED  $running"
-  [ ! -s "$SECOND_RUNS" ] || sed 's/^/needed a second run, which is a fault to look into: /' "$SECOND_RUNS"
   printf '%5d s  in all\n' "$SECONDS"
-  rm -f "$SECOND_RUNS"
 }
 
 summary=()
 running=
-# `.ci/long-tests.mjs` writes the names of the files that it ran again here.
-SECOND_RUNS=$(mktemp)
-export SECOND_RUNS
 trap summarize EXIT

@@ -1,7 +1,7 @@
 /**
- * `npm run unpack [libvirt]` unpacks QEMU, libvirt's newest schemas, and libvirt if it is named, into the project's
- * cache folder. The tests that need them are skipped without them. `npm run unpack modular` also builds libvirt's
- * modular daemons.
+ * `npm run unpack -- [libvirt] [modular] [xen] [all]` unpacks programs for tests and labs into the project's cache folder,
+ * and installs nothing. It always unpacks QEMU and libvirt's newest schemas. `modular` builds libvirt's modular daemons,
+ * and `xen` unpacks Xen's tools. A test that lacks its program is skipped.
  */
 
 import { messageOf } from "../protocol/errors.ts";
@@ -10,14 +10,18 @@ import { libvirtLacks } from "./libvirt/libvirt-hosts.ts";
 import { buildModularDaemons } from "./libvirt/modular-daemons.ts";
 import { unpackNewestSchemas } from "./libvirt/newest-schema.ts";
 import { guestParts } from "./qemu/qemu-cluster.ts";
+import { XEN_CACHE, xenPackages } from "./xen/packages.ts";
+
+const isNamed = (part: string): boolean => process.argv.includes(part) || process.argv.includes("all");
 
 await guestParts(console.log);
 // An old machine may lack the key with which Debian signs its unstable release.
 await unpackNewestSchemas().catch((error: unknown) =>
   console.log(`libvirt's newest schemas were not fetched: ${messageOf(error)}`),
 );
-if (process.argv.includes("modular")) await buildModularDaemons();
-if (process.argv.includes("libvirt") || process.argv.includes("modular")) {
+if (isNamed("xen")) await xenPackages(XEN_CACHE, console.log);
+if (isNamed("modular")) await buildModularDaemons();
+if (isNamed("libvirt") || isNamed("modular")) {
   await unpackLibvirt("12");
   const lack = libvirtLacks();
   if (lack !== undefined) console.log(`libvirt hosts cannot run here: there is no ${lack}`);

@@ -5,18 +5,18 @@ const POLL_MS = 25;
 const WAIT_MAX_MS = 120_000;
 
 /**
- * Calls `look` again and again, and returns its first result that is not undefined. Throws if there is none within
- * the time limit.
+ * Calls `look` again and again, and returns its first result that is neither undefined nor false. Throws if there is
+ * none within the time limit.
  */
 export async function until<T>(
   what: string,
-  look: () => T | undefined | Promise<T | undefined>,
+  look: () => T | false | undefined | Promise<T | false | undefined>,
   { timeoutMs = WAIT_MAX_MS, everyMs = POLL_MS }: { timeoutMs?: number; everyMs?: number } = {},
 ): Promise<T> {
   const deadline = performance.now() + timeoutMs;
   for (;;) {
     const found = await look();
-    if (found !== undefined) return found;
+    if (found !== undefined && found !== false) return found;
     if (performance.now() > deadline) throw new Error(`${what}: not within ${timeoutMs} ms`);
     await pause(everyMs);
   }

@@ -1,11 +1,11 @@
 /**
  * The tests that `npm test` leaves out to stay within 2.5 minutes on two cores: they run clusters, QEMUs or other
- * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them, and CI nearly all.
+ * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them, and so does CI.
  */
 export const LONG_TESTS = [
+  "test/e2e/*.test.ts",
   "test/simulation/points/points.test.ts",
   "test/simulation/maintain/maintain.test.ts",
-  "test/e2e/*.test.ts",
   "test/fuzz/*.test.ts",
   "test/interop/*.test.ts",
   "test/model/guard/*.test.ts",
@@ -59,26 +59,4 @@ export const LONG_TESTS = [
   "test/node/hypervisors/libvirt/{managed-domain,installed-domain}.test.ts",
   "test/node/api/http/http.test.ts",
   "test/node/network/mdns.test.ts",
-];
-
-/** Those of the long tests for which `.ci/run` has no time. `npm run test:all` runs them, and so does `npm run test:long`. */
-export const LONGEST_TESTS = [
-  "test/e2e/maintain.test.ts",
-  "test/e2e/damaged-copies.test.ts",
-  "test/e2e/check.test.ts",
-  "test/e2e/host-choice.test.ts",
-  "test/e2e/{sums,damaged-data-folder}.test.ts",
-  "test/e2e/{restart,qemu-conditions,domains,several-vms,typing-mistakes,layers-kept,seeding,ring,addresses}.test.ts",
-  "test/node/test-guest/wasm-hypervisor.test.ts",
-  "test/e2e/libvirt-{disks,replaced-disks,modular}.test.ts",
-  "test/e2e/damaged-backups.test.ts",
-  "test/e2e/network-health.test.ts",
-  "test/e2e/{trip,libvirt-trip}.test.ts",
-  "test/e2e/{joining,networks,undialable,busy-guests,qemu-adopted}.test.ts",
-  "test/e2e/{descriptors,far-reading,thin-link,forecast,long-copy,returning-memory}.test.ts",
-  "test/testnet/{tour,cluster,meters,growth,link-proxy}.test.ts",
-  "test/simulation/churn/*.test.ts",
-  "test/testnet/sites/sites.test.ts",
-  "test/interop/systemd.test.ts",
-  "test/page/{checks,cluster,failover,large,maintenance}.test.ts",
 ];

@@ -5,9 +5,9 @@
 
 import { chmodSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { buildPackage } from "../testnet/executable.ts";
+import { buildPackage } from "../../testnet/executable.ts";
 
-const ROOT = join(import.meta.dirname, "..");
+const ROOT = join(import.meta.dirname, "..", "..");
 
 export async function setup(): Promise<() => void> {
   mkdirSync(join(ROOT, ".cache"), { recursive: true });

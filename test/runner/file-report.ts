@@ -1,0 +1,50 @@
+/**
+ * The reporter of `.ci/run`. It prints each file's wall time and CPU time, and each skipped test with its reason. A skip that
+ * `allowed-skips.ts` does not list fails the run.
+ */
+
+import type { Reporter, TestCase, TestModule } from "vitest/node";
+import { ALLOWED_SKIPS } from "./allowed-skips.ts";
+
+export class FileReport implements Reporter {
+  onTestRunEnd(modules: readonly TestModule[]): void {
+    console.log(timeTable(modules));
+    for (const test of modules.flatMap((module) => [...module.children.allTests("skipped")])) {
+      const reason = allowedReason(test);
+      if (reason === undefined) process.exitCode = 1;
+      console.log(`skipped: ${test.module.relativeModuleId}: ${test.fullName}\n  ${reason ?? refusal(test)}`);
+    }
+  }
+}
+
+function timeTable(modules: readonly TestModule[]): string {
+  const rows = modules
+    .map((module) => {
+      const { collectDuration, duration } = module.diagnostic();
+      return {
+        name: module.relativeModuleId,
+        wall: (collectDuration + duration) / 1000,
+        cpu: module.meta().cpuSeconds ?? 0,
+      };
+    })
+    .sort((one, other) => other.wall - one.wall);
+  const sumOf = (column: "wall" | "cpu"): number => rows.reduce((sum, row) => sum + row[column], 0);
+  const cell = (seconds: number): string => seconds.toFixed(1).padStart(7);
+  return [
+    " WALL S   CPU S  FILE",
+    ...[...rows, { name: `all ${rows.length} files`, wall: sumOf("wall"), cpu: sumOf("cpu") }].map(
+      ({ name, wall, cpu }) => `${cell(wall)} ${cell(cpu)}  ${name}`,
+    ),
+  ].join("\n");
+}
+
+function allowedReason({ module, fullName }: TestCase): string | undefined {
+  return ALLOWED_SKIPS.find(({ file, name }) => file === module.relativeModuleId && fullName.includes(name))
+    ?.reason;
+}
+
+function refusal(test: TestCase): string {
+  const result = test.result();
+  const note = result.state === "skipped" ? result.note : undefined;
+  return `NOT ALLOWED by test/runner/allowed-skips.ts${note === undefined ? "" : `: ${note}`}`;
+}
