@@ -17,6 +17,7 @@ import { mkdir, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import { quietly } from "../../protocol/errors.ts";
+import { unlessMissing } from "../../storage/files/missing.ts";
 import { startTimeOf } from "../system/process-start.ts";
 import { badSpec, HypervisorError } from "./errors.ts";
 import type { DomainSpec } from "./hypervisor.ts";
@@ -205,10 +206,8 @@ export function lifeOf(pid: number): () => boolean {
   return () => born !== undefined && startTimeOf(pid) === born;
 }
 
+/** Returns undefined if the file is missing or damaged. Rejects if it is unreadable: its guest may still run. */
 async function readJson<T>(path: string, schema: z.ZodType<T>): Promise<T | undefined> {
-  try {
-    return schema.parse(JSON.parse(await readFile(path, "utf8")));
-  } catch {
-    return undefined;
-  }
+  const text = await readFile(path, "utf8").catch(unlessMissing);
+  return text === undefined ? undefined : quietly(() => schema.parse(JSON.parse(text)));
 }

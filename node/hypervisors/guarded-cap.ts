@@ -11,6 +11,8 @@ import { readFile, rm } from "node:fs/promises";
 import type { Socket } from "node:net";
 import { join } from "node:path";
 import type { z } from "zod";
+import { quietly } from "../../protocol/errors.ts";
+import { unlessMissing } from "../../storage/files/missing.ts";
 import { KeyedLock } from "../../storage/turns.ts";
 import { begun } from "../system/child-process.ts";
 import { replaceFile } from "../system/replace-file.ts";
@@ -113,12 +115,9 @@ export class GuardedCap<Note> implements CpuCap {
   async #find(id: string): Promise<Cap<Note> | undefined> {
     const known = this.#caps.get(id);
     if (known !== undefined) return known;
-    try {
-      return { note: this.#means.note.parse(JSON.parse(await readFile(this.#notePath(id), "utf8"))) };
-    } catch {
-      // The note does not exist. It is written atomically, so it cannot be partial.
-      return undefined;
-    }
+    const text = await readFile(this.#notePath(id), "utf8").catch(unlessMissing);
+    if (text === undefined) return undefined;
+    return quietly(() => ({ note: this.#means.note.parse(JSON.parse(text)) }));
   }
 
   #notePath(id: string): string {

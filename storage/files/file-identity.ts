@@ -145,8 +145,10 @@ export async function lastChangeOf(path: string): Promise<string> {
  * process, otherwise only those of its own user. Not a guarantee: a process may open the file a moment later.
  */
 export async function findOpenElsewhere(path: string): Promise<Opener[]> {
-  const info = await stat(path, { bigint: true }).catch((cause) => {
-    throw new StorageError({ code: "STORAGE_NOT_FOUND", path }, { cause });
+  const info = await stat(path, { bigint: true }).catch((cause: unknown) => {
+    throw errnoOf(cause) === "ENOENT"
+      ? new StorageError({ code: "STORAGE_NOT_FOUND", path }, { cause })
+      : storageErrorOf(cause, "open");
   });
   const loops = await loopDevicesOn(path);
   const nodes = new Set([nodeOf(info)]);
@@ -154,7 +156,8 @@ export async function findOpenElsewhere(path: string): Promise<Opener[]> {
   const openers: Opener[] = loops.map((loop) => ({ pid: 0, command: loop }));
   for await (const { pid, link } of filesOpenForWriting()) {
     if (openers.at(-1)?.pid === pid) continue;
-    // This call is asynchronous, because the file may be on a file system that hangs.
+    // This call is asynchronous, because the file may be on a file system that hangs. It fails if the process
+    // has closed the file, or if the file is on a broken file system, which ours is not.
     const found = await stat(link, { bigint: true }).catch(() => undefined);
     if (found !== undefined && nodes.has(nodeOf(found))) openers.push({ pid, command: await commandOf(pid) });
   }
@@ -266,6 +269,7 @@ async function loopDevicesOn(path: string): Promise<string[]> {
   for (const name of names.filter((candidate) => candidate.startsWith("loop"))) {
     const backing = readSysfs(`/sys/block/${name}/loop/backing_file`);
     if (backing === undefined || readSysfs(`/sys/block/${name}/ro`) !== "0") continue;
+    // If the backing file is deleted or out of reach, it is not the target, which was just found.
     const info = await stat(backing, { bigint: true }).catch(() => undefined);
     if (info !== undefined && nodeOf(info) === target) loops.push(`/dev/${name}`);
   }
@@ -306,5 +310,6 @@ function isWritableFile(link: string): boolean {
 }
 
 async function commandOf(pid: number): Promise<string> {
+  // The process may have ended. Its name is only for a message.
   return (await readFile(`/proc/${pid}/comm`, "utf8").catch(() => "?")).trim();
 }

@@ -36,6 +36,7 @@ export async function reservesOf(
 ): Promise<Reserve[]> {
   const reserves = new Map<number, Reserve>();
   for (const path of paths) {
+    // A disk that cannot be reached cannot fill its file system either.
     const info = await stat(path).catch(() => undefined);
     if (info === undefined || info.isBlockDevice() || reserves.has(info.dev)) continue;
     reserves.set(info.dev, {

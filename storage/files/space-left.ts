@@ -35,6 +35,7 @@ export async function shortagesOf({
   if (journalFree < JOURNAL_BYTES_MIN) shortages.push({ path: journal, freeBytes: journalFree });
   const growing = new Map<number, { path: string; growthBytes: number }>();
   for (const path of vbds) {
+    // This is only for a warning, which one unreadable disk must not hide.
     const found = await stat(path).catch(() => undefined);
     if (found === undefined || !found.isFile()) continue;
     const { growthBytes = 0 } = growing.get(found.dev) ?? {};
@@ -50,6 +51,7 @@ export async function shortagesOf({
 }
 
 async function freeBytesAt(path: string): Promise<number> {
+  // Unknown space is no shortage.
   const found = await statfs(path).catch(() => undefined);
   return found === undefined ? Infinity : found.bavail * found.bsize;
 }

@@ -8,6 +8,7 @@ import { open, rename, rm, stat, statfs } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { Turns } from "../turns.ts";
 import { linuxCalls } from "./linux.ts";
+import { unlessMissing } from "./missing.ts";
 
 const RESERVE_BYTES_MAX = 8 << 20;
 const RESERVE_BYTES_MIN = 64 << 10;
@@ -76,7 +77,7 @@ export class SpaceReserve implements Reserve {
 
   async #renew(): Promise<void> {
     const path = await this.#path();
-    const presentBytes = (await stat(path).catch(() => undefined))?.size ?? 0;
+    const presentBytes = (await stat(path).catch(unlessMissing))?.size ?? 0;
     const { bavail, bsize } = await statfs(this.#folder);
     // Take only half of the free space, because the database needs some too.
     const wantedBytes = Math.min(RESERVE_BYTES_MAX, Math.floor((bavail * bsize + presentBytes) / 2));

@@ -53,6 +53,7 @@ export class GuardSeal {
     const seal = await this.#read();
     if (seal === undefined) return this.write([]).then(() => false);
     if (seal === "damaged" || seal.sum !== sumOf(entries)) return true;
+    // A file that cannot be read proves nothing, so the records count as restored: the safe answer.
     const file = await stat(join(this.#folder, seal.file), { bigint: true }).catch(() => undefined);
     return file === undefined || ![file.birthtimeNs, file.ctimeNs].map(String).includes(seal.bornNs);
   }

@@ -77,7 +77,9 @@ export class LevelStore implements KeyValueStore {
    * METADATA_RECORDS_DROPPED, METADATA_FULL, METADATA_UNAVAILABLE.
    */
   static async open(folder: string, reserve: Reserve = NO_RESERVE): Promise<LevelStore> {
-    const damagedBytes = await damagedLogBytes(folder);
+    const damagedBytes = await damagedLogBytes(folder).catch((error: unknown) => {
+      throw metadataErrorOf(folder, error);
+    });
     const database = await openDatabase(folder).catch(async (error: unknown) => {
       if (!(error instanceof MetadataError) || error.code !== "METADATA_FULL") throw error;
       await reserve.free();

@@ -6,6 +6,7 @@
 import { open, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { crc32 } from "node:zlib";
+import { unlessMissing } from "../files/missing.ts";
 
 const SEAL = "SEAL";
 const LINE = /^(\d+\.log) (\d+) (\d+)\n/gm;
@@ -30,13 +31,16 @@ export async function sealLogs(folder: string): Promise<void> {
   }
 }
 
-/** Returns the original size of the logs damaged since the last close. Call this before opening the database. */
+/**
+ * Returns the original size of the logs damaged since the last close. Call this before opening the database. Rejects if
+ * the seal or a log cannot be read.
+ */
 export async function damagedLogBytes(folder: string): Promise<number> {
-  const text = await readFile(join(folder, SEAL), "latin1").catch(() => "");
+  const text = (await readFile(join(folder, SEAL), "latin1").catch(unlessMissing)) ?? "";
   let damaged = 0;
   for (const [, name, size, sum] of text.matchAll(LINE)) {
     // Skip a log that is gone: an earlier version may have replaced it without updating the seal.
-    const bytes = await readFile(join(folder, name!)).catch(() => undefined);
+    const bytes = await readFile(join(folder, name!)).catch(unlessMissing);
     if (bytes !== undefined && crc32(bytes.subarray(0, Number(size))) !== Number(sum))
       damaged += Number(size);
   }

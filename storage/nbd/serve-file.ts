@@ -33,6 +33,7 @@ export type ServedFile = {
 export async function serveFile(options: ServeFileOptions): Promise<ServedFile> {
   const { path, readOnly, exportName: name = "", isSecret = false, log } = options;
   if (!readOnly) await refuseInUse(path);
+  // After an error, opening the path as a file reports it.
   const isDevice = (await stat(path).catch(() => undefined))?.isBlockDevice() ?? false;
   const store = isDevice
     ? DeviceBlockStore.open(path, { readOnly })

@@ -22,6 +22,7 @@ import { isSameLineage } from "../../../protocol/lineage.ts";
 import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import type { Backup } from "../../contract/api.ts";
 import {
   type BackupList,
@@ -303,7 +304,7 @@ export class BackupFolder {
       if (list === undefined || list === "damaged" || list.next !== undefined || this.#images.size === 0)
         return;
       await this.#removeTemporary();
-      if (!list.vbds.some(({ file }) => existsSync(this.#pathOf(file))) && list.point === undefined)
+      if (!list.vbds.some(({ file }) => isPresent(this.#pathOf(file))) && list.point === undefined)
         await rm(this.#pathOf(LIST));
     } catch {
       // Ignore this error, so that the caller sees the one that ended the backup. The next backup deletes the rest.
@@ -316,13 +317,13 @@ export class BackupFolder {
     const { domain, name } = this.#list!;
     for (const image of this.#images.values()) await image.finish();
     for (const { from, to } of retired) {
-      if (existsSync(this.#pathOf(from))) await rename(this.#pathOf(from), this.#pathOf(to));
+      if (isPresent(this.#pathOf(from))) await rename(this.#pathOf(from), this.#pathOf(to));
       await rm(sumFilesOf(this.#pathOf(from))[0], { force: true });
     }
     const files: Record<string, FileSums> = {};
     for (const [file, { seal, checkFrom }] of Object.entries(sums?.files ?? {})) {
       const [present, next] = sumFilesOf(this.#pathOf(file));
-      if (existsSync(next)) await rename(next, present);
+      if (isPresent(next)) await rename(next, present);
       const fileBytes = this.#images.has(file) ? lstatSync(this.#pathOf(file)).size : undefined;
       files[file] = { seal, checkFrom, fileBytes };
     }
@@ -345,12 +346,12 @@ export class BackupFolder {
   #retired(former: BackupList): NextBackup["retired"] {
     const time = timeInName(former);
     return former.vbds
-      .filter(({ file }) => !this.#images.has(file) && existsSync(this.#pathOf(file)))
+      .filter(({ file }) => !this.#images.has(file) && isPresent(this.#pathOf(file)))
       .map(({ file: from }) => {
         const nameOf = (suffix: string): string =>
           from.replace(/\w+$/, `removed-${time}${suffix}.${formatOf(from)}`);
         let to = nameOf("");
-        for (let number = 2; existsSync(this.#pathOf(to)); number++) to = nameOf(`-${number}`);
+        for (let number = 2; isPresent(this.#pathOf(to)); number++) to = nameOf(`-${number}`);
         return { from, to };
       });
   }

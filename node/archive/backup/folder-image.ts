@@ -4,7 +4,7 @@
  * to it: not through a symbolic link, not if it has another hard link, and not if it belongs to another user.
  */
 
-import { closeSync, constants, existsSync, fstatSync, ftruncateSync, lstatSync } from "node:fs";
+import { closeSync, constants, fstatSync, ftruncateSync, lstatSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, byteRangeOf } from "../../../protocol/units.ts";
 import { type BlockStore, blocksCovered } from "../../../storage/blocks/block-store.ts";
@@ -13,6 +13,7 @@ import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
 import { openFile } from "../../../storage/files/byte-file.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
 import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
@@ -189,7 +190,7 @@ export class FolderImage {
   /** Updates the image to the next backup. Call `reserve` first. May be repeated after an interruption. */
   async finish(): Promise<void> {
     if (this.how === "changes") await this.#patch(this.#path, (image, changes) => changes.applyTo(image));
-    else if (existsSync(this.#newPath)) await rename(this.#newPath, this.#path);
+    else if (isPresent(this.#newPath)) await rename(this.#newPath, this.#path);
   }
 
   async removeTemporary(): Promise<void> {

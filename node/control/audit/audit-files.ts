@@ -1,9 +1,10 @@
 /** Stores the audit log: new lines go into one file, and full files are numbered and compressed. */
 
-import { type FileHandle, open, readdir, readFile, rename, rm, writeFile } from "node:fs/promises";
+import { type FileHandle, open, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { gunzip, gzip } from "node:zlib";
+import { namesIn, unlessMissing } from "../../../storage/files/missing.ts";
 
 /**
  * Size in bytes at which a file of the audit log is full. It is small, because the control process parses a whole
@@ -49,7 +50,7 @@ export class AuditFiles {
   }
 
   async *newestFirst(): AsyncGenerator<string> {
-    yield await readFile(this.#currentFile, "utf8").catch(() => "");
+    yield (await readFile(this.#currentFile, "utf8").catch(unlessMissing)) ?? "";
     for (const { names } of (await this.#fullFiles()).reverse()) yield await this.#textOf(names);
   }
 
@@ -71,7 +72,7 @@ export class AuditFiles {
   /** The full files, the oldest first. */
   async #fullFiles(): Promise<{ number: number; names: string[] }[]> {
     const byNumber = new Map<number, string[]>();
-    for (const name of (await readdir(this.#folder).catch(() => [])).sort()) {
+    for (const name of (await namesIn(this.#folder)).sort()) {
       const number = Number(/^audit-(\d{1,15})\.log(?:\.gz)?$/.exec(name)?.[1] ?? 0);
       if (number > 0) byNumber.set(number, [...(byNumber.get(number) ?? []), name]);
     }
@@ -83,12 +84,10 @@ export class AuditFiles {
    * uncompressed name comes first, because the compressed file may be incomplete.
    */
   async #textOf([name = ""]: readonly string[]): Promise<string> {
-    try {
-      const bytes = await readFile(join(this.#folder, name));
-      return String(name.endsWith(".gz") ? await promisify(gunzip)(bytes) : bytes);
-    } catch {
-      return "";
-    }
+    const bytes = await readFile(join(this.#folder, name)).catch(unlessMissing);
+    if (bytes === undefined || !name.endsWith(".gz")) return String(bytes ?? "");
+    // A damaged file must not hide the older ones.
+    return promisify(gunzip)(bytes).then(String, () => "");
   }
 }
 

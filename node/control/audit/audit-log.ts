@@ -52,6 +52,7 @@ export class AuditLog {
   /** Opens the log. If the daemon died while it made changes, records these changes with an unknown result. */
   async open(): Promise<void> {
     await mkdir(this.#folder, { recursive: true, mode: 0o700 }).catch(() => undefined);
+    // A broken audit folder must not keep the daemon from starting. The write below reports it.
     const text = await readFile(this.#unfinishedFile, "utf8").catch(() => "[]");
     this.#unfinishedText = text;
     for (const asked of unfinishedIn(text)) this.add({ ...asked, result: "unknown" });

@@ -44,6 +44,7 @@ export async function olderStateOf(
   const replica = isMine ? undefined : await metadata.replicas.get(domain, self);
   const generation = isMine ? record.generation : (replica?.generation ?? 0);
   const times = (await metadata.vbds.list(domain)).map(async ({ path }) => {
+    // The time is only for the message.
     const info = await stat(path).catch(() => undefined);
     return info?.isFile() ? info.mtimeMs : 0;
   });

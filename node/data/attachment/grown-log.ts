@@ -3,11 +3,12 @@
  * are zero in every copy. So they do not count as written, unlike the new blocks of a raw disk.
  */
 
-import { existsSync, renameSync, rmSync } from "node:fs";
+import { renameSync, rmSync } from "node:fs";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import { FdByteFile, syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import type { WritesSince } from "./writes-since.ts";
@@ -38,7 +39,7 @@ export async function growQcow2Log(
   { path, sizeBytes: oldBytes, dirtyLogPath }: Vbd,
   { sizeBytes, generation, bootId }: { sizeBytes: number; generation: Generation; bootId: string },
 ): Promise<void> {
-  if (sizeBytes === oldBytes || !existsSync(dirtyLogPath)) return;
+  if (sizeBytes === oldBytes || !isPresent(dirtyLogPath)) return;
   const [oldCount, blockCount] = [blockCountOf(oldBytes), blockCountOf(sizeBytes)];
   const file = FdByteFile.open(dirtyLogPath);
   const opened = await DirtyLog.open(file, { generation, bootId, blockCount: oldCount, owners: "any" });

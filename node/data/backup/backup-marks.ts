@@ -80,6 +80,7 @@ export class BackupMarks {
   /** Deletes the files of VMs that this host no longer has, and those that a killed daemon has half written. */
   start(): Promise<void> {
     return this.#turns.run(async () => {
+      // If the folder cannot be read, the next start cleans up.
       for (const name of await readdir(this.#folder).catch(() => []))
         if ((await this.#deps.metadata.domains.get(name)) === undefined)
           await rm(join(this.#folder, name), { force: true });

@@ -61,6 +61,7 @@ export class Backups implements BackupSide {
   /** Removes the sockets that a killed daemon has left. */
   async start(): Promise<void> {
     const { paths, marks } = this.#deps;
+    // If the folder cannot be read, the next start cleans up.
     for (const name of await readdir(paths.runDir).catch(() => []))
       if (SOCKET.test(name)) await rm(join(paths.runDir, name), { force: true });
     await marks.start();

@@ -1,9 +1,10 @@
 /** Says which files make up the backup in a folder, also while it is not merged into the images yet. */
 
-import { existsSync, lstatSync } from "node:fs";
+import { lstatSync } from "node:fs";
 import { join } from "node:path";
 import { layerName, layersOf, type UsedLayer } from "../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { type BackupList, type NextBackup, stampOf } from "./backup-list.ts";
@@ -49,7 +50,7 @@ export function imagesIn(folder: string, list: BackupList): (FolderFile & { disk
       file,
       disk,
       sizeBytes,
-      path: how === "new" && existsSync(newFile) ? newFile : join(folder, file),
+      path: how === "new" && isPresent(newFile) ? newFile : join(folder, file),
       bytesMin: baseBytes,
       sums: sumsOf(folder, list, file),
       ...(how === "changes" && { changes }),
@@ -63,7 +64,7 @@ export function layersIn(folder: string, list: BackupList): (FolderFile & { laye
   const layers = new Map(layersOf({ config }).map((layer) => [layerName(layer), layer]));
   return [...layers].flatMap(([file, layer]) => {
     const [path, sums] = [join(folder, file), sumsOf(folder, list, file)];
-    const isExpected = "disk" in layer || sums !== undefined || existsSync(path);
+    const isExpected = "disk" in layer || sums !== undefined || isPresent(path);
     return isExpected ? { file, path, layer, bytesMin: layer.sizeBytes, sums } : [];
   });
 }
@@ -76,7 +77,7 @@ export function openSums({ path, seal }: NonNullable<FolderFile["sums"]>): SumFi
 function sumsOf(folder: string, list: BackupList, file: string): FolderFile["sums"] {
   const seal = (list.next ?? list).sums?.files[file]?.seal;
   const [present, next] = sumFilesOf(join(folder, file));
-  return seal && { seal, path: list.next !== undefined && existsSync(next) ? next : present };
+  return seal && { seal, path: list.next !== undefined && isPresent(next) ? next : present };
 }
 
 /** Returns a file that an unfinished backup needs, and that is missing or shorter than it was. */
@@ -85,7 +86,7 @@ export function lostFileOf(folder: string, { vbds }: NextBackup): string | undef
     const image = join(folder, file);
     const [newFile, changesFile] = temporaryFilesOf(image);
     if (how === "new" && asWritten !== undefined && asWritten === stampOf(image)) continue;
-    if (how === "changes" && !existsSync(changesFile)) return changesFile;
+    if (how === "changes" && !isPresent(changesFile)) return changesFile;
     const base = how === "new" ? newFile : image;
     if ((lstatSync(base, { throwIfNoEntry: false })?.size ?? -1) < baseBytes) return base;
   }

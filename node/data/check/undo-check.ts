@@ -6,6 +6,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { linuxCalls } from "../../../storage/files/linux.ts";
+import { unlessMissing } from "../../../storage/files/missing.ts";
 import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import type { UndoLog } from "../../../storage/logs/undo-log.ts";
 import { SUM_UNKNOWN, sumsOf } from "../../../storage/sums/block-sum.ts";
@@ -87,7 +88,7 @@ async function damagedBlocks({ tally, onRead }: Pass, log: UndoLog): Promise<Blo
 
 /** A cached page would hide damage on the disk. */
 async function dropCached(path: string): Promise<void> {
-  const file = await open(path, "r").catch(() => undefined);
+  const file = await open(path, "r").catch(unlessMissing);
   if (file === undefined) return;
   try {
     await linuxCalls()?.dropCachedLater(file.fd, { offset: 0, length: (await file.stat()).size });

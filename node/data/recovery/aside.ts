@@ -3,9 +3,10 @@
  * "fenced"). Renames the disks, so that Sojourn no longer writes to them.
  */
 
-import { existsSync, readdirSync, statSync } from "node:fs";
+import { readdirSync, statSync } from "node:fs";
 import { rename } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
+import { isPresent } from "../../../storage/files/missing.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { DataDeps } from "../deps.ts";
 import { newFileOf } from "../domains/copies/arriving-places.ts";
@@ -28,14 +29,14 @@ export async function setAside(
   const files: string[] = [];
   const vbds = [];
   for (const { identity: _identity, ...vbd } of await domains.vbds.vbdsOf(known)) {
-    const isFile = existsSync(vbd.path) && statSync(vbd.path).isFile();
+    const isFile = isPresent(vbd.path) && statSync(vbd.path).isFile();
     const name = `${vbd.path}.aside-${known.generation}-`;
     const aside = isFile ? `${name}${now}` : (renamedBefore(name) ?? vbd.path);
     if (isFile) await rename(vbd.path, aside);
     files.push(aside);
     // A device cannot be renamed. It is kept because it is no longer used: a new copy of the VM gets a file of its own.
     const ownFile = newFileOf({ hypervisor: domains.hypervisor(known.hypervisor), paths }, known, vbd.name);
-    vbds.push({ ...vbd, path: existsSync(ownFile) ? `${ownFile}.${now}` : ownFile });
+    vbds.push({ ...vbd, path: isPresent(ownFile) ? `${ownFile}.${now}` : ownFile });
   }
   const reason = `another host took the VM over; this host's disks are kept as ${files.join(", ")}`;
   const entries = (await metadata.journal.list()).filter((entry) => entry.domain === known.id);
@@ -55,7 +56,7 @@ export async function setAside(
 /** Returns the file that an earlier, interrupted attempt renamed. */
 function renamedBefore(name: string): string | undefined {
   const folder = dirname(name);
-  if (!existsSync(folder)) return undefined;
+  if (!isPresent(folder)) return undefined;
   const found = readdirSync(folder).filter((each) => each.startsWith(basename(name)));
   return found.length === 0 ? undefined : join(folder, found.sort().at(-1)!);
 }

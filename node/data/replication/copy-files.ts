@@ -1,9 +1,9 @@
 /** Creates and enlarges the files of a replica that gets recovery points, and compares its disks with the VM's. */
 
 import { randomBytes } from "node:crypto";
-import { existsSync } from "node:fs";
 import { diskLayersOf } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -45,7 +45,7 @@ export async function prepareFiles(
       identity: undefined,
     };
     const known = { ...stored, path };
-    if (!existsSync(path)) {
+    if (!isPresent(path)) {
       // Store the record before creating the file: a file without a record would block the next attempt.
       if (found?.path !== path) await metadata.vbds.put(known, { sync: true });
       await createCopy(hypervisor, { ...known, sizeBytes });

@@ -4,11 +4,11 @@
  * keep the blocks that it overwrites. Older undo logs lead back to older points.
  */
 
-import { existsSync } from "node:fs";
 import type { DomainDescription, Point } from "../../../protocol/messages.ts";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { nameOfPoint, stateAt } from "../../../protocol/points/messages.ts";
 import type { HeldFile } from "../../../storage/files/held-file.ts";
+import { isMissing, isPresent } from "../../../storage/files/missing.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
@@ -94,7 +94,7 @@ export async function heldStates(
     return { domain, keep: 1, newest: { ...whole, atMs: whole.point?.atMs ?? label!.updatedAt }, older: [] };
   // A user or an earlier version may have deleted an undo log. Its state and all older ones are lost then.
   const lost = kept.older.findIndex(({ undo, logs }) =>
-    logs.some(({ vbd }) => !existsSync(paths.undoLog(domain, vbd, undo))),
+    logs.some(({ vbd }) => isMissing(paths.undoLog(domain, vbd, undo))),
   );
   return lost < 0 ? kept : { ...kept, older: kept.older.slice(0, lost) };
 }
@@ -129,7 +129,7 @@ async function everyFile(
   const files = await metadata.vbds.list(id);
   for (const [index, { name }] of vbds.entries()) {
     const file = files.find((vbd) => vbd.name === name);
-    if (file === undefined || !existsSync(file.path)) return false;
+    if (file === undefined || !isPresent(file.path)) return false;
     if (left === "unknown") continue;
     const identity = left === undefined ? file.identity : left[index];
     if (!(await holds({ ...file, ...(identity && { identity }) }))) return false;

@@ -1,7 +1,7 @@
 /** Finds out whether another program has written to a replica, which is then not its recovery point any more. */
 
-import { existsSync } from "node:fs";
 import { nameOfState } from "../../../protocol/points/kept.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import type { HeldState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -43,7 +43,7 @@ async function changedFile(
   let found: ForeignWrite | undefined;
   for (const [index, vbd] of (await domains.vbds.vbdsOf(known)).entries()) {
     const { path } = vbd;
-    if (!existsSync(path)) return { path, isWritten: true };
+    if (!isPresent(path)) return { path, isWritten: true };
     const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
     if (identity === undefined || (await seemsUnchanged({ ...vbd, identity }))) continue;
     // Leave damage to the sums, which name its blocks. A changed state would lose its sums, and be read unchecked.

@@ -8,7 +8,6 @@
  */
 
 import { randomUUID } from "node:crypto";
-import { existsSync } from "node:fs";
 import {
   isSameState,
   isSetBack,
@@ -16,6 +15,7 @@ import {
   OWN_END_KEPT_MS,
   wantedOf,
 } from "../../../protocol/points/kept.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import type { OpenUndoLogs } from "../../../storage/logs/open-undo-logs.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
@@ -276,7 +276,7 @@ export class KeptPoints {
    */
   async #forgetSums({ domain, name, sizeBytes }: VbdRecord, undo: string, sums: SumFile): Promise<void> {
     const file = this.#deps.paths.undoLog(domain, name, undo);
-    if (!existsSync(file)) return;
+    if (!isPresent(file)) return;
     const all = { start: 0, count: sums.blockCount };
     const blocks = await this.logs.with(file, sizeBytes, async (log) => log.blocks).catch(unlessDamaged);
     sums.forget(blocks ?? all);
@@ -287,8 +287,8 @@ export class KeptPoints {
   async #rollBack(vbd: VbdRecord & CopyFile, logName: string, sums: SumFile): Promise<void> {
     const { domain, name, sizeBytes } = vbd;
     const file = this.#deps.paths.undoLog(domain, name, logName);
-    const hasLog = existsSync(file);
-    if (!hasLog && !existsSync(vbd.path)) return;
+    const hasLog = isPresent(file);
+    if (!hasLog && !isPresent(vbd.path)) return;
     const store = openSummed(vbd, sums);
     try {
       const tellReaders = (): void => {

@@ -4,11 +4,11 @@
  * again: a point may have saved and overwritten the block meanwhile.
  */
 
-import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import { PointView } from "../../../storage/logs/point-view.ts";
@@ -131,7 +131,7 @@ export class Pin implements PinnedPoint {
       for (const [index, { name, sizeBytes }] of this.vbds.entries())
         for (const { undo, logs: counts } of chain) {
           const file = paths.undoLog(this.domain.id, name, undo);
-          if (!existsSync(file)) continue;
+          if (!isPresent(file)) continue;
           const shared = await logs.open(file, sizeBytes);
           opened[index]!.push(shared);
           shared.log.refuseFewer(counts.find(({ vbd }) => vbd === name)?.blocks ?? 0);

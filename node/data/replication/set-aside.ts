@@ -9,14 +9,14 @@
  */
 
 import { randomUUID } from "node:crypto";
-import { existsSync } from "node:fs";
-import { mkdir, readdir, readFile, rm } from "node:fs/promises";
+import { mkdir, readFile, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { PointsLost } from "../../../protocol/messages.ts";
 import { isSameState, nameOfState, OWN_END_KEPT_MS, preciousOf } from "../../../protocol/points/kept.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { isPresent, namesIn } from "../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { changedBlocks, sumsAtPoint } from "../../../storage/logs/point-view.ts";
 import {
@@ -269,7 +269,7 @@ export class SetAsidePoints {
     for (const domain of await this.#domains()) {
       await this.#lock.run(domain, async () => {
         for (const folder of await setAsideFolders(paths, domain))
-          if (!existsSync(join(folder, MANIFEST))) await removeFolder(folder);
+          if (!isPresent(join(folder, MANIFEST))) await removeFolder(folder);
         for (const shelf of await this.shelves(domain))
           if (shelf.untilMs <= clock.wallMs()) await this.#removeUnread(shelf);
       });
@@ -292,7 +292,7 @@ export class SetAsidePoints {
     if (lost.every((state) => safe.some((each) => isSameState(each, state)))) return undefined;
     const domain = (await metadata.domains.get(id))!;
     const files = await domains.vbds.filesOf(domain);
-    if (!files.every(({ path }) => existsSync(path))) return undefined;
+    if (!files.every(({ path }) => isPresent(path))) return undefined;
     const all = statesOf(live);
     // When ordinary points are set aside, include the newest point. If only this host's last state as owner is set
     // aside, store it as plain images without undo logs.
@@ -428,11 +428,11 @@ export function logIn(folder: string, vbd: string, undo: string): string {
 }
 
 function bytesIn(paths: readonly string[]): number {
-  return paths.reduce((sum, path) => sum + (existsSync(path) ? occupiedBytes(path) : 0), 0);
+  return paths.reduce((sum, path) => sum + (isPresent(path) ? occupiedBytes(path) : 0), 0);
 }
 
 async function bytesOfFolder(folder: string): Promise<number> {
-  return bytesIn((await readdir(folder).catch(() => [])).map((name) => join(folder, name)));
+  return bytesIn((await namesIn(folder)).map((name) => join(folder, name)));
 }
 
 async function removeFolder(folder: string): Promise<void> {

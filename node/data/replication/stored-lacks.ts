@@ -13,6 +13,7 @@ import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { Lack } from "../../../protocol/messages.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { type DomainRecord, PointName } from "../../../storage/metadata/records.ts";
 import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";
@@ -119,11 +120,11 @@ export class StoredLacks {
   async resume(): Promise<void> {
     const { paths, metadata, domains } = this.#deps;
     const saved = await read(paths.lacksAtStop, AtStop);
-    if (saved === undefined) return;
-    // The file lacks this process's writes, so no later daemon may find it.
+    if (!isPresent(paths.lacksAtStop)) return;
+    // The file lacks this process's writes, so no later daemon may find it, even if this one could not read it.
     await rm(paths.lacksAtStop);
     syncDirectoryOf(paths.lacksAtStop);
-    for (const { id, logs, ...stored } of saved.domains) {
+    for (const { id, logs, ...stored } of saved?.domains ?? []) {
       const record = await metadata.domains.get(id);
       if (record === undefined || this.#logsOf(record) !== logs) continue;
       const since = new WritesSince();
@@ -164,7 +165,7 @@ function encoded(disks: string, lacks: readonly Lack[]): Stored {
   return { disks, lacks: lacks.map((lack) => ({ ...lack, blocks: lack.blocks.map(encode) })) };
 }
 
-/** Returns undefined if the file is missing or damaged. */
+/** Returns undefined if the file is missing, damaged or unreadable. Without the sets, the disks are compared. */
 function read<T>(path: string, schema: z.ZodType<T>): Promise<T | undefined> {
   return readFile(path, "utf8")
     .then((text) => schema.parse(parseCheckedJson(text)))

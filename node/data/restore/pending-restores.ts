@@ -6,12 +6,13 @@
  * is to put the old files aside and the new ones in their places. Each of those steps may be repeated.
  */
 
-import { existsSync, statSync } from "node:fs";
-import { chmod, chown, mkdir, readdir, readFile, rename, rm } from "node:fs/promises";
+import { statSync } from "node:fs";
+import { chmod, chown, mkdir, readFile, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
+import { isPresent, namesIn } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -75,12 +76,12 @@ export class PendingRestores {
   }
 
   /**
-   * Finishes or undoes the restores that the last daemon has left. Call this before any VM's disks are opened. Never
-   * rejects.
+   * Finishes or undoes the restores that the last daemon has left. Call this before any VM's disks are opened. Rejects
+   * only if the restores cannot be listed: any VM might then have half of its disks replaced.
    */
   async settleAll(): Promise<void> {
     const { log } = this.#deps;
-    for (const name of (await readdir(this.#folder).catch(() => [])).toSorted()) {
+    for (const name of (await namesIn(this.#folder)).toSorted()) {
       const file = join(this.#folder, name);
       try {
         if (!name.endsWith(".json")) await rm(file, { force: true });
@@ -126,7 +127,7 @@ export class PendingRestores {
     }
     await rm(this.#fileOf(pending), { force: true });
     // Sync the removal: after the VM has started, its files must not be moved again.
-    if (existsSync(this.#folder)) syncDirectoryOf(this.#fileOf(pending));
+    if (isPresent(this.#folder)) syncDirectoryOf(this.#fileOf(pending));
     if (domains.unfinishedRestores.get(domain)?.stamp === stamp) domains.unfinishedRestores.delete(domain);
     return notes;
   }
@@ -152,7 +153,7 @@ export class PendingRestores {
   ): Promise<void> {
     const { domains, paths, self } = this.#deps;
     const used = vbds.flatMap(({ path, kept = [] }) => [path, ...kept.map((copy) => copy.path)]);
-    const unused = moves.filter(({ staged }) => existsSync(staged) && !used.includes(staged));
+    const unused = moves.filter(({ staged }) => isPresent(staged) && !used.includes(staged));
     // If an error has left the note behind, the VM may have run or migrated since. Then its files stay where they are.
     const isUntouched = switching === undefined || unused.length === moves.length;
     if (isUntouched) await removeReplaced(replacedFolder(paths, domain, stamp));
@@ -174,8 +175,8 @@ export class PendingRestores {
     const renames = switching!.renames;
     for (const { from, to } of renames) {
       // If this is repeated after a purge, `to` is gone, and `from` is the restored disk.
-      const isRestored = moves.some(({ staged, place }) => place === from && !existsSync(staged));
-      if (isRestored || existsSync(to) || !existsSync(from)) continue;
+      const isRestored = moves.some(({ staged, place }) => place === from && !isPresent(staged));
+      if (isRestored || isPresent(to) || !isPresent(from)) continue;
       await renameDurably(from, to).catch((error: unknown) =>
         notes.push(`the replaced disk stays in ${from}: ${messageOf(error)}`),
       );
@@ -206,11 +207,11 @@ export class PendingRestores {
     { staged, path, place, isFixed }: Move,
     former: string | undefined,
   ): Promise<void> {
-    if (vbd.path === staged && existsSync(staged)) {
+    if (vbd.path === staged && isPresent(staged)) {
       if (isFixed) await copyInto(place, staged);
-      else if (existsSync(place)) throw new Error("another file already has this path");
+      else if (isPresent(place)) throw new Error("another file already has this path");
       else {
-        if (former !== undefined && existsSync(former)) await copyPermissions(former, staged);
+        if (former !== undefined && isPresent(former)) await copyPermissions(former, staged);
         await renameDurably(staged, place);
       }
     }

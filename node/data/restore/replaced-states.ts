@@ -8,7 +8,7 @@
  * symbolic link to it. Base images are linked into the folder, so they take no more space.
  */
 
-import { existsSync, readdirSync, readlinkSync, realpathSync, statSync } from "node:fs";
+import { readdirSync, readlinkSync, realpathSync, statSync } from "node:fs";
 import { link, mkdir, rm, rmdir, symlink } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
@@ -16,6 +16,7 @@ import { diskLayersOf, formatOfLayerName, layerName } from "../../../protocol/la
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -60,11 +61,11 @@ export async function prepareReplaced(
   const { paths } = deps;
   const { id, name, generation, hypervisor, memoryBytes, config } = record;
   const folder = replacedFolder(paths, id, plan.stamp);
-  if (!vbds.some(({ path }) => existsSync(path))) return [];
+  if (!vbds.some(({ path }) => isPresent(path))) return [];
   await mkdir(folder, { recursive: true, mode: 0o700 });
   const renames: Rename[] = [];
   const images: BackupList["vbds"] = [];
-  for (const vbd of withFormats(record, vbds).filter(({ path }) => existsSync(path))) {
+  for (const vbd of withFormats(record, vbds).filter(({ path }) => isPresent(path))) {
     const file = `${vbd.name}.${vbd.isQcow2 ? "qcow2" : "raw"}`;
     const image = join(folder, file);
     const disk = plan.disks.find(({ present }) => present?.name === vbd.name);
@@ -123,7 +124,7 @@ export async function sumReplaced(
 
 /** Skips a lost layer, so that a restore can bring it back, and one that another disk has linked already. */
 async function linkLayer(layer: string, to: string): Promise<void> {
-  if (!existsSync(layer) || existsSync(to)) return;
+  if (!isPresent(layer) || isPresent(to)) return;
   // A hard link fails across file systems.
   await link(realpathSync(layer), to).catch(() => symlink(layer, to));
 }
@@ -189,12 +190,12 @@ export function replacedFolders(paths: HostPaths, domain: string): string[] {
  * Returns the files that belong to the state: those in the folder, and those that its restore has renamed elsewhere.
  */
 export function filesOfReplaced(folder: string): string[] {
-  const entries = existsSync(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
+  const entries = isPresent(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
   return entries.flatMap((entry) => {
     const path = join(folder, entry.name);
     if (!entry.isSymbolicLink()) return entry.isFile() ? [path] : [];
     const target = readlinkSync(path);
-    return target.endsWith(`.replaced-${basename(folder)}`) && existsSync(target) ? [target] : [];
+    return target.endsWith(`.replaced-${basename(folder)}`) && isPresent(target) ? [target] : [];
   });
 }
 
@@ -204,7 +205,7 @@ function isSharedLayer(file: string): boolean {
 }
 
 function namesIn(folder: string): string[] {
-  const entries = existsSync(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
+  const entries = isPresent(folder) ? readdirSync(folder, { withFileTypes: true }) : [];
   return entries
     .filter((entry) => entry.isDirectory())
     .map(({ name }) => name)

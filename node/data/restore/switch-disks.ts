@@ -6,7 +6,6 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
@@ -14,6 +13,7 @@ import { unsavedDisks, withUnsavedDisks } from "../../../protocol/unsaved-disks.
 import { syncPath } from "../../../storage/blocks/layer-file.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -64,7 +64,7 @@ export async function commitNew(deps: SwitchDeps, { plan, note }: Switch): Promi
 export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Switch): Promise<string[]> {
   const { metadata, domains, paths, clock, faults } = deps;
   const { record: before, vbds: present } = await closedAsPlanned(deps, plan);
-  const missing = present.filter(({ path }) => !existsSync(path)).map(({ name }) => name);
+  const missing = present.filter(({ path }) => !isPresent(path)).map(({ name }) => name);
   const unkept = [...new Set([...unsavedDisks(before), ...missing])];
   const renames = await prepareReplaced(deps, {
     plan,
@@ -130,7 +130,7 @@ async function closedAsPlanned(
     JSON.stringify(all.map(({ name, path }) => [name, path]));
   if (record.generation !== plan.record.generation || places(vbds) !== places(plan.before!.vbds))
     throw new Error("the VM has migrated, or its disks have changed, during the restore");
-  for (const { path } of vbds) if (existsSync(path)) await refuseOpenElsewhere(path);
+  for (const { path } of vbds) if (isPresent(path)) await refuseOpenElsewhere(path);
   return { record, vbds };
 }
 
@@ -192,7 +192,7 @@ async function logWrites(
 ): Promise<void> {
   const path = paths.dirtyLog(id, name);
   const options = { generation, bootId: domains.vbds.bootId, blockCount: blockCountOf(sizeBytes) };
-  const file = existsSync(path) ? FdByteFile.open(path) : FdByteFile.create(path);
+  const file = isPresent(path) ? FdByteFile.open(path) : FdByteFile.create(path);
   const opened = blocks && (await DirtyLog.open(file, options));
   const log = opened?.trusted
     ? opened.log

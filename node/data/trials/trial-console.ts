@@ -53,6 +53,7 @@ export class TrialConsole {
 
   /** Adds what is new in a log. The log may not exist yet, and is emptied when it gets long. */
   async read(path: string): Promise<void> {
+    // After any error, the next call reads on from the same offset.
     const log = await open(path).catch(() => undefined);
     if (log === undefined) return;
     try {

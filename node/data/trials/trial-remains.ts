@@ -10,6 +10,7 @@ import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { isMissing } from "../../../storage/files/missing.ts";
 import { DomainFolder, isAlive } from "../../hypervisors/domain-folder.ts";
 import { removeLogs } from "../../hypervisors/xen/trial-guest.ts";
 import { begun } from "../../system/child-process.ts";
@@ -96,10 +97,14 @@ export async function removeRemains(
   endOnXen: (guest: string) => Promise<boolean>,
 ): Promise<void> {
   const { runDir } = places;
+  // If the folder cannot be read, the next daemon cleans up.
   for (const name of await readdir(runDir).catch(() => [])) {
     const guest = MARKER.exec(name)?.[1];
     if (guest === undefined) continue;
-    const xenName = await readFile(join(runDir, name, XEN_NAME), "utf8").catch(() => "");
+    const xenFile = join(runDir, name, XEN_NAME);
+    // An unreadable name may be that of a guest that still runs. Leave its files to the next daemon.
+    const xenName = isMissing(xenFile) ? "" : await readFile(xenFile, "utf8").catch(() => undefined);
+    if (xenName === undefined) continue;
     if (xenName !== "") {
       if (!(await endOnXen(guest))) continue;
       await removeLogs(xenName);

@@ -7,7 +7,6 @@
  * new disk counts as written in the present generation (the VM's time on this host), and such a copy is compared.
  */
 
-import { existsSync } from "node:fs";
 import { copyFile, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
@@ -16,6 +15,7 @@ import { qcow2Names, withQcow2Names } from "../../../../protocol/qcow2-names.ts"
 import { blockCountOf } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -327,7 +327,7 @@ async function renamedFile(deps: ChangeDeps, vbd: VbdRecord, name: string): Prom
   const place = isOurs ? freePlace(join(folder, name), ".disk", vbd.path) : vbd.path;
   const moved = await moveFile(deps, vbd, place);
   const log = paths.dirtyLog(vbd.domain, vbd.name);
-  if (existsSync(log)) await copyFile(log, paths.dirtyLog(vbd.domain, name));
+  if (isPresent(log)) await copyFile(log, paths.dirtyLog(vbd.domain, name));
   return moved;
 }
 

@@ -5,10 +5,11 @@
  */
 
 import { existsSync, readFileSync } from "node:fs";
-import { readdir, rm } from "node:fs/promises";
+import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { namesIn } from "../../../../storage/files/missing.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
@@ -117,7 +118,7 @@ async function mayUseExports(domains: ReleaseDeps["domains"], record: DomainReco
 
 async function removeFormerNames(folder: string, vbds: readonly VbdRecord[]): Promise<void> {
   const kept = new Set(vbds.map(({ path }) => nodeOfPath(path)));
-  for (const name of await readdir(folder).catch(() => [])) {
+  for (const name of await namesIn(folder)) {
     const path = join(folder, name);
     if (kept.has(nodeOfPath(path))) await rm(path);
   }

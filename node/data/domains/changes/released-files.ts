@@ -1,11 +1,11 @@
 /** Moves the files of disks that no VM uses any more to a folder that Sojourn leaves alone. */
 
-import { existsSync } from "node:fs";
 import { link, mkdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { domainNameOrId } from "../../../../protocol/names.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 
@@ -33,7 +33,7 @@ export function freePlace(wanted: string, ending: string, from: string): string 
 }
 
 function isOther(place: string, from: string): boolean {
-  return existsSync(place) && nodeOfPath(place) !== nodeOfPath(from);
+  return isPresent(place) && nodeOfPath(place) !== nodeOfPath(from);
 }
 
 /**

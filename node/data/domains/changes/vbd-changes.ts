@@ -1,8 +1,8 @@
 /** Finds out what a request of `sojourn set` means for each disk of the VM. Changes nothing. */
 
-import { existsSync } from "node:fs";
 import { toType } from "../../../../protocol/command-text.ts";
 import { VBDS_MAX } from "../../../../protocol/limits.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import type { SetParams, VbdRequest } from "../../../contract/api.ts";
@@ -100,5 +100,5 @@ function refuseTaken({ id, name: domain, vbds, known, paths }: Domain, name: str
       `${former.path} is an older replica of a disk ${name} that ${domain} had: ${toType`sojourn purge ${domain}`} deletes it, with the VM's other left-over files; or choose another name`,
     );
   const path = paths.vbdFile(id, name);
-  if (existsSync(path)) throw usage(`${path} is there already: move it away, or choose another name`);
+  if (isPresent(path)) throw usage(`${path} is there already: move it away, or choose another name`);
 }

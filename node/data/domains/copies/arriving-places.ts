@@ -3,11 +3,11 @@
  * the host's settings name a store for that; every other disk gets a file.
  */
 
-import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import type { DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -35,12 +35,12 @@ export async function placeOf(
   const { hypervisor } = host;
   if (known !== undefined) {
     // Do not reuse the path of a device that is gone: a file created in /dev would be stored in the host's memory.
-    const isLostDevice = /^\/dev\/(?!shm\/)/.test(known) && !existsSync(known);
+    const isLostDevice = /^\/dev\/(?!shm\/)/.test(known) && !isPresent(known);
     if (!isLostDevice || storeOf([hypervisor], { domain: domain.id, name, path: known })) return known;
   }
   const file = newFileOf(host, domain, name);
   const store = hypervisor.volumes;
-  if (store === undefined || qcow2Names(domain).includes(name) || existsSync(file)) return file;
+  if (store === undefined || qcow2Names(domain).includes(name) || isPresent(file)) return file;
   const { unitBytes, names } = await store.state();
   const volume = volumeNameOf(domain.id, name);
   // Use a file if the volume's size would be rounded up, which the guest would see. Also use one if the volume exists
@@ -81,7 +81,7 @@ export async function refuseFullStore(
   const volumes = copies.filter((copy) => isOwnVolume([hypervisor], copy));
   if (store === undefined || volumes.length === 0) return { fileBytesMax: Infinity };
   const sizeOf = (some: typeof copies): number => some.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
-  const newBytes = sizeOf(volumes.filter(({ path }) => !existsSync(path)));
+  const newBytes = sizeOf(volumes.filter(({ path }) => !isPresent(path)));
   const fileBytesMax = sizeOf(copies) - sizeOf(volumes);
   if (newBytes === 0) return { fileBytesMax };
   const { freeBytes, isThin } = await store.state();

@@ -4,7 +4,7 @@
  * (architecture.md rule 7).
  */
 
-import { existsSync, statSync } from "node:fs";
+import { statSync } from "node:fs";
 import { dirname } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import type { CopyAtDestination, DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
@@ -12,6 +12,7 @@ import { isPlainName } from "../../../../protocol/names.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../../protocol/recovery.ts";
 import type { Generation } from "../../../../protocol/units.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -113,7 +114,7 @@ async function examineFiles(
     places.map(({ vbd, path }) => ({ ...vbd, domain: domain.id, path })),
     { hostName, dataBytes: bytesNeeded },
   );
-  const present = places.filter(({ path }) => existsSync(path));
+  const present = places.filter(({ path }) => isPresent(path));
   // True if this host may have a complete copy of the disk. If the VM's first migration to this host was aborted, its
   // copy was never complete, and any source may overwrite it without a proof.
   const isWhole = ({ record }: Place): boolean =>
@@ -226,7 +227,7 @@ async function examineCopy(
     repairsEnds: boolean;
   },
 ): Promise<CopyAtDestination> {
-  if (!existsSync(path)) return { kind: "none" };
+  if (!isPresent(path)) return { kind: "none" };
   refuseOtherSize(path, {
     domain,
     vbd,

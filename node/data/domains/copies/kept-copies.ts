@@ -6,8 +6,8 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
 
@@ -52,9 +52,9 @@ export function besideKept(
 
 /** Returns `wanted`, or if that exists, the first free path with a number from `number` on after it. */
 export function freePath(wanted: string, number: number): string {
-  if (!existsSync(wanted)) return wanted;
+  if (!isPresent(wanted)) return wanted;
   const path = `${wanted}.${number}`;
-  return existsSync(path) ? freePath(wanted, number + 1) : path;
+  return isPresent(path) ? freePath(wanted, number + 1) : path;
 }
 
 /**

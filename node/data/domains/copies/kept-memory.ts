@@ -93,6 +93,7 @@ export class KeptMemory {
   async shrink(bytesMax = this.#deps.bytesMax): Promise<void> {
     const files: { path: string; bytes: number; keptAt: number }[] = [];
     for (const path of (await this.#domains()).map((domain) => this.#deps.paths.keptMemory(domain))) {
+      // Kept memory only saves time, so a file that cannot be read waits for the next call.
       const info = await stat(path).catch(() => undefined);
       if (info !== undefined) files.push({ path, bytes: spaceOfFile(info), keptAt: info.mtimeMs });
     }
@@ -126,6 +127,7 @@ export class KeptMemory {
   }
 
   async #domains(): Promise<string[]> {
+    // If the folder cannot be read, nothing is deleted this time.
     return readdir(this.#deps.paths.vbds).catch(() => []);
   }
 

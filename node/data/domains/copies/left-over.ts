@@ -7,6 +7,7 @@
 import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { dirname } from "node:path";
+import { isMissing } from "../../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -84,7 +85,7 @@ export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promis
     for (const copy of kept) {
       const { path } = copy;
       if (isOwnCopy(deps, vbd, copy)) await removeCopy(deps.hypervisors.values(), { ...vbd, path });
-      else if (existsSync(path)) left.push(path);
+      else if (!isMissing(path)) left.push(path);
     }
     if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
   }
@@ -105,7 +106,7 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
     const isUnused = present.every((disk) => disk.path !== path);
     if (isUnused && isOwnFile(deps, { domain: id, name, path }))
       await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
-    else if (isUnused && existsSync(path)) left.push(path);
+    else if (isUnused && !isMissing(path)) left.push(path);
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
       await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });

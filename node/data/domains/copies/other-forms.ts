@@ -10,7 +10,7 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { existsSync, statSync } from "node:fs";
+import { statSync } from "node:fs";
 import { open, rm } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { baseNameOf, diskLayersOf, formatOfLayerName, layerName } from "../../../../protocol/layers.ts";
@@ -18,6 +18,7 @@ import type { DomainDescription, VbdDescription } from "../../../../protocol/mes
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isZero } from "../../../../storage/blocks/digests.ts";
 import { piecesOf } from "../../../../storage/blocks/layer-file.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -39,7 +40,7 @@ export async function disksOfOtherForm(host: Host, domain: DomainDescription): P
   return domain.vbds.filter(({ name, sizeBytes }) => {
     const copy = copies.find((each) => each.name === name);
     // A file may exist without a record, if a disk of this name was detached on this host.
-    if (copy === undefined) return existsSync(newFileOf(host, domain, name));
+    if (copy === undefined) return isPresent(newFileOf(host, domain, name));
     const isOther = known.vbds.some((vbd) => vbd.name === name)
       ? formOf(known, name) !== formOf(domain, name)
       : !isOurs(host, copy) || (qcow2Names(domain).includes(name) && isDevice(copy.path));
@@ -66,7 +67,7 @@ export async function fileAtDepth(
     })),
   ];
   const file = chain.toReversed()[depth];
-  return file?.format === format && existsSync(file.path) ? file.path : undefined;
+  return file?.format === format && isPresent(file.path) ? file.path : undefined;
 }
 
 /**
@@ -86,7 +87,7 @@ export async function nextCopy(
   const file = { domain: id, path, sizeBytes, exportToken: randomBytes(16).toString("hex") };
   const next = { ...file, name, ...(kept && { kept }) };
   const origin = formOf(domain, name);
-  if (begun?.origin === origin && existsSync(path) && sizeOfPath(path) === sizeBytes) return next;
+  if (begun?.origin === origin && isPresent(path) && sizeOfPath(path) === sizeBytes) return next;
   await rm(path, { force: true });
   const wanted = { disk: name, depth: diskLayersOf(domain, name).length, format: formatOf(domain, name) };
   const similar = await fileAtDepth(metadata, (await metadata.domains.get(id))!, wanted);

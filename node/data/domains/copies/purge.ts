@@ -1,8 +1,8 @@
 /** Removes what this host keeps of a VM, except for files that Sojourn did not create. */
 
-import { existsSync } from "node:fs";
-import { readdir, rm } from "node:fs/promises";
+import { rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
+import { isMissing, namesIn, unlessMissing } from "../../../../storage/files/missing.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
@@ -59,8 +59,8 @@ export async function removeDomain(
   for (const { name, path, kept = [] } of await metadata.vbds.list(id)) {
     if (isOwnFile(deps, { domain: id, name, path }) && !spared.includes(path))
       await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
-    else if (existsSync(path)) left.push(path);
-    left.push(...kept.map((copy) => copy.path).filter((copy) => existsSync(copy)));
+    else if (!isMissing(path)) left.push(path);
+    left.push(...kept.map((copy) => copy.path).filter((copy) => !isMissing(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
   const ofReplicas = [paths.acceptedSettings(id), paths.replicaChoices(id), paths.lacks(id)];
@@ -68,11 +68,11 @@ export async function removeDomain(
     await rm(file, { force: true });
   await removeUndoLogs(paths, id);
   // Find the sum files by their names, because an earlier release removes a disk without them.
-  for (const name of await readdir(folder).catch(() => []))
+  for (const name of await namesIn(folder))
     if (name.endsWith(".sums")) await rm(join(folder, name), { force: true });
   for (const points of await setAsideFolders(paths, id)) await rm(points, { recursive: true, force: true });
-  const aside = await readdir(folder).catch(() => []);
-  if (aside.length === 0) await rm(folder, { recursive: true, force: true });
+  const aside = await namesIn(folder);
+  if (aside.length === 0) await rmdir(folder).catch(unlessMissing);
   await metadata.domains.remove(id, { sync: true });
   return [...new Set([...left, ...aside.map((name) => join(folder, name))])];
 }

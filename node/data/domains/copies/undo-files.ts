@@ -1,8 +1,9 @@
 /** Deletes undo logs: the files that keep the blocks which points have overwritten in this host's copies. */
 
-import { readdir, rm } from "node:fs/promises";
+import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { StorageError } from "../../../../storage/errors.ts";
+import { namesIn } from "../../../../storage/files/missing.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 
 /** Deletes the undo logs of the VM's disks, except those with one of these names. */
@@ -12,7 +13,7 @@ export async function removeUndoLogs(
   except: readonly string[] = [],
 ): Promise<void> {
   const folder = paths.domainFolder(domain);
-  for (const name of await readdir(folder).catch(() => [])) {
+  for (const name of await namesIn(folder)) {
     const end = /\.undo-([0-9a-f-]+)$/.exec(name)?.[1];
     if (end !== undefined && !except.includes(end)) await rm(join(folder, name), { force: true });
   }
@@ -29,7 +30,7 @@ export async function setAsideFolders(
   const folder = paths.domainFolder(domain);
   // Match the whole name, so that the files of a disk whose name has the same prefix are not listed.
   const pattern = new RegExp(`^${SET_ASIDE_PREFIX}[0-9a-f-]{36}$`);
-  const names = await readdir(folder).catch(() => []);
+  const names = await namesIn(folder);
   return names.filter((name) => pattern.test(name)).map((name) => join(folder, name));
 }
 

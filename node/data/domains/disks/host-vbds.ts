@@ -15,6 +15,7 @@ import { readLayout } from "../../../../storage/blocks/qcow2-layout.ts";
 import { currentBootId } from "../../../../storage/files/boot-id.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { type HeldFile, usedPath } from "../../../../storage/files/held-file.ts";
+import { isMissing, isPresent } from "../../../../storage/files/missing.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
 import { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -165,7 +166,7 @@ export class HostVbds {
     const isManaged = hypervisor.manager !== undefined;
     const doubts = await Promise.all(
       withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
-        if (!existsSync(vbd.path)) return "it was deleted";
+        if (isMissing(vbd.path)) return "it was deleted";
         // libvirt's QEMU opens an image before we can move it to our exports, so we miss what it writes then.
         const isMissed = isManaged && vbd.isQcow2 && readLayout(vbd.path)?.isWrittenAtOpen;
         return (await changeOf(vbd)) ?? (isMissed ? "QEMU writes to this image when it opens it" : undefined);
@@ -336,7 +337,7 @@ export class HostVbds {
         blockCount: blockCountOf(sizeBytes),
       };
       if (await isLogOf(path, options)) continue;
-      const file = existsSync(path) ? FdByteFile.open(path) : FdByteFile.create(path);
+      const file = isPresent(path) ? FdByteFile.open(path) : FdByteFile.create(path);
       await (await DirtyLog.create(file, options)).close({ clean: true });
     }
   }

@@ -4,12 +4,12 @@
  * file, so that the file always has room for all that its guest can write.
  */
 
-import { existsSync } from "node:fs";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { toType } from "../../../../protocol/command-text.ts";
 import { VBD_SIZE_BYTES_MAX } from "../../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
@@ -120,7 +120,7 @@ async function markShortEnd(
   { record, paths, bootId }: { record: DomainRecord; paths: HostPaths; bootId: string },
 ): Promise<void> {
   const path = paths.dirtyLog(record.id, name);
-  if (sizeBytes % BLOCK_SIZE_BYTES === 0 || !existsSync(path)) return;
+  if (sizeBytes % BLOCK_SIZE_BYTES === 0 || !isPresent(path)) return;
   const blockCount = blockCountOf(sizeBytes);
   const file = FdByteFile.open(path);
   const opened = await DirtyLog.open(file, {

@@ -13,6 +13,7 @@ import {
   isUncountedAndAlike,
 } from "../../../../storage/files/file-identity.ts";
 import type { HeldFile } from "../../../../storage/files/held-file.ts";
+import { unlessMissing } from "../../../../storage/files/missing.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 
 /**
@@ -94,7 +95,7 @@ export async function isUnwritten({ path, identity }: VbdRecord): Promise<boolea
 /** Like `wasWritten`, but ignores the sampled blocks, which damage changes too. Reads nothing of a file. */
 export async function showsWrite({ path, identity }: VbdRecord): Promise<boolean> {
   const before = identity as unknown as FileIdentity | undefined;
-  const stats = await stat(path, { bigint: true }).catch(() => undefined);
+  const stats = await stat(path, { bigint: true }).catch(unlessMissing);
   if (before === undefined || stats === undefined) return true;
   if (stats.isFile()) return String(stats.mtimeNs) !== before.mtimeNs;
   const after = { ...(await asFarAs(before, path)), spotHashes: before.spotHashes };

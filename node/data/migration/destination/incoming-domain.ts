@@ -4,7 +4,6 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { DomainDescription, MigrationId, SyncChoice, VbdIndex } from "../../../../protocol/messages.ts";
@@ -12,6 +11,7 @@ import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { isOffState, type TravellingState } from "../../../../protocol/travelling-state.ts";
 import { byteRangeOf, type Generation } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
+import { isPresent } from "../../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -132,13 +132,13 @@ export class DomainReception {
       const known = await metadata.vbds.get(domain.id, name);
       const newFile = newFileOf({ hypervisor, paths }, domain, name);
       const path = await placeOf({ hypervisor, paths }, domain, { name, sizeBytes, known: known?.path });
-      if (this.doubt !== undefined && existsSync(path)) {
+      if (this.doubt !== undefined && isPresent(path)) {
         const vbd = { domain: domain.id, name, path, sizeBytes };
         vbds.push(besideKept(newFile, known, { ...vbd, ...(await this.#reasonToKeep(this.doubt)) }));
         continue;
       }
       // The disk has grown since this copy was made. The source sends the new blocks too.
-      if (existsSync(path) && sizeOfPath(path) < sizeBytes) enlarge(path, sizeBytes);
+      if (isPresent(path) && sizeOfPath(path) < sizeBytes) enlarge(path, sizeBytes);
       const exportToken = known?.exportToken ?? randomBytes(16).toString("hex");
       const { origin, kept } = known ?? {};
       const facts = { ...(origin && { origin }), ...(kept && { kept }) };
@@ -147,7 +147,7 @@ export class DomainReception {
     // Store no file identity yet: these files are half written, and after a crash must not be taken for a replica.
     await metadata.journal.commit({ vbds, sums: await sums.atRest([]) });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
-    const created = vbds.filter(({ path }) => !existsSync(path));
+    const created = vbds.filter(({ path }) => !isPresent(path));
     for (const vbd of created) await createCopy(hypervisor, vbd);
     this.#sumFiles = vbds.map((vbd) => sums.of(vbd, { isNew: created.includes(vbd) }));
     this.trusted = vbds
@@ -319,7 +319,7 @@ export class DomainReception {
     await Promise.all(
       domain.vbds.map(async ({ name }, vbd) => {
         const path = paths.presenceLog(domain.id, name);
-        const file = existsSync(path) ? FdByteFile.open(path) : FdByteFile.create(path);
+        const file = isPresent(path) ? FdByteFile.open(path) : FdByteFile.create(path);
         const presence = await PresenceLog.create(file, {
           generation: generation + 1,
           migration,
