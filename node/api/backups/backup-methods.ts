@@ -68,7 +68,7 @@ function baseOf(since: string): Pick<BackupRequest, "since" | "sinceAtMs"> {
   return Number.isNaN(sinceAtMs) ? { since } : { since: name, sinceAtMs };
 }
 
-function backupOf({ atMs, vbds, layers, ...served }: ServedPoint): Backup {
+export function backupOf({ atMs, vbds, layers, ...served }: ServedPoint): Backup {
   const socket = encodeURIComponent(served.socketPath).replaceAll("%2F", "/");
   const uriOf = (name: string): string => `nbd+unix:///${name}?socket=${socket}`;
   return {

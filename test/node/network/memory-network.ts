@@ -31,6 +31,11 @@ export class MemoryHub {
     return host;
   }
 
+  /** Frees the host's name for its next process. Its connections stay as they are. */
+  leave(name: HostId): void {
+    this.#hosts.delete(name);
+  }
+
   at(name: string): MemoryNetwork | undefined {
     return this.#hosts.get(name);
   }

@@ -32,7 +32,7 @@ async function killAt(wanted: string, nth = 1): Promise<void> {
   });
   const sent = hosts.send();
   await killed;
-  await hosts.alpha.network.stop();
+  hosts.cutLink();
   await expect(sent).rejects.toThrow();
 }
 

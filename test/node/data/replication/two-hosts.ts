@@ -1,146 +1,37 @@
 /**
  * Two hosts in one process, for tests of points: alpha has the domain, beta keeps the copy. Files, domains, NBD attachments
  * and messages are the real ones; the network and the metadata are in memory. There is no guest: a test writes to the
- * domain's disks in its place.
+ * domain's disks in its place. A test sends each point itself; `data-hosts.ts` has hosts that run by themselves.
  */
 
-import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { cpSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../node/config/host-paths.ts";
-import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
+import { makeDomainFolder } from "../../../../node/config/host-paths.ts";
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
-import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
-import { Freezer } from "../../../../node/data/quiesce/freezer.ts";
-import { IncomingPoints } from "../../../../node/data/replication/incoming-points.ts";
+import type { IncomingPoints } from "../../../../node/data/replication/incoming-points.ts";
 import { LackingCopies } from "../../../../node/data/replication/lacking-copies.ts";
 import { OutgoingPoint } from "../../../../node/data/replication/outgoing-point.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
-import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
-import { type FaultPoint, FaultPoints } from "../../../../node/errors/fault-points.ts";
-import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
-import { NO_LOG } from "../../../../node/system/log.ts";
-import { SpareCores } from "../../../../node/system/spare-cores.ts";
-import { WasmHypervisor } from "../../../../node/test-guest/wasm-hypervisor.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
-import type { WriteOperation } from "../../../../storage/metadata/key-value-store.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../../storage/metadata/records.ts";
-import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
-import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
-import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
+import { type MemoryConnection, MemoryHub } from "../../network/memory-network.ts";
+import { type Contents, HostProcess, type ProcessOptions, type Step } from "../host-process.ts";
 
 export const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
 const SIZE_BYTES = 64 * BLOCK_SIZE_BYTES;
 const VBDS = ["root", "data"];
 
 /** What a host has on disk at one instant, as the next daemon finds it after a kill. */
-export type Snapshot = { at: Step; contents: ReturnType<MemoryStore["durable"]>; folder: string };
+export type Snapshot = { at: Step; contents: Contents; folder: string };
 
-type Step = FaultPoint | "journal";
-
-/** The steps of a host's daemon: fault points, and writes to the journal. */
-class Steps {
-  /** Called before each step. If it returns "kill", the daemon does nothing any more. */
-  on: (step: Step) => "kill" | undefined = () => undefined;
-  #isDead = false;
-
-  /** Returns a promise that never resolves if the daemon is dead. */
-  reach(step: Step): Promise<never> | undefined {
-    this.#isDead ||= this.on(step) === "kill";
-    return this.#isDead ? new Promise(() => undefined) : undefined;
-  }
-}
-
-class WatchedStore extends MemoryStore {
-  readonly #steps: Steps;
-
-  constructor(steps: Steps, contents: Snapshot["contents"] | undefined) {
-    super(contents);
-    this.#steps = steps;
-  }
-
-  override async write(operations: readonly WriteOperation[], durability: { sync: boolean }): Promise<void> {
-    await this.#steps.reach("journal");
-    await super.write(operations, durability);
-  }
-}
-
-class WatchedFaults extends FaultPoints {
-  readonly #steps: Steps;
-
-  constructor(steps: Steps) {
-    super({ enabled: true });
-    this.#steps = steps;
-  }
-
-  override point(name: FaultPoint): Promise<void> | undefined {
-    return this.#steps.reach(name);
-  }
-}
-
-export class PointHost {
-  readonly name: string;
-  readonly paths: HostPaths;
-  readonly store: WatchedStore;
-  readonly metadata: MemoryMetadata;
-  readonly domains: HostDomains;
-  readonly steps = new Steps();
-  /** Tests change these, to make the disk seem full. */
-  readonly limits = { freeBytesMin: 1, checkMemory: false };
-  network!: MemoryNetwork;
-  /** Called when a VM's record has changed. */
-  onChange: (domain: string) => void = () => {};
-
-  constructor(name: string, { dataDir, contents }: { dataDir: string; contents?: Snapshot["contents"] }) {
-    this.name = name;
-    this.paths = hostPaths(dataDir);
-    mkdirSync(this.paths.vbds, { recursive: true });
-    this.store = new WatchedStore(this.steps, contents);
-    this.metadata = new MemoryMetadata(this.store);
-    const { runDir } = this.paths;
-    this.domains = new HostDomains({
-      self: name,
-      hostName: name,
-      paths: this.paths,
-      metadata: this.metadata,
-      clock: systemClock,
-      exports: new ExportRegistry(),
-      hypervisors: new Map([["wasm", new WasmHypervisor({ runDir })]]),
-      attach: (_domain, options) => NbdAttachment.open(options),
-      log: NO_LOG,
-      changed: (domain) => this.onChange(domain),
-    });
-  }
-
-  get parts() {
-    const { name, paths, metadata, domains, network, limits } = this;
-    const faults = new WatchedFaults(this.steps);
-    return {
-      self: name,
-      hostName: name,
-      paths,
-      metadata,
-      domains,
-      faults,
-      network,
-      clock: systemClock,
-      log: NO_LOG,
-      room: new ReceptionRoom({ hostName: name, paths, limits }),
-      control: { doubtOfArrival: async () => undefined, isPointLost: async () => false },
-      cores: new SpareCores(systemClock),
-      link: { stallTimeoutMs: 60_000 },
-      freezer: new Freezer({
-        metadata,
-        log: NO_LOG,
-        faults,
-        runDir: paths.runDir,
-        libvirt: new Libvirt(paths.runDir),
-      }),
-      addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
-      nameOf: async (host: string) => host,
-    };
+/** A host whose parts are built but not started, so that a test can take each step itself. */
+export class PointHost extends HostProcess {
+  constructor(name: string, options: Pick<ProcessOptions, "dataDir" | "hub" | "contents">) {
+    const settings = { migration: { stallTimeoutMs: 60_000 } };
+    super(name, { ...options, settings, guests: "wasm" });
   }
 
   /** The contents of the domain's disks. */
@@ -151,16 +42,17 @@ export class PointHost {
 
 export class TwoHosts {
   readonly folder = mkdtempSync(join(tmpdir(), "sj-points-"));
-  readonly alpha = new PointHost("alpha", { dataDir: join(this.folder, "alpha") });
+  readonly #hub = new MemoryHub();
+  readonly alpha = this.#host("alpha");
   beta!: PointHost;
   points!: IncomingPoints;
   copies!: LackingCopies;
   protection: ReplicationRecord = { domain: ID, host: "beta", everyMs: 60_000 };
-  #hub!: MemoryHub;
   #snapshots = 0;
   #number = 0;
 
   async start({ sizeBytes = SIZE_BYTES } = {}): Promise<void> {
+    await this.alpha.network.start();
     await this.startBeta();
     const { domains, metadata, paths } = this.alpha;
     makeDomainFolder(paths, ID);
@@ -204,30 +96,27 @@ export class TwoHosts {
       cpSync(from.folder, dataDir, { recursive: true });
     }
     const contents = from?.contents ?? (this.beta as PointHost | undefined)?.store.durable();
-    this.beta = new PointHost("beta", { dataDir, ...(contents && { contents }) });
-    this.#connect();
-    this.points = new IncomingPoints(this.beta.parts);
+    this.beta = this.#host("beta", contents);
+    this.points = this.beta.parts.points;
     await this.points.serve(this.beta.network);
-    for (const host of [this.alpha, this.beta]) await host.network.start();
+    await this.beta.network.start();
   }
 
   /** Beta's next daemon is one that knows nothing of points. */
   async startOldBeta(): Promise<void> {
     await this.points.stop();
-    this.#connect();
-    for (const host of [this.alpha, this.beta]) await host.network.start();
+    this.#hub.leave("beta");
+    await this.#hub.join("beta").start();
   }
 
-  #connect(): void {
-    this.#hub = new MemoryHub();
-    for (const host of [this.alpha, this.beta]) host.network = this.#hub.join(host.name);
+  #host(name: string, contents?: Contents): PointHost {
+    return new PointHost(name, { dataDir: join(this.folder, name), hub: this.#hub, contents });
   }
 
   /** Starts a third host that keeps replicas. The caller stops its `points`. */
   async startGamma(): Promise<{ gamma: PointHost; points: IncomingPoints }> {
-    const gamma = new PointHost("gamma", { dataDir: join(this.folder, "gamma") });
-    gamma.network = this.#hub.join("gamma");
-    const points = new IncomingPoints(gamma.parts);
+    const gamma = this.#host("gamma");
+    const { points } = gamma.parts;
     await points.serve(gamma.network);
     await gamma.network.start();
     return { gamma, points };
