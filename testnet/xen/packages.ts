@@ -9,6 +9,7 @@ import { mkdir, readdir, readFile, rename, rm, symlink, writeFile } from "node:f
 import { join, relative } from "node:path";
 import { promisify } from "node:util";
 import { messageOf } from "../../protocol/errors.ts";
+import { isPresent } from "../../storage/files/missing.ts";
 import { Apt } from "../qemu/packages.ts";
 
 /** Where the packages and the hosts' images are kept. */
@@ -66,7 +67,7 @@ const TOOLS = [
   ...["qemu-system-xen", "syslinux", "mtools", "dosfstools", "ipxe-qemu"],
 ];
 /** The UEFI firmware of later releases is built without Xen's support. */
-const FIRMWARE = { name: "ovmf", release: "bullseye" };
+const FIRMWARE = { name: "ovmf", release: "bullseye", file: "usr/share/ovmf/OVMF.fd" };
 /** The list of packages that is stored in the cache. If it differs from this one, everything is downloaded again. */
 const CONTENTS = `${[...TOOLS, FIRMWARE.name].join("\n")}\n`;
 const LIBRARIES = "usr/lib/x86_64-linux-gnu";
@@ -140,12 +141,24 @@ async function fetchPackages({ cacheDir, folder, release, say }: Fetching): Prom
   }
   // An old release leaves the mirrors one day, and only one guest needs it.
   await addFirmware(cacheDir, join(partial, "root")).catch((error: unknown) =>
-    say(`no guest can boot with UEFI until ${folder} is removed and fetched again: ${messageOf(error)}`),
+    say(`the UEFI firmware was not fetched; a run that needs it tries again: ${messageOf(error)}`),
   );
   await writeFile(join(partial, "complete"), CONTENTS);
   await rm(folder, { recursive: true, force: true });
   await rename(partial, folder);
   await rm(join(cacheDir, "apt", "archives"), { recursive: true, force: true });
+}
+
+/** Fetches the UEFI firmware if the packages lack it. Throws if it cannot, because a guest without it would only hang. */
+export async function ensureFirmware(cacheDir: string, { root, complete }: XenPackages): Promise<void> {
+  if (isPresent(join(root, FIRMWARE.file))) return;
+  // dom0's image is built again when this file is newer.
+  await writeFile(complete, CONTENTS);
+  await addFirmware(cacheDir, root).catch((cause: unknown) => {
+    throw new Error(`a guest with UEFI needs the OVMF of Debian ${FIRMWARE.release}: ${messageOf(cause)}`, {
+      cause,
+    });
+  });
 }
 
 async function addFirmware(cacheDir: string, root: string): Promise<void> {

@@ -9,7 +9,7 @@ import { messageOf } from "../../protocol/errors.ts";
 import { StatusLine } from "../status-line.ts";
 import { hostsOf } from "../tour-options.ts";
 import { type Dom0, type XenImages, xenImages } from "./dom0-image.ts";
-import { XEN_CACHE, xenPackages } from "./packages.ts";
+import { ensureFirmware, XEN_CACHE, xenPackages } from "./packages.ts";
 import { tellStory } from "./story.ts";
 import { XenCluster } from "./xen-cluster.ts";
 import { QEMU } from "./xen-host.ts";
@@ -29,6 +29,7 @@ async function main(): Promise<boolean> {
   const release = options.debian && RELEASES[options.debian];
   const cacheDir = join(XEN_CACHE, release ?? "");
   const packages = await xenPackages(cacheDir, say, release);
+  if (options.guests.includes("uefi")) await ensureFirmware(cacheDir, packages);
   const imagesOf = (dom0: Dom0): Promise<XenImages> => xenImages(packages, { cacheDir, say, dom0 });
   const images = await imagesOf(options.dom0 === "debian" ? "debian" : "minimal");
   const firstImages = options.dom0 === "mixed" ? await imagesOf("debian") : undefined;

@@ -4,6 +4,7 @@ import { Command, InvalidArgumentError, Option } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { hopsOf, route } from "../tour-options.ts";
 import { BREAKS } from "./breaks.ts";
+import { SINGLE_GUESTS, SINGLE_HOSTS } from "./single-guests.ts";
 import { VOLUME_STEPS, type VolumeOptions } from "./volumes.ts";
 import { XL_GUESTS } from "./xl-guests.ts";
 
@@ -23,6 +24,7 @@ export type XenRunOptions = VolumeOptions & {
   filesPerSecond: number;
   fast?: boolean;
   volumes?: boolean;
+  single?: keyof typeof SINGLE_GUESTS;
   reboot?: boolean;
   busy?: boolean;
   network?: boolean;
@@ -121,7 +123,8 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
     .option("--keep", "leave the hosts running at the end, until Ctrl-C")
     .option("--json", "one JSON object per hop, then the summary");
   withGuestOptions(withVolumeOptions(command)).parse(argv, { from: "user" });
-  const options = command.opts<XenRunOptions>();
+  const typed = command.opts<XenRunOptions>();
+  const options = typed.single ? { ...typed, ...SINGLE_HOSTS, ...SINGLE_GUESTS[typed.single] } : typed;
   const conflict = conflictIn(options);
   if (conflict !== undefined) command.error(`error: ${conflict}`);
   const isShort =
@@ -150,6 +153,9 @@ function withVolumeOptions(command: Command): Command {
     new Option("--maintain", "--volumes on Debian hosts, which `sojourn maintain` also reboots").implies({
       dom0: "debian",
     }),
+    new Option("--single <guest>", "--volumes on Debian 13 and in a VLAN, with one guest and its own steps")
+      .choices(Object.keys(SINGLE_GUESTS))
+      .conflicts(["guests", "only", "vlan", "maintain", "debian", "busy"]),
   ];
   const ofJourneys = ["fast", "type", "memory", "disks", "break", "restart", "try", "network"];
   for (const option of options) command.addOption(option.implies({ volumes: true }).conflicts(ofJourneys));
