@@ -34,7 +34,12 @@ const QUIET_TIMEOUT_MS = 300_000;
  */
 const PATIENCE = 6;
 
-export async function runClusterScenario(args: readonly string[]): Promise<void> {
+export const LAB = {
+  options: "[--hosts 20] [--slack 1] [--rest 60] [--changes 40] [--json]",
+  run: runClusterScenario,
+};
+
+async function runClusterScenario(args: readonly string[]): Promise<void> {
   const options = optionsOf(args);
   const names = Array.from({ length: options.hosts }, (_, index) => `h${String(index + 1).padStart(2, "0")}`);
   const say = (text: string): void => {

@@ -53,7 +53,7 @@ async function main(argv: readonly string[]): Promise<number> {
 function parse(argv: readonly string[]): FaultsOptions {
   const command = new Command("faults")
     .description("kills daemons and breaks links while a VM migrates, and checks what is left")
-    .option("--fast", "every fault point once, and links cut for a second: for every commit")
+    .option("--fast", "every fault point once, and links cut for a second")
     .option("--only <text>", "the cases whose names contain it, or one of several with commas between")
     .option("--list", "names the cases and runs none")
     .option("--jobs <n>", "cases at a time, each on hosts of its own", integer({ min: 1, max: 16 }), 2)

@@ -1,41 +1,56 @@
-/** `npm run testnet -- SCENARIO [options]`: runs whole clusters on this machine, and breaks parts of them. */
+/** `npm run testnet` lists the labs. `npm run testnet -- LAB [options]` runs one. */
 
-import { runClusterScenario } from "./cluster-scenario.ts";
-import { JOURNEY_OPTIONS, runJourney } from "./journey/journey.ts";
-import { NIGHT_OPTIONS, runNight } from "./night/night.ts";
-import { runPageScenario } from "./page-scenario.ts";
-import { runPartitionScenario } from "./partition-scenario.ts";
-import { RESTARTS_OPTIONS, runRestartsScenario } from "./restarts/scenario.ts";
-import { runScaleScenario, SCALE_OPTIONS } from "./scale/scenario.ts";
-import { runSitesScenario, SITES_OPTIONS } from "./sites/scenario.ts";
+import { spawnSync } from "node:child_process";
+import { join } from "node:path";
+import { formatTable } from "../node/cli/output.ts";
+import { STEPS } from "./gate.ts";
+import { LABS, type Lab, type LabName } from "./labs.ts";
 
-type Scenario = { options: string; run(args: readonly string[]): Promise<void> };
+/** A lab's module either runs when it is imported, and reads `process.argv`, or it exports `LAB`. */
+type LabModule = { LAB?: { options: string; run(args: readonly string[]): Promise<void> } };
 
-const SCENARIOS: Record<string, Scenario> = {
-  cluster: {
-    options: "[--hosts 20] [--slack 1] [--rest 60] [--changes 40] [--json]",
-    run: runClusterScenario,
-  },
-  domains: { options: SCALE_OPTIONS, run: runScaleScenario },
-  journey: { options: JOURNEY_OPTIONS, run: runJourney },
-  night: { options: NIGHT_OPTIONS, run: runNight },
-  page: { options: "[--settle 60] [--rest 60]", run: runPageScenario },
-  partition: {
-    options: "[--hosts 20] [--seconds 120] [--shape halves|three-way|one-way] [--json]",
-    run: runPartitionScenario,
-  },
-  restarts: { options: RESTARTS_OPTIONS, run: runRestartsScenario },
-  sites: { options: SITES_OPTIONS, run: runSitesScenario },
-};
+function listing(): string {
+  const stepsOf = (name: string): string => String(STEPS.filter(({ lab }) => lab === name).length || "");
+  const table = formatTable<[string, Lab]>(
+    [
+      { title: "LAB", cell: ([name]) => name },
+      { title: "MINUTES", align: "right", cell: ([, { minutes }]) => String(minutes) },
+      { title: "IN GATE", align: "right", cell: ([name]) => stepsOf(name) },
+      { title: "WHAT IT SHOWS", cell: ([, { shows }]) => shows },
+      { title: "NEEDS", cell: ([, { needs }]) => needs.map(({ name }) => name).join(", ") },
+    ],
+    Object.entries(LABS),
+  );
+  return `usage: npm run testnet -- LAB [options]
 
-const [name = "", ...args] = process.argv.slice(2);
-const scenario = Object.hasOwn(SCENARIOS, name) ? SCENARIOS[name] : undefined;
-const usage = Object.entries(SCENARIOS)
-  .map(([each, { options }]) => `usage: npm run testnet -- ${each} ${options}\n`)
-  .join("");
-if (process.argv.includes("--help")) process.stdout.write(usage);
-else if (scenario !== undefined) await scenario.run(args);
+${table}
+MINUTES: of a run without options, on two cores. \`npm run testnet -- LAB --help\` has a lab's options.
+IN GATE: the lab's steps in \`npm run release:check\`. \`npm run bench\` has the benchmarks.
+`;
+}
+
+async function run(name: LabName, args: readonly string[]): Promise<void> {
+  const file = join(import.meta.dirname, LABS[name].file);
+  const wantsHelp = args.includes("--help");
+  if (file.endsWith(".sh")) {
+    // A script's first comment is its help.
+    const [program, ...words] = wantsHelp
+      ? ["sed", "-n", "1d; /^#/!q; s/^# \\?//p", file]
+      : ["bash", file, ...args];
+    process.exitCode = spawnSync(program!, words, { stdio: "inherit" }).status ?? 1;
+    return;
+  }
+  process.argv = [process.execPath, file, ...args];
+  const { LAB } = (await import(file)) as LabModule;
+  if (LAB === undefined) return;
+  if (wantsHelp) process.stdout.write(`usage: npm run testnet -- ${name} ${LAB.options}\n`);
+  else await LAB.run(args);
+}
+
+const [name, ...args] = process.argv.slice(2);
+if (name === undefined || name === "--help") process.stdout.write(listing());
+else if (Object.hasOwn(LABS, name)) await run(name as LabName, args);
 else {
-  process.stderr.write(usage);
+  process.stderr.write(`There is no lab ${name}.\n${listing()}`);
   process.exitCode = 2;
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the Debian package, updates it under a running domain, removes it, installs it again and purges it. Needs root.
 #
-#   package-check.sh                    in a copy of this machine's Debian, from build to build: `npm run test:long` runs this
+#   package-check.sh                    in a copy of this machine's Debian, from build to build
 #   package-check.sh bookworm trixie    in fresh roots of these releases, from the released version on; takes 10 minutes
 #   package-check.sh --rpm              the rpm instead, in a copy of this machine's Debian; then with firewalld and ufw
 #

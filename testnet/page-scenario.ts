@@ -14,7 +14,9 @@ import { pause } from "./waiting.ts";
 const CPU_PERCENT_MAX = 1;
 const RSS_MIB_MAX = 150;
 
-export async function runPageScenario(args: readonly string[]): Promise<void> {
+export const LAB = { options: "[--settle 60] [--rest 60]", run: runPageScenario };
+
+async function runPageScenario(args: readonly string[]): Promise<void> {
   if (LACKING !== undefined) throw new Error(`this needs ${LACKING}`);
   const options = {
     rest: { type: "string", default: "60" },

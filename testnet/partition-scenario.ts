@@ -23,7 +23,12 @@ const SIDES_TIMEOUT_MS = 120_000;
 
 type Options = { hosts: number; seconds: number; shape: Shape; json: boolean };
 
-export async function runPartitionScenario(args: readonly string[]): Promise<void> {
+export const LAB = {
+  options: "[--hosts 20] [--seconds 120] [--shape halves|three-way|one-way] [--json]",
+  run: runPartitionScenario,
+};
+
+async function runPartitionScenario(args: readonly string[]): Promise<void> {
   const options = optionsOf(args);
   const names = Array.from({ length: options.hosts }, (_, index) => `n${index + 1}`);
   const namespaces = new Namespaces(names);

@@ -37,6 +37,12 @@ export function isSessionLeader(pid: number): boolean {
   return Number(statOf(pid)?.[3]) === pid;
 }
 
+/** Returns the id of a process's group; undefined if the process no longer exists. */
+export function groupOf(pid: number): number | undefined {
+  const group = statOf(pid)?.[2];
+  return group === undefined ? undefined : Number(group);
+}
+
 /** Returns the processes in `roots` that exist, with their children, their children's children, and so on. */
 export function withDescendants(roots: readonly number[]): number[] {
   const children = Map.groupBy(pids(), parentOf);

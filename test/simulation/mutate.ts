@@ -1,7 +1,7 @@
 /**
- * `mutate.ts [--points] [--seeds N] [--only TEXT]`: breaks one line at a time in a copy of the code, and runs the simulation on
- * it until a seed fails. Such a change is called a mutant. Exit code 1 if the simulation does not find a mutant and
- * no reason for that is stated, or if the line to change no longer exists.
+ * `mutate.ts [--points] [--seeds N] [--only TEXT] [--part I/N]`: breaks one line at a time in a copy of the code, and runs
+ * the simulation on it until a seed fails. Such a change is called a mutant. Exit code 1 if the simulation does not find a
+ * mutant and no reason for that is stated, or if the line to change no longer exists.
  */
 import { execFile } from "node:child_process";
 import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
@@ -49,17 +49,20 @@ const NOTHING: Mutant = {
 
 type Verdict = { mutant: Mutant; fate: string; isFine: boolean };
 
-const values = optionsOf("usage: npm run mutate -- [--points] [--seeds 2000] [--only TEXT]", {
+const values = optionsOf("usage: npm run mutate -- [--points] [--seeds 2000] [--only TEXT] [--part 1/4]", {
   points: { type: "boolean", default: false },
   seeds: { type: "string" },
   only: { type: "string", default: "" },
+  part: { type: "string", default: "1/1" },
 });
+const [part = 0, parts = 0] = /^\d+\/\d+$/.test(values.part) ? values.part.split("/").map(Number) : [];
+if (part < 1 || part > parts) throw new Error("--part takes a part and the number of parts, such as 1/4");
 const folder = mkdtempSync(join(tmpdir(), "sojourn-mutants-"));
 try {
   const unbroken = await tryMutant(NOTHING, join(folder, "unbroken"));
   if (!unbroken.isFine) throw new Error(`the unbroken code fails: ${unbroken.fate}`);
-  const wanted = (values.points ? POINT_MUTANTS : MUTANTS).filter(({ name, file }) =>
-    `${file} ${name}`.includes(values.only),
+  const wanted = (values.points ? POINT_MUTANTS : MUTANTS).filter(
+    ({ name, file }, index) => `${file} ${name}`.includes(values.only) && index % parts === part - 1,
   );
   const queue = wanted.entries();
   const verdicts: Verdict[] = [];

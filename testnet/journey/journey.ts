@@ -15,7 +15,7 @@ import { ASK_EVERY_MS, Client, type Silences } from "./client.ts";
 import { GUEST, startGuest, verifyGuest } from "./guest.ts";
 import { LibvirtSites } from "./libvirt-sites.ts";
 
-export const JOURNEY_OPTIONS = "[--moves 3] [--json]";
+const JOURNEY_OPTIONS = "[--moves 3] [--json]";
 
 const NETWORK = "office";
 const ROUTE = ["home", "branch", "mobile"] as const;
@@ -46,7 +46,9 @@ const COLUMNS: readonly Column<Move>[] = [
   { title: "ERRORS", align: "right", cell: ({ errors }) => `${errors}` },
 ];
 
-export async function runJourney(args: readonly string[]): Promise<void> {
+export const LAB = { options: JOURNEY_OPTIONS, run: runJourney };
+
+async function runJourney(args: readonly string[]): Promise<void> {
   const options = { moves: { type: "string", default: "3" }, json: { type: "boolean" } } as const;
   const { values } = parseArgs({ args: [...args], options });
   const count = Number(values.moves);

@@ -18,7 +18,7 @@ import { DISK_BYTES, startLibvirtGuest, startTestGuest, type Vm, verifyAll } fro
 import { HOST_NAMES, Lab, type LabOptions } from "./lab.ts";
 
 const PARTS = ["reboots", ...Object.keys(FAULTS)];
-export const NIGHT_OPTIONS = `[${PARTS.join("|")} ...] [--hosts 6] [--vms 30] [--libvirt 3]`;
+const NIGHT_OPTIONS = `[${PARTS.join("|")} ...] [--hosts 6] [--vms 30] [--libvirt 3]`;
 
 const NETWORK = "office";
 
@@ -48,7 +48,9 @@ const COLUMNS: readonly Column<Trip[]>[] = [
   },
 ];
 
-export async function runNight(args: readonly string[]): Promise<void> {
+export const LAB = { options: NIGHT_OPTIONS, run: runNight };
+
+async function runNight(args: readonly string[]): Promise<void> {
   const number = (value: string) => ({ type: "string", default: value }) as const;
   const options = { hosts: number("6"), vms: number("30"), libvirt: number("3") };
   const { values, positionals } = parseArgs({ args: [...args], options, allowPositionals: true });

@@ -13,13 +13,15 @@ import { linuxRun } from "./linux-run.ts";
 import { DOMAIN, Site } from "./site.ts";
 import { thinRun } from "./thin-run.ts";
 
-export const RESTARTS_OPTIONS =
+const RESTARTS_OPTIONS =
   "[faults|power|switch|thin|qemu] [--runs N] [--from 1] [--faults 2] [--at-once 3] [--patience 1] [--built]";
 
 const TAKEOVER_SECONDS_MAX = 35;
 const RUNS = { faults: 3, power: 10, switch: 1, thin: 1, qemu: 1 };
 
-export async function runRestartsScenario(args: readonly string[]): Promise<void> {
+export const LAB = { options: RESTARTS_OPTIONS, run: runRestartsScenario };
+
+async function runRestartsScenario(args: readonly string[]): Promise<void> {
   const { kind, runs, from, faults, atOnce, patience, isBuilt } = optionsOf(args);
   if (!isBuilt) await buildPackage();
   // Each run removes its parts when this process exits.

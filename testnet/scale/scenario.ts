@@ -18,7 +18,7 @@ import { Crowd } from "./crowd.ts";
 import { type Cost, measure, say, saySame, sayTime } from "./figures.ts";
 import { createFirst, growOwn, ownName } from "./own-domains.ts";
 
-export const SCALE_OPTIONS =
+const SCALE_OPTIONS =
   "[--hosts 200] [--domains 10000] [--own 500] [--settle 60] [--rest 60] [--no-changes] [--no-build] [--pictures FOLDER] [--profile FOLDER]";
 
 const OPTIONS = {
@@ -42,7 +42,9 @@ const FEW: Size = { domains: 100, own: 20 };
 const RUNS = 5;
 const CHANGES = { news: 200, rename: 20, move: 6 };
 
-export async function runScaleScenario(args: readonly string[]): Promise<void> {
+export const LAB = { options: SCALE_OPTIONS, run: runScaleScenario };
+
+async function runScaleScenario(args: readonly string[]): Promise<void> {
   const { values } = parseArgs({ args: [...args], options: OPTIONS, allowNegative: true });
   const many: Size = { domains: Number(values.domains), own: Number(values.own) };
   if (values.build) await buildPackage();

@@ -28,9 +28,11 @@ const RUNS: Readonly<Record<string, Run>> = {
   networks: { sites: NETWORK_SITES, run: networkRun },
 };
 
-export const SITES_OPTIONS = `[${Object.keys(RUNS).join("|")} …] [--mbit 400] [--fill-mib 1024] [--rounds 3] [--seed 1] [--only FAULT,…]`;
+const SITES_OPTIONS = `[${Object.keys(RUNS).join("|")} …] [--mbit 400] [--fill-mib 1024] [--rounds 3] [--seed 1] [--only FAULT,…]`;
 
-export async function runSitesScenario(args: readonly string[]): Promise<void> {
+export const LAB = { options: SITES_OPTIONS, run: runSitesScenario };
+
+async function runSitesScenario(args: readonly string[]): Promise<void> {
   const { values, positionals } = parseArgs({
     args: [...args],
     allowPositionals: true,
