@@ -17,6 +17,9 @@ export interface ReadOnlyFiles {
 /** `hasOpen` tells whether the guest's process has a file open. It is missing if the VM is off. */
 export type GuestChain = { listed: ListedChain; hasOpen?(path: string): boolean };
 
+/** A file or device that a VM has. `isWritten`: it is the VM's disk, and not its backing file, CD or kernel. */
+export type FileUse = { path: string; isWritten: boolean; uuid: string; vm: string };
+
 /** Access to the qcow2 overlays of VMs that another program, such as libvirt, manages. */
 export interface ManagedOverlays {
   /** Returns the disk's backing chain, as the manager reports it. */
@@ -26,6 +29,8 @@ export interface ManagedOverlays {
    * Returns false if the VM is off, or no longer has the image.
    */
   nameBacking(config: string, image: { path: string; backing: string }): Promise<boolean>;
+  /** Returns the files of all the manager's VMs, also of those unknown to Sojourn. Rejects if it does not answer. */
+  filesInUse(): Promise<FileUse[]>;
   /** Returns the layers that none of the manager's VMs or snapshots use. VMs unknown to Sojourn count too. */
   unusedAmong(layers: readonly string[]): Promise<string[]>;
 }

@@ -417,6 +417,7 @@ export class HostDomains {
       if (isLeft) await attachment.distrustChanged();
       await boot(hypervisor, { record, spec: this.vbds.spec(record, vbds), attachment });
       this.vbds.guestFiles(record.id)?.started();
+      await this.vbds.gate.use(vbds);
     } catch (error) {
       await this.closeLeft(record).catch(() => undefined);
       throw error;

@@ -7,7 +7,7 @@ import { quietly } from "../../../protocol/errors.ts";
 import { fileLayerOf, layerName } from "../../../protocol/layers.ts";
 import { nodeOfPath } from "../../../storage/files/file-identity.ts";
 import type { ListedChain } from "../backing-chain.ts";
-import type { GuestChain, ManagedOverlays, ReadOnlyFiles } from "../layer-support.ts";
+import type { FileUse, GuestChain, ManagedOverlays, ReadOnlyFiles } from "../layer-support.ts";
 import { backingNodeOf, formatNodeOf } from "../qmp/libvirt-disks.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import { parseLibvirtConfig } from "./config.ts";
@@ -16,6 +16,7 @@ import { disksOf } from "./disks.ts";
 import { fingerprintOf, isDrive } from "./drives.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
+import { filesInUse } from "./used-files.ts";
 import { attributeAt, changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlTree } from "./xml.ts";
 
 export type LibvirtLayersDeps = {
@@ -71,6 +72,10 @@ export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
     } finally {
       lease.release();
     }
+  }
+
+  filesInUse(): Promise<FileUse[]> {
+    return filesInUse(this.#deps.libvirt);
   }
 
   async unusedAmong(layers: readonly string[]): Promise<string[]> {

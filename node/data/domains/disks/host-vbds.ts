@@ -34,6 +34,7 @@ import {
 } from "../../attachment/nbd-attachment.ts";
 import { fits, WritesSince } from "../../attachment/writes-since.ts";
 import type { DataDeps } from "../../deps.ts";
+import { Gate } from "./gate/gate.ts";
 import { generationContexts } from "./generation-contexts.ts";
 import {
   differsFromNote,
@@ -71,10 +72,13 @@ export class HostVbds {
   readonly bootId = currentBootId();
   readonly undoLogs = new OpenUndoLogs();
   readonly sums: HostSums;
+  /** Every write to a stored disk, and every deletion of one, passes this. */
+  readonly gate: Gate;
 
   constructor(deps: HostVbdsDeps) {
     this.#deps = deps;
     this.sums = new HostSums(deps, this.undoLogs);
+    this.gate = new Gate({ ...deps, undoLogs: this.undoLogs, sums: this.sums });
   }
 
   /** The VMs whose disks are open. */
@@ -106,8 +110,10 @@ export class HostVbds {
     const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
     const doubts = incoming === undefined ? await this.#doubtsOf(record) : undefined;
     const options = { ...(doubts && { doubts }), ...(incoming && { incoming }) };
+    const known = await this.#recognised(record, { hasGuest: doubts === undefined || doubts.length === 0 });
     const attachment = await this.#notingRefusal(record, this.#export(record, options));
     this.#attachments.set(record.id, attachment);
+    void this.gate.use(known.map((vbd) => ({ ...vbd, link: this.usedPathOf(vbd) })));
     this.#abandoned.delete(record.id);
     this.#logExported(record);
     // The attachment relies on QEMU for the writes that it has missed. So check that QEMU has not ended meanwhile.
@@ -115,6 +121,17 @@ export class HostVbds {
     if (!isLeftToGuest || !hasEnded(await hypervisor.status(record.id))) return attachment;
     await this.abandon(record, "its guest ended before its writes were tracked");
     return this.open(record);
+  }
+
+  /**
+   * Returns the disks whose files are known to be the VM's. While the VM was off, a path may have come to lead to other
+   * data. Opening that for a backup or a takeover must not make it ours.
+   */
+  async #recognised(record: DomainRecord, { hasGuest }: { hasGuest: boolean }): Promise<VbdRecord[]> {
+    const known: VbdRecord[] = [];
+    for (const vbd of await this.vbdsOf(record))
+      if (hasGuest || (await this.gate.refuseForeign(vbd).catch(() => undefined))) known.push(vbd);
+    return known;
   }
 
   /**
@@ -313,6 +330,7 @@ export class HostVbds {
     // If a file was moved or deleted, keep the note of the guest's files: the guest may still be running.
     if (files?.isDisplaced === false) removeNote(this.#deps.paths.guestFiles(domain));
     await this.#closeAttachment(domain).finally(() => files?.close());
+    await this.gate.settle(domain);
   }
 
   async #closeAttachment(domain: string): Promise<void> {
@@ -409,6 +427,7 @@ export class HostVbds {
       // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
       // points.
       await shortenClosed(await this.filesOf({ config: "", ...record }));
+      await this.gate.settle(record.id);
       const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identifiedAsHeld(vbd, held)));
       // A file that has replaced the noted one gets no identity, so it is compared later.
       for (const vbd of vbds)
@@ -483,6 +502,7 @@ export class HostVbds {
     for (const domain of this.attached) {
       const files = this.guestFiles(domain);
       await this.#closeAttachment(domain).finally(() => files?.close());
+      await this.gate.settle(domain);
     }
   }
 }

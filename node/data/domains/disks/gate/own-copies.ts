@@ -1,0 +1,54 @@
+/** Tells by their paths which files and volumes Sojourn has created. It never deletes any other. */
+
+import { dirname, sep } from "node:path";
+import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
+import type { HostPaths } from "../../../../config/host-paths.ts";
+import type { Hypervisor } from "../../../../hypervisors/hypervisor.ts";
+import type { VolumeStore } from "../../../../hypervisors/volume-stores.ts";
+
+export type Managed = Pick<Hypervisor, "manager" | "volumes">;
+export type Copy = Pick<VbdRecord, "domain" | "name" | "path">;
+
+/** True for a file in this host's data folder. No other host or program puts files there. */
+export function isInDataFolder({ vbds }: Pick<HostPaths, "vbds">, path: string): boolean {
+  return path.startsWith(vbds + sep);
+}
+
+/**
+ * True if the disk's path is one that Sojourn chooses: in the VM's folder, or where a hypervisor wants arriving disks. A
+ * file beside an older copy has a number after its name. Needs no record of the VM, which a first migration writes late.
+ */
+export function isOwnFile(
+  {
+    paths,
+    hypervisors,
+  }: { paths: Pick<HostPaths, "domainFolder">; hypervisors: ReadonlyMap<string, Managed> },
+  copy: Copy,
+): boolean {
+  const { domain, path } = copy;
+  if (dirname(path) === paths.domainFolder(domain)) return true;
+  if (isOwnVolume(hypervisors.values(), copy)) return true;
+  const plain = path.replace(/(\.\d+)?(\.aside-\d+-\d+)?$/, "");
+  return [...hypervisors.values()].some(
+    ({ manager }) => manager?.arrivingFile(domain, diskOf(copy)) === plain,
+  );
+}
+
+/** True if the copy is a volume that Sojourn creates and deletes. */
+export function isOwnVolume(hypervisors: Iterable<Managed>, copy: Copy): boolean {
+  return storeOf(hypervisors, copy) !== undefined;
+}
+
+export function storeOf(hypervisors: Iterable<Managed>, copy: Copy): VolumeStore | undefined {
+  const stores = [...hypervisors].map(({ volumes }) => volumes);
+  return stores.find((store) => store?.pathOf(volumeNameOf(copy)) === copy.path);
+}
+
+export function volumeNameOf(copy: Omit<Copy, "path">): string {
+  return `sojourn-${copy.domain}-${diskOf(copy)}`;
+}
+
+/** A disk's next or former file has a record of its own, whose name has a suffix: see `copies/other-forms.ts`. */
+function diskOf({ name }: Pick<Copy, "name">): string {
+  return name.replace(/~.*/, "");
+}

@@ -1,0 +1,57 @@
+/** Lists the files that libvirt's VMs have now, whether Sojourn knows these VMs or not. */
+
+import { statSync } from "node:fs";
+import { dirname, resolve } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
+import { CHAIN_LENGTH_MAX } from "../../../protocol/layers.ts";
+import { backingOf } from "../backing-chain.ts";
+import type { FileUse } from "../layer-support.ts";
+import type { Libvirt } from "./libvirt.ts";
+import { unlessRefused } from "./libvirt-error.ts";
+import { attributeAt, elementsAt, parseXml, type XmlTree } from "./xml.ts";
+
+type Source = Pick<FileUse, "path" | "isWritten">;
+
+/** Reads each VM's running machine, its definition and its snapshots. Rejects if libvirt does not answer. */
+export async function filesInUse(libvirt: Libvirt): Promise<FileUse[]> {
+  const uses = (await libvirt.domains()).map(async ({ uuid, name: vm }) => {
+    const snapshots = (await unlessRefused(libvirt.snapshots(uuid), "noDomain")) ?? [];
+    const texts = await Promise.all([
+      ...[false, true].map((isInactive) => unlessRefused(libvirt.xml(uuid, { isInactive }), "noDomain")),
+      ...snapshots.map((name) => libvirt.snapshotXml(uuid, name)),
+    ]);
+    // A snapshot names the files that were written when it was taken. They may be backing files by now.
+    const sources = texts.flatMap((xml, index) => (xml ? sourcesIn(parseXml(xml), index < 2) : []));
+    return sources.map((source) => ({ ...source, uuid, vm }));
+  });
+  return (await Promise.all(uses)).flat();
+}
+
+/** `isPresent`: the XML describes the VM as it is, and not as it was at a snapshot. */
+export function sourcesIn(element: XmlTree, isPresent: boolean): Source[] {
+  if (element.name === "metadata") return [];
+  const below = element.children.flatMap((child) => sourcesIn(child, isPresent));
+  if (["kernel", "initrd"].includes(element.name)) return [{ path: element.text.trim(), isWritten: false }];
+  if (!["disk", "backingStore", "mirror", "dataStore"].includes(element.name)) return below;
+  const path = attributeAt(element, "file", "source") || attributeAt(element, "dev", "source");
+  if (path === "") return below;
+  const isWritten =
+    isPresent && element.name !== "backingStore" && elementsAt(element, "readonly").length === 0;
+  const isQcow2 = [attributeAt(element, "type", "driver"), attributeAt(element, "type", "format")].includes(
+    "qcow2",
+  );
+  const lowers = isQcow2 ? filesBelow(path).map((lower) => ({ path: lower, isWritten: false })) : [];
+  return [{ path, isWritten }, ...lowers, ...below];
+}
+
+/** Follows the image's headers, because the definition of a VM that is off seldom lists its backing files. */
+function filesBelow(image: string): string[] {
+  const files: string[] = [];
+  for (let upper = image; files.length < CHAIN_LENGTH_MAX; upper = files.at(-1)!) {
+    // An image that is missing or unreadable is another VM's trouble, and must not stop all replicas of this host.
+    const backing = quietly(() => (statSync(upper).isDirectory() ? undefined : backingOf(upper)));
+    if (backing === undefined) break;
+    files.push(resolve(dirname(upper), backing.name));
+  }
+  return files;
+}
