@@ -53,6 +53,8 @@ export type DestinationEvent =
   | { type: "loaded"; attempt: number }
   /** Answers the effect `make-durable`: everything received so far is on disk. */
   | { type: "durable"; attempt: number }
+  /** The guest that waits for the handover has ended, so this host cannot keep its promise to run it. */
+  | { type: "guest-ended" }
   /** Answers the effect `resume-domain`: the VM runs. */
   | { type: "domain-resumed" }
   /** Operations of the guest wait for these missing blocks: reads, or writes to only a part of a block. */

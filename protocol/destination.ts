@@ -117,6 +117,8 @@ export function step(
     case "loading":
       return loading(state, event, context);
     case "prepared":
+      // Forget the promise, as `restore` does. The source still has the guest's memory, and `recover` resumes it there.
+      if (event.type === "guest-ended") return [{ phase: "idle" }, FORGOTTEN];
       return prepared(state, event, context);
     case "resuming":
       return resuming(state, event, context);

@@ -287,6 +287,8 @@ export type DestinationMessage =
   | ({ type: "copy-point" } & Point)
   /** Names the points that gave way to newer ones. Sent before `accept`. No state machine gets this message. */
   | ({ type: "points-lost" } & PointsLost)
+  /** The guest has ended at the destination, after the handover. Sent before `synchronised`. No state machine gets it. */
+  | { type: "guest-lost"; reason: string }
   /** Asks for blocks that are damaged in the old copy. Sent before `memory-ready`. No state machine gets this message. */
   | { type: "damaged"; vbd: VbdIndex; runs: readonly BlockRun[] }
   /** The destination refuses and has changed nothing. `code` is one of the CLI's documented refusals. */

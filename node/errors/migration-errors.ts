@@ -79,11 +79,13 @@ export const MIGRATION_ERRORS = {
       `${domain} ${isOff === true ? "is" : "runs"} on ${host} and still needs the source (${reason})`,
     () => "keep both hosts up: the migration continues by itself once they can reach each other",
   ),
-  MIGRATION_NOT_BOOTED: entry<{ domain: string; host: string; reason: string }>(
+  MIGRATION_NOT_BOOTED: entry<{ domain: string; host: string; reason: string; isLost?: boolean }>(
     3,
-    "The VM was shut down by `--if-busy restart` and has moved, but has not booted at the destination.",
-    ({ domain, host, reason }) =>
-      `${domain} was shut down and is on ${host} now, but has not booted there (${reason})`,
+    "The VM has moved, but does not run: it has not booted after `--if-busy restart`, or its guest has ended at the destination.",
+    ({ domain, host, reason, isLost }) =>
+      isLost === true
+        ? `${domain} is on ${host} now with all its disks, but its guest has ended there (${reason})`
+        : `${domain} was shut down and is on ${host} now, but has not booted there (${reason})`,
     ({ domain, host }) => `remove the cause; ${toType`sojourn start ${domain}`} on ${host} boots it`,
   ),
   MIGRATION_INTERRUPTED: entry<{ domain: string; host: string }>(

@@ -176,6 +176,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
   aborted: plainBody("aborted", 0x010c, { migration: FIELD.id }),
   // This number has the bit `OPTIONAL`, so an older source skips the message.
   "held-up": plainBody("held-up", 0x810d, { reason: FIELD.text }),
+  "guest-lost": plainBody("guest-lost", 0x8121, { reason: FIELD.text }),
 };
 
 function writeCopy(copy: CopyAtDestination, to: FieldWriter): void {

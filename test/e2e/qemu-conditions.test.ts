@@ -45,6 +45,9 @@ const KILLS: Partial<Record<FaultPoint, End>> = {
   "destination-postcopy": { beta: "crashed" },
 };
 
+/** The points between the handover and the guest's first instruction at the destination. */
+const BEFORE_IT_RUNS: FaultPoint[] = ["destination-handover-received", "destination-owner-persisted"];
+
 /**
  * The points at which a test kills both processes of a daemon, each with the host on which the domain must run
  * afterwards. The killed daemon is that of the host that has reached the point.
@@ -112,7 +115,8 @@ describe.skipIf(!CAN_RUN_QEMU)("faults during the migration of a QEMU domain", (
       const { asked, goOn } = await standingAt(point);
       await killGuest(stage[killed]);
       await goOn();
-      await asked;
+      const answer = await asked;
+      if (BEFORE_IT_RUNS.includes(point)) expect(answer).toMatchObject({ code: "MIGRATION_NOT_BOOTED" });
       const at = await ownerOf();
       const state = end[at]!;
       expect(state, at).toBeDefined();
@@ -126,6 +130,17 @@ describe.skipIf(!CAN_RUN_QEMU)("faults during the migration of a QEMU domain", (
       await stage.works(other);
     });
   }
+
+  test("a domain is not handed over to a QEMU that has ended, and `recover` resumes its guest at the source", async () => {
+    const guest = stage.guestOn(stage.alpha);
+    const { asked, goOn } = await standingAt("source-after-handover-persist");
+    await killGuest(stage.beta);
+    await goOn();
+    expect(await asked).toMatchObject({ code: "MIGRATION_UNDECIDED" });
+    await stage.alpha.call("recover", { domain: stage.name });
+    await stage.works(stage.alpha);
+    expect(stage.guestOn(stage.alpha)).toBe(guest);
+  });
 
   test.each(Object.entries(DAEMON_KILLS) as [FaultPoint, HostName][])(
     "a domain whose daemon is killed at %s runs on at %s, and nowhere else",

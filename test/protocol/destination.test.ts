@@ -266,6 +266,14 @@ describe("while the destination is prepared", () => {
     expect(restarted.persisted).toEqual([{ phase: "owner", source: "A", ...BEGUN }]);
   });
 
+  it("a destination whose guest has ended forgets its promise, and does not take the handover", () => {
+    const story = new DestinationStory().toPrepared();
+    story.on({ type: "guest-ended" });
+    expect(story.names).toEqual(["discard-memory", "close-copies", "forget"]);
+    story.handsOver();
+    expect(story.names).toEqual(["send aborted"]);
+  });
+
   it("the destination rejects a handover of another generation", () => {
     const story = new DestinationStory().toPrepared();
     expect(() => story.receives({ type: "handover", migration: "m1", generation: 9 })).toThrowError(

@@ -231,5 +231,6 @@ export const EXAMPLES = {
   synchronised: [{ type: "synchronised", counts: { pushed: 1, pulled: 2, superseded: 3, late: 2 ** 32 } }],
   failed: [{ type: "failed", code: "MEMORY_REFUSED", reason: "x" }],
   aborted: [{ type: "aborted", migration: "m" }],
+  "guest-lost": [{ type: "guest-lost", reason: "QEMU, process 712, ended" }],
   "held-up": [{ type: "held-up", reason: "the disk of bravo is full" }],
 } as const satisfies { [Type in Message["type"]]: readonly Extract<Message, { type: Type }>[] };

@@ -88,6 +88,7 @@ describe("messages of the migration protocol", () => {
       DESTINATION_BODIES["copy-point"].number,
       DESTINATION_BODIES.damaged.number,
       DESTINATION_BODIES["points-lost"].number,
+      DESTINATION_BODIES["guest-lost"].number,
     ]);
     expect(numbers).toHaveLength(Object.keys(EXAMPLES).length);
   });

@@ -6,10 +6,12 @@
 import type { Writable } from "node:stream";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
+import { isAlive, type ProcessFile } from "../domain-folder.ts";
 import { badStream } from "../errors.ts";
 import type { StreamTaker } from "../framed-memory.ts";
 import { listenToDomain } from "./domain-events.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
+import { qemuProcessOf } from "./guest-process.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { needsTunnel, openTunnel } from "./migration-tunnel.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
@@ -40,6 +42,8 @@ type Attempt = {
   failure: Promise<Error>;
   /** True once a part of the stream was given to the pipe. */
   hasData: boolean;
+  /** The QEMU that reads the pipe; undefined until it does, or if this process cannot see it. */
+  qemu?: ProcessFile | undefined;
 };
 
 export class LibvirtTaker implements StreamTaker {
@@ -101,8 +105,15 @@ export class LibvirtTaker implements StreamTaker {
     this.#lossListeners.push(listener);
   }
 
+  /** Also checks QEMU's process, because libvirt reports its end later. */
   isLost(): boolean {
-    return this.#isLost;
+    return this.#isLost || this.isQemuAlive() === false;
+  }
+
+  /** Returns undefined if QEMU's process is not known. */
+  isQemuAlive(): boolean | undefined {
+    const { qemu } = this.#attempt;
+    return qemu && isAlive(qemu);
   }
 
   async discard(): Promise<void> {
@@ -133,9 +144,14 @@ async function begin(deps: ReceivingDeps): Promise<Attempt> {
     (error: Error) => error,
   );
   began(restored);
-  // Ignore the error: `pass` reports it.
-  pipe.catch(() => undefined);
-  return { pipe, restored, failure, hasData: false };
+  const attempt: Attempt = { pipe, restored, failure, hasData: false };
+  // Find the process now, so that the frozen guest need not wait for that. Ignore the error: `pass` reports it.
+  pipe
+    .then(() => {
+      attempt.qemu = qemuProcessOf(libvirt.socketFolder, uuid);
+    })
+    .catch(() => undefined);
+  return attempt;
 }
 
 async function beginRestore({

@@ -289,11 +289,21 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (file === undefined) return { state: "shutoff" };
     const { uuid } = parseLibvirtConfig(file.spec.config);
     const restore = this.#deps.arriving.get(uuid);
-    if (restore !== undefined) return { state: this.#restored.has(restore) ? "suspended" : "incoming" };
+    if (restore !== undefined)
+      return this.#restored.has(restore) ? this.#restoredStatus(id, uuid) : { state: "incoming" };
     const status = await this.#ask(uuid);
     // A received guest may run already: a user resumed it, or the daemon died in `resume`. Report it as `incoming` all the
     // same, because the journal decides whether it may run.
     return file.mode === "incoming" && status.state === "running" ? { state: "incoming" } : status;
+  }
+
+  /** Returns the status of a guest that libvirt has restored, and that Sojourn has not resumed yet. */
+  async #restoredStatus(id: string, uuid: string): Promise<DomainStatus> {
+    // Ask libvirt only if QEMU's process is not known: the guest is frozen meanwhile.
+    const isAlive = this.#takers.get(id)?.isQemuAlive() ?? !hasEnded(await this.#ask(uuid));
+    return isAlive
+      ? { state: "suspended" }
+      : { state: "crashed", detail: "its QEMU ended before the guest ran" };
   }
 
   async guestStatus(id: string, uuid: string): Promise<DomainStatus> {

@@ -87,6 +87,10 @@ export type DestinationDeps = {
   memoryTurn(): Promise<void>;
   /** Ends the half-received guest of this VM, also one that arrived before a restart of the daemon. */
   discardMemory(domain: DomainDescription | undefined): Promise<void>;
+  /** Whether the guest that was received has certainly ended. False for a VM that is off. */
+  hasGuestEnded(): Promise<boolean>;
+  /** Why `resume` has found no guest to run; undefined if it has found one. */
+  whyGuestLost(): string | undefined;
   /** Durably records which blocks are missing: those in `missing`, and those that arrived but are not flushed yet. */
   keepMissing(missing: readonly BlockBitmap[]): Promise<void>;
   /** Prepares `resume` before the handover. `loaded` resolves when the VM's memory has arrived. */

@@ -162,8 +162,21 @@ export class DestinationDriver {
       if (isOver(this.state)) return;
       return message.type === "offer" ? this.#offered(session, message) : this.#keptPages.tell(session);
     }
+    if (message.type === "handover" && this.#mayHaveLostGuest()) {
+      if (await this.#deps.hasGuestEnded()) this.#machine.post({ type: "guest-ended" });
+      if (this.#session !== session) return;
+    }
     this.#take(message.type === "blocks" ? this.#offers.completed(message) : message);
     await this.#blocks.room(() => this.#session === session);
+  }
+
+  /**
+   * Whether to ask the hypervisor for the guest before a handover. Asking lengthens the pause, so it needs a sign that the
+   * guest has ended, or a handover that is late already.
+   */
+  #mayHaveLostGuest(): boolean {
+    const { state } = this;
+    return state.phase === "prepared" && (this.#memory.isLost || state.reception?.link !== "up");
   }
 
   #take(message: SourceMessage): void {
@@ -289,6 +302,8 @@ export class DestinationDriver {
     if (message.type === "accept" && this.#pointsLost)
       this.#session?.send({ type: "points-lost", ...this.#pointsLost });
     if (message.type === "memory-ready") this.#scan.repeat();
+    const reason = message.type === "synchronised" ? this.#deps.whyGuestLost() : undefined;
+    if (reason !== undefined) this.#session?.send({ type: "guest-lost", reason });
     this.#session?.send(message);
     // The next effect drops the link, so give the source time to read this message.
     if (message.type === "held-up") await this.#session?.part(LAST_WORD_MS);

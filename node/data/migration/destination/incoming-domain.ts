@@ -19,7 +19,12 @@ import { sumsOf } from "../../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../../storage/sums/sum-file.ts";
 import { Turns } from "../../../../storage/turns.ts";
 import { makeDomainFolder } from "../../../config/host-paths.ts";
-import type { DomainSpec, DomainStatus, IncomingMemory } from "../../../hypervisors/hypervisor.ts";
+import {
+  type DomainSpec,
+  type DomainStatus,
+  hasEnded,
+  type IncomingMemory,
+} from "../../../hypervisors/hypervisor.ts";
 import type { ArrivedBlocks, Attachment, Copies } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
@@ -41,7 +46,7 @@ import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
 export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> &
-  DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log" | "faults"> & {
+  DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log" | "faults" | "changed"> & {
     domains: HostDomains;
     hooks: Hooks;
     room: ReceptionRoom;
@@ -70,6 +75,8 @@ export class DomainReception {
   /** The sums of the arriving disks. A restart of the daemon loses them. */
   sums: DiskSums | undefined;
   trusted: readonly TrustedCopy[] = [];
+  /** Set if `resume` has found that the guest has ended. The disks still get their missing blocks. */
+  whyGuestLost: string | undefined;
   readonly keptMemory: DestinationDeps["keptMemory"];
   readonly #deps: IncomingDomainDeps;
   readonly #incoming: IncomingDomain;
@@ -78,6 +85,8 @@ export class DomainReception {
   /** The checksum file of each disk. */
   #sumFiles: readonly SumFile[] = [];
   #hasWritten = false;
+  /** True if this process has received the guest's memory. */
+  #hasReceivedGuest = false;
   #generationStarted: Promise<void> | undefined;
   #staged: Attachment | undefined;
   /** Set while the hypervisor that receives this VM may connect to the VM's disk exports. */
@@ -281,8 +290,14 @@ export class DomainReception {
       return NO_MEMORY;
     }
     this.#reserved = spec;
+    this.#hasReceivedGuest = true;
     domains.vbds.reserve(spec, generation + 1);
     return domains.hypervisor(domain.hypervisor).migrateIn(spec);
+  }
+
+  async hasGuestEnded(): Promise<boolean> {
+    const { id, hypervisor } = this.#incoming.domain;
+    return !this.#isOff && hasEnded(await this.#deps.domains.hypervisor(hypervisor).status(id));
   }
 
   /**
@@ -429,8 +444,9 @@ export class DomainReception {
     this.#reserved = undefined;
     const hypervisor = domains.hypervisor(domain.hypervisor);
     // After a restart of the daemon the VM may already be running: guests outlive the daemon.
-    const { state } = staged === undefined ? await hypervisor.status(domain.id) : SUSPENDED;
-    if (state === "suspended" || state === "incoming") {
+    const status = staged === undefined ? await hypervisor.status(domain.id) : SUSPENDED;
+    if (hasEnded(status)) await this.#noteLostGuest(status);
+    if (status.state === "suspended" || status.state === "incoming") {
       if (this.#incoming.state !== "suspended") await hypervisor.resume(domain.id);
       void this.#deps.hooks.run("post-resume", {
         domain: domain.id,
@@ -442,6 +458,24 @@ export class DomainReception {
       });
     }
     return attachment;
+  }
+
+  /**
+   * Records a guest that has ended before it ran as crashed, so that `recover` boots it: libvirt reports a killed guest
+   * without a definition as shut off. A guest from before a restart of the daemon may have shut down on purpose.
+   */
+  async #noteLostGuest({ detail }: DomainStatus): Promise<void> {
+    const { domains, metadata, self, log, changed } = this.#deps;
+    const { id } = this.#incoming.domain;
+    this.whyGuestLost = detail ?? "its process has ended";
+    log.error("a VM was handed over to this host, but its guest has ended", { domain: id, detail });
+    if (!this.#hasReceivedGuest) return;
+    await domains.exclusive(id, async () => {
+      const record = await metadata.domains.get(id);
+      if (record?.owner !== self || !(await this.hasGuestEnded())) return;
+      await metadata.journal.commit({ domain: { ...record, state: "crashed" } });
+      changed(id);
+    });
   }
 
   #arrivals(hooks: ResumeHooks): NonNullable<NbdAttachmentOptions["incoming"]> {

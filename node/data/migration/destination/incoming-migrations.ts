@@ -37,7 +37,6 @@ export type IncomingDeps = CopiesDeps &
   IncomingDomainDeps & {
     log: Log;
     limits: { atOnceMax: number };
-    changed(domain: string): void;
     /** Returns the migration that is still moving the VM away from this host, if there is one. */
     leaving(domain: string): string | undefined;
     /**
@@ -454,8 +453,19 @@ function unknownMigration(session: Session<SourceMessage>, message: SourceMessag
 /** The disks and the memory of this host that a migration may use. */
 function resourcesOf(
   reception: DomainReception,
-): Pick<DestinationDeps, "openCopies" | "closeCopies" | "knownDisks" | "keptMemory" | "spareMemoryBytes"> {
+): Pick<
+  DestinationDeps,
+  | "openCopies"
+  | "closeCopies"
+  | "knownDisks"
+  | "keptMemory"
+  | "spareMemoryBytes"
+  | "hasGuestEnded"
+  | "whyGuestLost"
+> {
   return {
+    hasGuestEnded: () => reception.hasGuestEnded(),
+    whyGuestLost: () => reception.whyGuestLost,
     openCopies: (_domain, choices) => reception.openCopies(choices),
     closeCopies: (copies) => reception.closeCopies(copies),
     knownDisks: () => reception.knownDisks(),

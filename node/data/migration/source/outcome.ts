@@ -8,7 +8,7 @@ import { NodeError } from "../../../errors/errors.ts";
 import { type TooBusy, tooBusyRemedy } from "./too-busy.ts";
 
 export type Outcome =
-  | { kind: "completed"; report: HopReport }
+  | { kind: "completed"; report: HopReport; whyGuestLost?: string | undefined }
   | { kind: "cancelled" | "failed" | "ended" | "undecided" | "unfinished"; reason: string }
   | { kind: "too-busy"; reason: string; busy: TooBusy }
   | { kind: "refused"; cause: string; reason: string };
@@ -16,9 +16,13 @@ export type Outcome =
 /** Facts for messages: the names of the VM, this host and the destination, and whether the VM is off. */
 export type Names = { domain: string; self: string; to: string; isOff: boolean };
 
-/** Returns the report of a completed migration. Throws MIGRATION_… for every other outcome. */
+/** Returns the report of a completed migration. Throws MIGRATION_… for every other outcome, and for a lost guest. */
 export function reportOf(outcome: Outcome, { domain, self, to, isOff }: Names): HopReport {
-  if (outcome.kind === "completed") return outcome.report;
+  if (outcome.kind === "completed") {
+    const { report, whyGuestLost: reason } = outcome;
+    if (reason === undefined) return report;
+    throw new NodeError("MIGRATION_NOT_BOOTED", { domain, host: to, reason, isLost: true });
+  }
   const { kind, reason } = outcome;
   const here = { domain, host: self, reason };
   const there = { domain, host: to, reason, ...(isOff && { isOff }) };

@@ -433,7 +433,9 @@ export class OutgoingMigration {
       this.#arrive.resolve({ kind: "unfinished", reason: "blocks are still on their way" });
     }
     if (state.phase === "handing-over" && state.isDenied) {
-      this.#leaveOpen(`${this.#to} has no record of the migration any more, perhaps after a power cut`);
+      this.#leaveOpen(
+        `${this.#to} has no record of the migration any more: the guest has ended there, or it has lost power`,
+      );
     }
     if (state.phase === "finishing" || state.phase === "completed") void this.#completed();
     if (isNewPhase && (state.phase === "aborting" || state.phase === "aborted")) {
@@ -484,7 +486,7 @@ export class OutgoingMigration {
       ...this.#driver!.protection.report(),
       ...this.#foretold.inReport,
     };
-    this.#settle.resolve({ kind: "completed", report });
+    this.#settle.resolve({ kind: "completed", report, whyGuestLost: this.#driver!.whyGuestLost });
     if (this.#isInHistory) return;
     this.#isInHistory = true;
     void this.#deps.hooks.run("post-migrate", this.#facts());

@@ -45,6 +45,8 @@ const MESSAGE_BLOCKS_MIN = 16;
 const PLAN_EVERY_MS = 1000;
 
 export class SourceDriver {
+  /** Set if the destination says that the guest has ended there after the handover. */
+  whyGuestLost: string | undefined;
   readonly context: SourceContext;
   readonly meter: SourceMeter;
   readonly protection: TravellingReplication;
@@ -200,6 +202,10 @@ export class SourceDriver {
     if (message.type === "damaged") return this.#damaged.reported(message);
     if (message.type === "copy-point") return this.protection.named(message);
     if (message.type === "points-lost") return this.protection.pointsLost(message);
+    if (message.type === "guest-lost") {
+      this.whyGuestLost = message.reason;
+      return;
+    }
     if (message.type === "accept") {
       this.protection.accepted();
       await this.#tellSchedules(session);

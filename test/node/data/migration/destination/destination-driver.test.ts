@@ -72,6 +72,8 @@ beforeEach(async () => {
     prepareMemory: async () => ({ write: done, loaded: done, discard: done }),
     memoryTurn: done,
     discardMemory: done,
+    hasGuestEnded: async () => false,
+    whyGuestLost: () => undefined,
     keepMissing: async () => isKept.resolve(),
     stage: done,
     unstage: done,
