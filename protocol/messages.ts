@@ -285,7 +285,7 @@ export type DestinationMessage =
    * message.
    */
   | ({ type: "copy-point" } & Point)
-  /** Names the points that gave way to newer ones. Sent before `accept`. No state machine gets this message. */
+  /** Names the points that gave way to newer ones, or to pre-copy. No state machine gets this message. */
   | ({ type: "points-lost" } & PointsLost)
   /** The guest has ended at the destination, after the handover. Sent before `synchronised`. No state machine gets it. */
   | { type: "guest-lost"; reason: string }

@@ -446,6 +446,9 @@ function alone(mine: Testimony, heard: Generation): Decision {
         adoption: { from: livingOf(mine), generation },
       };
     }
+    // The arrived state lacks blocks, but undo logs may still lead back to the replica's recovery point.
+    if (replica !== undefined && claim?.owner !== NOBODY)
+      return { do: "wait", because, adoption: { from: "replica", generation, replica } };
     const missing = incoming.missingBlocks ?? "an unknown number of";
     return { do: "wait", because, adoption: { refused: `${missing} blocks are only on ${incoming.peer}` } };
   }

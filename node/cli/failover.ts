@@ -57,8 +57,9 @@ export function changeRestart(
 }
 
 export function formatRestarting({ name, restart, notes = [] }: Restarting): string {
+  const textOf = (lines: readonly string[]): string => lines.map((line) => `${printable(line)}\n`).join("");
   if (restart === undefined)
-    return `${printable(name)} has no automatic failover, and runs without a lease\n`;
+    return textOf([`${name} has no automatic failover, and runs without a lease`, ...notes]);
   const { voters, says, state, remedy } = restart;
   const seconds = timesOf(restart).suspendMs / 1000;
   const lines = [
@@ -69,7 +70,7 @@ export function formatRestarting({ name, restart, notes = [] }: Restarting): str
     `From now on ${name} runs only while its host reaches a majority of them: cut off, it is suspended after ${seconds} s.`,
     ...notes,
   ];
-  return lines.map((line) => `${printable(line)}\n`).join("");
+  return textOf(lines);
 }
 
 /** Returns the VM's state for `list` if its failover has a problem or is in progress; otherwise undefined. */

@@ -41,7 +41,7 @@ export function addProtect(program: Command): void {
     .argument("[vm...]", "name or id")
     .addOption(labelOption())
     .option("--on <host>", "the host that keeps the replica: name or id")
-    .option("--auto", "choose that host, and say why")
+    .option("--auto", "choose that host, and say why; of an existing schedule, only the named options change")
     .option(
       "--every <duration>",
       "how often the replica gets a recovery point, from 10s (default: 1m)",
@@ -114,20 +114,26 @@ function hasSchedule({ every, bandwidth, keep, quiesce }: ProtectOptions): boole
   return (every ?? bandwidth ?? keep ?? quiesce) !== undefined;
 }
 
-function protect(
+/** With `--auto`, changes only the named options of a schedule that the host has already. */
+async function protect(
   client: ControlClient,
   domain: string,
   host: string,
   options: ProtectOptions,
 ): Promise<Protected> {
-  const { every: everyMs = MINUTE_MS, bandwidth, keep, quiesce } = options;
+  const { every, bandwidth, keep, quiesce, auto } = options;
+  const { protection = [] } = auto ? await client.call("show", { domain }) : {};
+  const amends = protection.some(({ hostName }) => hostName === host);
+  const everyMs = every ?? (amends ? undefined : MINUTE_MS);
   // Daemons of earlier versions refuse parameters that they do not know, so send only those that are set.
   const more = {
+    ...(amends && { amends }),
+    ...(everyMs !== undefined && { everyMs }),
     ...(bandwidth && { bandwidth }),
     ...(keep !== undefined && { keep }),
     ...(quiesce && { quiesce }),
   };
-  return client.call("protect", { domain, host, everyMs, ...more });
+  return client.call("protect", { domain, host, ...more });
 }
 
 /**
@@ -135,8 +141,9 @@ function protect(
  * replication to that host.
  */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
-  if (options.on !== undefined) await protect(client, domain, options.on, options);
-  const result = await changeRestart(client, domain, options);
+  const { notes = [] } = options.on === undefined ? {} : await protect(client, domain, options.on, options);
+  const changed = await changeRestart(client, domain, options);
+  const result = notes.length === 0 ? changed : { ...changed, notes: [...notes, ...(changed.notes ?? [])] };
   return { result, text: formatRestarting(result) };
 }
 

@@ -20,8 +20,14 @@ export function replicationNotes(
   }
   if (pointsLost !== undefined) {
     const { points, reason } = pointsLost;
-    const named = points.length === 1 ? `point ${points[0]}` : `points ${points.at(-1)} to ${points[0]}`;
-    notes.push(`${host} ${isPlanned ? "would delete" : "has deleted"} the recovery ${named}: ${reason}`);
+    notes.push(
+      `${host} ${isPlanned ? "would delete" : "has deleted"} the recovery ${pointsText(points)}: ${reason}`,
+    );
   }
   return notes;
+}
+
+/** Names consecutive points. `names`: the newest first. */
+export function pointsText(names: readonly string[]): string {
+  return names.length === 1 ? `point ${names[0]}` : `points ${names.at(-1)} to ${names[0]}`;
 }

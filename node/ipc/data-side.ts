@@ -95,7 +95,10 @@ export type LeftOver = {
 export type ReplicationRequest = {
   host: string;
   name: string;
-  everyMs: number;
+  /** One minute by default. */
+  everyMs?: number;
+  /** If the host has a schedule, the options that are absent here stay as they are. */
+  amends?: true;
   bandwidth?: readonly BandwidthRule[];
   keep?: number;
   quiesce?: true;
@@ -355,7 +358,7 @@ export type ReplicationSide = {
   /** Starts to replicate the VM to another host. Throws PROTECTION_REFUSED, USAGE. */
   protect(query: string, request: ReplicationRequest): Promise<DomainRecord>;
   /** Returns the write and transfer rates if the VM writes too fast to replicate; undefined if not, or if unknown. */
-  outrun(query: string, request: ReplicationRequest): Promise<Outrun | undefined>;
+  outrun(query: string, host: string): Promise<Outrun | undefined>;
   /** Stops sending recovery points of the VM to one host, or to all. Returns the hosts that no longer get any. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
   /** Says which recovery points this host has of another host's VM. */

@@ -2,11 +2,12 @@
 
 import { readFileSync } from "node:fs";
 import { expect, onTestFinished, test } from "vitest";
+import type { Protected } from "../../node/contract/api.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/cluster.ts";
 import { killQuietly, processesOf } from "../../testnet/processes.ts";
 import { removeFuse } from "../../testnet/restarts/fuses.ts";
-import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
+import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const PATIENT = { timeout: 90_000, interval: 250 };
@@ -41,6 +42,9 @@ test("a drain tries the next host, `--auto` says why, and a failover avoids a ho
       code: 0,
       stderr: `chose alpha for web: ${why}\n`,
     });
+  await sojourn(gamma, "protect", "web", "--auto", "--keep", "3");
+  const amended = await sojournJson<Protected>(gamma, "protect", "web", "--auto");
+  expect(amended.protection).toMatchObject([{ hostName: "alpha", everySeconds: 10, keep: 3 }]);
   await gamma.call("protect", { domain: "web", host: "beta", everyMs: 20_000 });
   await gamma.call("guard", { domain: "web" });
   const takesOver = async (host: ClusterHost) =>

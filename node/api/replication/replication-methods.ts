@@ -9,6 +9,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
+import { pointsText } from "../../contract/replication-notes.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -63,12 +64,15 @@ async function protect(
   const domain = await domainHere(deps, query);
   const { host, hostName } = hostCalled(deps, wanted);
   const request = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
+  const keep = schedule.keep ?? (schedule.amends ? undefined : 1);
+  const dropped = keep === undefined ? [] : await droppedNotes(deps, domain, { host, hostName, keep });
   const { name } = await deps.data().replication.protect(domain, request);
   await endFormerNamesakes(deps, domain, hostName);
-  const outrun = await deps.data().replication.outrun(domain, request);
+  const outrun = await deps.data().replication.outrun(domain, host);
   const record = await deps.metadata.domains.get(domain);
   const obstacles = record === undefined ? [] : await replicaObstacles(record, () => deps.peers.ask(host));
   const notes = [
+    ...dropped,
     ...obstacles.map(
       (text) => `${hostName} keeps the replica, but cannot run ${name} as it is configured: ${text}`,
     ),
@@ -84,6 +88,24 @@ async function protect(
       : []),
   ];
   return { domain, name, protection: await protectionOf(deps, domain), ...(notes.length > 0 && { notes }) };
+}
+
+/** Names the points that a host deletes if it keeps only `keep`. Call this before the host gets that number. */
+async function droppedNotes(
+  deps: ApiDeps,
+  domain: string,
+  { host, hostName, keep }: { host: string; hostName: string; keep: number },
+): Promise<string[]> {
+  const former =
+    (await deps.metadata.terms.get(domain))?.schedules.find((each) => each.host === host)?.keep ?? 1;
+  if (former <= keep) return [];
+  const why = `--keep is ${keep} now, and was ${former}`;
+  const held = await heldBy(deps, host, domain);
+  if (held === undefined)
+    return [`${hostName} does not answer; it will delete its oldest recovery points: ${why}`];
+  const older = held.points.slice(1).filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined);
+  const names = older.slice(keep - 1).map(({ name }) => name);
+  return names.length === 0 ? [] : [`${hostName} deletes the recovery ${pointsText(names)}: ${why}`];
 }
 
 /** Ends replication to former members named `hostName`, so that the name refers only to the new host's replica. */

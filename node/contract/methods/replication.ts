@@ -18,7 +18,9 @@ export const replicationMethods = {
       everyMs: z
         .int()
         .min(10_000, "a point takes at least 10 s")
-        .max(365 * DAY_MS),
+        .max(365 * DAY_MS)
+        .describe("how often the host gets a point; one minute by default")
+        .exactOptional(),
       bandwidth: bandwidth.exactOptional(),
       keep: z
         .int()
@@ -27,10 +29,14 @@ export const replicationMethods = {
         .describe("how many points the host keeps; one by default")
         .exactOptional(),
       quiesce: z.boolean().describe("freeze the guest's file systems for each point").exactOptional(),
+      amends: z
+        .literal(true)
+        .describe("if the host has a schedule, change only the options that are given")
+        .exactOptional(),
     }),
     /** The current state of the VM's replicas. */
     result: Protected,
-    audited: ["host", "everyMs", "bandwidth", "keep", "quiesce"],
+    audited: ["host", "everyMs", "bandwidth", "keep", "quiesce", "amends"],
   }),
   /** Ends the replication to `host`, or to all hosts if it is absent. The replicas stay. */
   unprotect: method({

@@ -122,6 +122,10 @@ export class OwnCopies {
     const adoption = adoptionOf({ mine, theirs: "unreachable", heard: 0 })?.adoption;
     if (found === undefined || adoption === undefined || "refused" in adoption)
       return { obstacle: "it has no complete replica" };
+    // A migration's source has later writes than the replica, and may only be cut off from this host.
+    const source = mine.incoming?.peer;
+    if (adoption.from === "replica" && source !== undefined && this.#deps.living().includes(source))
+      return { obstacle: `the VM is migrating to it from ${nameOf(source)}, which is up` };
     const generation =
       adoption.from === "replica" ? adoption.replica : (mine.outgoing ?? mine.incoming)?.generation;
     if (generation === undefined) return { obstacle: "the state of its replica is unknown" };

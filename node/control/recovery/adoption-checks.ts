@@ -136,7 +136,9 @@ type Comparison = { newer: Copy | undefined; own: Copy | undefined; silent: stri
 async function compareWithOthers(deps: CopiesDeps, domain: string, mine: Testimony): Promise<Comparison> {
   const { host, claim, outgoing, incoming, replica } = mine;
   const isRestored = claim !== undefined && isOlderOwner(mine);
-  const hasMore = claim?.owner === host || incoming !== undefined || outgoing?.phase === "handed-over";
+  // A migration that has not brought all blocks leaves only the replica that was here before it.
+  const hasArrived = incoming !== undefined && incoming.phase !== "receiving" && incoming.missingBlocks === 0;
+  const hasMore = claim?.owner === host || hasArrived || outgoing?.phase === "handed-over";
   if (!isRestored && (hasMore || claim?.owner === NOBODY))
     return { newer: undefined, own: undefined, silent: [] };
   const survey = await surveyCopies(deps, domain);

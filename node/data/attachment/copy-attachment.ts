@@ -6,7 +6,7 @@
 import { statSync } from "node:fs";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
-import { blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
+import { type BlockRun, blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
 import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
@@ -30,7 +30,12 @@ export type CopyFile = NamedFile & { sizeBytes: number; isQcow2?: true; layer?: 
  * written.
  */
 type Arriving = (bytes: number) => Promise<void>;
-type CopyOptions = { arriving?: Arriving; sums?: readonly SumFile[] };
+/** Keeps the old contents of blocks. They are overwritten only when `save` has resolved. */
+type Undo = {
+  save(vbd: VbdIndex, store: BlockStore, runs: readonly BlockRun[]): Promise<void>;
+  close(): Promise<void>;
+};
+type CopyOptions = { arriving?: Arriving; sums?: readonly SumFile[]; undo?: Undo | undefined };
 
 /** Opens the held file or device, or else the one at `path`, without sums. Fails if its size differs from `sizeBytes`. */
 export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStore {
@@ -58,13 +63,15 @@ export class CopyAttachment implements Copies {
   readonly #unflushed: readonly UnflushedBlocks[];
   readonly #bulk: readonly BulkData[];
   readonly #arriving: Arriving | undefined;
+  readonly #undo: Undo | undefined;
 
-  private constructor(files: readonly CopyFile[], { arriving, sums }: CopyOptions) {
+  private constructor(files: readonly CopyFile[], { arriving, sums, undo }: CopyOptions) {
     const summed = sums?.map((each, vbd) => openSummed(files[vbd]!, each));
     const stores = summed?.map(({ file }) => file) ?? files.map((file) => openCopy(file));
     this.#summed = summed;
     this.#stores = stores;
     this.#arriving = arriving;
+    this.#undo = undo;
     this.#unflushed = stores.map(({ sizeBytes }) => new UnflushedBlocks(blockCountOf(sizeBytes)));
     this.#bulk = stores.map((store) => new BulkData(store));
   }
@@ -95,6 +102,7 @@ export class CopyAttachment implements Copies {
   async arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
     await this.#arriving?.(blocks.data.length);
     const store = this.store(vbd);
+    await this.#undo?.save(vbd, store, [...blocks.runs, ...blocks.zeroes]);
     await writeBlocks(store, blocks, (run, hasData) => {
       this.#unflushed[vbd]!.add(run);
       if (hasData) this.#bulk[vbd]!.add(byteRangeOf(run, store.sizeBytes));
@@ -137,6 +145,7 @@ export class CopyAttachment implements Copies {
   stopWaiting(): void {}
 
   async close(): Promise<void> {
+    await this.#undo?.close();
     await Promise.all(this.#stores.map((store) => store.close()));
   }
 }

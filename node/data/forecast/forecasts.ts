@@ -5,6 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { Schedule } from "../../../protocol/messages.ts";
 import { type PauseSettings, pauseRulesOf } from "../../../protocol/pause-policy.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import {
@@ -20,7 +21,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { PlanVbd } from "../../contract/api.ts";
 import type { BusyOptions } from "../../contract/fields.ts";
 import type { MemoryUse } from "../../hypervisors/hypervisor.ts";
-import type { Foretold, Outrun, ReplicationRequest, Way } from "../../ipc/data-side.ts";
+import type { Foretold, Outrun, Way } from "../../ipc/data-side.ts";
 import type { DataDeps } from "../deps.ts";
 import { accuracyFor, forecastOf } from "./forecast.ts";
 import { type EndedMove, figuresOf, guestFiguresOf, type Journey, type Known } from "./known-figures.ts";
@@ -116,8 +117,9 @@ export class Forecasts {
    */
   async outrun(
     domain: DomainRecord,
-    { host, everyMs, bandwidth = [] }: ReplicationRequest,
+    { host, everyMs, bandwidth = [] }: Schedule,
   ): Promise<Outrun | undefined> {
+    if (everyMs === undefined) return undefined;
     const isAlwaysLimited = bandwidth.some(({ hours }) => hours === undefined);
     const limits = isAlwaysLimited ? bandwidth.map(({ bytesPerSecond }) => bytesPerSecond) : [Infinity];
     const journey = { domain: domain.id, hypervisor: domain.hypervisor, from: this.#deps.self, to: host };

@@ -10,6 +10,7 @@ import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { adoptionOf, type Decision, decide, isAbout, type Testimony } from "../../../protocol/recovery.ts";
 import { unpacked } from "../../../protocol/travelling-state.ts";
 import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
@@ -30,7 +31,7 @@ export type DomainRecoveryDeps = TestimonyDeps &
   DataDeps<"hostName" | "clock" | "log" | "changed"> & {
     migrations: Migrations;
     points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
-    replication: Pick<Replication, "ownEnd">;
+    replication: Pick<Replication, "ownEnd" | "migrationFailed">;
     sign: HostSigner;
     checks?: { arrived(domain: string): Promise<void>; beforeTakeover(domain: string): Promise<void> };
   };
@@ -111,9 +112,31 @@ export class DomainRecovery {
    * Throws OWNERSHIP_UNCERTAIN if nothing here can run.
    */
   async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
-    return this.#deps.domains.jobs.run({ id }, "recovery", () =>
-      this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, word, whole)),
-    );
+    return this.#deps.domains.jobs.run({ id }, "recovery", async () => {
+      const heard = await this.#endArrival(id, word);
+      return this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, { ...word, heard }, whole));
+    });
+  }
+
+  /**
+   * Aborts an incoming migration if the VM is adopted from the replica that the migration writes to. Returns the
+   * generation that the adoption has to outrank: the migration's source may have handed the VM over.
+   */
+  async #endArrival(id: string, { heard, rival }: AdoptionWord): Promise<number> {
+    const { migrations, metadata } = this.#deps;
+    const mine = await this.testify(id);
+    const adoption = adoptionOf({ mine, theirs: rival ?? "unreachable", heard })?.adoption;
+    if (adoption === undefined || "refused" in adoption || adoption.from !== "replica") return heard;
+    if (mine.incoming !== undefined) {
+      await migrations.takeUp(id);
+      await migrations.rollBack(mine.incoming.migration, "the VM was adopted at the destination");
+    }
+    await migrations.forsake(id);
+    if ((await this.testify(id)).incoming === undefined) return Math.max(heard, adoption.generation - 1);
+    throw new NodeError("OWNERSHIP_UNCERTAIN", {
+      domain: (await metadata.domains.get(id))?.name ?? id,
+      reason: "its migration to this host could not be aborted, as the daemon's log explains; try again",
+    });
   }
 
   retire(id: string): Promise<void> {
@@ -311,7 +334,9 @@ export class DomainRecovery {
     await this.#endGuest(id, found.hypervisor);
     await domains.vbds.close(id);
     const createdAt = known?.createdAt ?? clock.wallMs();
-    const replica = await metadata.replicas.get(id, self);
+    // A replica with undo logs keeps its label, because it can still go back to its recovery point.
+    const hasUndoLogs = (await presentPoint(metadata, { domain: id, self }))?.arriving !== undefined;
+    const replica = hasUndoLogs ? undefined : await metadata.replicas.get(id, self);
     await metadata.journal.commit({
       journalRemoved: migration,
       domain: { ...found, vbds: found.vbds, createdAt, generation, owner, state: "away" },
@@ -351,6 +376,7 @@ export class DomainRecovery {
         migration,
       }),
     });
+    void this.#deps.replication.migrationFailed(id, known.owner);
     return { did: `took the VM back under generation ${generation}; ${how}` };
   }
 

@@ -21,7 +21,7 @@ import type {
 } from "../../../storage/metadata/records.ts";
 import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { DataDeps } from "../deps.ts";
-import { changeOf, seemsUnchanged } from "../domains/disks/vbd-identity.ts";
+import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
 export type CopyStateDeps = DataDeps<"self" | "metadata" | "paths" | "clock" | "log"> & {
@@ -103,28 +103,10 @@ export async function heldStates(
  * Whether the replica's files exist, and are unchanged since this host closed them. `left`: the identities to compare
  * with, instead of those in the disks' records; "unknown" only checks that the files exist.
  */
-export function isUntouched(
-  metadata: Pick<Metadata, "vbds">,
-  known: DomainRecord,
-  left?: Left | "unknown",
-): Promise<boolean> {
-  return everyFile(metadata, known, left, async (file) => (await changeOf(file)) === undefined);
-}
-
-/** Like `isUntouched`, but also true for devices that show no change although their writes were not counted. */
-export function seemsUntouched(
-  metadata: Pick<Metadata, "vbds">,
-  known: DomainRecord,
-  left?: Left | "unknown",
-): Promise<boolean> {
-  return everyFile(metadata, known, left, seemsUnchanged);
-}
-
-async function everyFile(
+export async function isUntouched(
   metadata: Pick<Metadata, "vbds">,
   { id, vbds }: DomainRecord,
-  left: Left | "unknown" | undefined,
-  holds: (file: VbdRecord) => Promise<boolean>,
+  left?: Left | "unknown",
 ): Promise<boolean> {
   const files = await metadata.vbds.list(id);
   for (const [index, { name }] of vbds.entries()) {
@@ -132,7 +114,7 @@ async function everyFile(
     if (file === undefined || !isPresent(file.path)) return false;
     if (left === "unknown") continue;
     const identity = left === undefined ? file.identity : left[index];
-    if (!(await holds({ ...file, ...(identity && { identity }) }))) return false;
+    if ((await changeOf({ ...file, ...(identity && { identity }) })) !== undefined) return false;
   }
   return true;
 }

@@ -4,8 +4,11 @@ import { nameOfState } from "../../../protocol/points/kept.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import type { HeldState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
+import { scan } from "../../../storage/sums/scan.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isUnwritten, seemsUnchanged, wasWritten } from "../domains/disks/vbd-identity.ts";
+import { isUnwritten, seemsUnchanged, showsWrite, wasWritten } from "../domains/disks/vbd-identity.ts";
+import { partsOf } from "../transfer/copy.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 
 /**
@@ -15,6 +18,9 @@ import type { CopyStateDeps } from "./copy-state.ts";
 export type ForeignWrite = { path: string; isWritten: boolean };
 
 type Deps = Pick<CopyStateDeps, "metadata" | "self" | "domains">;
+
+/** A file is read in parts of this many blocks, 1 GiB, so that a difference ends the reading early. */
+const SCANNED_BLOCKS = 1 << 18;
 
 /**
  * Returns the replica's file that has changed since this host closed it, if any. Nothing is known, and undefined is
@@ -53,6 +59,37 @@ async function changedFile(
     found ??= { path, isWritten: false };
   }
   return found;
+}
+
+/**
+ * Finds out what has become of the contents of a replica whose files have another identity. `doubtful`: a sampled block
+ * or the size differs, but nothing shows a write. A file that shows one is read against its checksums, because `touch`
+ * and `cp` look the same.
+ */
+export async function contentsOf(deps: Deps, domain: string): Promise<"same" | "doubtful" | "written"> {
+  const { metadata, self, domains } = deps;
+  const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
+  let contents: "same" | "doubtful" = "same";
+  for (const [index, vbd] of (await domains.vbds.vbdsOf((await metadata.domains.get(domain))!)).entries()) {
+    const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
+    if (identity === undefined || !(await wasWritten({ ...vbd, identity }))) continue;
+    if (!(await showsWrite({ ...vbd, identity }))) contents = "doubtful";
+    else if (!(await matchesSums(deps, vbd))) return "written";
+  }
+  return contents;
+}
+
+/** Whether each block of the file has a checksum, and matches it. */
+async function matchesSums({ domains }: Deps, { domain, name, path }: VbdRecord): Promise<boolean> {
+  const sums = await domains.vbds.sums.read(domain, name);
+  try {
+    if (sums.unknown.population > 0) return false;
+    for (const run of partsOf({ start: 0, count: sums.blockCount }, SCANNED_BLOCKS))
+      if ((await scan(path, sums, { run })).damaged.population > 0) return false;
+    return true;
+  } finally {
+    await sums.close();
+  }
 }
 
 /**

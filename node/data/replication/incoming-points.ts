@@ -3,7 +3,7 @@
 import { addAbortListener } from "node:events";
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import type { Point, PointsLost, SourceMessage } from "../../../protocol/messages.ts";
+import type { DomainDescription, Point, PointsLost, SourceMessage } from "../../../protocol/messages.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
@@ -26,6 +26,7 @@ import { discardReplica, type LeftOverDeps, leftOverPoints, unwantedOf } from ".
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
+import { PrecopyUndo } from "./precopy-undo.ts";
 import { SetAsidePoints, type Shelf } from "./set-aside.ts";
 import { keepTerms } from "./terms.ts";
 
@@ -161,6 +162,11 @@ export class IncomingPoints {
    */
   async setAside(domain: string, signal: AbortSignal): Promise<PointsLost | undefined> {
     return (await this.#jobs.run({ id: domain }, "rollback", () => this.#aside.add(domain, { signal }))).lost;
+  }
+
+  /** See `PrecopyUndo.of`. Call this after `settle`. */
+  precopyUndo(domain: DomainDescription): Promise<PrecopyUndo | undefined> {
+    return PrecopyUndo.of(this.#deps, domain);
   }
 
   /** Returns what `setAside` would return now. */

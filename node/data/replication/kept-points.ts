@@ -231,8 +231,8 @@ export class KeptPoints {
 
   /**
    * Undoes what a newer point has written to the replica, if one was interrupted. Returns the state that the replica
-   * has then; undefined if it is not complete, or gets no points. May be repeated after a crash. The caller makes sure
-   * that no point arrives meanwhile, and that this runs once at a time.
+   * has then; undefined if it is not complete, gets no points, or waits for a handover. May be repeated after a crash.
+   * The caller makes sure that no block arrives meanwhile, and that this runs once at a time.
    */
   async goBackToWhole(domain: string): Promise<WholeState | undefined> {
     const { metadata, log, self, domains } = this.#deps;
@@ -240,7 +240,7 @@ export class KeptPoints {
     if (record?.arriving === undefined) return record?.whole;
     const { whole, arriving, source } = record;
     const known = await metadata.domains.get(domain);
-    if (whole === undefined || known === undefined) return undefined;
+    if (whole === undefined || known === undefined || (await this.#isPromised(domain))) return undefined;
     await this.noteForeignWrite(domain);
     const exact = await exactState(this.#deps, domain);
     // The VM's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
@@ -268,6 +268,12 @@ export class KeptPoints {
     }
     log.info("a replica went back to its last whole state", { domain, whole });
     return whole;
+  }
+
+  /** Whether a migration has promised to run the VM on the blocks that it has written to the replica. */
+  async #isPromised(domain: string): Promise<boolean> {
+    const entries = await this.#deps.metadata.journal.list();
+    return entries.some((entry) => entry.domain === domain && entry.record.phase === "prepared");
   }
 
   /**

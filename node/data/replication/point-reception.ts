@@ -41,11 +41,11 @@ import {
   isUntouched,
   namedPoint,
   receivingCommit,
-  seemsUntouched,
   stateFrom,
   type WholeState,
   wholeCommit,
 } from "./copy-state.ts";
+import { contentsOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
 import { say } from "./point-link.ts";
 import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
@@ -276,11 +276,6 @@ export class PointReception {
     const here = { domain: this.#begin.domain.id, self };
     const found = await presentPoint(metadata, here);
     if (found === undefined || known === undefined) return {};
-    const held = await kept.held(known.id);
-    // Keep this host's last state as owner even if the operator mounted the replica to rescue files: no other host has
-    // it.
-    const isKept =
-      held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
     if (!(await isUntouched(metadata, known, "unknown"))) return {};
     let isTouched = false;
     if (found.arriving !== undefined) {
@@ -289,7 +284,7 @@ export class PointReception {
       // that.
       const isSameBoot = bootId === this.#deps.domains.vbds.bootId;
       isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
-      if (isTouched && !isKept && !(await seemsUntouched(metadata, known, left))) return {};
+      if (isTouched && !(await this.#keepsPoints(known.id))) return {};
       if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
       await kept.goBackToWhole(known.id).catch(unlessDamaged);
     }
@@ -297,9 +292,25 @@ export class PointReception {
     // A replica whose first transfer was interrupted has no complete state to go back to.
     if (record?.whole === undefined || record.arriving !== undefined) return {};
     if (!isTouched && (await isUntouched(metadata, known))) return { record };
-    if (isKept) await kept.noteForeignWrite(known.id);
-    // A device whose writes were not counted, as after a reboot, keeps its points, but the source compares it.
-    return isKept || (await seemsUntouched(metadata, known)) ? { record, isTouched: true } : {};
+    return (await this.#keepsPoints(known.id)) ? { record, isTouched: true } : {};
+  }
+
+  /**
+   * Decides whether a replica whose files have another identity keeps its points. The source compares it in any case. The
+   * points go only if another program has changed the contents: `chmod`, `touch`, a copy or a damaged block drop none.
+   */
+  async #keepsPoints(domain: string): Promise<boolean> {
+    const { kept } = this.#deps;
+    const contents = await contentsOf(this.#deps, domain);
+    if (contents === "same") return true;
+    const held = await kept.held(domain);
+    // Keep this host's last state as owner even if the operator mounted the replica to rescue files: no other host has
+    // it.
+    const isUnique =
+      held !== undefined && [held.newest, ...held.older].some(({ ownEndUntilMs }) => ownEndUntilMs);
+    if (contents === "written" && !isUnique) return false;
+    await kept.noteForeignWrite(domain);
+    return true;
   }
 
   /** Whether this source has brought the replica to its present state, within the present generation. */

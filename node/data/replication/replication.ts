@@ -12,7 +12,7 @@ import { SCHEDULES_MAX } from "../../../protocol/limits.ts";
 import type { Point } from "../../../protocol/messages.ts";
 import type { ScheduleChange, Terms } from "../../../protocol/points/moved-schedules.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
@@ -31,7 +31,7 @@ import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
 import { PointRefused } from "./point-talk.ts";
 import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
-import { type CheckDeps, hasLostPoint, replacedProblem } from "./resting-checks.ts";
+import { type CheckDeps, hasLostPoint, isAmong, replacedProblem } from "./resting-checks.ts";
 import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
 import {
   changesOfMove,
@@ -63,6 +63,7 @@ export type CopyAhead = { host: string; name: string; ended?: AbortSignal; leftB
  * shorter.
  */
 const RETRY_MS = 15_000;
+const DEFAULT_EVERY_MS = 60_000;
 
 export class Replication {
   readonly #deps: ReplicationDeps;
@@ -73,6 +74,7 @@ export class Replication {
   readonly #numbers = new Map<string, number>();
   /** Per VM: the generation whose schedules were read. */
   readonly #loaded = new Map<string, number>();
+  readonly #started = Promise.withResolvers<void>();
   #isStarted = false;
   #isStopped = false;
 
@@ -86,6 +88,7 @@ export class Replication {
   async start(): Promise<void> {
     const { replications, terms } = this.#deps.metadata;
     this.#isStarted = true;
+    this.#started.resolve();
     const records = [...(await replications.list()), ...(await terms.list())];
     for (const domain of new Set(records.map((record) => record.domain))) await this.#load(domain);
   }
@@ -114,10 +117,10 @@ export class Replication {
    */
   async protect(
     query: string,
-    { name, isUnasked, bandwidth, ...request }: ReplicationRequest,
+    { name, isUnasked, amends, ...request }: ReplicationRequest,
   ): Promise<DomainRecord> {
     const { domains, metadata, self, hostName, freezer } = this.#deps;
-    const { host, everyMs, keep = 1, quiesce } = request;
+    const { host } = request;
     const domain = await domains.mine(query);
     const { id } = domain;
     const usage = (reason: string): NodeError => new NodeError("USAGE", { reason });
@@ -125,11 +128,13 @@ export class Replication {
     await this.#load(id);
     const all = await schedulesOf(this.#deps, id);
     const known = all.find((each) => each.host === host);
+    const amended = amends && known?.everyMs !== undefined ? known : undefined;
+    const { everyMs = DEFAULT_EVERY_MS, keep = 1, quiesce, bandwidth } = { ...amended, ...request };
     if (known === undefined && all.length >= SCHEDULES_MAX)
       throw usage(
         `${domain.name} has been replicated to ${SCHEDULES_MAX} hosts, which is the limit; name one of them`,
       );
-    if (quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
+    if (request.quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
     if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
       await domains.jobs.run({ id, host }, "protect", async () =>
         greet(this.#deps, await this.#described(id), { host, keep, name }),
@@ -141,7 +146,9 @@ export class Replication {
         schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
       };
     });
-    await changeChoices(this.#deps, domain, (choices) => choices.filter((each) => each.host !== host));
+    // The operator has not named the host of an amended schedule, so a stand-in stays one.
+    if (amended === undefined)
+      await changeChoices(this.#deps, domain, (choices) => choices.filter((each) => each.host !== host));
     const { point, state } = (await metadata.replications.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {
       domain: id,
@@ -156,7 +163,8 @@ export class Replication {
     const schedule = this.#schedule(record, more);
     // A point from before the last adoption cannot be used for failover, so send a new one at once.
     if (isOffState(domain.state) || (point !== undefined && point.generation < domain.generation)) {
-      Object.assign(schedule, { isAsked: isOffState(domain.state), dueAtMs: this.#deps.clock.nowMs() });
+      const isAsked = isOffState(domain.state) && amended === undefined;
+      Object.assign(schedule, { isAsked, dueAtMs: this.#deps.clock.nowMs() });
       this.#plan(id);
     }
     await stored;
@@ -241,25 +249,21 @@ export class Replication {
       throw new NodeError("PROTECTION_REFUSED", { domain: domain.name, host: name, reason, remedy });
   }
 
-  /** Returns a schedule for a single point, with the bandwidth limit of this host's migrations. */
   async #once(domain: string, host: string): Promise<Schedule> {
-    const { metadata, clock, link } = this.#deps;
-    const { bandwidthMaxBytesPerSecond: bytesPerSecond } = link;
-    const known = (await metadata.replications.list(domain)).find((each) => each.host === host);
-    const limiter = new RateLimiter(clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
-    const record = { ...known, domain, host, everyMs: RETRY_MS };
-    const schedule: Schedule = {
-      record,
-      more: {},
-      limiter,
-      dueAtMs: 0,
-      checkAtMs: 0,
-      failures: 0,
-      isOnce: true,
-    };
+    const known = (await this.#deps.metadata.replications.list(domain)).find((each) => each.host === host);
+    const schedule = this.#single({ ...known, domain, host });
     // Store the host before it gets a replica, because it could adopt the VM from that.
     await this.#store(schedule, { sync: true });
     return schedule;
+  }
+
+  /** Returns a schedule for a single point, with the bandwidth limit of this host's migrations. */
+  #single(known: ReplicationRecord): Schedule {
+    const { clock, link } = this.#deps;
+    const { bandwidthMaxBytesPerSecond: bytesPerSecond } = link;
+    const limiter = new RateLimiter(clock, bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
+    const record = { ...known, everyMs: RETRY_MS };
+    return { record, more: {}, limiter, dueAtMs: 0, checkAtMs: 0, failures: 0, isOnce: true };
   }
 
   async #store({ record, isOnce }: Schedule, durability = { sync: false }): Promise<void> {
@@ -315,6 +319,46 @@ export class Replication {
     if ((await this.#deps.metadata.terms.get(record.id))?.rest !== undefined)
       await changeTerms(this.#deps, record, ({ rest: _rest, ...terms }) => terms);
     await this.#load(record.id);
+  }
+
+  /**
+   * Call this when a migration to `host` has failed. Its pre-copy may have overwritten that host's point, which is then
+   * forgotten, and sent again. Never rejects.
+   */
+  async migrationFailed(id: string, host: string): Promise<void> {
+    const { metadata, log } = this.#deps;
+    try {
+      await this.#started.promise;
+      await this.#load(id);
+      const record = (await metadata.replications.list(id)).find((each) => each.host === host);
+      if (record?.point === undefined) return;
+      const schedule = this.#schedules.get(id)?.get(host) ?? this.#single(record);
+      schedule.isPointInDoubt = true;
+      if (await this.#confirmPoint(schedule)) return;
+      schedule.dueAtMs = this.#deps.clock.nowMs();
+      this.#plan(id);
+    } catch (error) {
+      log.warn("a recovery point could not be checked after a failed migration", { domain: id, error });
+    }
+  }
+
+  /** Asks the replica's host for a point that is in doubt. Returns whether it has it, and forgets the point if not. */
+  async #confirmPoint(schedule: Schedule): Promise<boolean> {
+    const { domain, host, point } = schedule.record;
+    const held = await this.#deps.pointsOf(host, domain);
+    if (held === undefined) return false;
+    schedule.isPointInDoubt = false;
+    if (point === undefined || isAmong(point, held) || schedule.record.point !== point) return true;
+    await this.#forgetPoint(schedule);
+    return false;
+  }
+
+  async #forgetPoint(schedule: Schedule): Promise<void> {
+    const { point: _point, state: _state, ...record } = schedule.record;
+    schedule.record = record;
+    schedule.isLast = false;
+    await this.#store(schedule, { sync: true });
+    this.#deps.changed(record.domain);
   }
 
   /** See `ownEndOf`. Call this within a job that takes the disks. */
@@ -452,6 +496,7 @@ export class Replication {
   /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
   async #send(schedule: Schedule, signal: AbortSignal): Promise<string | undefined> {
     const { domains, metadata, self } = this.#deps;
+    if (schedule.isPointInDoubt) await untilAborted(this.#confirmPoint(schedule), signal);
     const { domain: id, host, point } = schedule.record;
     const known = await metadata.domains.get(id);
     if (known?.owner !== self) {
@@ -518,9 +563,7 @@ export class Replication {
       throw error;
     });
     if (!isLost) return true;
-    const { point: _point, state: _state, ...record } = schedule.record;
-    schedule.record = record;
-    await this.#store(schedule);
+    await this.#forgetPoint(schedule);
     return false;
   }
 

@@ -1,7 +1,9 @@
-/** Checks that decide whether a VM that is off gets a recovery point. */
+/** Checks that decide whether a replica needs a recovery point that is not due, as when its VM is off. */
 
 import { toType } from "../../../protocol/command-text.ts";
+import type { Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
+import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
@@ -31,6 +33,13 @@ export async function hasLostPoint(
   const held = await untilAborted(pointsOf(host, domain), signal);
   schedule.checkAtMs = clock.nowMs() + (held === undefined ? UNANSWERED_MS : CHECK_MS);
   return held !== undefined && !isSamePoint(held.exact, point);
+}
+
+/** Whether a host has listed this point as one that can be adopted. */
+export function isAmong(point: Point, { points }: HeldPoints): boolean {
+  return points.some(
+    ({ name, atMs, isChanged }) => name === nameOfPoint(point) && atMs === point.atMs && !isChanged,
+  );
 }
 
 /**

@@ -36,6 +36,8 @@ export type Schedule = {
   isLast?: boolean;
   /** While `isLast` is set: when to ask the replica's host again whether it still has that point. */
   checkAtMs?: number;
+  /** A failed migration may have overwritten the replica's point, and the replica's host has not answered since. */
+  isPointInDoubt?: boolean;
   /** The operator has typed `protect` while the VM was off, so even a replaced disk is sent. */
   isAsked?: boolean;
   /** Only one point is sent, ahead of a migration. The record is stored as that of an ended replication. */

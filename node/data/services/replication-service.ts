@@ -27,8 +27,11 @@ export class ReplicationService implements ReplicationSide {
     return this.#deps.replication.protect(query, request);
   }
 
-  async outrun(query: string, request: ReplicationRequest): Promise<Outrun | undefined> {
-    return this.#deps.forecasts.outrun(await this.#deps.domains.mine(query), request);
+  async outrun(query: string, host: string): Promise<Outrun | undefined> {
+    const { domains, forecasts, replication } = this.#deps;
+    const record = await domains.mine(query);
+    const schedule = (await replication.terms(record)).schedules.find((each) => each.host === host);
+    return schedule && forecasts.outrun(record, schedule);
   }
 
   unprotect(query: string, host?: string): Promise<readonly string[]> {

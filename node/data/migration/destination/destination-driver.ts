@@ -204,6 +204,12 @@ export class DestinationDriver {
     await this.#memory.read(attempt, offset, frames);
   }
 
+  /** Tells the source of a point that pre-copy overwrites, unless older ones were named already. */
+  pointsLost(lost: PointsLost): void {
+    this.#pointsLost ??= lost;
+    this.#session?.send({ type: "points-lost", ...this.#pointsLost });
+  }
+
   /** Aborts the migration, as if the source had sent `abort`. Resolves when the cleanup is done. */
   async abandon(reason: string): Promise<void> {
     const { migration } = this;

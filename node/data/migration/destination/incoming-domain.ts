@@ -14,6 +14,7 @@ import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { isPresent } from "../../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
+import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { sumsOf } from "../../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../../storage/sums/sum-file.ts";
@@ -39,6 +40,7 @@ import type { DiskSums } from "../../domains/disks/disk-sums.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
+import type { PrecopyUndo } from "../../replication/precopy-undo.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { DestinationDeps, ResumeHooks, TrustedCopy } from "./destination-deps.ts";
 import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";
@@ -72,6 +74,8 @@ export class DomainReception {
    * are here are kept, and the VM gets new files.
    */
   doubt: string | undefined;
+  /** Set if this host's replica has a recovery point, which has to outlast a failure of the migration. */
+  undo: PrecopyUndo | undefined;
   /** The sums of the arriving disks. A restart of the daemon loses them. */
   sums: DiskSums | undefined;
   trusted: readonly TrustedCopy[] = [];
@@ -136,6 +140,7 @@ export class DomainReception {
     if (this.doubt === undefined) await this.#replaceOtherForms();
     const sums = await domains.vbds.sums.editCopy(domain.id);
     this.sums = sums;
+    await this.undo?.begin(sums);
     const vbds: VbdRecord[] = [];
     for (const { name, sizeBytes } of domain.vbds) {
       const known = await metadata.vbds.get(domain.id, name);
@@ -153,8 +158,10 @@ export class DomainReception {
       const facts = { ...(origin && { origin }), ...(kept && { kept }) };
       vbds.push({ domain: domain.id, name, path, sizeBytes, exportToken, ...facts });
     }
+    // Checksums outlast a crash only with undo logs, which name the blocks that have changed.
+    const changes = (await this.undo?.open(vbds)) ?? { sums: await sums.atRest([]) };
     // Store no file identity yet: these files are half written, and after a crash must not be taken for a replica.
-    await metadata.journal.commit({ vbds, sums: await sums.atRest([]) });
+    await metadata.journal.commit({ vbds, ...changes });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
     const created = vbds.filter(({ path }) => !isPresent(path));
     for (const vbd of created) await createCopy(hypervisor, vbd);
@@ -171,12 +178,18 @@ export class DomainReception {
     domains.vbds.noteFiles(this.#record(), vbds);
     this.#copies = CopyAttachment.open(withFormats(domain, vbds), {
       sums: this.#sumFiles,
-      arriving: (bytes) => {
-        this.#hasWritten = true;
-        return room.arrived(migration, bytes);
-      },
+      arriving: (bytes) => this.#arriving(bytes),
+      undo: this.undo,
     });
     return this.#copies;
+  }
+
+  /** Called before blocks are written. Throws DESTINATION_FULL, unless the space of the undo logs makes them fit. */
+  async #arriving(bytes: number): Promise<void> {
+    this.#hasWritten = true;
+    await this.#deps.room.arrived(this.#incoming.migration, bytes).catch(async (error: unknown) => {
+      if (!(await this.undo?.giveWay(error))) throw error;
+    });
   }
 
   /** Creates new files for disks whose old copies no longer match in format, base image or size. */
@@ -185,6 +198,7 @@ export class DomainReception {
     const { domain } = this.#incoming;
     const host = { ...this.#deps, hypervisor: domains.hypervisor(domain.hypervisor) };
     const replaced = await disksOfOtherForm(host, domain);
+    if (replaced.length > 0) await this.undo?.giveUp("a disk has another format, base image or size now");
     for (const vbd of replaced) {
       const next = await nextCopy(host, domain, vbd);
       await replaceCopies(host, [next], ({ vbds, vbdsRemoved }) =>
@@ -220,13 +234,13 @@ export class DomainReception {
   }
 
   /**
-   * Closes the copies after a migration that ended before the handover. This host may have had a replica, and the
-   * source may have sent only the blocks that changed since (`bitmaps`). Then the copy still counts as that replica:
+   * Closes the copies after a migration that ended before the handover. A replica with a recovery point keeps that.
+   * Another replica may have got only the blocks that changed since (`bitmaps`). Then it still counts as that replica:
    * a later migration sends those blocks again. But no guest may boot from it (`isBootable`). Any other copy is marked
    * as unknown.
    */
   closeCopies(copies: Copies | undefined): Promise<void> {
-    return this.#closeCopies(copies).finally(() => this.sums?.close());
+    return this.#closeCopies(copies).finally(() => Promise.all([this.undo?.close(), this.sums?.close()]));
   }
 
   async #closeCopies(copies: Copies | undefined): Promise<void> {
@@ -244,6 +258,12 @@ export class DomainReception {
       await forgetNotes(metadata, { domain: domain.id, self, sinceMs: keptSinceMs ?? 0 });
     }
     if (keptSinceMs !== undefined) return;
+    const displaced = this.#copies?.displaced;
+    if (displaced !== undefined)
+      await this.undo?.giveUp(`another program has deleted or replaced ${displaced}`);
+    // Ask the records, because a restart of the daemon loses `undo`.
+    if ((await presentPoint(metadata, { domain: domain.id, self }))?.whole !== undefined)
+      return this.sums && this.undo?.noteLeft(this.sums);
     const replica = await metadata.replicas.get(domain.id, self);
     if (replica === undefined) return;
     const updatedAt = clock.wallMs();

@@ -44,7 +44,7 @@ export type IncomingDeps = CopiesDeps &
      * of them owns the VM now. Undefined if it did not have to ask.
      */
     thawed(domain: string): Promise<void> | undefined;
-    points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside">;
+    points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside" | "precopyUndo">;
     replication: Pick<Replication, "lacking">;
     checkArrival(domain: string, known: { areDisksSound: boolean }): Promise<void>;
   };
@@ -300,8 +300,9 @@ export class IncomingMigrations {
       before ??= await knownBefore(deps, domain.id);
       const facts = { self: deps.self, nowMs: deps.clock.wallMs(), before, prepared };
       const { replicas, ...commit } = destinationCommit(domain.id, record, facts);
-      // If the source has not proved that it has the VM, this host's old replica stays: keep its label.
-      if (record.phase === "receiving" && reception.doubt !== undefined) return commit;
+      // Keep the replica's label if the replica stays: its files are kept aside, or undo logs lead back to its point.
+      const isKept = reception.doubt !== undefined || reception.undo?.keepsPoint === true;
+      if (record.phase === "receiving" && isKept) return commit;
       return { ...commit, ...(replicas && { replicas }) };
     });
     const owner = { phase: "owner", migration, source, domain: incoming.domain, generation } as const;
@@ -314,7 +315,11 @@ export class IncomingMigrations {
       {
         log: deps.log.child({ migration, domain: domain.id }),
         faults: deps.faults,
-        examine: () => this.#examineFor(reception, incoming, over.signal),
+        examine: async () => {
+          const found = await this.#examineFor(reception, incoming, over.signal);
+          if (reception.undo !== undefined) reception.undo.onLost = (lost) => driver.pointsLost(lost);
+          return found;
+        },
         ...resourcesOf(reception),
         trustedCopies: () => reception.trusted,
         checkLater: (known) => deps.checkArrival(domain.id, known),
@@ -414,6 +419,7 @@ export class IncomingMigrations {
     try {
       if (found.doubt === undefined) await points.keepIfLost(domain.id, { owner: source, generation });
       const pointsLost = incoming.mayDropPoints ? undefined : await points.setAside(domain.id, signal);
+      reception.undo = found.doubt === undefined ? await points.precopyUndo(domain) : undefined;
       return {
         copies: found.copies,
         ...(point && found.doubt === undefined && { point }),

@@ -43,7 +43,7 @@ export type OutgoingDeps = DataDeps<
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
   guardComparison: NonNullable<GuardDeps["guardComparison"]>;
-  replication: Pick<Replication, "terms" | "changesOfMove" | "since" | "lacking">;
+  replication: Pick<Replication, "terms" | "changesOfMove" | "since" | "lacking" | "migrationFailed">;
   keptMemory: KeptMemory;
   forecasts: Forecasts;
   /** Signs this host's ownership certificates, which prove which host had the VM in which generation. */

@@ -446,6 +446,7 @@ export class OutgoingMigration {
   }
 
   async #aborted(reason: string): Promise<void> {
+    void this.#deps.replication.migrationFailed(this.#domain.id, this.context.destination);
     const outcome = await this.#outcomeOfAbort(reason);
     // If the destination only had no room, the migration is queued again, so it has not failed.
     if (!hadNoRoom(outcome)) void this.#deps.hooks.run("failed", { ...this.#facts(), reason });

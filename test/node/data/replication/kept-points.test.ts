@@ -8,8 +8,10 @@ import {
   mkdirSync,
   readdirSync,
   readFileSync,
+  renameSync,
   rmSync,
   truncateSync,
+  utimesSync,
   writeFileSync,
 } from "node:fs";
 import { join } from "node:path";
@@ -442,6 +444,42 @@ test("a replica whose mode alone has changed is read with a warning, and adopted
   const pin = await hosts.points.pin(ID, { onEnd });
   expect(pin.warning).toContain("owner, mode or inode");
   expect(await adopt()).toEqual([]);
+});
+
+const OTHER_IDENTITIES: Record<string, (path: string) => void> = {
+  chmod: (path) => chmodSync(path, 0o640),
+  touch: (path) => utimesSync(path, 1, 1),
+  cp: (path) => {
+    copyFileSync(path, `${path}.new`);
+    renameSync(`${path}.new`, path);
+  },
+};
+
+test.each(Object.keys(OTHER_IDENTITIES))("%s on a replica drops no point", async (how) => {
+  await send(2, 3);
+  OTHER_IDENTITIES[how]!(hosts.beta.paths.vbdFile(ID, "root"));
+  await send(1, 3);
+  expect(await names()).toEqual(["3.3", "3.2", "3.1"]);
+  for (const [point, digests] of wholes) {
+    const pin = await hosts.points.pin(ID, { point, onEnd });
+    expect([contentsOf(pin), pin.warning]).toEqual([digests, undefined]);
+    await pin.release();
+  }
+});
+
+test("chmod on a replica with an incomplete recovery point drops no point", async () => {
+  await send(2, 3);
+  await cutShort();
+  chmodSync(hosts.beta.paths.vbdFile(ID, "root"), 0o640);
+  await send(1, 3);
+  expect((await names()).slice(1)).toEqual(["3.2", "3.1"]);
+});
+
+test("a replica whose contents another program has changed loses its points when it is repaired", async () => {
+  await send(2, 3);
+  writeAsAnotherProgram();
+  await send(1, 3);
+  expect(await names()).toEqual(["3.3"]);
 });
 
 test("an own end that another program has written to stays, and says so for good", async () => {

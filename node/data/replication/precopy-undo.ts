@@ -1,0 +1,204 @@
+/**
+ * Keeps a replica's recovery point usable while a migration writes to the replica (POINTS.md §22.4). Pre-copy counts as
+ * a point that arrives: the old contents of each block go to an undo log first. The journal record `owner` ends that. If
+ * the migration fails, the replica is left as after an interrupted point.
+ */
+
+import { randomUUID } from "node:crypto";
+import { statSync } from "node:fs";
+import { messageOf } from "../../../protocol/errors.ts";
+import type { DomainDescription, PointsLost, VbdIndex } from "../../../protocol/messages.ts";
+import { nameOfState } from "../../../protocol/points/kept.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { SpaceMeter } from "../../../storage/files/free-space.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
+import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
+import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { NodeError } from "../../errors/errors.ts";
+import type { DiskSums } from "../domains/disks/disk-sums.ts";
+import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { haveSameVbds } from "./copy-files.ts";
+import {
+  type CopyStateDeps,
+  exactState,
+  isUntouched,
+  receivingCommit,
+  stateFrom,
+  type WholeState,
+} from "./copy-state.ts";
+import { foreignWriteOf } from "./foreign-writes.ts";
+import type { KeptPoints } from "./kept-points.ts";
+
+export type PrecopyUndoDeps = CopyStateDeps & { kept: KeptPoints; room: Pick<ReceptionRoom, "meter"> };
+
+/** The replica as the migration has found it. `point` is the record for the time in which the migration writes. */
+type Replica = {
+  known: DomainRecord;
+  files: readonly VbdRecord[];
+  point: Pick<PointRecord, "domain" | "source" | "state"> & { whole: WholeState };
+};
+
+export class PrecopyUndo {
+  /** Called when the point is given up. */
+  onLost: (lost: PointsLost) => void = () => {};
+  readonly #deps: PrecopyUndoDeps;
+  readonly #replica: Replica;
+  readonly #name = randomUUID();
+  readonly #meter: SpaceMeter;
+  /** Per disk of the migration: its undo log. A disk that the point lacks has none. */
+  #logs: (SharedLog | undefined)[] = [];
+  readonly #saving = new Set<Promise<void>>();
+  #record: PointRecord | undefined;
+  #givingUp: Promise<void> | undefined;
+
+  private constructor(deps: PrecopyUndoDeps, replica: Replica) {
+    this.#deps = deps;
+    this.#replica = replica;
+    // Name no arrival, so that the logs leave the space alone that is reserved for the migration's own blocks.
+    this.#meter = deps.room.meter({ folder: deps.paths.domainFolder(replica.known.id) });
+  }
+
+  /** Returns undefined if the replica is not complete at a usable point. Call this after it was rolled back. */
+  static async of(deps: PrecopyUndoDeps, domain: DomainDescription): Promise<PrecopyUndo | undefined> {
+    const { metadata, self, kept, domains } = deps;
+    const { id } = domain;
+    const known = await metadata.domains.get(id);
+    const record = await presentPoint(metadata, { domain: id, self });
+    if (known === undefined || record?.whole === undefined || record.arriving !== undefined) return undefined;
+    if (!(await isUntouched(metadata, known, "unknown"))) return undefined;
+    if ((await kept.held(id))?.newest.isChanged || (await foreignWriteOf(deps, id))?.isWritten)
+      return undefined;
+    const exact = haveSameVbds(known, domain) ? await exactState(deps, id) : undefined;
+    // The VM's host does not count the migration's blocks as sent to the replica, so the replica gets a new state.
+    const state = exact === undefined ? randomUUID() : stateFrom(randomUUID(), exact);
+    const point = { domain: id, source: record.source, state, whole: record.whole };
+    return new PrecopyUndo(deps, { known, files: await domains.vbds.vbdsOf(known), point });
+  }
+
+  /** False once the point was given up. */
+  get keepsPoint(): boolean {
+    return this.#givingUp === undefined;
+  }
+
+  /** Stores that the replica is being written. Call this before its files or their records change. */
+  async begin(sums: DiskSums): Promise<void> {
+    if (!this.keepsPoint) return;
+    const { kept, domains } = this.#deps;
+    const { point } = this.#replica;
+    const arriving = { bootId: domains.vbds.bootId, undo: this.#name };
+    const marks = receivingCommit(this.#deps, { ...point, arriving });
+    const changes = { ...marks, sums: await sums.arriving(marks.point) };
+    // The first write makes `ownBlocks` wrong.
+    await kept.commit(point.domain, changes, ({ ownBlocks: _own, ...held }) => held);
+    this.#record = marks.point;
+  }
+
+  /**
+   * Opens the undo logs for the files that the migration writes to. Returns what has to be stored with their records:
+   * the VM's record, if a disk has grown. Undefined if the point is given up.
+   */
+  async open(vbds: readonly VbdRecord[]): Promise<{ domain?: DomainRecord } | undefined> {
+    const { kept, paths } = this.#deps;
+    const { known, files } = this.#replica;
+    const fileOf = (name: string): VbdRecord | undefined => files.find((file) => file.name === name);
+    if (vbds.some(({ name, path }) => (fileOf(name)?.path ?? path) !== path))
+      await this.giveUp("a disk of the replica gets another file");
+    if (!this.keepsPoint) return undefined;
+    try {
+      for (const { name, sizeBytes } of vbds)
+        this.#logs.push(
+          fileOf(name) && (await kept.logs.open(paths.undoLog(known.id, name, this.#name), sizeBytes)),
+        );
+    } catch (error) {
+      await this.giveUp(`its undo log cannot be created: ${messageOf(error)}`);
+      return undefined;
+    }
+    const sized = known.vbds.map((vbd) => {
+      const { sizeBytes } = vbds.find(({ name }) => name === vbd.name) ?? vbd;
+      return { ...vbd, sizeBytes };
+    });
+    return haveSameVbds(known, { vbds: sized }) ? {} : { domain: { ...known, vbds: sized } };
+  }
+
+  /**
+   * Resolves when these blocks may be overwritten: their old contents are durable in the undo log, or the point was given
+   * up, because a replica must never block a migration (architecture.md rule 7).
+   */
+  async save(vbd: VbdIndex, store: BlockStore, runs: readonly BlockRun[]): Promise<void> {
+    const log = this.#logs[vbd]?.log;
+    if (log === undefined || !this.keepsPoint) return this.#givingUp;
+    const unsaved = runs.filter((run) => !log.has(run));
+    if (unsaved.length === 0) return;
+    const bytes = unsaved.reduce((sum, { count }) => sum + count * BLOCK_SIZE_BYTES, 0);
+    if (!this.#meter.take(bytes)) return this.giveUp("there is no space for its undo log");
+    const saving = log.save(store, unsaved).finally(() => this.#saving.delete(saving));
+    this.#saving.add(saving);
+    await saving.catch((error: unknown) =>
+      this.giveUp(`its undo log cannot be written: ${messageOf(error)}`),
+    );
+  }
+
+  /** Gives the point up if `error` is DESTINATION_FULL, and the undo logs take the space that is lacking. */
+  async giveWay(error: unknown): Promise<boolean> {
+    if (!(error instanceof NodeError) || error.code !== "DESTINATION_FULL" || !this.keepsPoint) return false;
+    const { neededBytes = 0, freeBytes = 0, reservedBytes = 0 } = error.detail as Record<string, number>;
+    let freedBytes = 0;
+    for (const { domain, name, path } of this.#replica.files) {
+      const log = this.#deps.paths.undoLog(domain, name, this.#name);
+      if (isPresent(log) && statSync(log).dev === statSync(path).dev) freedBytes += occupiedBytes(log);
+    }
+    if (freeBytes + freedBytes < neededBytes + reservedBytes) return false;
+    await this.giveUp("the migration needs the space of its undo log");
+    return true;
+  }
+
+  /** Stores that the replica has no point any more, and deletes the undo logs. Idempotent. */
+  giveUp(reason: string): Promise<void> {
+    this.#givingUp ??= this.#giveUp(reason);
+    return this.#givingUp;
+  }
+
+  async #giveUp(reason: string): Promise<void> {
+    const { kept, metadata, self, clock, log } = this.#deps;
+    const { domain, whole } = this.#replica.point;
+    await this.close();
+    // The point's record counts as long as the label has its time.
+    const updatedAt = Math.max(clock.wallMs(), ((await metadata.points.get(domain))?.labelledAt ?? 0) + 1);
+    const label = { domain, host: self, generation: whole.generation, updatedAt, dirtySince: updatedAt };
+    await kept.commit(domain, {
+      replicas: [{ ...label, state: "receiving", reason: "a migration to this host was cut short" }],
+    });
+    const point = nameOfState(whole);
+    log.warn("a migration overwrites a recovery point, which is lost if the migration fails", {
+      domain,
+      point,
+      reason,
+    });
+    this.onLost({ points: [point], reason });
+  }
+
+  /** Closes the undo logs, and keeps their files. Idempotent. */
+  async close(): Promise<void> {
+    await Promise.allSettled(this.#saving);
+    await Promise.all(this.#logs.map((log) => log?.release()));
+  }
+
+  /**
+   * Call this when the migration has failed, and has flushed and closed the files. Stores their identities, so that
+   * another program's write is noticed, and the next point or migration needs no comparison.
+   */
+  async noteLeft(sums: DiskSums): Promise<void> {
+    const { domains, metadata } = this.#deps;
+    const record = this.#record;
+    if (record?.arriving === undefined || !this.keepsPoint) return;
+    const { id, vbds: disks } = this.#replica.known;
+    const vbds = await domains.vbds.identify({ id, vbds: disks });
+    const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
+    if (left.length < vbds.length) return;
+    const point = { ...record, arriving: { ...record.arriving, left } };
+    await metadata.journal.commit({ point, sums: await sums.atRest(vbds) });
+  }
+}

@@ -1,0 +1,221 @@
+/** A migration that fails leaves the destination's recovery point usable, and a guest that ends there leaves a way out. */
+
+import { readdirSync } from "node:fs";
+import { expect, test } from "vitest";
+import type { FaultPoint } from "../../../../../node/errors/fault-points.ts";
+import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
+import { type HostsOptions, type RunningHost, startHosts } from "../../data-hosts.ts";
+
+/** The first byte of each of the disk's first four blocks: at the point, and when the migration begins. */
+const AT_POINT = [1, 1, 0, 0];
+const LATER = [1, 2, 2, 0];
+
+type Stage = { alpha: RunningHost; beta: RunningHost; id: string };
+
+/** A VM on alpha that has written since its point 1.1 on beta. */
+async function replicated(options?: HostsOptions): Promise<Stage> {
+  const { alpha, beta } = await startHosts(options);
+  const id = await alpha.create({ vbds: [{ name: "root", sizeBytes: 1 << 20 }] });
+  await alpha.write(id, { block: 0, byte: 1, count: 2 });
+  await alpha.protect(id, beta);
+  await alpha.write(id, { block: 1, byte: 2, count: 2 });
+  return { alpha, beta, id };
+}
+
+async function firstBytes(host: RunningHost, id: string): Promise<number[]> {
+  const disk = await host.disk(id);
+  return [0, 1, 2, 3].map((block) => disk[block * BLOCK_SIZE_BYTES]!);
+}
+
+async function pointsOn(host: RunningHost, id: string): Promise<string[]> {
+  return (await host.service.replication.heldPoints(id)).points.map(({ name }) => name);
+}
+
+function undoLogsOn({ parts }: RunningHost, id: string): string[] {
+  return readdirSync(parts.paths.domainFolder(id)).filter((name) => name.includes(".undo-"));
+}
+
+/** Runs a migration that beta gives up after pre-copy, as when its hypervisor cannot build the VM. */
+async function failMigration({ alpha, beta, id }: Stage): Promise<void> {
+  const { hypervisor } = beta;
+  const { migrateIn } = hypervisor;
+  const hasArrived = async (): Promise<boolean> => (await firstBytes(beta, id))[2] === LATER[2];
+  hypervisor.migrateIn = async () => {
+    await expect.poll(hasArrived, { interval: 5 }).toBe(true);
+    throw new Error("no such device");
+  };
+  await expect(alpha.migrate(id, beta)).rejects.toMatchObject({ code: "MIGRATION_FAILED" });
+  await expect.poll(() => beta.parts.metadata.journal.list(), { interval: 5 }).toEqual([]);
+  hypervisor.migrateIn = migrateIn;
+}
+
+/** Begins a migration, and resolves when `victim` has been killed at `step`. */
+async function killAt({ alpha, beta, id }: Stage, victim: RunningHost, step: FaultPoint): Promise<void> {
+  const reached = Promise.withResolvers<void>();
+  victim.process.steps.on = (each) => {
+    if (each !== step) return undefined;
+    reached.resolve();
+    return "kill";
+  };
+  alpha.migrate(id, beta).catch(() => undefined);
+  await reached.promise;
+  await victim.kill();
+}
+
+test("the replica's point can be adopted after a failed migration", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await failMigration(stage);
+  expect(await pointsOn(beta, id)).toEqual(["1.1"]);
+  expect(alpha.parts.replication.look(id)).toMatchObject([{ point: { number: 1 } }]);
+  await alpha.kill();
+  expect((await beta.adopt(id)).did).toContain("point 1.1");
+  expect(await firstBytes(beta, id)).toEqual(AT_POINT);
+});
+
+test("a point and a migration after a failed migration build on the replica's point", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await failMigration(stage);
+  await alpha.write(id, { block: 1, byte: 1 });
+  await alpha.point(id);
+  expect((await beta.disk(id)).equals(await alpha.disk(id))).toBe(true);
+  expect(undoLogsOn(beta, id)).toEqual([]);
+
+  await failMigration(stage);
+  await alpha.write(id, { block: 3, byte: 3 });
+  expect(await alpha.migrate(id, beta)).toMatchObject({ rung: "bitmaps" });
+  expect(await firstBytes(beta, id)).toEqual([1, 1, 2, 3]);
+});
+
+test("the undo logs end with the handover", async () => {
+  const { alpha, beta, id } = await replicated();
+  await alpha.migrate(id, beta);
+  await beta.parts.points.changed(id);
+  expect([await pointsOn(beta, id), undoLogsOn(beta, id)]).toEqual([[], []]);
+  await beta.restart();
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+test("a disk that has grown since the point does not keep the point from being adopted", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await alpha.service.domains.resize(id, { vbd: "root", sizeBytes: 2 << 20 });
+  await failMigration(stage);
+  await alpha.kill();
+  await beta.adopt(id);
+  expect(await firstBytes(beta, id)).toEqual(AT_POINT);
+  expect((await beta.parts.domains.mine(id)).vbds).toEqual([{ name: "root", sizeBytes: 2 << 20 }]);
+});
+
+test.each(["destination-before-prepared-persist", "destination-after-prepared-persist"] as const)(
+  "the point outlasts a destination that is killed at %s, with its guest",
+  async (step) => {
+    const stage = await replicated();
+    const { alpha, beta, id } = stage;
+    await killAt(stage, beta, step);
+    await alpha.kill();
+    expect(await firstBytes(beta, id)).toEqual(LATER);
+    beta.hypervisor.guests.clear();
+    await beta.start();
+    await beta.adopt(id);
+    expect(await firstBytes(beta, id)).toEqual(AT_POINT);
+  },
+);
+
+test("if the source is lost during pre-copy, the adoption ends the migration, and boots the point", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await killAt(stage, alpha, "source-freezing");
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+  // The source may have handed generation 2 over.
+  expect((await beta.adopt(id)).did).toMatch(/from its replica.* as generation 3/);
+  expect(await firstBytes(beta, id)).toEqual(AT_POINT);
+  expect(await beta.parts.metadata.journal.list()).toEqual([]);
+});
+
+test("a VM that has arrived completely is adopted with its guest, and is not rolled back", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await killAt(stage, alpha, "source-after-handover-persist");
+  beta.hypervisor.guests.set(id, "suspended");
+  expect((await beta.adopt(id)).did).toContain("from its frozen guest");
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+test("a waiting guest whose disks lack blocks is ended, and the VM boots from the point", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  const { hypervisor } = alpha;
+  const migrateOut = hypervisor.migrateOut.bind(hypervisor);
+  hypervisor.migrateOut = async (domain) => {
+    const memory = await migrateOut(domain);
+    const freeze = (): Promise<void> =>
+      alpha.write(id, { block: 3, byte: 3, count: 250 }).then(() => memory.freeze());
+    return { ...memory, freeze };
+  };
+  await killAt(stage, alpha, "source-after-handover-persist");
+  beta.hypervisor.guests.set(id, "suspended");
+  expect((await beta.service.recovery.testify(id)).incoming?.missingBlocks).toBeGreaterThan(0);
+  const booted = Promise.withResolvers<number[]>();
+  beta.hypervisor.start = async () => booted.resolve(await firstBytes(beta, id));
+  expect((await beta.adopt(id)).did).toContain("from its replica");
+  expect(await booted.promise).toEqual(AT_POINT);
+});
+
+test("without space for the undo log the migration goes on, and names the point that it overwrites", async () => {
+  const { alpha, beta, id } = await replicated();
+  beta.process.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+  beta.parts.room.refuse = async () => undefined;
+  const { pointsLost } = await alpha.migrate(id, beta);
+  expect(pointsLost).toEqual({ points: ["1.1"], reason: "there is no space for its undo log" });
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+test("the source forgets a point that a failed migration has overwritten, and sends a new one", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  const { limits } = beta.process;
+  limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+  beta.parts.room.refuse = async () => undefined;
+  await failMigration(stage);
+  expect(await pointsOn(beta, id)).toEqual([]);
+  await expect.poll(() => alpha.parts.replication.look(id)[0]).not.toHaveProperty("point");
+  expect(await alpha.parts.metadata.replications.list(id)).not.toHaveProperty([0, "point"]);
+  limits.freeBytesMin = 1;
+  await expect.poll(() => pointsOn(beta, id), { timeout: 60_000 }).toHaveLength(1);
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+test("a guest that ends after the handover fails the migration, and the VM can be started on its disks", async () => {
+  const { alpha, beta, id } = await replicated();
+  beta.process.steps.on = (step) =>
+    void (step === "destination-owner-persisted" && beta.hypervisor.guests.clear());
+  await expect(alpha.migrate(id, beta)).rejects.toMatchObject({ code: "MIGRATION_NOT_BOOTED" });
+  expect(await beta.parts.domains.mine(id)).toMatchObject({ state: "crashed" });
+  await beta.service.recovery.carryOutAlone(id);
+  expect(beta.hypervisor.guests.get(id)).toBe("running");
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+test("a destination whose guest has ended takes no handover, and keeps its point when it gives the VM back", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await killAt(stage, alpha, "source-after-handover-persist");
+  beta.hypervisor.guests.clear();
+  await alpha.start();
+  await expect.poll(() => beta.parts.metadata.journal.list()).toEqual([]);
+  for (const [host, other] of [
+    [beta, alpha],
+    [alpha, beta],
+  ] as const) {
+    const [asked, theirs] = [
+      await host.service.recovery.testify(id),
+      await other.service.recovery.testify(id),
+    ];
+    await host.service.recovery.carryOut(id, { asked, theirs, description: undefined });
+  }
+  expect(await alpha.parts.domains.mine(id)).toMatchObject({ generation: 3 });
+  expect(alpha.hypervisor.guests.get(id)).toBe("running");
+  expect(await pointsOn(beta, id)).toEqual(["1.1"]);
+});
