@@ -387,6 +387,8 @@ describe("other programs", () => {
     "node/fencing/",
     // It mounts a file system synchronously, with a time limit.
     "node/hypervisors/kernel/write-tracker.ts",
+    // `storage/` cannot import `run.ts`. This file sets a time limit itself.
+    "storage/files/zvols.ts",
     // These run only in a build.
     "node/hypervisors/kernel/tracker/",
     "node/package/",

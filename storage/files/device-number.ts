@@ -32,6 +32,17 @@ export function listSysfs(folder: string): string[] {
   return quietly(() => readdirSync(folder)) ?? [];
 }
 
+/** Returns a setting of the device's request queue. A partition has none, but its folder lies in that of its disk. */
+export function queueSettingOf(sysfs: string, name: string): string | undefined {
+  // Do not use `join`: it would remove the `..` before the kernel has followed the symbolic link in `sysfs`.
+  return readSysfs(`${sysfs}/queue/${name}`) ?? readSysfs(`${sysfs}/../queue/${name}`);
+}
+
+/** Returns the size of the smallest request that the device takes. */
+export function sectorBytesOf(path: string): number {
+  return Number(queueSettingOf(sysfsOf(path), "logical_block_size") ?? 512);
+}
+
 /** Positions in a device's sysfs file `stat`: sectors written and sectors discarded. */
 const STAT = { written: 6, discarded: 13 } as const;
 
@@ -48,9 +59,7 @@ export function sectorsTaken(sysfs: string, kernel = release()): number | undefi
 
 function isCounting(sysfs: string, kernel: string): boolean {
   if (existsSync(`${sysfs}/dm`) && mapperAlwaysCounts(kernel) && !hasScheduler(sysfs)) return true;
-  // The setting is in the folder `queue` of a disk. A partition has no such folder, but its own folder lies in that
-  // of its disk.
-  return (readSysfs(`${sysfs}/queue/iostats`) ?? readSysfs(`${sysfs}/../queue/iostats`)) !== "0";
+  return queueSettingOf(sysfs, "iostats") !== "0";
 }
 
 /**

@@ -3,9 +3,9 @@
  *
  * Only reading a copy completely could prove that it is unchanged. A file's times change with every write through the
  * file system. A device has no such times, but the kernel counts the sectors written since boot. Times can be set
- * back, and writes can bypass a device's counter. So some blocks are hashed too, chosen by a seed that only the
- * record has. If anything differs, the record of changed blocks does not fit the copy, and hashes have to be
- * compared.
+ * back, and writes can bypass a device's counter. So the layers below a device are examined (lower-layers.ts), and
+ * some blocks are hashed too, chosen by a seed that only the record has. If anything differs, the record of changed
+ * blocks does not fit the copy, and hashes have to be compared.
  */
 
 import { hash, randomUUID } from "node:crypto";
@@ -19,12 +19,19 @@ import { currentBootId } from "./boot-id.ts";
 import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
 import { diskIdOf } from "./disk-id.ts";
 import { linuxCalls } from "./linux.ts";
+import { stateBelow } from "./lower-layers.ts";
 
 /** Number of blocks sampled besides the first and last. Detects a change of 1 % of the blocks half of the time. */
 const SPOTS = 64;
 
 /** Stands in place of the number of written sectors, for a device that does not count them. */
 const UNCOUNTED = -1;
+
+/**
+ * The sectors written to a device in this boot of its host. `below`: see `stateBelow`. Records of older releases lack
+ * it.
+ */
+type Taken = { bootId: string; sectors: number; below?: string };
 
 /**
  * The values by which an unchanged file or device is recognised, as stored in the metadata. Times are decimal
@@ -44,8 +51,8 @@ export type FileIdentity = {
   device: string;
   /** The id of the host's boot in which `device` was read. Undefined in records of older releases. */
   bootId?: string;
-  /** For a device, the sectors written in this boot of its host. Undefined for a file. */
-  taken?: { bootId: string; sectors: number } | undefined;
+  /** Undefined for a file. */
+  taken?: Taken | undefined;
   /** Hashes of the first block, the last one, and those that the seed chooses, in this order. */
   spotHashes: readonly string[];
 };
@@ -109,6 +116,7 @@ export function compareIdentity(before: FileIdentity, after: FileIdentity): stri
   const isComparable = before.ctimeNs === undefined || before.bootId === after.bootId;
   if (before.inode !== after.inode || (isComparable && before.device !== after.device))
     return "it is another file of that name";
+  if (mayHaveChangedBelow(before, after)) return "the file, dataset or volume below it has changed since";
   if (before.mtimeNs !== after.mtimeNs) return "it was written since (its modification time changed)";
   if (before.ctimeNs !== after.ctimeNs) return "it was changed since (its change time changed)";
   const differing = before.spotHashes.filter((hash, index) => hash !== after.spotHashes[index]).length;
@@ -120,13 +128,23 @@ export function compareIdentity(before: FileIdentity, after: FileIdentity): stri
 
 /**
  * Whether a device looks unchanged by its size and sampled blocks, while its write counter cannot confirm that: the
- * host was rebooted, or counting is off. The device number is not compared, because it may change at a reboot.
+ * host was rebooted, counting is off, or a layer below has changed. The device number is not compared, because it may change at a reboot.
  */
 export function isUncountedAndAlike(before: FileIdentity, after: FileIdentity): boolean {
   if (before.taken === undefined) return false;
   const isSameBoot = before.taken.bootId === after.taken?.bootId;
-  if (isSameBoot && before.taken.sectors !== UNCOUNTED && after.taken?.sectors !== UNCOUNTED) return false;
+  const isCounted = isSameBoot && before.taken.sectors !== UNCOUNTED && after.taken?.sectors !== UNCOUNTED;
+  if (isCounted && !mayHaveChangedBelow(before, after)) return false;
   return before.sizeBytes === after.sizeBytes && before.spotHashes.join() === after.spotHashes.join();
+}
+
+/**
+ * Whether the device has counted no write, but a layer below it has changed. That proves no write: the layer may hold
+ * other volumes too, or only its attributes differ.
+ */
+function mayHaveChangedBelow({ taken, device }: FileIdentity, after: FileIdentity): boolean {
+  if (taken?.below === undefined || device !== after.device) return false;
+  return taken.sectors === after.taken?.sectors && taken.below !== after.taken.below;
 }
 
 /**
@@ -168,10 +186,11 @@ export async function findOpenElsewhere(path: string): Promise<Opener[]> {
  * Returns how many sectors were written to a device. Flushes it first, because the kernel counts only writes that
  * have left the page cache.
  */
-async function takenBy(file: FileHandle, rdev: number): Promise<{ bootId: string; sectors: number }> {
+async function takenBy(file: FileHandle, rdev: number): Promise<Taken> {
   await file.datasync();
-  const sectors = sectorsTaken(sysfsOfNumber(deviceNumberOf(rdev))) ?? UNCOUNTED;
-  return { bootId: currentBootId(), sectors };
+  const sysfs = sysfsOfNumber(deviceNumberOf(rdev));
+  const sectors = sectorsTaken(sysfs) ?? UNCOUNTED;
+  return { bootId: currentBootId(), sectors, below: await stateBelow(sysfs) };
 }
 
 /**

@@ -11,10 +11,10 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { readFileSync, statSync, writeFileSync } from "node:fs";
+import { statSync, writeFileSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import { sysfsOf } from "../../../storage/files/device-number.ts";
+import { sectorBytesOf } from "../../../storage/files/device-number.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { DeviceError } from "./errors.ts";
 import {
@@ -287,18 +287,4 @@ export class VbdDevice {
 function nbdIndex(path: string): number | undefined {
   const index = /^\/dev\/nbd(\d+)$/.exec(path)?.[1];
   return index === undefined ? undefined : Number(index);
-}
-
-function sectorBytesOf(path: string): number {
-  const folder = sysfsOf(path);
-  // A partition has no queue settings of its own; those of its disk apply, one folder above.
-  for (const queue of ["queue", "../queue"]) {
-    try {
-      // Do not use `join`: it would remove the `..` before the kernel has followed the symbolic link in `folder`.
-      return Number(readFileSync(`${folder}/${queue}/logical_block_size`, "utf8"));
-    } catch {
-      // Try the next path.
-    }
-  }
-  return SECTOR_BYTES;
 }
