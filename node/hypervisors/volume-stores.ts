@@ -1,10 +1,13 @@
 /** Creates and deletes block devices for arriving disks: logical volumes of LVM, or zvols of ZFS. */
 
-import { existsSync } from "node:fs";
+import { open } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../protocol/command-text.ts";
+import { messageOf } from "../../protocol/errors.ts";
 import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
+import { sectorBytesOf } from "../../storage/files/device-number.ts";
+import { isMissing } from "../../storage/files/missing.ts";
 import { type ProgramFailed, runProgram } from "../system/run.ts";
 import { processFailed } from "./errors.ts";
 
@@ -19,6 +22,8 @@ export type StoreState = {
   isThin: boolean;
   /** The names of its volumes, also of those that have no device now. */
   names: readonly string[];
+  /** Why the hypervisor's guests cannot use the store's volumes. New disks get files then. */
+  obstacle?: string;
 };
 
 /** Each method throws HYPERVISOR_PROCESS_FAILED. */
@@ -27,6 +32,8 @@ export interface VolumeStore {
   readonly title: string;
   pathOf(name: string): string;
   state(): Promise<StoreState>;
+  /** Returns the space that a new volume of this size takes when it is full. */
+  spaceFor(sizeBytes: number): Promise<number>;
   /** Creates a volume that reads as zeroes. After a crash, the volume is either fully zeroed or absent. */
   create(name: string, sizeBytes: number): Promise<void>;
   /** Idempotent. Fails if the volume is in use. */
@@ -37,17 +44,32 @@ const COMMAND_MS = 120_000;
 /** udev makes the link to a new zvol a moment after `zfs create` has ended. */
 const LINK_MS = 30_000;
 const LINK_POLL_MS = 50;
+/** A new zvol's device counts as final when it has stayed the same for this long. */
+const STEADY_MS = 1000;
+/** udev reads a device after each writer has closed it, and ZFS destroys no zvol that is open. */
+const BUSY_TRIES = 20;
+const BUSY_WAIT_MS = 250;
 /** A multiple of the block sizes that zvols have by default. */
 const ZVOL_UNIT_BYTES = 128 << 10;
 /** Bytes zeroed per system call. Limited so that no call blocks one of Node's threads for long. */
 const ZEROED_AT_ONCE_BYTES = 256 << 20;
 
-/** Returns undefined if the settings name no store. `devices` is `/dev` except in tests. */
+/** Xen's guests send requests of this size, whatever their device's sectors are. */
+export const XEN_SECTOR_BYTES = 512;
+
+type StoreOptions = {
+  /** `/dev` except in tests. */
+  devices?: string;
+  /** The largest sectors that the hypervisor's guests can use. A zvol's always have 512 bytes. */
+  sectorBytesMax?: number | undefined;
+};
+
+/** Returns undefined if the settings name no store. */
 export function volumeStoreOf(
   { volumeGroup, zfsDataset }: VolumeOptions,
-  devices = "/dev",
+  { devices = "/dev", sectorBytesMax }: StoreOptions = {},
 ): VolumeStore | undefined {
-  if (volumeGroup !== undefined) return new VolumeGroup(volumeGroup, devices);
+  if (volumeGroup !== undefined) return new VolumeGroup(volumeGroup, devices, sectorBytesMax);
   return zfsDataset === undefined ? undefined : new ZfsDataset(zfsDataset, devices);
 }
 
@@ -56,8 +78,10 @@ class VolumeGroup implements VolumeStore {
   readonly #group: string;
   readonly #thinPool: string | undefined;
   readonly #devices: string;
+  readonly #sectorBytesMax: number | undefined;
 
-  constructor(setting: string, devices: string) {
+  constructor(setting: string, devices: string, sectorBytesMax: number | undefined) {
+    this.#sectorBytesMax = sectorBytesMax;
     const [group = "", thinPool] = setting.split("/");
     this.title = `the ${thinPool === undefined ? "volume group" : "thin pool"} ${setting}`;
     this.#group = group;
@@ -72,7 +96,12 @@ class VolumeGroup implements VolumeStore {
   async state(): Promise<StoreState> {
     const [[unit, free] = []] = await this.#report("vgs", "vg_extent_size,vg_free");
     const volumes = await this.#report("lvs", "lv_name,lv_attr,lv_size,data_percent");
-    const state = { unitBytes: Number(unit), names: volumes.map(([name = ""]) => name) };
+    const obstacle = await this.#obstacle();
+    const state = {
+      unitBytes: Number(unit),
+      names: volumes.map(([name = ""]) => name),
+      ...(obstacle && { obstacle }),
+    };
     if (this.#thinPool === undefined) return { ...state, freeBytes: Number(free), isThin: false };
     const [, attributes = "", size, usedPercent] = volumes.find(([name]) => name === this.#thinPool) ?? [];
     if (!attributes.startsWith("t")) throw processFailed(`${this.#group} has no thin pool ${this.#thinPool}`);
@@ -82,6 +111,10 @@ class VolumeGroup implements VolumeStore {
         `${this.title} does not zero new blocks; ${toType`lvchange --zero y ${`${this.#group}/${this.#thinPool}`}`} turns that on`,
       );
     return { ...state, freeBytes: Math.floor(Number(size) * (1 - Number(usedPercent) / 100)), isThin: true };
+  }
+
+  async spaceFor(sizeBytes: number): Promise<number> {
+    return sizeBytes;
   }
 
   async create(name: string, sizeBytes: number): Promise<void> {
@@ -116,6 +149,17 @@ class VolumeGroup implements VolumeStore {
     for (const each of await this.#names())
       if (each === name || each === unfinished(name))
         await run("lvremove", "--yes", `${this.#group}/${each}`);
+  }
+
+  async #obstacle(): Promise<string | undefined> {
+    if (this.#sectorBytesMax === undefined) return undefined;
+    for (const [device = ""] of await this.#report("vgs", "pv_name")) {
+      // LVM lists a missing device as `[unknown]`.
+      const sectorBytes = isMissing(device) ? 0 : sectorBytesOf(device);
+      if (sectorBytes > this.#sectorBytesMax)
+        return `${device} has sectors of ${sectorBytes} bytes, but the guests need ${this.#sectorBytesMax}`;
+    }
+    return undefined;
   }
 
   async #names(): Promise<string[]> {
@@ -153,19 +197,71 @@ class ZfsDataset implements VolumeStore {
     return { unitBytes: ZVOL_UNIT_BYTES, freeBytes: Number(available), isThin: false, names };
   }
 
+  /** A zvol reserves more than its size: for its metadata, for `copies`, and for the padding of RAIDZ. */
+  async spaceFor(sizeBytes: number): Promise<number> {
+    const dryRun = ["create", "-V", `${sizeBytes}`, "-n", "-P", `${this.#dataset}/sojourn-new`];
+    // ZFS before 2.0 has no dry run. The real `create` reports all other errors.
+    const rows = rowsOf(await run("zfs", ...dryRun).catch(() => ""));
+    const [, , reserved = sizeBytes] = rows.find(([, property]) => property === "refreservation") ?? [];
+    return Number(reserved);
+  }
+
   async create(name: string, sizeBytes: number): Promise<void> {
-    // With `volmode=dev`, this host does not look into the guest's partitions.
-    await run("zfs", "create", "-V", `${sizeBytes}`, "-o", "volmode=dev", `${this.#dataset}/${name}`);
-    const path = this.pathOf(name);
-    for (let waitedMs = 0; !existsSync(path); waitedMs += LINK_POLL_MS) {
-      if (waitedMs >= LINK_MS) throw processFailed(`udev has not made ${path} for the new zvol`);
-      await pause(LINK_POLL_MS);
-    }
+    // With `volmode=dev`, this host does not look into the guest's partitions. Inherit it if possible: to apply a
+    // zvol's own mode, ZFS removes its first device in the background, and makes another.
+    const isInherited =
+      (await run("zfs", "get", "-H", "-o", "value", "volmode", this.#dataset)).trim() === "dev";
+    const mode = isInherited ? [] : ["-o", "volmode=dev"];
+    await run("zfs", "create", "-V", `${sizeBytes}`, ...mode, `${this.#dataset}/${name}`);
+    await steadyDevice(this.pathOf(name), isInherited ? 0 : STEADY_MS);
   }
 
   async remove(name: string): Promise<void> {
-    if ((await this.state()).names.includes(name)) await run("zfs", "destroy", `${this.#dataset}/${name}`);
+    if (!(await this.state()).names.includes(name)) return;
+    const zvol = `${this.#dataset}/${name}`;
+    const snapshots = rowsOf(
+      await run("zfs", "list", "-H", "-o", "name", "-t", "snapshot", "-d", "1", zvol),
+    ).flat();
+    if (snapshots.length > 0) {
+      const named =
+        snapshots.length > 3
+          ? `${snapshots.length} snapshots, such as ${snapshots[0]}`
+          : `the snapshots ${snapshots.join(", ")}`;
+      throw processFailed(
+        `${zvol} has ${named}, which Sojourn did not take; ${toType`zfs destroy ${`${zvol}@%`}`} deletes them`,
+      );
+    }
+    for (let tries = 1; ; tries++) {
+      try {
+        return void (await run("zfs", "destroy", zvol));
+      } catch (error) {
+        if (tries === BUSY_TRIES || !/dataset is busy/.test(messageOf(error))) throw error;
+      }
+      await pause(BUSY_WAIT_MS);
+    }
   }
+}
+
+/** Waits until udev's link leads to a device that opens, and has done so for `steadyMs`. */
+async function steadyDevice(path: string, steadyMs: number): Promise<void> {
+  let seen: { node: number | undefined; atMs: number } | undefined;
+  for (let waitedMs = 0; waitedMs < LINK_MS; waitedMs += LINK_POLL_MS) {
+    const node = await nodeAt(path);
+    if (seen === undefined || node !== seen.node) seen = { node, atMs: waitedMs };
+    if (node !== undefined && waitedMs - seen.atMs >= steadyMs) return;
+    await pause(LINK_POLL_MS);
+  }
+  throw processFailed(`udev has not made ${path} for the new zvol`);
+}
+
+/** Returns the inode of the device's node, which a device that is made anew does not keep. */
+async function nodeAt(path: string): Promise<number | undefined> {
+  // The link or its device may not exist yet. The caller tries again.
+  const device = await open(path, "r").catch(() => undefined);
+  return device
+    ?.stat()
+    .then(({ ino }) => ino)
+    .finally(() => device.close());
 }
 
 function unfinished(name: string): string {
@@ -194,8 +290,8 @@ async function run(command: string, ...words: readonly string[]): Promise<string
   try {
     return await runProgram(command, words, { env, timeoutMs: COMMAND_MS });
   } catch (cause) {
-    const { isMissing, isLate, message } = cause as ProgramFailed;
+    const { isMissing: isNotInstalled, isLate, message } = cause as ProgramFailed;
     const said = message.replaceAll(/\s*\n\s*/g, "; ");
-    throw processFailed(isMissing || isLate ? message : `${command} says: ${said}`, cause);
+    throw processFailed(isNotInstalled || isLate ? message : `${command} says: ${said}`, cause);
   }
 }

@@ -1,7 +1,7 @@
 /** `sojourn doctor` for the volume group or ZFS dataset in which arriving disks get volumes. */
 
 import { HypervisorError } from "../../hypervisors/errors.ts";
-import { type VolumeOptions, volumeStoreOf } from "../../hypervisors/volume-stores.ts";
+import { type VolumeOptions, volumeStoreOf, XEN_SECTOR_BYTES } from "../../hypervisors/volume-stores.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { lvmSees } from "./dom0.ts";
 import { type Finding, run } from "./finding.ts";
@@ -11,10 +11,17 @@ export async function examineVolumes(
   options: VolumeOptions,
 ): Promise<Finding[]> {
   const what = `${hypervisor}'s volumes`;
-  const store = volumeStoreOf(options);
+  const store = volumeStoreOf(options, {
+    sectorBytesMax: hypervisor === "Xen" ? XEN_SECTOR_BYTES : undefined,
+  });
   if (store === undefined) return [];
   try {
-    const { freeBytes } = await store.state();
+    const { freeBytes, obstacle } = await store.state();
+    if (obstacle !== undefined) {
+      const costs = `arriving disks get files, and no volumes in ${store.title}`;
+      const remedy = `name a group on disks with sectors of ${XEN_SECTOR_BYTES} bytes in xen.volumeGroup`;
+      return [{ what, state: "limited", found: obstacle, costs, remedy }];
+    }
     const found = `${store.title} has ${formatSize(freeBytes)} free`;
     const remedy = await remedyForLvm(options, store.pathOf("sojourn-x"));
     if (remedy === undefined) return [{ what, state: "ok", found }];

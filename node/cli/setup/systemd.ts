@@ -27,6 +27,8 @@ export const DOMAINS_UNIT = "sojourn-domains.service";
 const TARGET = "multi-user.target";
 /** Here an administrator says what happens to the VMs when the host shuts down and boots. */
 export const SETTINGS_FILE = "/etc/default/sojourn";
+/** Before this target, udev may not have made the links to zvols, and such a disk would look deleted. */
+const ZVOLS_TARGET = "zfs-volumes.target";
 const XEN_UNITS = [
   ...["xen.service", "xenstored.service", "xen-init-dom0.service", "xenconsoled.service"],
   "xendomains.service",
@@ -88,7 +90,7 @@ function daemonUnit({ program, dataDir }: UnitOptions): string {
 [Unit]
 Description=Sojourn: moves running domains from host to host
 Wants=network-online.target
-After=network-online.target ${XEN_UNITS.join(" ")}
+After=network-online.target ${ZVOLS_TARGET} ${XEN_UNITS.join(" ")}
 # The disks of domains may have a file system of their own.
 RequiresMountsFor=${quoted(hostPaths(dataDir).vbds)}
 # The address on which the daemon listens may come late.
@@ -125,7 +127,7 @@ function domainsUnit({ program, dataDir }: UnitOptions): string {
 [Unit]
 Description=Sojourn: this host's domains, ended in order before a shutdown and started again afterwards
 Wants=${DAEMON_UNIT} ${GUESTS_TARGET}
-After=${DAEMON_UNIT} ${XEN_UNITS.join(" ")}
+After=${DAEMON_UNIT} ${ZVOLS_TARGET} ${XEN_UNITS.join(" ")}
 # At a shutdown libvirt works on, and ends no guest, until the domains are drained.
 After=${LIBVIRT_UNITS.join(" ")}
 # A host that is not set up yet has no domains, and no daemon to wait for.

@@ -29,7 +29,7 @@ import {
 import { KnownEnds } from "../known-ends.ts";
 import type { ReadOnlyFiles } from "../layer-support.ts";
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
-import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
+import { type VolumeStore, volumeStoreOf, XEN_SECTOR_BYTES } from "../volume-stores.ts";
 import { Arrivals } from "./arrivals.ts";
 import { preferBackEnds } from "./back-end-threads.ts";
 import { installBlockScript } from "./block-script.ts";
@@ -157,7 +157,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.cpuCap = xenCpuCap({ xl: this.#xl, command: host.xl, runDir });
     this.#arrivals = new Arrivals(this.#xl);
     this.commonCpu = xenCommonCpu(this.#xl);
-    this.volumes = volumeStoreOf(host);
+    this.volumes = volumeStoreOf(host, { sectorBytesMax: XEN_SECTOR_BYTES });
     this.liveImport = new XenLiveImport({
       xl: this.#xl,
       command: host.xl,

@@ -41,7 +41,8 @@ export async function placeOf(
   const file = newFileOf(host, domain, name);
   const store = hypervisor.volumes;
   if (store === undefined || qcow2Names(domain).includes(name) || isPresent(file)) return file;
-  const { unitBytes, names } = await store.state();
+  const { unitBytes, names, obstacle } = await store.state();
+  if (obstacle !== undefined) return file;
   const volume = volumeNameOf(domain.id, name);
   // Use a file if the volume's size would be rounded up, which the guest would see. Also use one if the volume exists
   // already: it may hold a copy that was set aside.
@@ -81,7 +82,9 @@ export async function refuseFullStore(
   const volumes = copies.filter((copy) => isOwnVolume([hypervisor], copy));
   if (store === undefined || volumes.length === 0) return { fileBytesMax: Infinity };
   const sizeOf = (some: typeof copies): number => some.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
-  const newBytes = sizeOf(volumes.filter(({ path }) => !isPresent(path)));
+  let newBytes = 0;
+  for (const { path, sizeBytes } of volumes)
+    if (!isPresent(path)) newBytes += await store.spaceFor(sizeBytes);
   const fileBytesMax = sizeOf(copies) - sizeOf(volumes);
   if (newBytes === 0) return { fileBytesMax };
   const { freeBytes, isThin } = await store.state();

@@ -146,7 +146,7 @@ describe("in the systemd units of a Xen host", () => {
     setUp();
     const unitsBefore = (path: string): string[] => /^After=(.*)$/m.exec(textOf(path))![1]!.split(" ");
     expect(unitsBefore(DOMAINS_UNIT)).toEqual(
-      expect.arrayContaining(["sojourn.service", "xendomains.service"]),
+      expect.arrayContaining(["sojourn.service", "zfs-volumes.target", "xendomains.service"]),
     );
     expect(unitsBefore(DAEMON_UNIT)).toContain("xendomains.service");
     // A restart of the daemon must not stop the domains, so their unit must not depend on the daemon's in any of

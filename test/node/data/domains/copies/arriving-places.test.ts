@@ -12,16 +12,21 @@ import {
 } from "../../../../../node/data/domains/copies/arriving-places.ts";
 import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { volumeStoreOf } from "../../../../../node/hypervisors/volume-stores.ts";
+import { hasLoopDevices, loopDeviceOn } from "../../../../loop-devices.ts";
 
 const MIB = 1 << 20;
 const ZFS = `#!/bin/sh
 cd "\${0%/*}/zvol"
 for last; do :; done
 [ -d "\${last%/sojourn-*}" ] || { echo "cannot open '$last': dataset does not exist" >&2; exit 1; }
-case $1 in
-list) find "$last" -printf '%p\\t${8 * MIB}\\n' ;;
-create) truncate --size "$3" "$last" ;;
-destroy) rm "$last" ;;
+case $* in
+get*) cat volmode ;;
+list*snapshot*) cat snapshots ;;
+list*) find "$last" -printf '%p\\t${8 * MIB}\\n' ;;
+create*" -n "*) printf 'create\\t%s\\nproperty\\trefreservation\\t%s\\n' "$last" $(($3 + ${MIB})) ;;
+create*volmode*) echo first >"$last"; (sleep 0.1; truncate --size "$3" next; mv next "$last") >/dev/null 2>&1 & ;;
+create*) truncate --size "$3" "$last" ;;
+destroy*) if rm busy 2>/dev/null; then echo "cannot destroy '$last': dataset is busy" >&2; exit 1; fi; rm "$last" ;;
 esac`;
 
 let folder: string;
@@ -33,9 +38,14 @@ beforeEach(() => {
   folder = mkdtempSync(join(tmpdir(), "sojourn-places-"));
   mkdirSync(join(folder, "zvol/tank/vms"), { recursive: true });
   writeFileSync(join(folder, "zfs"), ZFS, { mode: 0o755 });
+  writeFileSync(join(folder, "zvol/volmode"), "dev\n");
+  writeFileSync(join(folder, "zvol/snapshots"), "");
   vi.stubEnv("PATH", `${folder}:${process.env.PATH}`);
   [volume, file] = [join(folder, "zvol/tank/vms/sojourn-d-vda"), join(folder, "vda.img")];
-  hypervisor = { manager: undefined, volumes: volumeStoreOf({ zfsDataset: "tank/vms" }, folder) };
+  hypervisor = {
+    manager: undefined,
+    volumes: volumeStoreOf({ zfsDataset: "tank/vms" }, { devices: folder }),
+  };
 });
 
 afterEach(() => {
@@ -64,6 +74,41 @@ it("a raw disk gets a volume of its size, which can be deleted again", async () 
   expect(existsSync(volume)).toBe(false);
 });
 
+it("a new zvol is used only after ZFS has made its device anew, to apply the mode", async () => {
+  writeFileSync(join(folder, "zvol/volmode"), "default\n");
+  await createCopy(hypervisor, { domain: "d", name: "vda", path: volume, sizeBytes: MIB });
+  expect(statSync(volume).size).toBe(MIB);
+});
+
+it("a zvol that is busy for a moment is deleted; one with snapshots stays, and they are named", async () => {
+  const copy = { domain: "d", name: "vda", path: volume, sizeBytes: MIB };
+  await createCopy(hypervisor, copy);
+  writeFileSync(join(folder, "zvol/snapshots"), "tank/vms/sojourn-d-vda@hourly\n");
+  await expect(removeCopy([hypervisor], copy)).rejects.toThrow(
+    /@hourly.*zfs destroy '?tank.vms.sojourn-d-vda@%/,
+  );
+  expect(existsSync(volume)).toBe(true);
+  writeFileSync(join(folder, "zvol/snapshots"), "");
+  writeFileSync(join(folder, "zvol/busy"), "");
+  await removeCopy([hypervisor], copy);
+  expect(existsSync(volume)).toBe(false);
+});
+
+it.skipIf(!hasLoopDevices())(
+  "Xen's disks get files if the volume group has sectors of 4096 bytes",
+  async () => {
+    writeFileSync(join(folder, "pv"), Buffer.alloc(MIB));
+    writeFileSync(join(folder, "lvs"), "#!/bin/sh\n", { mode: 0o755 });
+    for (const sectorBytes of [512, 4096]) {
+      using device = loopDeviceOn(join(folder, "pv"), "--sector-size", `${sectorBytes}`);
+      const vgs = `#!/bin/sh\ncase $* in *pv_name*) echo "  ${device.path}" ;; *) printf '  4096\\t0\\n' ;; esac`;
+      writeFileSync(join(folder, "vgs"), vgs, { mode: 0o755 });
+      hypervisor = { ...hypervisor, volumes: volumeStoreOf({ volumeGroup: "vg" }, { sectorBytesMax: 512 }) };
+      expect(await place()).toBe(sectorBytes === 512 ? "/dev/vg/sojourn-d-vda" : file);
+    }
+  },
+);
+
 it("a qcow2 image, and a disk that would be rounded up, get files", async () => {
   expect(await place({ config: '{"qcow2":["vda"]}' })).toBe(file);
   expect(await place({ sizeBytes: MIB + 4096 })).toBe(file);
@@ -89,8 +134,9 @@ it("a store that is too small or missing is named, and volumes need no space in 
       ({ fileBytesMax }) => fileBytesMax,
     );
   };
-  expect(await fits(8 * MIB)).toBe(MIB);
-  await expect(fits(9 * MIB)).rejects.toThrow("the ZFS dataset tank/vms of beta");
+  expect(await fits(7 * MIB)).toBe(MIB);
+  // A zvol reserves more than its size.
+  await expect(fits(8 * MIB)).rejects.toThrow("the ZFS dataset tank/vms of beta");
   rmSync(join(folder, "zvol/tank"), { recursive: true });
   await expect(place()).rejects.toThrow("dataset does not exist");
 });
