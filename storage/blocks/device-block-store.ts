@@ -4,13 +4,18 @@
  * A trim punches a hole with `fallocate`. Either this frees the space, which then reads as zero, or it is refused and
  * changes nothing. The discard `ioctl` frees space on more devices, but some of these read as arbitrary data
  * afterwards, and the copies on two hosts would differ.
+ *
+ * A device punches holes only if it has a command to write zeroes. Thin volumes have none: see device-zeroes.ts.
  */
 
-import { closeSync } from "node:fs";
+import { closeSync, fstatSync } from "node:fs";
 import { StorageError } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
+import { deviceNumberOf, queueSettingOf, readSysfs, sysfsOfNumber } from "../files/device-number.ts";
+import { isThinVolume } from "../files/lower-layers.ts";
 import { sizeOfDescriptor } from "../files/path-size.ts";
-import { checkRange, type Extent } from "./block-store.ts";
+import { type Completion, checkRange, type Extent } from "./block-store.ts";
+import { DeviceZeroes } from "./device-zeroes.ts";
 import { FdBlockStore } from "./fd-block-store.ts";
 
 /** Alignment for `fallocate`. A multiple of every device's logical block size. */
@@ -18,10 +23,18 @@ const ALLOCATION_UNIT_BYTES = 4096;
 
 export class DeviceBlockStore extends FdBlockStore {
   readonly path: string;
+  readonly #punchesHoles: boolean;
+  /** The operator's thin volumes keep the chunks that they have. Only those that Sojourn has created give them back. */
+  readonly #isOwnThinVolume: boolean;
+  #zeroes: DeviceZeroes | undefined;
 
   private constructor(path: string, options: { fd: number; sizeBytes: number; readOnly: boolean }) {
     super({ ...options, allocationUnitBytes: ALLOCATION_UNIT_BYTES });
     this.path = path;
+    const sysfs = sysfsOfNumber(deviceNumberOf(fstatSync(options.fd).rdev));
+    this.#punchesHoles = queueSettingOf(sysfs, "write_zeroes_max_bytes") !== "0";
+    // The mapper's name is GROUP-VOLUME, with each hyphen of the two names doubled.
+    this.#isOwnThinVolume = isThinVolume(sysfs) && /[^-]-sojourn--/.test(readSysfs(`${sysfs}/dm/name`) ?? "");
   }
 
   /**
@@ -47,6 +60,28 @@ export class DeviceBlockStore extends FdBlockStore {
       closeSync(fd);
       throw error;
     }
+  }
+
+  override writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
+    if (!options.mayUnmap || (this.#punchesHoles && this.mayFree))
+      return super.writeZeroes(offset, length, options);
+    checkRange(offset, length, this.sizeBytes);
+    const fd = this.writableFd("writeZeroes");
+    this.#zeroes ??= new DeviceZeroes(fd, { mayDiscard: this.#isOwnThinVolume });
+    return this.track(this.#zeroes.zero(offset, length));
+  }
+
+  override trim(offset: number, length: number): Completion {
+    if (this.#punchesHoles) return super.trim(offset, length);
+    // Do not even try: the kernel drops the range's unwritten pages before it refuses the hole.
+    checkRange(offset, length, this.sizeBytes);
+    this.writableFd("trim");
+  }
+
+  override async close(): Promise<void> {
+    await super.close();
+    this.#zeroes?.close();
+    this.#zeroes = undefined;
   }
 
   /** Always undefined, because a device does not record which of its blocks were written. */

@@ -50,6 +50,7 @@ export abstract class FdBlockStore implements BlockStore {
   /** `fallocate` modes that this file system or device refused. */
   readonly #unsupported = new Set<number>();
   #keepsSpace = false;
+  #isReserved = false;
   #triesUncached = true;
   #syncFailure: StorageError | undefined;
   readonly #sync = new SharedSync(() => this.#fdatasync());
@@ -106,6 +107,11 @@ export abstract class FdBlockStore implements BlockStore {
     await Promise.allSettled(this.#inFlight);
   }
 
+  /** From now on, writes of zeroes keep the space that the operator has reserved. A guest's trim still frees it. */
+  keepReserved(): void {
+    this.#isReserved = true;
+  }
+
   abstract extents(offset: number, length: number): ReturnType<BlockStore["extents"]>;
 
   read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
@@ -136,7 +142,7 @@ export abstract class FdBlockStore implements BlockStore {
 
   write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
-    const fd = this.#writableFd("write");
+    const fd = this.writableFd("write");
     if (isForThread(data))
       return this.track(this.#threadWrites.run(() => this.#writeLater(fd, offset, data)));
     writeFully(fd, offset, data);
@@ -144,14 +150,14 @@ export abstract class FdBlockStore implements BlockStore {
 
   /** Writes within the call, also from a lane's buffer. The range must lie within the store. */
   writeSync(offset: number, data: Uint8Array): void {
-    writeFully(this.#writableFd("write"), offset, data);
+    writeFully(this.writableFd("write"), offset, data);
   }
 
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
     checkRange(offset, length, this.sizeBytes);
-    const fd = this.#writableFd("writeZeroes");
-    const mayFree = options.mayUnmap && !this.#keepsSpace;
-    const modes = mayFree ? [FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE] : [FALLOC_ZERO_RANGE];
+    const fd = this.writableFd("writeZeroes");
+    const modes =
+      options.mayUnmap && this.mayFree ? [FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE] : [FALLOC_ZERO_RANGE];
     if (length > ZEROES_AT_ONCE_BYTES) return this.track(this.#zeroLongRange(fd, offset, length, modes));
     if (length > 0 && !this.#allocate(fd, offset, length, modes))
       writeFully(fd, offset, ZEROES.subarray(0, length));
@@ -159,7 +165,7 @@ export abstract class FdBlockStore implements BlockStore {
 
   trim(offset: number, length: number): Completion {
     checkRange(offset, length, this.sizeBytes);
-    const fd = this.#writableFd("trim");
+    const fd = this.writableFd("trim");
     if (this.#keepsSpace) return;
     // `fallocate` accepts only whole units. If the range covers only a part of its first or last unit, leave that
     // part as it is, which `trim` may do.
@@ -198,12 +204,17 @@ export abstract class FdBlockStore implements BlockStore {
     return sizeOfDescriptor(this.openFd("grow"));
   }
 
+  /** Whether a write of zeroes may free the space of its range. */
+  protected get mayFree(): boolean {
+    return !this.#keepsSpace && !this.#isReserved;
+  }
+
   protected openFd(operation: string): number {
     if (this.#closing !== undefined) throw new StorageError({ code: "STORAGE_CLOSED", operation });
     return this.#fd;
   }
 
-  #writableFd(operation: string): number {
+  protected writableFd(operation: string): number {
     const fd = this.openFd(operation);
     if (this.#readOnly) throw new StorageError({ code: "STORAGE_READ_ONLY", operation });
     return fd;

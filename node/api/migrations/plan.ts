@@ -10,7 +10,6 @@ import { diskLayersOf, layerName, layersOf, useOf, withoutFileLayers } from "../
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { PlanRow, PlanVbd } from "../../contract/api.ts";
@@ -19,6 +18,7 @@ import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
 import { TAKES_NO_LAYERS, TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
+import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { filesOf } from "../domains/domain-detail.ts";
@@ -68,10 +68,12 @@ export async function candidateOf(
     domain: { id, name, hypervisor, memoryBytes, config: withoutSecrets({ hypervisor, config }), vbds },
     generation,
     // A running guest may use a deleted file.
-    bytesNeeded: files.reduce(
-      (sum, { path, sizeBytes }) => sum + (existsSync(path) ? occupiedBytes(path) : sizeBytes),
-      0,
-    ),
+    bytesNeeded: files
+      .filter(({ path }) => !existsSync(path))
+      .reduce(
+        (sum, { sizeBytes }) => sum + sizeBytes,
+        await dataBytesOf(files.filter(({ path }) => existsSync(path))),
+      ),
   };
   return { candidate, state };
 }

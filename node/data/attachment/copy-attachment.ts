@@ -12,6 +12,7 @@ import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts"
 import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
+import { reservedBytesOf } from "../../../storage/blocks/reserved-space.ts";
 import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
 import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
@@ -52,9 +53,12 @@ export function openSummed(file: CopyFile, sums: SumFile): SummedStore<FdBlockSt
 }
 
 function openAt(path: string, { sizeBytes, isQcow2, layer }: CopyFile, readOnly: boolean): FdBlockStore {
-  if (isQcow2) return Qcow2FileStore.open(path, { sizeBytes, readOnly, layer });
-  const Store = statSync(path).isBlockDevice() ? DeviceBlockStore : FileBlockStore;
-  return Store.open(path, { sizeBytes, readOnly });
+  const Store = !isQcow2 && statSync(path).isBlockDevice() ? DeviceBlockStore : FileBlockStore;
+  const store = isQcow2
+    ? Qcow2FileStore.open(path, { sizeBytes, readOnly, layer })
+    : Store.open(path, { sizeBytes, readOnly });
+  if (!readOnly && reservedBytesOf(store.link, { isQcow2 }) > 0) store.keepReserved();
+  return store;
 }
 
 export class CopyAttachment implements Copies {

@@ -8,12 +8,12 @@ import { messageOf, toError } from "../../../protocol/errors.ts";
 import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts";
 import * as source from "../../../protocol/source.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { DomainRecord, WaitingRecord } from "../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
+import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { Network } from "../../network/network.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
@@ -356,7 +356,7 @@ export class Migrations {
     const context = outgoingContext(layers?.isTooOld ? withoutFileLayers(domain) : domain, {
       migration,
       destination,
-      dataBytes: sum((await domains.vbds.filesOf(domain)).map(({ path }) => occupiedBytes(path))),
+      dataBytes: await dataBytesOf(await domains.vbds.filesOf(domain)),
       log: await readGenerationLog(metadata, domain),
       replicas: replicas
         .filter(({ host, generation }) => host !== self && generation > 0)
@@ -461,10 +461,6 @@ export class Migrations {
       await this.recheck(record.domain);
     }
   }
-}
-
-function sum(values: readonly number[]): number {
-  return values.reduce((total, value) => total + value, 0);
 }
 
 /** Stores why a migration failed. Never rejects: if the file system is full, that must not be a further failure. */

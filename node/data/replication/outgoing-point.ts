@@ -17,11 +17,11 @@ import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/m
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks, digestsOf } from "../../../storage/blocks/digests.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
+import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
 import { fits } from "../attachment/writes-since.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
@@ -193,7 +193,7 @@ export class OutgoingPoint {
         migration: randomUUID(),
         generation: domain.generation,
         domain: domains.describe(domain),
-        dataBytes: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
+        dataBytes: await dataBytesOf(files),
       });
       return await work(talk, accepted, bulk);
     } finally {

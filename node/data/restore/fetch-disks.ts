@@ -1,11 +1,16 @@
 /** Copies the disks and layers of a restore from their source to new files. */
 
 import { truncate } from "node:fs/promises";
+import { toType } from "../../../protocol/command-text.ts";
 import { layerName } from "../../../protocol/layers.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { WrongLayer } from "../../../storage/blocks/layer-file.ts";
 import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
+import { reservedBytesOf } from "../../../storage/blocks/reserved-space.ts";
 import { type Reserve, SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
+import { allocateInFull } from "../../../storage/files/full-allocation.ts";
+import { isMissing } from "../../../storage/files/missing.ts";
+import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
@@ -81,6 +86,25 @@ export async function fetchDisks(disks: readonly PlannedDisk[], fetch: Fetch): P
   for (const [at, disk] of disks.entries())
     await closing((later) => fetchDisk(disk, pieces[at]!, fetch, later));
   await source.confirm();
+}
+
+/** Gives each new file all of its space, if the file that it replaces is preallocated. Returns notes for the user. */
+export async function reserveAsBefore(disks: readonly PlannedDisk[], signal: AbortSignal): Promise<string[]> {
+  const notes: string[] = [];
+  for (const { name, present, place, staged, format, isFixed } of disks) {
+    if (present === undefined || isFixed || isMissing(place)) continue;
+    const reservedBytes = reservedBytesOf(place, { isQcow2: format === "qcow2" });
+    if (reservedBytes === 0) continue;
+    const sizeBytes = Math.max(reservedBytes, sizeOfPath(staged));
+    const problem = await allocateInFull([{ path: staged, sizeBytes }], () => !signal.aborted);
+    signal.throwIfAborted();
+    if (problem?.kind !== "full") continue;
+    const remedy = toType`fallocate --keep-size --length ${`${sizeBytes}`} ${place}`;
+    notes.push(
+      `${name} was preallocated, and is sparse now for lack of space: free some, then run ${remedy}`,
+    );
+  }
+  return notes;
 }
 
 async function fetchDisk(

@@ -11,6 +11,7 @@ import { chmod, chown, mkdir, readFile, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { isPresent, namesIn } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
@@ -251,7 +252,10 @@ function copyInto(place: string, staged: string): Promise<void> {
     const sizeBytes = sizeOfPath(place);
     const target = later(openCopy({ path: place, sizeBytes }));
     for await (const { offset, contents } of differences(target, later(readImage(staged, sizeBytes))))
-      await target.write(offset, contents);
+      for (const { from, to, isZero } of zeroParts(contents))
+        await (isZero
+          ? target.writeZeroes(offset + from, to - from, { mayUnmap: true })
+          : target.write(offset + from, contents.subarray(from, to)));
     await target.flush();
   });
 }

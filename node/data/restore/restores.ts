@@ -29,7 +29,7 @@ import { FileSocket } from "../export/file-socket.ts";
 import type { BulkDeps } from "../transfer/connection.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
-import { fetchDisks, fetchLayers } from "./fetch-disks.ts";
+import { fetchDisks, fetchLayers, reserveAsBefore } from "./fetch-disks.ts";
 import { type PendingDeps, type PendingRestore, PendingRestores, pendingOf } from "./pending-restores.ts";
 import { openPoint, openRemotePoint, type ServingDeps, servePoints } from "./point-source.ts";
 import { reconnecting } from "./reconnecting-source.ts";
@@ -57,6 +57,8 @@ class Run {
   plan?: Plan;
   pending?: PendingRestore | undefined;
   job?: Job;
+  /** What the user must know about the fetched disks. */
+  notes: readonly string[] = [];
   readonly later = closingWith(this.#open);
 
   async closeSource(): Promise<void> {
@@ -157,6 +159,7 @@ export class Restores implements RestoreSide {
         progress: run.progress,
       });
       await run.closeSource();
+      run.notes = await reserveAsBefore(plan.disks, run.stop.signal);
     });
   }
 
@@ -197,7 +200,7 @@ export class Restores implements RestoreSide {
       const replaced = replacedFolder(paths, domain, plan.stamp);
       return {
         domain,
-        notes,
+        notes: [...run.notes, ...notes],
         ...(existsSync(replaced) && { replaced, ...(unkept.length > 0 && { unkept }) }),
       };
     });

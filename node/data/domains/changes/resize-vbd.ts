@@ -1,8 +1,11 @@
 /** `sojourn resize`: enlarges the file of a disk, or registers the new size of a device. The VM may run. */
 
-import { closeSync, fsyncSync, ftruncateSync, openSync, statSync, truncateSync } from "node:fs";
+import { closeSync, fsyncSync, ftruncateSync, openSync, statfsSync, statSync, truncateSync } from "node:fs";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
+import { reservedBytesOf } from "../../../../storage/blocks/reserved-space.ts";
+import { reserveBytesOf } from "../../../../storage/files/free-space.ts";
+import { FALLOC_TAKE, linuxCalls } from "../../../../storage/files/linux.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError, usage } from "../../../errors/errors.ts";
@@ -78,15 +81,24 @@ export async function enlargeVbds(
   }
 }
 
-/** Enlarges the file with a hole at its end. Durable when it returns. */
+/** Enlarges the file with a hole at its end; a preallocated file gets that space too. Durable when it returns. */
 export function enlarge(path: string, sizeBytes: number): void {
   const fd = openSync(path, "r+");
   try {
+    const offset = reservedBytesOf(path);
     ftruncateSync(fd, sizeBytes);
+    if (offset > 0 && sizeBytes > offset && fitsBeside(path, sizeBytes - offset))
+      linuxCalls()?.fallocate(fd, { mode: FALLOC_TAKE, offset, length: sizeBytes - offset });
     fsyncSync(fd);
   } finally {
     closeSync(fd);
   }
+}
+
+/** A reservation must not fill the file system, on which other guests write. */
+function fitsBeside(path: string, bytes: number): boolean {
+  const space = statfsSync(path);
+  return bytes <= space.bavail * space.bsize - reserveBytesOf(space, undefined);
 }
 
 export function vbdNamed(

@@ -3,11 +3,11 @@
 import { messageOf } from "../../../../protocol/errors.ts";
 import { diskLayersOf } from "../../../../protocol/layers.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
-import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrationSummary } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { TAKES_NO_LAYERS, wordsOf } from "../../../errors/peer-words.ts";
+import { dataBytesOf } from "../../../hypervisors/kernel/data-bytes.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { type LayerProgress, type OutgoingLayersDeps, sendLayers } from "../../layers/outgoing-layers.ts";
 import { RateLimiter } from "../../transfer/rate-limiter.ts";
@@ -58,7 +58,7 @@ export class LayersFirst {
       limiter: this.#limiter,
       migration: {
         generation: record.generation,
-        bytesNeeded: files.reduce((sum, { path }) => sum + occupiedBytes(path), 0),
+        bytesNeeded: await dataBytesOf(files),
         isOff: isOffState(record.state),
       },
       onProgress: (progress) => this.#see(progress, linkChanged),
