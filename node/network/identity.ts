@@ -5,13 +5,14 @@
  *   sojourn-host-key-v1 <the private key as libp2p's protobuf, base64>
  */
 
-import { randomUUID } from "node:crypto";
+import { createPrivateKey, createPublicKey, randomUUID } from "node:crypto";
 import { link, mkdir, open, unlink } from "node:fs/promises";
 import { dirname } from "node:path";
 import { generateKeyPair, privateKeyFromProtobuf, privateKeyToProtobuf } from "@libp2p/crypto/keys";
 import type { Ed25519PrivateKey } from "@libp2p/interface";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
 import { messageOf } from "../../protocol/errors.ts";
+import { unlessMissing } from "../../storage/files/missing.ts";
 import { NodeError } from "../errors/errors.ts";
 
 export type Identity = {
@@ -22,6 +23,9 @@ export type Identity = {
 
 const FORMAT = "sojourn-host-key-v1";
 const OTHERS = 0o077;
+/** What comes before the secret of an Ed25519 key in PKCS #8. */
+const PKCS8_HEAD = Buffer.from("302e020100300506032b657004220420", "hex");
+const SECRET_BYTES = 32;
 
 /** Returns the key in `file`, and creates one if there is no such file. Throws HOST_KEY_EXPOSED, HOST_KEY_CORRUPT. */
 export async function loadOrCreateIdentity(file: string): Promise<Identity> {
@@ -39,17 +43,17 @@ export async function loadOrCreateIdentity(file: string): Promise<Identity> {
  * Reads the key in `file`; undefined when there is no such file. Throws HOST_KEY_EXPOSED, HOST_KEY_CORRUPT.
  */
 export async function loadIdentity(file: string): Promise<Identity | undefined> {
-  const handle = await open(file, "r").catch((error: NodeJS.ErrnoException) => {
-    if (error.code === "ENOENT") return undefined;
-    throw new NodeError("HOST_KEY_CORRUPT", { file, reason: error.message }, { cause: error });
-  });
+  const unreadable = (cause: unknown): never => {
+    throw new NodeError("HOST_KEY_CORRUPT", { file, reason: messageOf(cause) }, { cause });
+  };
+  const handle = await open(file, "r").catch(unlessMissing).catch(unreadable);
   if (handle === undefined) return undefined;
   try {
     const { mode } = await handle.stat();
     if ((mode & OTHERS) !== 0) {
       throw new NodeError("HOST_KEY_EXPOSED", { file, mode: (mode & 0o777).toString(8).padStart(4, "0") });
     }
-    const privateKey = parseKey(file, await handle.readFile("utf8"));
+    const privateKey = parseKey(file, await handle.readFile("utf8").catch(unreadable));
     return { privateKey, hostId: peerIdFromPrivateKey(privateKey).toString() };
   } finally {
     await handle.close();
@@ -62,12 +66,26 @@ function parseKey(file: string, text: string): Ed25519PrivateKey {
     throw new NodeError("HOST_KEY_CORRUPT", { file, reason: `it does not begin with "${FORMAT} …"` });
   try {
     const key = privateKeyFromProtobuf(Buffer.from(match[1]!, "base64"));
-    if (key.type === "Ed25519") return key;
-    throw new Error(`the key's type is ${key.type}`);
+    if (key.type !== "Ed25519") throw new Error(`the key's type is ${key.type}`);
+    // A changed bit in the public half would give this host another id, and one in the secret half wrong signatures.
+    if (!hasMatchingHalves(key)) throw new Error("its secret and its public half do not match");
+    // The decoders ignore some bits.
+    if (text !== textOf(key)) throw new Error("its encoding is damaged");
+    return key;
   } catch (error) {
     const reason = messageOf(error);
     throw new NodeError("HOST_KEY_CORRUPT", { file, reason }, { cause: error });
   }
+}
+
+function hasMatchingHalves({ raw, publicKey }: Ed25519PrivateKey): boolean {
+  const secret = Buffer.concat([PKCS8_HEAD, raw.subarray(0, SECRET_BYTES)]);
+  const derived = createPublicKey(createPrivateKey({ key: secret, format: "der", type: "pkcs8" }));
+  return derived.export({ format: "jwk" }).x === Buffer.from(publicKey.raw).toString("base64url");
+}
+
+function textOf(key: Ed25519PrivateKey): string {
+  return `${FORMAT} ${Buffer.from(privateKeyToProtobuf(key)).toString("base64")}\n`;
 }
 
 /**
@@ -81,7 +99,7 @@ async function writeKey(file: string, key: Ed25519PrivateKey): Promise<void> {
   const handle = await open(temporary, "wx", 0o600);
   try {
     try {
-      await handle.writeFile(`${FORMAT} ${Buffer.from(privateKeyToProtobuf(key)).toString("base64")}\n`);
+      await handle.writeFile(textOf(key));
       await handle.sync();
     } finally {
       await handle.close();

@@ -1,4 +1,4 @@
-import { chmod, mkdtemp, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
+import { chmod, mkdtemp, open, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { generateKeyPair, privateKeyToProtobuf } from "@libp2p/crypto/keys";
@@ -73,6 +73,21 @@ test("a damaged host key file is refused with a remedy, and not changed", async 
       remedy: expect.stringContaining("backup"),
     });
     expect(await readFile(file, "utf8")).toBe(text);
+  }
+});
+
+test("a host key with any one bit flipped is refused as damaged", async () => {
+  await loadOrCreateIdentity(file);
+  const good = await readFile(file);
+  // Overwrite in place: after each truncation, ext4 would sync the file.
+  await using handle = await open(file, "r+");
+  for (const [at, byte] of good.entries()) {
+    for (let bit = 0; bit < 8; bit++) {
+      await handle.write(good.with(at, byte ^ (1 << bit)), 0, good.length, 0);
+      await expect(loadIdentity(file), `byte ${at}, bit ${bit}`).rejects.toMatchObject({
+        code: "HOST_KEY_CORRUPT",
+      });
+    }
   }
 });
 
