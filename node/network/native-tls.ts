@@ -132,6 +132,8 @@ class NativeTls implements ConnectionEncrypter {
   async #verified(tls: TLSSocket, expected: PeerId | undefined): Promise<PeerId> {
     const certificate = tls.getPeerX509Certificate();
     if (certificate === undefined) throw new InvalidCryptoExchangeError("the peer sent no certificate");
+    if (certificate.issuerCertificate !== undefined)
+      throw new InvalidCryptoExchangeError("the peer sent a chain of certificates");
     if (tls.isSessionReused()) throw new InvalidCryptoExchangeError("resumed sessions are not accepted");
     const peer = await hostOfCertificate(certificate);
     if (expected !== undefined && !expected.equals(peer)) throw new UnexpectedPeerError();

@@ -2,8 +2,8 @@
  * Makes and checks the certificates of libp2p's TLS. Such a certificate is self-signed, and has an extension in which the
  * host's key signs the certificate's key. libp2p's own code for this takes 0.3 s of CPU time to load.
  *
- * OpenSSL parses a peer's certificate, and supplies its key. This file reads only the extension, which proves nothing
- * unless it has a signature of that key.
+ * OpenSSL parses a peer's certificate, and supplies its key. This file reads only the extensions. The host's proves
+ * nothing unless it has a signature of that key.
  */
 
 import { generateKeyPairSync, type KeyObject, randomBytes, sign, X509Certificate } from "node:crypto";
@@ -29,6 +29,8 @@ const TAG = {
 const LONG_LENGTH = 0x80;
 /** 1.3.6.1.4.1.53594.1.1 */
 const HOST_KEY_OID = Buffer.from("2b0601040183a25a0101", "hex");
+/** The extensions that may be critical. Basic constraints (2.5.29.19) limit only chains, and those are refused. */
+const KNOWN_OIDS = [HOST_KEY_OID, Buffer.from("551d13", "hex")];
 /** 1.2.840.10045.4.3.2 */
 const ECDSA_SHA256_OID = Buffer.from("2a8648ce3d040302", "hex");
 const X509_V3 = 2;
@@ -74,8 +76,12 @@ export async function hostOfCertificate(certificate: X509Certificate): Promise<P
   const isCurrent = validFromDate.getTime() <= nowMs && nowMs <= validToDate.getTime();
   if (!isCurrent) throw refused("has expired, or is not valid yet");
   if (issuer !== subject || !certificate.verify(publicKey)) throw refused("is not self-signed");
-  const [key, signature] = proofIn(raw);
+  const extensions = extensionsOf(raw);
+  const [proof] = elementsIn(extensions.find(({ oid }) => oid.equals(HOST_KEY_OID))?.value);
+  const [key, signature] = elementsIn(proof?.contents);
   if (key === undefined || signature === undefined) throw refused("names no host");
+  if (extensions.some(({ oid, isCritical }) => isCritical && !KNOWN_OIDS.some((known) => known.equals(oid))))
+    throw refused("has an unknown critical extension");
   const hostKey = publicKeyFromProtobuf(Uint8Array.from(key.contents));
   if (!(await hostKey.verify(signedBytesOf(publicKey), signature.contents)))
     throw refused("was not signed by the host that it names");
@@ -92,16 +98,17 @@ function refused(reason: string): Error {
 
 type Element = { tag: number; contents: Buffer };
 
-/** Returns the host's key and its signature; nothing if the certificate lacks the extension. */
-function proofIn(der: Buffer): Element[] {
+function extensionsOf(der: Buffer): { oid: Buffer; isCritical: boolean; value: Buffer }[] {
   const [certificate] = elementsIn(der);
   const [body] = elementsIn(certificate?.contents);
   const [list] = elementsIn(elementsIn(body?.contents).find(({ tag }) => tag === TAG.extensions)?.contents);
-  const extensions = elementsIn(list?.contents).map(({ contents }) => elementsIn(contents));
-  const [proof] = elementsIn(
-    extensions.find(([oid]) => oid?.contents.equals(HOST_KEY_OID))?.at(-1)?.contents,
-  );
-  return elementsIn(proof?.contents);
+  return elementsIn(list?.contents).map(({ contents }) => {
+    const [oid, ...rest] = elementsIn(contents);
+    const value = rest.pop();
+    if (oid === undefined || value === undefined) throw refused("is malformed");
+    const isCritical = rest.some((flag) => flag.contents.some((byte) => byte !== 0));
+    return { oid: oid.contents, isCritical, value: value.contents };
+  });
 }
 
 function elementsIn(der: Buffer = Buffer.alloc(0)): Element[] {

@@ -83,6 +83,7 @@ test.each([
   ["expired", () => certificateOf("1910-01-01")],
   ["not valid yet", () => certificateOf("2200-01-01")],
   ["changed after it was signed", () => changedCertificate],
+  ["followed by another", () => chainOfTwo],
   ["of another host", () => async () => generateCertificate(await generateKeyPair("Ed25519"))],
 ])("whichever side dials, a host is refused if its certificate is %s", async (_, make) => {
   const good = await hosts.start();
@@ -225,6 +226,11 @@ async function changedCertificate(privateKey: PrivateKey): Promise<Credentials> 
   der[changed] = der[changed]! ^ 1;
   const body = der.toString("base64").replace(/.{64}/g, "$&\n");
   return { cert: `-----BEGIN CERTIFICATE-----\n${body}\n-----END CERTIFICATE-----\n`, key };
+}
+
+async function chainOfTwo(privateKey: PrivateKey): Promise<Credentials> {
+  const [first, second] = [await generateCertificate(privateKey), await generateCertificate(privateKey)];
+  return { cert: `${first.cert}\n${second.cert}`, key: first.key };
 }
 
 /** Opens a socket on which both sides have agreed to use TLS, and nothing else has happened. */

@@ -1,4 +1,4 @@
-import { X509Certificate } from "node:crypto";
+import { sign, X509Certificate } from "node:crypto";
 import { rootCertificates } from "node:tls";
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import type { PrivateKey } from "@libp2p/interface";
@@ -37,6 +37,28 @@ test("a host's signature from another certificate proves nothing", async () => {
   } as PrivateKey;
   expect(await hostOf((await makeCredentials(repeating)).cert)).toBe(host);
   await expect(hostOf((await makeCredentials(repeating)).cert)).rejects.toThrow("not signed by the host");
+});
+
+test("an unknown extension is refused only if it is critical", async () => {
+  const der = (tag: number, ...parts: Buffer[]): Buffer => {
+    const contents = Buffer.concat(parts);
+    return Buffer.concat([Buffer.of(tag, 0x82, contents.length >> 8, contents.length & 0xff), contents]);
+  };
+  const credentials = await makeCredentials(key);
+  const { raw, publicKey } = new X509Certificate(credentials.cert);
+  // The certificate and its body each begin with 4 bytes. The extensions follow the key.
+  const spki = publicKey.export({ type: "spki", format: "der" });
+  const [keyEnd, bodyEnd] = [raw.indexOf(spki) + spki.length, 8 + raw.readUInt16BE(6)];
+  const hostWith = (extension: string): Promise<string> => {
+    const own = raw.subarray(raw.indexOf(Buffer.from("060a2b0601040183a25a0101", "hex")), bodyEnd);
+    const list = der(0x30, der(0x30, own), der(0x30, Buffer.from(extension, "hex")));
+    const body = der(0x30, raw.subarray(8, keyEnd), der(0xa3, list));
+    const signature = der(0x03, Buffer.of(0), sign("sha256", body, credentials.key));
+    return hostOf(der(0x30, body, raw.subarray(bodyEnd, bodyEnd + 12), signature));
+  };
+  const [oid, critical, value] = ["06032a0304", "0101ff", "04020500"];
+  expect(await hostWith(oid + value)).toBe(host);
+  await expect(hostWith(oid + critical + value)).rejects.toThrow("unknown critical extension");
 });
 
 test("an ordinary self-signed certificate names no host", async () => {
