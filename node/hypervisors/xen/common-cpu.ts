@@ -30,7 +30,7 @@ export function xenCommonCpu(xl: Pick<Xl, "cpuPolicy">): CommonCpu {
     choose: async (config, offers) => {
       const { type, options } = parseXenConfig(config);
       const hosts = wordsOf(offers, type === "pv" ? "pv" : "hvm");
-      const { common, cpuid } = commonFeatures(hosts);
+      const { common, cpuid, unshown } = commonFeatures(hosts);
       const differing = [...new Set(hosts.flatMap((words) => missingFeatures(words, common)))];
       // xl's bit strings cannot name a model-specific register.
       const { hidden, kept } = Object.groupBy(differing, (name) =>
@@ -41,6 +41,9 @@ export function xenCommonCpu(xl: Pick<Xl, "cpuPolicy">): CommonCpu {
         ...(kept === undefined
           ? []
           : [`cannot be hidden, and may still need \`migrate --force-cpu\`: ${kept.join(", ")}`]),
+        ...(unshown.length === 0
+          ? []
+          : [`the guest may miss these mitigations, which only some hosts need: ${unshown.join(", ")}`]),
         ...(options.cpuid === undefined
           ? []
           : [`this replaces its setting cpuid = ${JSON.stringify(options.cpuid)}`]),

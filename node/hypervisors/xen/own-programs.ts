@@ -1,11 +1,14 @@
 /** Starts our programs that call Xen's libraries in a process of their own. */
 
 import { writeFileSync } from "node:fs";
+import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { messageOf } from "../../../protocol/errors.ts";
-import { runProgram, SLOW_MS } from "../../system/run.ts";
+import { isMissing } from "../../../storage/files/missing.ts";
+import { QUICK_MS, runProgram, SLOW_MS } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
+import { STOP_LOG } from "./save-helper-protocol.ts";
 import { isOlder } from "./xen-versions.ts";
 
 /** Xen does not keep the interfaces of save-helper.ts stable. They are the same in the sources of these versions. */
@@ -32,7 +35,18 @@ export function saveHelperEnv(folder: string, xen: string | undefined): Record<s
     SOJOURN_NODE: process.execPath,
     SOJOURN_SAVE_HELPER: pathOf("save-helper"),
     SOJOURN_XEN: xen,
+    SOJOURN_LOG_MARK: join(folder, "dirty-page-log"),
   };
+}
+
+/** Turns the guest's dirty page log off, if a save helper with this environment was killed before it could. Never rejects. */
+export async function stopDirtyPageLog(domid: number, helperEnv: Record<string, string>): Promise<void> {
+  const { LIBXL_SAVE_HELPER: helper = "", SOJOURN_LOG_MARK: mark = "" } = helperEnv;
+  if (isMissing(mark)) return;
+  const options = { env: { ...process.env, ...helperEnv }, timeoutMs: QUICK_MS };
+  // Ignore the errors: the guest may be gone. Otherwise the log only slows it, until its next migration.
+  await runProgram(helper, [STOP_LOG, String(domid)], options).catch(() => undefined);
+  await rm(mark).catch(() => undefined);
 }
 
 /** Resumes a suspended guest. Only xl 4.20 and later have a command for it, so this runs libxl-resume.ts. */

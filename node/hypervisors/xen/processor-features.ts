@@ -45,6 +45,15 @@ const FEATURES: Readonly<Record<string, readonly number[]>> = {
   "msr-0000010a:eax": [2, 19],
   "msr-0000010a:edx": [],
 };
+/**
+ * Bits that tell a guest to clear the processor's buffers with the instruction VERW. Every processor has VERW, so Xen
+ * lets any host show them. A guest needs them if any host that it may move to has the flaw.
+ */
+const MITIGATIONS: Readonly<Record<string, Readonly<Record<number, string>>>> = {
+  "00000007:edx": { 10: "md-clear" },
+  "80000021:eax": { 5: "verw-clear" },
+  "msr-0000010a:eax": { 17: "fb-clear", 28: "rfds-clear" },
+};
 const COMPARED = [...VENDOR, ...HIGHEST_LEAVES, ...Object.keys(FEATURES)];
 /** Names of well-known features, by register and bit. Messages identify other features by register and bit. */
 const NAMES: Record<string, Record<number, string>> = {
@@ -155,21 +164,35 @@ export function missingFeatures(guest: CpuWords, host: CpuWords): string[] {
   return [...named, ...others, ...leaves.map((name) => `the CPUID leaves up to ${guest[name]} (${name})`)];
 }
 
-/** Returns what all hosts have, and the entries of xl's `cpuid` with which a guest sees no more on any of them. */
-export function commonFeatures(hosts: readonly CpuWords[]): { common: CpuWords; cpuid: string[] } {
-  const common = hosts.reduce((part, host) => offeredPart(part, host));
+/**
+ * Returns what all hosts have, and the entries of xl's `cpuid` with which a guest sees no more on any of them. It sees
+ * the mitigations of every host, though. `unshown`: those that `cpuid` cannot set.
+ */
+export function commonFeatures(hosts: readonly CpuWords[]): {
+  common: CpuWords;
+  cpuid: string[];
+  unshown: string[];
+} {
+  const common = { ...hosts.reduce((part, host) => offeredPart(part, host)) };
   const bitsOf = (value: number): string => (value >>> 0).toString(2).padStart(32, "0");
+  const maskOf = (bits: readonly (number | string)[]): number =>
+    bits.reduce<number>((all, bit) => all | (1 << Number(bit)), 0);
+  const unshown: string[] = [];
   const cpuid = [...HIGHEST_LEAVES, ...Object.keys(FEATURES)].flatMap((name) => {
     const shared = numberOf(common[name]);
-    const ignored = (FEATURES[name] ?? []).reduce((all, bit) => all | (1 << bit), 0);
-    const differing = hosts.reduce((all, host) => all | (numberOf(host[name]) ^ shared), 0) & ~ignored;
+    const differing =
+      hosts.reduce((all, host) => all | (numberOf(host[name]) ^ shared), 0) & ~maskOf(FEATURES[name] ?? []);
+    const mitigations = Object.entries(MITIGATIONS[name] ?? {}).filter(([bit]) => differing & maskOf([bit]));
+    const raised = maskOf(mitigations.map(([bit]) => bit));
+    if (raised !== 0) common[name] = ((shared | raised) >>> 0).toString(16).padStart(8, "0");
     const place = placeInXl(name, common);
+    if (place === undefined) unshown.push(...mitigations.map(([, called]) => called));
     if (differing === 0 || place === undefined) return [];
     // `x` leaves a bit as the host has it.
-    const mask = bitsOf(differing).replaceAll("0", "x").replaceAll("1", "0");
+    const mask = [...bitsOf(differing)].map((bit, at) => (bit === "0" ? "x" : bitsOf(raised)[at])).join("");
     return `${place}=${HIGHEST_LEAVES.includes(name) ? bitsOf(shared) : mask}`;
   });
-  return { common, cpuid };
+  return { common, cpuid, unshown };
 }
 
 /** Returns xl's name of a CPUID register. Undefined beyond the highest leaves: Xen refuses a leaf that its host lacks. */

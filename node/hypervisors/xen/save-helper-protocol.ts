@@ -13,3 +13,6 @@ export type Order = keyof typeof ORDERS;
 
 /** The helper inherits the socket for the orders through xl. If it closes, the helper gives up, and the guest runs on. */
 export const ORDERS_FD = 4;
+
+/** With this argument and a domid, the helper only turns that guest's dirty page log off. */
+export const STOP_LOG = "--stop-log";

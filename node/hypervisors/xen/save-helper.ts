@@ -3,12 +3,16 @@
  * libxc's callbacks on to libxl. It adds the callback `precopy_policy`, so that the daemon decides when the guest is
  * suspended: see save-helper-protocol.ts. Its arguments are Xen's version, and then libxl's.
  *
+ * libxl may end it with SIGTERM, and no handler of Node runs while libxc works. So a file says that the dirty page log
+ * may be on. If the file stays, the daemon runs this program again, to turn the log off.
+ *
  * Xen defines these interfaces in xenguest.h, libxl_save_helper.c and libxl_save_msgs_gen.pl.
  */
 
-import { readSync, writeSync } from "node:fs";
+import { readSync, rmSync, writeFileSync, writeSync } from "node:fs";
 import { createRequire } from "node:module";
-import { COUNT_RECORD, ORDERS, ORDERS_FD } from "./save-helper-protocol.ts";
+import { quietly } from "../../../protocol/errors.ts";
+import { COUNT_RECORD, ORDERS, ORDERS_FD, STOP_LOG } from "./save-helper-protocol.ts";
 
 type Koffi = typeof import("koffi");
 type Request = { streamFd: number; backFd: number; domid: number };
@@ -22,6 +26,7 @@ const CALLBACKS = (1 << MESSAGE.suspend) | (1 << MESSAGE.switchQemuLogdirty);
 const XCFLAGS_LIVE = 1;
 const XC_STREAM_PLAIN = 0;
 const POLICY = { abort: -1, continue: 0, stopAndCopy: 1 } as const;
+const SHADOW_OP_OFF = 0;
 /** Reads the dirty page log without clearing it. */
 const SHADOW_OP_PEEK = 12;
 const XTL_WARN = 7;
@@ -93,7 +98,7 @@ function callbacksOf(koffi: Koffi, decide: () => number): Record<string, unknown
 }
 
 function main([version, ...args]: readonly string[]): number {
-  const { streamFd, backFd, domid } = requestOf(args);
+  const request = args[0] === STOP_LOG ? undefined : requestOf(args);
   const koffi = createRequire(import.meta.url)("koffi") as Koffi;
   const libc = koffi.load("libc.so.6");
   const control = koffi.load(`libxenctrl.so.${version}`);
@@ -110,6 +115,13 @@ function main([version, ...args]: readonly string[]): number {
   const log: unknown = createLogger(fdopen(STDERR, "w"), XTL_WARN, 0);
   const xen: unknown = open(log, log, 0);
   if (xen === null) throw new Error("xc_interface_open failed");
+  if (request === undefined) {
+    const shadow = control.func(
+      "int xc_shadow_control(void *xen, uint32_t domid, unsigned int op, void *mb, unsigned int mode)",
+    );
+    return shadow(xen, Number(args[1]), SHADOW_OP_OFF, null, 0) < 0 ? 1 : 0;
+  }
+  const { streamFd, backFd, domid } = request;
   const dirtyPages = (): number => {
     // The number of faults, and the number of dirty pages.
     const stats = Buffer.alloc(8);
@@ -122,8 +134,13 @@ function main([version, ...args]: readonly string[]): number {
   const save = guest.func(
     "int xc_domain_save(void *xen, int fd, uint32_t domid, uint32_t flags, Callbacks *callbacks, int type, int backFd)",
   );
+  const mark = String(process.env.SOJOURN_LOG_MARK);
+  // A full disk must not keep the VM from leaving.
+  quietly(() => writeFileSync(mark, ""));
   const result = Number(save(xen, streamFd, domid, XCFLAGS_LIVE, callbacks, XC_STREAM_PLAIN, backFd));
-  askLibxl(MESSAGE.complete, result, result === 0 ? 0 : koffi.errno());
+  const errno = result === 0 ? 0 : koffi.errno();
+  quietly(() => rmSync(mark));
+  askLibxl(MESSAGE.complete, result, errno);
   // Skip Node's own shutdown: libxl ends the stream only when this process has ended, and the guest is suspended.
   return exit(0);
 }

@@ -13,6 +13,7 @@ import { begun } from "../../system/child-process.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
+import { stopDirtyPageLog } from "./own-programs.ts";
 import { ORDERS, ORDERS_FD, type Order } from "./save-helper-protocol.ts";
 import { BANNER } from "./xl-handshake.ts";
 
@@ -81,7 +82,9 @@ export class XlMigrate {
       child.stdio[ORDERS_FD]?.on("error", () => undefined);
       // Our helper would not notice that xl was killed, and would go on with its passes.
       if (helperEnv) child.once("exit", () => killQuietly(-child.pid!));
-      return new XlMigrate(child, size, await streamOf(child.stdio[SOCKET_FD] as Socket), exited);
+      // The next xl starts only after this, because a guest has only one dirty page log.
+      const ended = exited.then(() => helperEnv && stopDirtyPageLog(domid, helperEnv));
+      return new XlMigrate(child, size, await streamOf(child.stdio[SOCKET_FD] as Socket), ended);
     } finally {
       await log.close();
     }

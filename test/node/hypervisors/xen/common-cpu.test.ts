@@ -34,6 +34,20 @@ it("hides what either host lacks, and names no leaf that one lacks: Xen would no
   ]);
 });
 
+it("shows a mitigation that any host needs, and names those that xl cannot show", async () => {
+  const host = (edx: string, msr: string): string[] => [
+    INTEL,
+    `00000007:00000000 -> 00000000:00000000:00000000:${edx}`,
+    `0000010a -> 00000000${msr}`,
+  ];
+  const { settings, notes } = await chosen(host("00000000", "00000000"), host("00000410", "00020000"));
+  expect(parseXenConfig(settings!).options.cpuid).toEqual([`0x00000007,0:edx=${"x".repeat(21)}1xxxxx0xxxx`]);
+  expect(notes).toEqual([
+    "hidden from the guest: bit 4 of 00000007:edx",
+    expect.stringMatching(/mitigations.*: fb-clear$/),
+  ]);
+});
+
 it("hides nothing among equal hosts, and refuses two vendors", async () => {
   expect((await chosen(NEW, NEW)).settings).toBe('{"options":{"cpuid":null}}');
   await expect(chosen(NEW, [AMD])).rejects.toThrow("h0: GenuineIntel, h1: AuthenticAMD");

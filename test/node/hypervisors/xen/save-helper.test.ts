@@ -37,7 +37,9 @@ async function send({ env = {}, dirty = "5000", calmAt = 0 } = {}) {
   const outgoing = await XenOutgoingMemory.begin({
     memoryBytes: 1 << 30,
     begin: async (maySteer) => {
-      const helperEnv = maySteer ? { ...saveHelperEnv(folder, "4.17"), ...env } : undefined;
+      const helperEnv = maySteer
+        ? { ...saveHelperEnv(folder, "4.17"), LD_LIBRARY_PATH: folder, ...env }
+        : undefined;
       seen.xls.push(await XlMigrate.begin({ xl: at("xl"), domid: 7, logPath: at("log"), helperEnv }));
       return seen.xls.at(-1)!;
     },
@@ -108,11 +110,13 @@ describe.skipIf(!isInstalled("cc"))("xl with our save helper", () => {
     expect(calls()).toEqual(["logdirty 1", "logdirty 0"]);
   });
 
-  it("fails if xl is killed", async () => {
+  it.each(["xl", "the helper"])("fails, and turns the dirty page log off, if %s is killed", async (whom) => {
     const { pass, xls, sent } = await send();
     await pass(1);
-    process.kill(xls[0]!.pid, "SIGKILL");
+    if (whom === "xl") process.kill(xls[0]!.pid, "SIGKILL");
+    else process.kill(Number(readFileSync(at("helper"), "utf8")), "SIGTERM");
     await expect(sent).rejects.toThrow("`xl migrate` ended");
+    expect(calls()).toEqual(["logdirty 1", "log off 7"]);
   });
 
   it.each([

@@ -1,7 +1,8 @@
 /*
  * Stands in for both sides of the save helper. Built as a program, it is `xl migrate`. Built as a library, it is libxc.
  * It works in the program's folder: the stream consists of the files `head`, `pass` for each pass, and `tail`. The file
- * `dirty` has the number of dirty pages. What would change the guest is appended to `calls`.
+ * `dirty` has the number of dirty pages. What would change the guest is appended to `calls`, and
+ * `helper` gets the helper's process id.
  */
 
 #include <libgen.h>
@@ -43,8 +44,17 @@ long xc_logdirty_control(void *xen, uint32_t domid, int op, void *bitmap, long p
   return found == 1 && op == 12 ? 0 : -1;
 }
 
+int xc_shadow_control(void *xen, uint32_t domid, int op, void *mb, int mode) {
+  if (chdir(getenv("LD_LIBRARY_PATH"))) return -1;
+  note(op == 0 ? "log off" : "shadow", domid);
+  return 0;
+}
+
 /* Like libxc, it asks before and after each pass. */
 int xc_domain_save(void *xen, int fd, uint32_t domid, int flags, struct callbacks *to) {
+  FILE *file = fopen("helper", "w");
+  fprintf(file, "%d", getpid());
+  fclose(file);
   int decision = to->logdirty(domid, 1, 0);
   for (unsigned pass = 0; decision == 0; pass++) {
     decision = to->policy((struct stats){pass, 0, 1}, 0);
