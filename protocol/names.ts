@@ -16,6 +16,21 @@ export function isPlainName(name: string): boolean {
   return name.length <= NAME_LENGTH_MAX && PLAIN_NAME.test(name);
 }
 
+/** Returns a name that resembles this one, and that every hypervisor's VM may have. */
+export function nameLike(name: string): string {
+  const plain = name
+    .normalize("NFKD")
+    .toLowerCase()
+    .replace(/\p{M}/gu, "")
+    .replaceAll("ß", "ss")
+    .replace(/[^a-z0-9._]+/g, "-");
+  const begun = /^[a-z]/.test(plain) ? plain : `vm-${plain}`;
+  return begun
+    .slice(0, 60)
+    .replace(/-+/g, "-")
+    .replace(/[-._]+$/, "");
+}
+
 /** Returns the VM's name, or its id if the name breaks the rules of `isPlainName`. */
 export function domainNameOrId(id: string, name: string): string {
   return isPlainName(name) ? name : id;

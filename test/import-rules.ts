@@ -54,6 +54,8 @@ export const CLI_MAY_IMPORT = [
   "node/contract/fields.ts",
   "node/contract/named-host.ts",
   "node/contract/unlisted.ts",
+  "node/contract/methods.ts",
+  "protocol/issue-words.ts",
   "protocol/names.ts",
   "node/contract/nearest-host.ts",
   "node/contract/network-words.ts",

@@ -56,6 +56,9 @@ export async function withClient<T>(
     const { withOwner } = await import("./other-user.ts");
     throw await withOwner(error, { socketPath, isNamed, words: process.argv.slice(2) });
   });
+  // Load the schemas only after a refusal: they would slow the start of every command.
+  client.explainRefusal = async (method, params) =>
+    (await import("./refused-input.ts")).usageErrorOf(method, params);
   try {
     return await work(client);
   } finally {

@@ -19,6 +19,9 @@ export type CallOptions<M extends ApiMethod> = {
   signal?: AbortSignal;
 };
 
+/** Returns an error to throw in place of the daemon's CONTROL_BAD_PARAMS, if it has a better one. */
+type ExplainRefusal = (method: ApiMethod, params: unknown) => Promise<Error | undefined>;
+
 type PendingCall = {
   method: ApiMethod;
   onEvent: (event: unknown) => void;
@@ -27,6 +30,7 @@ type PendingCall = {
 };
 
 export class ControlClient {
+  explainRefusal: ExplainRefusal | undefined;
   readonly #socket: Socket;
   readonly #lines = new LineSplitter(RESPONSE_LINE_SIZE_MAX);
   readonly #pending = new Map<number, PendingCall>();
@@ -90,6 +94,9 @@ export class ControlClient {
     this.#socket.write(`${JSON.stringify({ id, method, params })}\n`);
     try {
       return (await answer) as Api[M]["result"];
+    } catch (error) {
+      if (!(error instanceof ApiError) || error.code !== "CONTROL_BAD_PARAMS") throw error;
+      throw (await this.explainRefusal?.(method, params)) ?? error;
     } finally {
       this.#pending.delete(id);
       signal?.removeEventListener("abort", onAbort);

@@ -210,7 +210,8 @@ export class HostDrain {
     if (this.#isCancelled || exitCode === EXIT_UNFINISHED) return false;
     if (this.#isMoveAskedFor && !stopsUnmovable) return false;
     // A daemon of an earlier version refuses the options for busy guests. The user can do without them.
-    const isMistyped = (to !== undefined && NO_SUCH_HOST.has(code)) || code === "CONTROL_BAD_PARAMS";
+    const isMistyped =
+      (to !== undefined && NO_SUCH_HOST.has(code)) || ["CONTROL_BAD_PARAMS", "USAGE"].includes(code);
     const isOut = this.#isMoveAskedFor && (HOST_IS_OUT.has(code) || detail?.areHostsOut === true);
     return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped && !isOut);
   }

@@ -1,5 +1,7 @@
 /** Reads a libvirt VM that Sojourn is to take over. libvirt goes on managing it. */
 
+import { toType } from "../../../protocol/command-text.ts";
+import { isPlainName, nameLike } from "../../../protocol/names.ts";
 import { configuredPath, defaultDataDir } from "../../config/socket-path.ts";
 import type { CreateParams } from "../../contract/api.ts";
 import { qcow2Of } from "../../hypervisors/libvirt/disks.ts";
@@ -17,7 +19,12 @@ export async function readLibvirtDomain(
   name?: string,
   libvirt = new Libvirt(configuredPath(defaultDataDir(), "libvirt", "socketFolder")),
 ): Promise<CreateParams> {
-  const { uuid } = await findDomain(libvirt, domain);
+  const { uuid, name: found } = await findDomain(libvirt, domain);
+  if (name === undefined && !isPlainName(found))
+    throw new UsageError(
+      `Sojourn's names begin with a letter or digit, and have only letters, digits, ".", "_" and "-". ` +
+        `${toType`sojourn create ${nameLike(found)} --from-libvirt ${found.startsWith("-") ? uuid : found}`} gives the VM such a name; libvirt keeps "${found}"`,
+    );
   await examineDomain(libvirt, uuid).catch((error: unknown) => {
     // Go on if this user lacks permission to read the VM's files: the daemon makes the same check.
     if (!isForbidden(error)) throw error;

@@ -1,6 +1,7 @@
 /** Runs the hosts' validation on an imported VM, and reports each problem with its line in xl's file. */
 
 import { toType } from "../../../protocol/command-text.ts";
+import { nameLike } from "../../../protocol/names.ts";
 import { mistakes } from "../allowed-values.ts";
 import { XenConfig } from "./config.ts";
 import { isXenName, MEMORY_BYTES_MIN } from "./xl-config.ts";
@@ -48,18 +49,4 @@ export function refusedName(name: string, { file, line }: { file: string; line: 
   if (name === "" || isXenName(name)) return [];
   const reason = `the name "${name}" is not allowed: use a letter, then letters, digits, ".", "_" and "-"`;
   return [{ line, reason, remedy: toType`sojourn create ${nameLike(name)} --from-xl ${file}` }];
-}
-
-function nameLike(name: string): string {
-  const plain = name
-    .normalize("NFKD")
-    .toLowerCase()
-    .replace(/\p{M}/gu, "")
-    .replaceAll("ß", "ss")
-    .replace(/[^a-z0-9._]+/g, "-");
-  const begun = /^[a-z]/.test(plain) ? plain : `vm-${plain}`;
-  return begun
-    .slice(0, 60)
-    .replace(/-+/g, "-")
-    .replace(/[-._]+$/, "");
 }

@@ -302,7 +302,7 @@ describe("with a wrong command line", () => {
     await using daemon = await startTestDaemon({});
     const { code, stderr } = await runSojourn(["create", "../web", "--memory", "1MiB"], daemon);
     expect(code).toBe(2);
-    expect(stderr).toContain("CONTROL_BAD_PARAMS");
+    expect(stderr).toMatch(/the VM's name "..\/web" must begin with a letter or digit.*\(USAGE\)/);
   });
 });
 
