@@ -61,6 +61,7 @@ export type ApiDeps = {
     | "copies"
     | "knowPlacements"
     | "refuseOutdatedDisks"
+    | "setbacks"
   >;
   failover: Failover;
   networks: HostNetworks;

@@ -160,7 +160,7 @@ async function toFolder(
     let readBytes = 0;
     const base = folder.base;
     const backup = await reading(client, { ...request, since: base && pointId(base) }, async (served) => {
-      if (!options.replaceNewer) folder.refuseOlder(served);
+      if (!options.replaceNewer) folder.spareNewer(served);
       readBytes = await folder.read(served);
     });
     const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];

@@ -30,7 +30,9 @@ export function backupHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       if (warning !== undefined) backup.notes = [warning, ...(backup.notes ?? [])];
       const reason = await endingWith(signal, {
         end: () => backups.end(request.id),
-        work: () => {
+        work: async () => {
+          const setbacks = await deps.recovery.setbacks(domain, backup.generation ?? 1);
+          if (setbacks.length > 0) backup.setbacks = setbacks;
           emit(backup);
           return backups.outcome(request.id);
         },

@@ -43,6 +43,7 @@ import { imagesIn, lostFileOf, sumFilesOf, temporaryFilesOf } from "../../data/b
 import type { TakeSpace } from "../../data/backup/image-blocks.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { formatSize } from "../../system/sizes.ts";
+import { keepAside, mayBeLost } from "./folder-aside.ts";
 import { FolderImage } from "./folder-image.ts";
 import { dropLayers, keepLayer } from "./folder-layers.ts";
 import { type Scrubbed, type ScrubOptions, scrubFolder } from "./folder-scrub.ts";
@@ -77,6 +78,8 @@ export class BackupFolder {
   /** Notes for the user about the damage that the backup in progress repairs. */
   readonly #mended: string[] = [];
   readonly #notes: string[] = [];
+  /** Where the folder's present backup is kept, because the VM may have lost some of its writes. */
+  #aside: string | undefined;
 
   private constructor(path: string, unlock: () => void) {
     this.path = path;
@@ -144,8 +147,12 @@ export class BackupFolder {
     return vbds.every((image) => this.#isIntact(image)) ? { point, takenAt } : undefined;
   }
 
-  /** Throws BACKUP_FOLDER if the folder has a later state of the VM than `backup`. */
-  refuseOlder({ domain, point, takenAt, generation, isCurrent }: Backup): void {
+  /**
+   * Throws BACKUP_FOLDER if the folder has a later state of the VM than `backup`. If the VM has gone on from an earlier
+   * state than the folder's, `commit` keeps the folder's backup aside.
+   */
+  spareNewer(backup: Backup): void {
+    const { domain, point, takenAt, generation, isCurrent } = backup;
     const list = this.#list;
     if (list?.takenAt === undefined || !isSameLineage(list.domain, domain)) return;
     // Compare generations first, because they do not depend on clocks. A restore restarts the VM's generation count.
@@ -160,6 +167,7 @@ export class BackupFolder {
         `the folder has point ${list.point} of ${list.takenAt}, which is newer than point ${point} of ${takenAt}`,
         "name another folder; or --replace-newer replaces that backup. Nothing was changed",
       );
+    if (mayBeLost(list, backup)) this.#aside = this.#pathOf(`before-adoption-${timeInName(list)}`);
   }
 
   /**
@@ -222,6 +230,8 @@ export class BackupFolder {
     const { domain, name, point, takenAt, generation, settings } = backup;
     const former = this.#list!;
     const images = [...this.#images.values()];
+    const aside = this.#aside;
+    if (aside !== undefined) await keepAside(this.path, { list: former, aside, take: this.#meter(backup) });
     for (const image of images) await image.patchClone();
     const vbds = imagesOf(backup).map(({ name, file, sizeBytes }) => {
       const { how } = this.#images.get(file)!;
@@ -252,6 +262,8 @@ export class BackupFolder {
         intact.includes(image) ? { ...image, asWritten: stampOf(this.#pathOf(image.file)) } : image,
       );
       await this.#write({ ...former, vbds: stamped });
+      // The folder has that backup again, and a link to an image would make even --replace-newer copy the image.
+      if (aside !== undefined && intact.length === former.vbds.length) await rm(aside, { recursive: true });
       throw error;
     }
     await this.#finish(next);
@@ -261,6 +273,11 @@ export class BackupFolder {
     return [
       ...this.#damageNotes(),
       ...this.#notes,
+      ...(aside === undefined
+        ? []
+        : [
+            `${name} may have lost writes in an adoption, which the backup of ${former.takenAt} has; that backup stays in ${aside} until you delete it`,
+          ]),
       ...next.retired.map(
         ({ from, to }) =>
           `${name} no longer has the disk of ${from}; its last backup stays in ${this.#pathOf(to)} until you delete it`,
@@ -293,7 +310,14 @@ export class BackupFolder {
   explained(error: unknown): unknown {
     const [reason, remedy] = systemErrorOf(error) ?? [];
     if (reason === undefined || remedy === undefined) return error;
-    return new NodeError("BACKUP_FOLDER", { folder: this.path, reason: reason + this.#contents(), remedy });
+    const isKept = this.#aside !== undefined && isDiskFull(error);
+    return new NodeError("BACKUP_FOLDER", {
+      folder: this.path,
+      reason: reason + this.#contents(),
+      remedy: isKept
+        ? "free as much space there as the backup takes: it is kept, because the VM may have lost some of its writes in an adoption. Or --replace-newer replaces it"
+        : remedy,
+    });
   }
 
   /** Deletes the temporary files, unless they are a part of the folder's backup, and unlocks the folder. */

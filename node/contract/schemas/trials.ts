@@ -19,6 +19,20 @@ export const Backup = z.strictObject({
     .boolean()
     .describe("true if the disks were so when the backup began, as those of a VM that is off since `takenAt`")
     .exactOptional(),
+  setbacks: z
+    .array(
+      z.strictObject({
+        generation: Count.describe("the generation that began with it"),
+        fromGeneration: Count.describe("the generation of the state from which the VM went on"),
+        fromAt: z
+          .string()
+          .describe("that state's time; absent for the end of its generation")
+          .exactOptional(),
+      }),
+    )
+    .readonly()
+    .describe("the adoptions, known or possible, by which the VM has lost the writes after an earlier state")
+    .exactOptional(),
   notes: z.array(z.string()).readonly().describe("what the user has to know").exactOptional(),
   reserves: z
     .array(z.strictObject({ device: z.number(), freeBytesMin: Count }))

@@ -29,7 +29,7 @@ import { type Copy, datedCopy, surveyCopies } from "./copies.ts";
 import { type ArrivalSource, doubtOfArrival } from "./custody-arrival.ts";
 import { lookUpCustody } from "./custody-lookup.ts";
 import { recoverElsewhere, recoverLost } from "./elsewhere.ts";
-import { isLostIn } from "./lost-points.ts";
+import { isLostIn, type Setback, setbacksIn } from "./lost-points.ts";
 import { describeStates, olderStateOf, refuseOlderState } from "./older-state.ts";
 import { outcomeOf, told } from "./recover-report.ts";
 import { type LocalDeps, type RecoveryDeps, recoveryParts } from "./recovery-deps.ts";
@@ -241,6 +241,21 @@ export class Recovery {
     return isLostIn(
       chain.map(({ certificate }) => certificate),
       point,
+    );
+  }
+
+  /** See `setbacksIn`. Asks the VM's owner if this host lacks the certificate of `generation`. */
+  async setbacks(domain: string, generation: Generation): Promise<Setback[]> {
+    const { custody, metadata, self, isAlive } = this.#deps;
+    const owner = (await metadata.domains.get(domain))?.owner ?? self;
+    if (owner === self) await custody.reach(domain);
+    const own = await custody.chain(domain);
+    const isKnown = generation <= (own.at(-1)?.certificate.generation ?? 1);
+    const shown =
+      isKnown || owner === self || !isAlive(owner) ? undefined : await custody.shownBy(owner, domain);
+    return setbacksIn(
+      (shown?.chain ?? own).map(({ certificate }) => certificate),
+      generation,
     );
   }
 

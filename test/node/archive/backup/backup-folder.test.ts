@@ -49,9 +49,9 @@ const listOf = (path = folder) => JSON.parse(readFileSync(join(path, "backup.jso
 const has = (path: string, contents: Buffer): boolean => readFileSync(path).equals(contents);
 
 /** Returns a digest of each disk that a restore reads from the folder. */
-function restored(): Promise<Uint8Array[]> {
+function restored(path = folder): Promise<Uint8Array[]> {
   return closing(async (later) => {
-    const source = await openFolder(folder, later);
+    const source = await openFolder(path, later);
     const disks = (await source.describe()).vbds.map(async ({ sizeBytes }, vbd) => {
       const disk = Buffer.alloc(sizeBytes);
       for (const piece of await source.pieces(vbd, 0))
@@ -218,6 +218,28 @@ test("an older state does not replace a newer backup; generations count before c
   await vm.backUp(folder, { generation: 2, takenAt: earlier, isCurrent: true });
   await vm.backUp(folder, { generation: 3, takenAt: "2024-01-01T00:00:00.000Z" });
   expect(listOf().generation).toBe(3);
+});
+
+test("a backup with writes that an adoption has lost is kept aside, once, and can be restored", async () => {
+  const [adopted, saved] = ["2026-01-01T00:00:00.000Z", "2026-01-02T03:04:05.000Z"];
+  await vm.backUp(folder, { generation: 3, takenAt: saved });
+  const lost = await restored();
+  vm.write("root", 0, MIB);
+  const setbacks = [{ generation: 5, fromGeneration: 3, fromAt: adopted }];
+  const aside = join(folder, "before-adoption-20260102T030405");
+  expect(await vm.backUp(folder, { generation: 5, setbacks })).toEqual([expect.stringContaining(aside)]);
+  expect([await restored(aside), await restored()]).toEqual([lost, [digestOf(vm.contents("root"))]]);
+  expect(await vm.backUp(folder, { generation: 5, setbacks, isCurrent: true })).toEqual([]);
+});
+
+test.each([
+  ["the very point", { fromGeneration: 3, fromAt: "2026-01-02T00:00:00.000Z" }],
+  ["the end of its generation", { fromGeneration: 3 }],
+  ["a later generation", { fromGeneration: 4, fromAt: "2025-01-01T00:00:00.000Z" }],
+])("a backup is replaced as usual after an adoption of %s", async (_, from) => {
+  await vm.backUp(folder, { generation: 3, takenAt: "2026-01-02T00:00:00.000Z" });
+  expect(await vm.backUp(folder, { generation: 5, setbacks: [{ generation: 5, ...from }] })).toEqual([]);
+  expect(readdirSync(folder).sort()).toEqual(FILES);
 });
 
 test("a folder of version 5344a258 is restored and continued", async () => {

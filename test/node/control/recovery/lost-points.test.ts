@@ -1,7 +1,7 @@
 /** POINTS.md §22.5: which recovery points an adoption has lost. */
 
 import { expect, test } from "vitest";
-import { isLostIn } from "../../../../node/control/recovery/lost-points.ts";
+import { isLostIn, setbacksIn } from "../../../../node/control/recovery/lost-points.ts";
 import { next } from "../../../protocol/certificates.ts";
 
 const point = { generation: 3, number: 7, atMs: 5000 };
@@ -23,4 +23,23 @@ test.each([
 test("an adoption from before a point has not lost it", () => {
   const adoption = next(undefined, { kind: "adopted", generation: 3, word: '{"replica":1}' });
   expect(isLostIn([adoption], point)).toBe(false);
+});
+
+test("migrations set a VM back nowhere, and an adoption to the state that it began with", () => {
+  const moved = next(undefined, {});
+  const adopted = (facts: object) =>
+    next(moved, { kind: "adopted", generation: 4, word: JSON.stringify(facts) });
+  expect(setbacksIn([moved, next(moved, {})], 3)).toEqual([]);
+  expect(setbacksIn([moved, adopted({ replica: 1, pointAtMs: 1000, isChosen: true })], 4)).toEqual([
+    { generation: 4, fromGeneration: 2, fromAt: "1970-01-01T00:00:01.000Z" },
+  ]);
+  expect(setbacksIn([moved, adopted({ replica: 1 })], 4)).toEqual([{ generation: 4, fromGeneration: 1 }]);
+  expect(setbacksIn([moved, adopted({ from: "disk" })], 4)).toEqual([{ generation: 4, fromGeneration: 2 }]);
+  expect(setbacksIn([moved, adopted({ replica: 1 })], 2)).toEqual([]);
+});
+
+test("generations without a certificate may hide an adoption", () => {
+  expect(setbacksIn([], 1)).toEqual([]);
+  expect(setbacksIn([], 3)).toEqual([{ generation: 3, fromGeneration: 0 }]);
+  expect(setbacksIn([next(undefined, { generation: 4 })], 4)).toEqual([{ generation: 3, fromGeneration: 0 }]);
 });

@@ -76,7 +76,7 @@ export class ServedDisks {
       await folder.scrub({ nowMs });
       const since = isWhole ? undefined : folder.base?.point;
       const backup = { ...this.#next(socketPath), ...(since !== undefined && { since }), ...told };
-      folder.refuseOlder(backup);
+      folder.spareNewer(backup);
       await folder.read(backup);
       beforeCommit?.();
       const notes = await folder.commit(backup);
