@@ -4,6 +4,11 @@ import { mkdirSync, readFileSync } from "node:fs";
 import { type HostPaths, hostPaths } from "../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../node/data/attachment/nbd-attachment.ts";
 import { HostDomains } from "../../../node/data/domains/host-domains.ts";
+import {
+  DomainReception,
+  type IncomingDomain,
+  type IncomingDomainDeps,
+} from "../../../node/data/migration/destination/incoming-domain.ts";
 import type { Migrations } from "../../../node/data/migration/migrations.ts";
 import { DomainRecovery } from "../../../node/data/recovery/domain-recovery.ts";
 import { IncomingPoints } from "../../../node/data/replication/incoming-points.ts";
@@ -80,6 +85,8 @@ export class Host {
   points!: IncomingPoints;
   replication!: Replication;
   recovery!: DomainRecovery;
+  /** Makes the part of a migration that writes to this host's replica. It gets no memory. */
+  reception!: (incoming: IncomingDomain) => DomainReception;
   readonly #world: Surroundings;
   readonly #network: MemoryNetwork;
   #store = new MemoryStore();
@@ -144,7 +151,8 @@ export class Host {
       pointsOf: async (host: string) => this.#world.held(host),
     };
     const [points, replication] = [new IncomingPoints(deps), new Replication(deps)];
-    // No migration runs in this world.
+    this.reception = (incoming) => new DomainReception(deps as unknown as IncomingDomainDeps, incoming);
+    // No migration of this world gets past its pre-copy, or into the journal.
     const migrations = {
       forsake: async () => undefined,
       takeUp: async () => undefined,

@@ -1,6 +1,6 @@
 /**
  * Three hosts protect one domain. Its guest writes, also while points are sent; disks grow; links are cut; daemons are killed
- * and machines lose power at any write; hosts adopt the domain from any point, while its former owner runs on or comes back.
+ * and machines lose power at any write; migrations fail in pre-copy; hosts adopt the domain from any point, while its former owner runs on or comes back.
  *
  * After each step: every point that a host lists has the disks of its instant; no point that was promised is gone; and a
  * migration that relied on a point would send all that differs. At the end the protection goes on, and all copies are fresh.
@@ -8,7 +8,7 @@
 
 import { statSync } from "node:fs";
 import { makeDomainFolder } from "../../../node/config/host-paths.ts";
-import type { Attachment } from "../../../node/data/attachment/attachment.ts";
+import type { Attachment, Copies } from "../../../node/data/attachment/attachment.ts";
 import { resizeVbd } from "../../../node/data/domains/changes/resize-vbd.ts";
 import { identified } from "../../../node/data/domains/disks/vbd-identity.ts";
 import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
@@ -16,7 +16,7 @@ import { runningDisks } from "../../../node/data/snapshot/disks.ts";
 import type { HeldPoint } from "../../../node/ipc/held-points.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { MemoryHub } from "../../node/network/memory-network.ts";
 import { Prng } from "../prng.ts";
 import { Host, ID, VBDS } from "./host.ts";
@@ -34,6 +34,7 @@ export type Counts = Record<
   | "adoptions"
   | "olderAdoptions"
   | "returns"
+  | "failedMigrations"
   | "bases",
   number
 >;
@@ -49,12 +50,14 @@ export class World {
     adoptions: 0,
     olderAdoptions: 0,
     returns: 0,
+    failedMigrations: 0,
     bases: 0,
   };
   readonly #random: Prng;
   readonly #hosts: Host[];
   readonly #truth = new Truth();
   readonly #keep: number;
+  readonly #hasMigrations: boolean;
   /** What each host listed at the last check. */
   readonly #listed = new Map<Host, readonly HeldPoint[]>();
   /** For each host: the time of the last point that it has confirmed. */
@@ -69,6 +72,7 @@ export class World {
 
   constructor(seed: number, folder: string) {
     this.#random = new Prng(seed);
+    this.#hasMigrations = seed % 2 === 1;
     this.#keep = this.#random.pick([1, 2, 4]);
     this.#generation = this.#random.between(1, 3);
     const world = {
@@ -146,6 +150,8 @@ export class World {
     const host = random.pick(this.#hosts);
     for (const each of this.#hosts)
       for (let left = random.between(0, 3); left > 0; left--) await this.#write(each);
+    if (this.#hasMigrations && host !== this.#owner && random.chance(30))
+      return this.#mortally(host, () => this.#failMigration(host));
     const choice = random.between(0, 99);
     if (choice < 52 || this.counts.points < 2)
       return this.#mortally(random.pick(this.#hosts), () => this.#sendPoints());
@@ -235,6 +241,44 @@ export class World {
     if (random.chance(30)) await store.flush();
     machine.stepsLeft = stepsLeft;
     this.#truth.note(attachment.generation, ++this.#nowMs, host.disks());
+  }
+
+  /** A migration to the host overwrites some blocks of its replica with those of the running domain, and is aborted. */
+  async #failMigration(host: Host): Promise<void> {
+    const owner = this.#owner;
+    const record = await owner.domains.mine(ID);
+    const domain = owner.domains.describe(record);
+    // The destination would refuse a domain whose disks are smaller than its replica.
+    const vbds = await host.metadata.vbds.list(ID);
+    const isLarger = ({ name, path }: VbdRecord): boolean =>
+      statSync(path).size > domain.vbds.find((vbd) => vbd.name === name)!.sizeBytes;
+    if ((await host.points.list(ID)).length === 0 || vbds.some(isLarger)) return;
+    this.lines.push(`a migration to ${host.name} fails`);
+    await host.points.settle(ID);
+    const { generation } = record;
+    const reception = host.reception({
+      migration: "m",
+      generation,
+      domain,
+      state: "running",
+      source: owner.name,
+    });
+    reception.undo = await host.points.precopyUndo(domain);
+    demand(reception.undo !== undefined, `${host.name} does not keep its point in a migration`);
+    let copies: Copies | undefined;
+    try {
+      copies = await reception.openCopies([]);
+      for (const [vbd, disk] of owner.disks().entries()) {
+        for (let start = 0; start < blockCountOf(disk.length); start++) {
+          const data = disk.subarray(start * BLOCK_SIZE_BYTES, (start + 1) * BLOCK_SIZE_BYTES);
+          if (this.#random.chance(50))
+            await copies.arrive(vbd, { runs: [{ start, count: 1 }], zeroes: [], data });
+        }
+      }
+      this.counts.failedMigrations += 1;
+    } finally {
+      await reception.closeCopies(copies).finally(() => copies?.close());
+    }
   }
 
   async #adopt(host: Host): Promise<void> {
