@@ -194,6 +194,12 @@ export abstract class FdBlockStore implements BlockStore {
     return this.#dropped;
   }
 
+  /** Removes the whole file or device from the page cache, without waiting for bulk work. Never rejects. */
+  async dropAllCached(): Promise<void> {
+    const calls = this.#closing === undefined ? linuxCalls() : undefined;
+    if (calls !== undefined) await this.track(calls.dropCachedLater(this.#fd, { offset: 0, length: 0 }));
+  }
+
   close(): Promise<void> {
     this.#closing ??= this.#close();
     return this.#closing;

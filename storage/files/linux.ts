@@ -63,7 +63,7 @@ export interface LinuxCalls {
   ioctlLater(fd: number, request: number, argument: Buffer): Promise<number>;
   /**
    * Removes a range from the page cache. Pages that are not on disk yet stay, and so does everything if the kernel
-   * cannot do it. Runs on a thread.
+   * cannot do it. A length of 0 reaches to the end. Runs on a thread.
    */
   dropCachedLater(fd: number, options: { offset: number; length: number }): Promise<void>;
   /**

@@ -68,6 +68,12 @@ export class SumReader {
     }
   }
 
+  /** Returns one block's bytes. */
+  async contentsOf(block: BlockIndex): Promise<Buffer> {
+    const buffer = alignedBuffer(BLOCK_SIZE_BYTES);
+    return Buffer.from(buffer.fill(0, await this.#fill(block * BLOCK_SIZE_BYTES, buffer)));
+  }
+
   /** Call this once, after all reads have ended. */
   close(): void {
     closeSync(this.#fd);

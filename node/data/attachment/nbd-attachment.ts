@@ -7,6 +7,8 @@
  *     export ── SpaceWaitingStore ── TrackedBlockStore ── CutStore ── (MissingBlockStore, post-copy) ── FileBlockStore
  *               waits for space      written blocks       snapshots    blocks not received yet          bytes
  *
+ * A `StaleCacheStore` above these acts only on the first request of a guest that comes from direct I/O.
+ *
  * Backup tools read the disk through a second, read-only export. An export's name holds a random token and the
  * generation, so a client that knows the name from an earlier generation cannot reach the disk in a later one.
  */
@@ -22,6 +24,7 @@ import { SpaceWaitingStore } from "../../../storage/blocks/space-waiting-store.t
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { type HeldFile, usedPath } from "../../../storage/files/held-file.ts";
+import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
 import type { DirtyLogOptions } from "../../../storage/logs/dirty-log.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import { MissingBlockStore } from "../../../storage/logs/missing-block-store.ts";
@@ -41,7 +44,9 @@ import type {
 import { openCopy } from "./copy-attachment.ts";
 import { DomainCut, type PointAccess } from "./domain-cut.ts";
 import { growWritesSince } from "./grown-log.ts";
+import { StaleCacheStore } from "./stale-cache-store.ts";
 import { SupersedingStore } from "./superseding-store.ts";
+import type { VbdHolder } from "./vbd-holder.ts";
 import { ThrottledStore, WriteThrottle } from "./write-throttle.ts";
 import type { WritesSince } from "./writes-since.ts";
 
@@ -129,6 +134,13 @@ type Stack = {
   asOpened: string;
 };
 
+/** The parts of the stacks that only the guest's requests pass. */
+type GuestStores = {
+  throttle: WriteThrottle;
+  waiting: readonly SpaceWaitingStore[];
+  caches: readonly StaleCacheStore[];
+};
+
 export class NbdAttachment implements Attachment {
   readonly generation: Generation;
   readonly way = "nbd";
@@ -136,6 +148,7 @@ export class NbdAttachment implements Attachment {
   readonly #stacks: readonly Stack[];
   /** Per disk: the store in which writes wait while the file system is full. */
   readonly #waiting: readonly SpaceWaitingStore[];
+  readonly #caches: readonly StaleCacheStore[];
   readonly #throttle: WriteThrottle;
   readonly #since: WritesSince | undefined;
   readonly #incoming: NbdAttachmentOptions["incoming"];
@@ -146,11 +159,12 @@ export class NbdAttachment implements Attachment {
   private constructor(
     { generation, exports, since, incoming, held = false }: NbdAttachmentOptions,
     stacks: readonly Stack[],
-    { throttle, waiting }: { throttle: WriteThrottle; waiting: readonly SpaceWaitingStore[] },
+    { throttle, waiting, caches }: GuestStores,
   ) {
     this.generation = generation;
     this.#throttle = throttle;
     this.#waiting = waiting;
+    this.#caches = caches;
     this.#exports = exports;
     this.#stacks = stacks;
     this.#since = since;
@@ -182,7 +196,8 @@ export class NbdAttachment implements Attachment {
     };
     if (isWhole()) coverEach(stacks);
     const waiting: SpaceWaitingStore[] = [];
-    for (const [index, { vbd, tracked, log }] of stacks.entries()) {
+    const caches: StaleCacheStore[] = [];
+    for (const [index, { vbd, file, tracked, log }] of stacks.entries()) {
       if (options.held === true) tracked.hold();
       const contexts = options.contexts;
       const both = {
@@ -199,11 +214,13 @@ export class NbdAttachment implements Attachment {
         if (!isFull) log.storeMapAgain().catch(() => undefined);
       });
       waiting.push(patient);
-      const store = tellsOfFullDisk ? throttled : patient;
+      const dropCache = (): Promise<void> => file.dropAllCached();
+      const store = new StaleCacheStore(tellsOfFullDisk ? throttled : patient, dropCache);
+      caches.push(store);
       exports.add({ ...both, name, store, readOnly: false });
       exports.add({ ...both, name: readersNameOf(name), store: tracked, readOnly: true });
     }
-    return new NbdAttachment(options, stacks, { throttle, waiting });
+    return new NbdAttachment(options, stacks, { throttle, waiting, caches });
   }
 
   store(vbd: VbdIndex): BlockStore {
@@ -311,6 +328,7 @@ export class NbdAttachment implements Attachment {
     for (const stack of this.#stacks) {
       if ((await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);
     }
+    await dropDeviceCaches([...changed].map(({ vbd }) => usedPath(vbd)));
     // Do this even if the disk is already untrusted: a recovery point or backup may have compared it since.
     if (changed.size > 0) this.#since?.lose();
     await this.distrust(reason, (stack) => stack.untrusted === undefined && changed.has(stack));
@@ -327,6 +345,17 @@ export class NbdAttachment implements Attachment {
   }
 
   // The next methods are for `WindowedAttachment`, which uses this object only while the guest is on our exports.
+
+  /**
+   * Moves the guest to these exports. Afterwards the host's page cache has no old pages of the disks that the guest has
+   * written with direct I/O. If it rejects, the guest has not moved.
+   */
+  async receiveGuest(holder: Pick<VbdHolder, "directDisks" | "toExports">): Promise<void> {
+    const caches = ((await holder.directDisks?.()) ?? []).map((vbd) => this.#caches[vbd]!);
+    await Promise.all(caches.map((cache) => cache.expectGuest()));
+    await holder.toExports();
+    await Promise.all(caches.map((cache) => cache.refresh()));
+  }
 
   /** While `keepsSpace` is true, blocks that the guest discards or zeroes keep their disk space. */
   async keepSpace(keepsSpace: boolean): Promise<void> {

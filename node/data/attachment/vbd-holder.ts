@@ -22,6 +22,11 @@ export interface VbdHolder {
   /** Moves the guest's I/O to our exports. If it rejects, nothing has changed, but see `usesExports`. */
   toExports(): Promise<void>;
   /**
+   * Returns the disks that the guest writes with direct I/O (`cache='none'`) while it does not use our exports. The
+   * host's page cache may have old pages of them. Missing if `toExports` drops such pages itself.
+   */
+  directDisks?(): Promise<readonly number[]>;
+  /**
    * True if the guest's I/O to some disk goes to our export, or a switch is half done. That may be so although
    * `toExports` has rejected, if the connection broke before the answer came. This method is missing if there is no
    * such connection.

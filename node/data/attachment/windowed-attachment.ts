@@ -19,6 +19,8 @@ import { assert, messageOf } from "../../../protocol/errors.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { usedPath } from "../../../storage/files/held-file.ts";
+import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Log } from "../../system/log.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
@@ -192,7 +194,7 @@ export abstract class WindowedAttachment implements Attachment {
     await native.flush();
     const window = await this.#openExports([native.tracker]);
     try {
-      await holder.toExports();
+      await window.receiveGuest(holder);
     } catch (error) {
       await window.close();
       throw error;
@@ -317,6 +319,7 @@ export abstract class WindowedAttachment implements Attachment {
   protected async windowAfterDeath(): Promise<void> {
     assert(this.#mode.kind === "native", "in NBD mode nothing is lost with the holder");
     const { native } = this.#mode;
+    await dropDeviceCaches(this.#options.vbds.map(usedPath));
     const window = await this.#openExports([]);
     this.#mode = { kind: "window", window };
     await native.close();

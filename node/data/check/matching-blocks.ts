@@ -1,8 +1,8 @@
 /** Fetches blocks by checksum from any host's disk or copy. The checksum verifies them, so no lock is needed. */
 
-import { open } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
 import { SUM_UNKNOWN, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
+import { SumReader } from "../../../storage/sums/sum-reader.ts";
 import type { CheckLinks } from "./check-links.ts";
 import { CONTENTS_MAX } from "./requests.ts";
 import type { WantedBlocks } from "./stored-copy.ts";
@@ -36,21 +36,20 @@ export async function fetchMatching(
   return matching;
 }
 
-/** Leaves out blocks that cannot be read. What lies beyond the file's end reads as zero. */
+/** Reads past the page cache. Leaves out blocks that cannot be read. What lies beyond the file's end reads as zero. */
 export async function readBlocks(
   path: string,
   blocks: Iterable<BlockIndex>,
 ): Promise<Map<BlockIndex, Buffer>> {
   const found = new Map<BlockIndex, Buffer>();
-  const file = await open(path, "r");
+  const reader = new SumReader(path, { sizeBytes: Number.POSITIVE_INFINITY });
   try {
     for (const block of blocks) {
-      const buffer = Buffer.alloc(BLOCK_SIZE_BYTES);
-      const read = await file.read({ buffer, position: block * BLOCK_SIZE_BYTES }).catch(() => undefined);
-      if (read !== undefined) found.set(block, buffer);
+      const contents = await reader.contentsOf(block).catch(() => undefined);
+      if (contents !== undefined) found.set(block, contents);
     }
     return found;
   } finally {
-    await file.close();
+    reader.close();
   }
 }

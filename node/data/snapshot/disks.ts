@@ -6,6 +6,7 @@ import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
 import type { Aside } from "../../../storage/blocks/cut.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
+import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
@@ -86,6 +87,7 @@ export async function stoppedDisks(
   { checksEachRead = false, isSinceClosed = false, writes }: StoppedOptions = {},
 ): Promise<Disks> {
   const files = await domains.vbds.filesOf(domain);
+  await dropDeviceCaches(files.map(({ path }) => path));
   const asOpened = await Promise.all(
     files.map((file) => (isSinceClosed && file.identity !== undefined ? file : identified(file))),
   );

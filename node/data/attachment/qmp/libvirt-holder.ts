@@ -154,6 +154,11 @@ class LibvirtHolder implements VbdHolder {
       await restoreGraph(this.#qmp, graph, formats);
   }
 
+  async directDisks(): Promise<number[]> {
+    const { disks } = await this.#graph();
+    return disks.filter(({ node }) => node.cache.direct).map(({ index }) => index);
+  }
+
   async usesExports(): Promise<boolean> {
     return hasOurNodes(await this.#graph());
   }

@@ -5,6 +5,8 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
+import { usedPath } from "../../../../storage/files/held-file.ts";
+import { dropDeviceCaches, dropPageCache } from "../../../../storage/files/page-cache.ts";
 import { QmpError } from "../../../hypervisors/qmp/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../../../hypervisors/qmp/qmp-connections.ts";
@@ -60,6 +62,7 @@ export class QmpAttachment extends WindowedAttachment {
     let window: NbdAttachment | undefined;
     try {
       let queried = nodesBehind(lease, options);
+      await dropOldPages(lease, options);
       window = await NbdAttachment.open({
         ...options,
         trackers: found === "silent" ? "any" : trackersOf(await queried),
@@ -154,7 +157,7 @@ export class QmpAttachment extends WindowedAttachment {
       // The disk may have grown since QEMU opened it. QEMU's dirty bitmaps must cover the new blocks before the guest
       // sees them.
       await holder.grow?.();
-      await holder.toExports();
+      await window.receiveGuest(holder);
     } else await holder.guardExports?.();
     this.#watch(lease);
     // Remove the trackers that no disk's log names. Keep the others: the blocks that they have recorded must still be
@@ -250,6 +253,18 @@ function holdingOf(options: QmpAttachmentOptions): Holding {
       hold: (qmp) => new QmpHolder(qmp, options),
     }
   );
+}
+
+/**
+ * Drops the pages that a guest's direct I/O may have left in the host's cache. That guest may have ended since, or
+ * wait for the exports of a daemon that died while it moved the guest there.
+ */
+async function dropOldPages(lease: QmpLease | undefined, options: QmpAttachmentOptions): Promise<void> {
+  if (options.incoming !== undefined) return;
+  const paths = options.vbds.map(usedPath);
+  if (lease === undefined) return dropDeviceCaches(paths);
+  const direct = (await holdingOf(options).hold(lease.client).directDisks?.()) ?? [];
+  await Promise.all(direct.map((vbd) => dropPageCache(paths[vbd]!)));
 }
 
 /**

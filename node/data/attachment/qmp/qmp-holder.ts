@@ -111,6 +111,16 @@ export class QmpHolder implements VbdHolder {
     await pivot(this.#qmp, pivots);
   }
 
+  /** Only an adopted QEMU has such disks. The option may be on any node of the disk's file. */
+  async directDisks(): Promise<number[]> {
+    const nodes = await this.#qmp.execute("query-named-block-nodes", { flat: true });
+    const files = nodes.filter(({ cache }) => cache.direct).map(({ file }) => file);
+    return this.#options.vbds.flatMap(({ path }, vbd) => {
+      const used = nodes.find((node) => node["node-name"] === this.#nodes[vbd])?.file;
+      return files.some((file) => file === used || file === path) ? [vbd] : [];
+    });
+  }
+
   async usesExports(): Promise<boolean> {
     const nodes = await nodesOf(this.#qmp, this.#nodes);
     return this.#options.vbds.some(({ exportName }, index) => nodes[index]!.file.includes(exportName));

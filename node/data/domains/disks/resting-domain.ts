@@ -1,5 +1,6 @@
 /** Opens the disks of a VM that is off, so that a migration can read them. */
 
+import { dropDeviceCaches } from "../../../../storage/files/page-cache.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
@@ -15,6 +16,7 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
   const vbds = await Promise.all(
     (await domains.vbds.vbdsOf(record)).map((vbd) => (vbd.identity === undefined ? identified(vbd) : vbd)),
   );
+  await dropDeviceCaches(vbds.map(({ path }) => path));
   domains.vbds.noteFiles(record, vbds);
   return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
     generation: record.generation,
