@@ -104,6 +104,11 @@ export type SourceMessage =
    */
   | { type: "lacks"; lacks: readonly Lack[] }
   /**
+   * Says whether the operator had the guest paused at the freeze, which overrides `begin`. Sent before each `prepare`,
+   * only to a destination with the ability `guest-state`. No state machine gets this message.
+   */
+  | { type: "guest-state"; isPaused: boolean }
+  /**
    * Allows the destination to delete the older recovery points that it keeps of the VM. Sent before `begin`. No state
    * machine gets this message.
    */
@@ -257,6 +262,7 @@ export type Ability =
   | "long-chunks"
   | "sparse-sums"
   | "off-domains"
+  | "guest-state"
   | "schedules"
   | "choices"
   | "layers"

@@ -31,6 +31,13 @@ export function unpacked(domain: DomainDescription): { domain: DomainDescription
   return { domain, state: "running" };
 }
 
+/** Returns the arriving VM as if it had begun its migration paused, or running. A VM that is off stays so. */
+export function withPause(arriving: DomainDescription, isPaused: boolean): DomainDescription {
+  const { domain, state } = unpacked(arriving);
+  if (isOffState(state)) return arriving;
+  return { ...domain, config: travellingConfig(isPaused ? "suspended" : "running", domain.config) };
+}
+
 function settingIn(text: string, setting: string): string | undefined {
   if (!text.startsWith(`{"${setting}":`)) return undefined;
   try {

@@ -25,7 +25,7 @@ import type { DataDeps } from "./deps.ts";
 import { KeptMemory } from "./domains/copies/kept-memory.ts";
 import { watchSizes } from "./domains/disks/size-watch.ts";
 import { claiming } from "./domains/guests/claiming-hypervisor.ts";
-import { noteEnd, watchGuestEnds } from "./domains/guests/guest-end.ts";
+import { noteEnd, noteResume, watchGuestEnds } from "./domains/guests/guest-end.ts";
 import { GuestStarts } from "./domains/guests/guest-start.ts";
 import { refuseGuestsLeftBehind } from "./domains/guests/guests-left-behind.ts";
 import { HostDomains, type HostDomainsDeps } from "./domains/host-domains.ts";
@@ -194,7 +194,10 @@ function buildDomains(host: HostDeps): DataParts {
     harvestEveryMs: HARVEST_EVERY_MS,
     serveExports: (unixPath, labelled) => exported.listen({ unixPath }, labelled),
     onEnd: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
-    onResume: (domain) => void clocks.correct(domain),
+    onResume: (domain) => {
+      void clocks.correct(domain);
+      void noteResume(domain, { ...host, domains, migrations });
+    },
     window: {
       begin: (domain) => domains.endsNext(domain),
       end: (domain) => domains.endWindow(domain),

@@ -6,6 +6,10 @@ import { nodeErrorOf } from "./told-errors.ts";
 export const TAKES_NO_OFF_DOMAINS =
   "it runs an earlier version of Sojourn, which takes only domains that run";
 
+/** The reason shown when a paused libvirt VM cannot move to a host, because that host runs an earlier version. */
+export const TAKES_NO_PAUSED =
+  "it runs an earlier version of Sojourn, which takes no paused libvirt VM; update it, or resume the guest";
+
 /** The reason shown when a VM with a qcow2 image cannot move to a host, because that host runs an earlier version. */
 export const TAKES_NO_QCOW2 =
   "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";

@@ -139,6 +139,11 @@ export interface OutgoingMemory {
    */
   isStopped?(): boolean;
   /**
+   * True while the operator has the guest paused. After `freeze`: true if that was so at the freeze. Neither `thaw` nor
+   * `cancel` resumes such a guest. Missing if a paused guest cannot be frozen.
+   */
+  isPaused?(): boolean;
+  /**
    * After `freeze`: for how many milliseconds the VM has been stopped. Missing if `freeze` itself takes no noticeable
    * time.
    */
@@ -338,6 +343,8 @@ export interface Manager {
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
    */
   arrivingFile(domain: string, vbd: string): string;
+  /** Takes the place of `resume` for a received guest that stays paused. The manager may resume it then. Idempotent. */
+  arrivesPaused(id: string): Promise<void>;
   /** Called when all blocks of a received VM are on disk. Until then, the manager must not start the VM. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**
@@ -394,6 +401,11 @@ export interface GuestControl {
 export interface LiveMigration {
   /** True if `migrateOut` accepts a VM that its operator has paused. */
   readonly movesPaused: boolean;
+  /**
+   * For a VM that is `suspended`: true if its operator has paused it, and false if a migration has stopped it. May be
+   * false if both have.
+   */
+  isPaused(id: string): Promise<boolean>;
   migrateOut(id: string): Promise<OutgoingMemory>;
   migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /**

@@ -48,8 +48,8 @@ export class GuestDomain {
   #crash: Error | undefined;
   #incoming: IncomingPipe | undefined;
   #outgoing: Outgoing | undefined;
-  /** True if the VM was already suspended when it was frozen: `thaw` then leaves it suspended. */
-  #wasSuspended = false;
+  /** `thaw` leaves a paused guest suspended. */
+  #isPaused = false;
   /**
    * These functions are called after every step of the guest. Each belongs to a caller that waits for a condition,
    * and checks whether the condition holds now.
@@ -115,6 +115,7 @@ export class GuestDomain {
   async suspend(): Promise<void> {
     if (this.#state === "suspended") return;
     this.#expect("suspend", "running");
+    this.#isPaused = true;
     this.#state = "suspended";
     await this.#runner.stop();
   }
@@ -126,6 +127,7 @@ export class GuestDomain {
     this.#incoming?.close();
     this.#incoming = undefined;
     if (this.#outgoing?.migration.frozen) this.cancel();
+    this.#isPaused = false;
     this.#state = "running";
     this.#runner.run();
   }
@@ -193,7 +195,7 @@ export class GuestDomain {
     if (!outgoing) throw badState("freeze", "not migrating");
     if (outgoing.migration.frozen) return;
     this.#expect("freeze", "running", "suspended");
-    this.#wasSuspended = this.#state === "suspended";
+    this.#isPaused = this.#state === "suspended";
     this.#state = "suspended";
     await this.#runner.stop();
     outgoing.migration.finish().catch(() => this.#drop(outgoing));
@@ -204,11 +206,16 @@ export class GuestDomain {
     if (!outgoing?.migration.frozen) throw badState("thaw", "not frozen");
     await outgoing.migration.thaw();
     this.#expect("thaw", "suspended");
-    if (!this.#wasSuspended) {
+    if (!this.#isPaused) {
       this.#state = "running";
       this.#runner.run();
     }
     this.#passes(outgoing);
+  }
+
+  /** True if the guest is suspended, and no freeze has done that. */
+  get isPaused(): boolean {
+    return this.#isPaused;
   }
 
   /** How long the guest has computed. */

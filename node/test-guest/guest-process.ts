@@ -45,7 +45,7 @@ async function handle(domain: GuestDomain, json: Json, { emit, closed }: Request
   const request = Request.parse(json);
   switch (request.op) {
     case "status":
-      return domain.status();
+      return { ...domain.status(), isPaused: domain.isPaused };
     case "inspect":
       return { figures: domain.inspect() };
     case "suspend":
@@ -81,7 +81,7 @@ async function handle(domain: GuestDomain, json: Json, { emit, closed }: Request
       return {};
     case "freeze":
       await domain.freeze();
-      return {};
+      return { isPaused: domain.isPaused };
     case "thaw":
       await domain.thaw();
       return {};

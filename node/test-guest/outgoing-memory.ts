@@ -20,6 +20,7 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   #totalBytes: number | undefined;
   #ended = Promise.withResolvers<number>();
   #cancelled = false;
+  #isPaused = false;
 
   private constructor(control: ControlConnection, socket: Socket) {
     this.#control = control;
@@ -36,8 +37,12 @@ export class WasmOutgoingMemory implements OutgoingMemory {
 
   static async begin(control: ControlConnection): Promise<WasmOutgoingMemory> {
     try {
+      // A guest that an earlier version has started does not say whether it is paused, only that it is suspended.
+      const { state } = await control.request({ op: "status" });
       const { streamPath } = await control.request({ op: "migrate-out" });
-      return new WasmOutgoingMemory(control, await connectUnix(String(streamPath)));
+      const memory = new WasmOutgoingMemory(control, await connectUnix(String(streamPath)));
+      memory.#isPaused = state === "suspended";
+      return memory;
     } catch (error) {
       control.close();
       throw error;
@@ -51,7 +56,12 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   }
 
   async freeze(): Promise<void> {
-    await this.#control.request({ op: "freeze" });
+    const { isPaused = this.#isPaused } = await this.#control.request({ op: "freeze" });
+    this.#isPaused = isPaused === true;
+  }
+
+  isPaused(): boolean {
+    return this.#isPaused;
   }
 
   ended(): Promise<number> {

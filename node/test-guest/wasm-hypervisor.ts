@@ -142,6 +142,10 @@ export class WasmHypervisor implements Hypervisor, SelfCheck {
     await folder.remove();
   }
 
+  async isPaused(id: string): Promise<boolean> {
+    return (await this.#request(id, { op: "status" })).isPaused === true;
+  }
+
   async migrateOut(id: string): Promise<OutgoingMemory> {
     const control = await this.#connect(this.#folder(id));
     if (!control) throw new HypervisorError({ code: "HYPERVISOR_NO_SUCH_DOMAIN", domain: id });

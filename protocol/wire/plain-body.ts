@@ -1,4 +1,4 @@
-/** Makes the body of a message whose fields are all integers, names or texts. */
+/** Makes the body of a message whose fields are all flags, integers, names or texts. */
 
 import type { FieldReader, FieldWriter } from "./fields.ts";
 import type { MessageBody, TypedMessage } from "./message-body.ts";
@@ -19,6 +19,10 @@ const integer: Field<number> = {
 export const FIELD = {
   integer,
   generation: { ...integer, read: (from, name) => from.integer(name, GENERATION) } satisfies Field<number>,
+  flag: {
+    write: (value, to) => to.integer(Number(value)),
+    read: (from, name) => from.integer(name, { min: 0, max: 1 }) === 1,
+  } satisfies Field<boolean>,
   id: named(ID_LENGTH_MAX),
   code: named(CODE_LENGTH_MAX),
   text: {

@@ -243,6 +243,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
   },
   choices: CHOICES_BODY,
   lacks: LACKS_BODY,
+  "guest-state": plainBody("guest-state", 0x8028, { isPaused: FIELD.flag }),
   "drop-points": plainBody("drop-points", 0x8014, {}),
   "memory-short": {
     number: 0x0011,

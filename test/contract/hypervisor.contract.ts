@@ -376,6 +376,20 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       expect(await fixture.faults(target)).toEqual([]);
     });
 
+    it("a pause during the memory stream is known at the freeze, and outlasts a cancel", async () => {
+      if (!source.movesPaused) return;
+      await startWorking();
+      const begun = await begin();
+      // The hypervisor may stop an idle guest by itself for a moment, and `suspend` does nothing then.
+      await expect.poll(() => source.suspend(id).then(() => source.isPaused(id))).toBe(true);
+      await freezeWhenReady(begun.outgoing);
+      expect(begun.outgoing.isPaused?.()).toBe(true);
+      await begun.outgoing.cancel({ mayRun: true });
+      await begun.pumped;
+      await begun.incoming.discard();
+      expect((await source.status(id)).state).toBe("suspended");
+    });
+
     it("a domain can be migrated after a cancelled attempt", async () => {
       await startWorking();
       const begun = await begin();

@@ -11,6 +11,7 @@ import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { commandLine } from "../../testnet/executable.ts";
 import type { Release } from "../../testnet/libvirt/host-root.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { stallAt } from "./libvirt-disk-stage.ts";
 
 const RELEASE = (process.env.DEBIAN ?? "12") as Release;
 const LACK = libvirtLacks(RELEASE);
@@ -71,7 +72,7 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
 
   beforeAll(async () => {
     libvirt = await LibvirtHosts.start(["alpha", "beta"], RELEASE);
-    const config = { migration: { networksAllowed: ["bridge:lo", "user"] } };
+    const config = { faults: true, migration: { networksAllowed: ["bridge:lo", "user"] } };
     cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name), config });
     [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
     for (const { name, dataDir } of cluster.hosts) {
@@ -114,6 +115,26 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
     expect(await virsh(beta, "domstate", "running")).toBe("running");
     expect(await generationId(beta)).toBe(generationIds[0]);
     expect(await readOnlyDisk(beta, "running")).toContain("read-only.img");
+  });
+
+  // A generation ID makes libvirt use its tunnel, after which QEMU leaves the disks inactive until the guest runs.
+  it("a machine that is paused during the copy arrives paused, moves on so, and `virsh` resumes it", async () => {
+    const copy = await stallAt(beta, "source-memory-copy");
+    const moved = beta.call("migrate", { domain: "running", to: "alpha" });
+    await copy.reached();
+    await virsh(beta, "suspend", "running");
+    await copy.release();
+    await moved;
+    expect(await virsh(alpha, "domstate", "running")).toBe("paused");
+    await expect.poll(() => virsh(alpha, "list", "--persistent", "--name")).toContain("running");
+
+    await alpha.call("migrate", { domain: "running", to: "beta" });
+    expect(await virsh(beta, "domstate", "running")).toBe("paused");
+    await virsh(beta, "resume", "running");
+    const stateOnAlpha = async (): Promise<unknown> =>
+      (await alpha.call("list", {})).find(({ name }) => name === "running")?.state;
+    await expect.poll(stateOnAlpha).toBe("running");
+    expect(await generationId(beta)).toBe(generationIds[0]);
   });
 
   it("a restore gives the guest a new generation ID, and so does its undo", async () => {

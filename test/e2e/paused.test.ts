@@ -8,13 +8,15 @@ import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
+import { stallAt } from "./libvirt-disk-stage.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 
-startTwoHosts();
+startTwoHosts({ config: { faults: true } });
+
+const guests = (host: ClusterHost): WasmHypervisor => new WasmHypervisor({ runDir: host.runDir });
 
 test("a paused domain stays paused after a migration, a restart and `recover`, until it is started", async () => {
   const { id, config } = await createDomain(alpha, "web");
-  const guests = (host: ClusterHost): WasmHypervisor => new WasmHypervisor({ runDir: host.runDir });
   await guests(alpha).suspend(id);
   await alpha.call("migrate", { domain: "web", to: "beta" });
   expect(await beta.call("show", { domain: "web" })).toMatchObject({ state: "suspended", config });
@@ -29,4 +31,40 @@ test("a paused domain stays paused after a migration, a restart and `recover`, u
 
   await beta.call("start", { domain: "web" });
   await expectUnharmed(beta, "web");
+});
+
+test("a domain that is paused or resumed during the copy arrives so, also if the destination restarts", async () => {
+  const { id } = await createDomain(alpha, "shop");
+  const copy = await stallAt(alpha, "source-memory-copy");
+  const owning = await stallAt(beta, "destination-owner-persisted");
+  const there = alpha.call("migrate", { domain: "shop", to: "beta" });
+  await copy.reached();
+  await guests(alpha).suspend(id);
+  await copy.release();
+  await owning.reached();
+  await beta.kill9();
+  await beta.start();
+  await there;
+  expect((await guests(beta).status(id)).state).toBe("suspended");
+
+  const copyBack = await stallAt(beta, "source-memory-copy");
+  const back = beta.call("migrate", { domain: "shop", to: "alpha" });
+  await copyBack.reached();
+  await guests(beta).resume(id);
+  await copyBack.release();
+  await back;
+  await expectUnharmed(alpha, "shop");
+});
+
+test("a domain that is paused during the copy stays so if the migration is cancelled", async () => {
+  const { id } = await createDomain(alpha, "mail");
+  const copy = await stallAt(alpha, "source-memory-copy");
+  const moved = alpha.call("migrate", { domain: "mail", to: "beta" });
+  const failed = expect(moved).rejects.toMatchObject({ code: "MIGRATION_CANCELLED" });
+  await copy.reached();
+  await guests(alpha).suspend(id);
+  await alpha.call("cancel", { domain: "mail" });
+  await failed;
+  await copy.release();
+  expect((await guests(alpha).status(id)).state).toBe("suspended");
 });

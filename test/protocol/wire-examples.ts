@@ -135,6 +135,10 @@ export const EXAMPLES = {
     },
   ],
   "points-lost": [{ type: "points-lost", points: ["7.2", "6.end"], reason: "no space" }],
+  "guest-state": [
+    { type: "guest-state", isPaused: true },
+    { type: "guest-state", isPaused: false },
+  ],
   "drop-points": [{ type: "drop-points" }],
   damaged: [{ type: "damaged", vbd: 0, runs: [{ start: 3, count: 2 }] }],
   "copy-point": [{ type: "copy-point", generation: 7, number: 412, atMs: 1_800_000_000_000 }],

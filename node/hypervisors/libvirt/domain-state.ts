@@ -14,6 +14,8 @@ export const STATE = { running: 1, paused: 3, shutoff: 5, crashed: 6 } as const;
 export const SHUTOFF_REASON = { crashed: 3, saved: 5 } as const;
 /** From libvirt's `virDomainCrashedReason`. */
 const PANICKED = 1;
+/** From libvirt's `virDomainPausedReason`. */
+const PAUSED_BY_USER = 1;
 const FORGOTTEN = "libvirt reports the VM as shut off, but its QEMU runs";
 
 /**
@@ -34,6 +36,12 @@ export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainS
   } catch (error) {
     return { state: "crashed", isSilent: true, detail: messageOf(error) };
   }
+}
+
+/** True after `virsh suspend`, even if a migration has changed QEMU's run state since. */
+export async function isPausedByUser(libvirt: Libvirt, uuid: string): Promise<boolean> {
+  const { state, reason } = await stateOf(libvirt, uuid);
+  return state === STATE.paused && reason === PAUSED_BY_USER;
 }
 
 function stateOf(libvirt: Libvirt, uuid: string): ReturnType<Libvirt["state"]> {

@@ -30,8 +30,10 @@ import {
 } from "../hypervisor.ts";
 import { announce } from "../qemu/announcement.ts";
 import { measureMemory } from "../qemu/memory-use.ts";
+import { isPausedIn } from "../qemu/operator-pause.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import { refuseOldQemu } from "../qemu/version.ts";
+import { activateAll } from "../qmp/activation.ts";
 import { removeTrackers } from "../qmp/libvirt-disks.ts";
 import { connectVbds } from "../qmp/libvirt-switch.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
@@ -45,7 +47,7 @@ import type { LibvirtConnections } from "./connections.ts";
 import { type LibvirtCapNote, libvirtCpuCap, withoutCap } from "./cpu-cap.ts";
 import { Definitions } from "./definitions.ts";
 import { formatOptionsIn } from "./disks.ts";
-import { answered, askStatus } from "./domain-state.ts";
+import { answered, askStatus, isPausedByUser } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import type { Elsewhere } from "./elsewhere.ts";
@@ -100,7 +102,7 @@ const UNASKED_STOP_MS = 3_000;
 
 export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, Manager {
   readonly kind = "libvirt";
-  readonly movesPaused = false;
+  readonly movesPaused = true;
   readonly tellsEnds = false;
   readonly compatibility: Compatibility = this;
   readonly adoption: Adoption = this;
@@ -360,6 +362,16 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await goOn(client);
   }
 
+  async arrivesPaused(id: string): Promise<void> {
+    const file = await this.#folder(id).domain();
+    if (file?.mode !== "incoming") return;
+    const { uuid } = parseLibvirtConfig(file.spec.config);
+    await this.makeReady(id);
+    this.#frozen.release(uuid);
+    await activateAll(await this.#client(id), (await this.#deps.sockets.of(uuid)).folder);
+    await this.#arrived(file.spec);
+  }
+
   /** Called when this host owns the received VM: makes it an ordinary libvirt VM. */
   async #arrived(spec: DomainSpec): Promise<void> {
     const config = parseLibvirtConfig(spec.config);
@@ -457,6 +469,11 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   #end(uuid: string): Promise<void> {
     return this.#deps.libvirt.destroy(uuid);
+  }
+
+  async isPaused(id: string): Promise<boolean> {
+    const uuid = this.uuidOf((await this.#specOf(id)).config);
+    return (await isPausedByUser(this.#deps.libvirt, uuid)) || isPausedIn(await this.#client(id));
   }
 
   async migrateOut(id: string): Promise<OutgoingMemory> {

@@ -71,6 +71,10 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     return this.#memory.isStopped();
   }
 
+  isPaused(): boolean {
+    return this.#memory.isPaused();
+  }
+
   stoppedForMs(): number {
     return this.#memory.stoppedForMs();
   }

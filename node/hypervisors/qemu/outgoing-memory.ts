@@ -22,6 +22,7 @@ import type { RunState } from "../qmp/commands.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import { frameHead } from "../stream-frames.ts";
 import { announce } from "./announcement.ts";
+import { OperatorPause } from "./operator-pause.ts";
 import { gone, type OutgoingStream } from "./outgoing-stream.ts";
 import { type MigrationStatus, QemuMigration } from "./qemu-migration.ts";
 import { stateOf } from "./run-state.ts";
@@ -76,7 +77,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   readonly extents = new QemuExtents();
   readonly #client: QmpClient;
   readonly #options: OutgoingOptions;
-  readonly #wasRunning: boolean;
+  readonly #pause: OperatorPause;
   readonly #passes = new MemoryPasses();
   #migration: QemuMigration | undefined;
   #isAsking = false;
@@ -110,10 +111,13 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   private constructor(client: QmpClient, options: OutgoingOptions) {
     this.#client = client;
     this.#options = options;
-    this.#wasRunning = options.isRunning;
+    this.#pause = new OperatorPause(client, { isPaused: !options.isRunning });
     this.stream = this.#read();
     this.#ended.promise.catch(() => {});
-    this.#stopListening = client.onEvent(({ event, data }) => {
+    this.#stopListening = client.onEvent((told) => {
+      const { event, data } = told;
+      // The guest changes its memory again, so a stream that QEMU has completed meanwhile is out of date.
+      if (this.#pause.observe(told) && this.isStopped() && this.#undoing === undefined) this.#undoUnasked();
       if (event === "STOP") this.#stoppedAtMs = performance.now();
       if (event === "STOP" || event === "RESUME") this.#hasStopped = event === "STOP";
       if (event === "STOP" && this.#isFreezing()) this.#limit?.stopped(0);
@@ -153,7 +157,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     clearTimeout(this.#unasked);
     if (this.#undoing !== undefined) await this.#beginAfter(this.#undoing);
     const migration = this.#running();
-    if (this.#hasStopped) this.#limit?.stopped(this.stoppedForMs());
+    if (this.#hasStopped && !this.isPaused()) this.#limit?.stopped(this.stoppedForMs());
     this.#tailBytes = TAIL_BYTES_MIN;
     // Tell QEMU at which remaining size it may stop the guest. Before the first pass has ended, that size is unknown.
     if (this.#passes.last !== undefined && !isStill(migration.status))
@@ -178,8 +182,12 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     return this.#state === "passes" && this.#migration !== undefined && isStill(this.#migration.status);
   }
 
+  isPaused(): boolean {
+    return this.#pause.isPaused;
+  }
+
   stoppedForMs(): number {
-    return this.#wasRunning ? performance.now() - this.#stoppedAtMs : 0;
+    return this.#pause.isPaused ? 0 : performance.now() - this.#stoppedAtMs;
   }
 
   ended(): Promise<number> {
@@ -217,7 +225,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
       if (staysFrozen && !wasOver) await this.#client.execute("stop");
       // QEMU does not resume a guest whose migration was complete, also if it had stopped the guest on its own.
       const wasStopped = isFrozen || status === "completed";
-      if (!staysFrozen && wasStopped && this.#wasRunning) await goOn(this.#client);
+      if (!staysFrozen && wasStopped && !(await this.#pause.isPausedForSure())) await goOn(this.#client);
     } catch {
       // QEMU has ended; the VM's state says so.
     }
@@ -247,7 +255,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   async #goOn(): Promise<void> {
     clearTimeout(this.#unasked);
     await this.#migration?.cancel();
-    if (this.#wasRunning) await goOn(this.#client);
+    if (!(await this.#pause.isPausedForSure())) await goOn(this.#client);
     this.#ended.reject(gone("the VM was resumed at the source"));
     this.#ended = Promise.withResolvers();
     this.#ended.promise.catch(() => {});
@@ -409,7 +417,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   }
 
   #undoUnasked(): void {
-    if (this.#state !== "passes" || !this.#wasRunning) return;
+    if (this.#state !== "passes" || this.#pause.isPaused) return;
     this.#undoing = this.#goOn().catch((error: unknown) => {
       throw this.#guestEnd ?? error;
     });

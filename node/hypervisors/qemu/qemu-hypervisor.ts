@@ -40,6 +40,7 @@ import { GuestEvents } from "./guest-events.ts";
 import { incomingQemu, receiveStream } from "./incoming-memory.ts";
 import { asGuestsSee, launchDomain } from "./launch.ts";
 import { measureMemory } from "./memory-use.ts";
+import { isPausedIn } from "./operator-pause.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "./outgoing-memory.ts";
 import { openStream } from "./outgoing-stream.ts";
 import { putRawNodes, takeRawNodes } from "./raw-nodes.ts";
@@ -328,6 +329,10 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     const folder = this.#folder(id);
     await this.#kill(folder, id);
     await folder.remove();
+  }
+
+  async isPaused(id: string): Promise<boolean> {
+    return isPausedIn(await this.#client(id));
   }
 
   async migrateOut(id: string): Promise<OutgoingMemory> {

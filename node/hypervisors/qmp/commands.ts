@@ -131,7 +131,8 @@ export type QmpCommands = {
   "blockdev-add": Command<BlockdevOptions>;
   "blockdev-del": Command<{ "node-name": string }>;
   "blockdev-reopen": Command<{ options: readonly BlockdevOptions[] }>;
-  "blockdev-set-active": Command<{ "node-name": string; active: boolean }>;
+  /** Without a node's name, it applies to all nodes. */
+  "blockdev-set-active": Command<{ "node-name"?: string; active: boolean }>;
   "blockdev-mirror": Command<{
     "job-id": string;
     device: string;

@@ -350,6 +350,11 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     return releaseToXl(spec, this.#host);
   }
 
+  async isPaused(id: string): Promise<boolean> {
+    const { isPaused, isShutdown } = await this.#domain(id);
+    return isPaused && !isShutdown;
+  }
+
   async migrateOut(id: string): Promise<OutgoingMemory> {
     const domain = await this.#domain(id);
     const { state } = await this.#statusOf(domain);

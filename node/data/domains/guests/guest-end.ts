@@ -74,6 +74,13 @@ export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void>
   }
 }
 
+/** Call this when a guest runs again after a pause. Never rejects. */
+export async function noteResume(domain: string, deps: GuestEndDeps): Promise<void> {
+  // Ignore the error: the next regular check notices the resume too.
+  const record = await deps.metadata.domains.get(domain).catch(() => undefined);
+  if (record?.state === "suspended") await noteEnd(domain, deps);
+}
+
 /**
  * Cancels the migration of a guest that has ended, because nothing is left to move. After the handover this changes
  * nothing: the VM runs at the destination, and only the frozen guest that stayed behind has ended here.
@@ -102,6 +109,11 @@ async function note(
   if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;
   const { state, isSilent, isRebooting } = await domains.hypervisor(record.hypervisor).status(id);
   if (isSilent) return false;
+  // Another program, such as `virsh`, has resumed a guest that had arrived paused. A migration notes that itself.
+  if (state === "running" && record.state === "suspended" && migrations.outgoing(id) === undefined) {
+    await metadata.journal.commit({ domain: { ...record, state } });
+    changed(id);
+  }
   if (!isOff(state)) return true;
   if (migrations.outgoing(id) !== undefined) return false;
   // Leave a VM whose disks are not open yet to the checks at the daemon's start, or to its migration.

@@ -91,6 +91,8 @@ export type DestinationDeps = {
   hasGuestEnded(): Promise<boolean>;
   /** Why `resume` has found no guest to run; undefined if it has found one. */
   whyGuestLost(): string | undefined;
+  /** Called before `prepare`: the guest is to stay paused here, or to run, whatever `begin` has said. */
+  keepPause?(isPaused: boolean): void;
   /** Durably records which blocks are missing: those in `missing`, and those that arrived but are not flushed yet. */
   keepMissing(missing: readonly BlockBitmap[]): Promise<void>;
   /** Prepares `resume` before the handover. `loaded` resolves when the VM's memory has arrived. */

@@ -60,7 +60,7 @@ export type IncomingDomain = {
   /** The VM's generation at the source. It ends with the handover, and the next one begins here. */
   generation: Generation;
   domain: DomainDescription;
-  /** The state that the VM keeps here: a paused one stays paused, and one that is off stays off. */
+  /** The VM's state when the migration began. A VM that is off stays off. */
   state: TravellingState;
   /** The source host. */
   source: string;
@@ -81,6 +81,8 @@ export class DomainReception {
   trusted: readonly TrustedCopy[] = [];
   /** Set if `resume` has found that the guest has ended. The disks still get their missing blocks. */
   whyGuestLost: string | undefined;
+  /** True if the guest stays paused here. The operator may pause or resume it until the freeze. */
+  isPaused: boolean;
   readonly keptMemory: DestinationDeps["keptMemory"];
   readonly #deps: IncomingDomainDeps;
   readonly #incoming: IncomingDomain;
@@ -106,6 +108,7 @@ export class DomainReception {
   constructor(deps: IncomingDomainDeps, incoming: IncomingDomain) {
     this.#deps = deps;
     this.#incoming = incoming;
+    this.isPaused = incoming.state === "suspended";
     const { domain, generation, source } = incoming;
     this.keptMemory = {
       file: () => deps.keptMemory.fileFor({ owner: source, generation }, domain.id),
@@ -467,7 +470,7 @@ export class DomainReception {
     const status = staged === undefined ? await hypervisor.status(domain.id) : SUSPENDED;
     if (hasEnded(status)) await this.#noteLostGuest(status);
     if (status.state === "suspended" || status.state === "incoming") {
-      if (this.#incoming.state !== "suspended") await hypervisor.resume(domain.id);
+      await (this.isPaused ? hypervisor.manager?.arrivesPaused(domain.id) : hypervisor.resume(domain.id));
       void this.#deps.hooks.run("post-resume", {
         domain: domain.id,
         name: domain.name,

@@ -8,7 +8,7 @@ import * as destination from "../../../../protocol/destination.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
 import { PROTOCOL_VERSION } from "../../../../protocol/limits.ts";
 import type { DomainDescription, SourceMessage } from "../../../../protocol/messages.ts";
-import { isOffState, unpacked } from "../../../../protocol/travelling-state.ts";
+import { isOffState, unpacked, withPause } from "../../../../protocol/travelling-state.ts";
 import type { JournalEntry } from "../../../../storage/metadata/journal-records.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { refusalOf } from "../../../errors/peer-words.ts";
@@ -305,6 +305,9 @@ export class IncomingMigrations {
       if (record.phase === "receiving" && isKept) return commit;
       return { ...commit, ...(replicas && { replicas }) };
     });
+    // The journal gets the guest's state at the freeze, so that a restart of the daemon finds it there.
+    const asFrozen = (record: destination.DestinationRecord): destination.DestinationRecord =>
+      "domain" in record ? { ...record, domain: withPause(record.domain, reception.isPaused) } : record;
     const owner = { phase: "owner", migration, source, domain: incoming.domain, generation } as const;
     const placementNews = new PhaseNews(() => deps.changed(domain.id));
     const driver: DestinationDriver = new DestinationDriver(
@@ -328,13 +331,16 @@ export class IncomingMigrations {
           // A migration that was restored as completed is too late: the disks may have been changed since.
           if (record.phase === "synchronised" && initial.phase !== "completed")
             keepLacks ??= deps.replication.lacking.expect({ ...domain, generation: generation + 1 });
-          await records.persist(record);
-          if (record.phase === "prepared") records.expect(owner);
+          await records.persist(asFrozen(record));
+          if (record.phase === "prepared") records.expect(asFrozen(owner));
           if (record.phase === "synchronised") await reception.forgetMissing();
         },
         keepSchedules: (schedules) =>
           keepTerms(deps, { domain: domain.id, owner: source, generation, schedules }),
         keepChoices: (choices) => changeChoices(deps, { id: domain.id, generation }, () => choices),
+        keepPause: (isPaused) => {
+          reception.isPaused = isPaused;
+        },
         keepLacks: async (lacks) => keepLacks?.(lacks),
         rehearse: () => records.rehearse(owner),
         forget: async () => {

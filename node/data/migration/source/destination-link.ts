@@ -14,6 +14,7 @@ import { unpacked } from "../../../../protocol/travelling-state.ts";
 import {
   TAKES_NO_LAYERS,
   TAKES_NO_OFF_DOMAINS,
+  TAKES_NO_PAUSED,
   TAKES_NO_QCOW2,
   wordsOf,
 } from "../../../errors/peer-words.ts";
@@ -113,7 +114,8 @@ export class DestinationLink {
 
   /** Why the destination's version cannot take this VM; undefined if it can. */
   #whyTooOld(): string | undefined {
-    const { isOff, openingBlocks } = this.#run.deps;
+    const { isOff, isPaused, hypervisor, openingBlocks } = this.#run.deps;
+    if (isPaused && hypervisor.manager !== undefined && !this.has("guest-state")) return TAKES_NO_PAUSED;
     if (openingBlocks !== undefined && !this.has("qcow2")) return TAKES_NO_QCOW2;
     if (this.#hasLayers && !this.has("layers")) return TAKES_NO_LAYERS;
     return isOff && !this.has("off-domains") ? TAKES_NO_OFF_DOMAINS : undefined;

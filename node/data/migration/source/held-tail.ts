@@ -49,6 +49,10 @@ export class HeldTail implements OutgoingMemory {
     return this.#memory.isStopped?.() ?? false;
   }
 
+  isPaused(): boolean {
+    return this.#memory.isPaused?.() ?? false;
+  }
+
   stoppedForMs(): number {
     return this.#memory.stoppedForMs?.() ?? 0;
   }

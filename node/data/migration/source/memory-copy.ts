@@ -24,6 +24,7 @@ import type { PackFrame, Session } from "../session.ts";
 import { ChangesChoice } from "./changes-choice.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
+import { GuestPause } from "./guest-pause.ts";
 import { HeldTail } from "./held-tail.ts";
 import { MemoryConnection, MemoryDial } from "./memory-connection.ts";
 import { MemoryGauge } from "./memory-gauge.ts";
@@ -62,7 +63,8 @@ export class MemoryCopy {
   /** The number of the memory stream that the state machine has asked for last; undefined after a cancel. */
   #wantedAttempt: number | undefined;
   #stream: Stream | undefined;
-  readonly #rules: PauseRules;
+  readonly #pause: GuestPause;
+  #rules!: PauseRules;
   /** The guest's slowdown during each memory stream, the present one last. */
   readonly #slowdowns: Slowdown[] = [];
   readonly #dial: MemoryDial;
@@ -73,7 +75,7 @@ export class MemoryCopy {
   #isFreezeAsked = false;
   readonly #preFreeze: PreFreeze;
   readonly #flushAhead: FlushAhead;
-  readonly #standstill: Standstill;
+  #standstill!: Standstill;
   readonly #known = new KnownPages();
   readonly #hasMemoryForChanges = hasMemoryForLong(process.availableMemory());
   /** The file in which this host keeps the VM's memory for its return. */
@@ -83,6 +85,7 @@ export class MemoryCopy {
 
   constructor(run: SourceRun, link: DestinationLink) {
     const { machine, options, deps } = run;
+    this.#pause = new GuestPause(run, link);
     this.#run = run;
     this.#link = link;
     this.#dial = new MemoryDial(async () => deps.network.dial(await options.address(), run.stopping));
@@ -94,20 +97,30 @@ export class MemoryCopy {
       },
     });
     this.#flushAhead = new FlushAhead(() => deps.attachment.flush());
+    this.#chooseLimits();
+    run.stopping.addEventListener("abort", () => this.#standstill.end());
+  }
+
+  #chooseLimits(): void {
+    const { machine, options, deps } = this.#run;
     // Ignore the downtime limit for a guest that is off or paused: it does not run anyway.
-    const isStill = deps.isOff || deps.isPaused;
+    const isStill = deps.isOff || this.#pause.isPaused;
     this.#rules = pauseRulesOf(
       isStill ? { freezeTimeoutMs: options.freezeTimeoutMs, ifBusy: ["stay"] } : options,
     );
     const { limitMs, isLimitChosen } = this.#rules;
     this.#standstill = new Standstill(isLimitChosen ? Math.floor(limitMs * PREPARED_SHARE) : limitMs, {
-      tryAgain: (error) => link.end(error),
+      tryAgain: (error) => this.#link.end(error),
       inVain: (reason, isTooBusy) => {
         if (isTooBusy) this.#giveUp(2 * limitMs);
         machine.post({ type: "failed", reason });
       },
     });
-    run.stopping.addEventListener("abort", () => this.#standstill.end());
+  }
+
+  /** Call this before `prepare` is sent. Tells the destination whether the guest was paused at the freeze. */
+  tellPause(session: Session<DestinationMessage>): void {
+    this.#pause.tell(session);
   }
 
   /**
@@ -154,6 +167,11 @@ export class MemoryCopy {
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
     const source = await this.#beginStream();
+    const hasChanged = await this.#pause.follow(source).catch(async (error: unknown) => {
+      await source.cancel();
+      throw error;
+    });
+    if (hasChanged) this.#chooseLimits();
     // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the VM could
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
@@ -389,6 +407,7 @@ export class MemoryCopy {
       void this.#flushAhead.until(frozen, stopping);
       await frozen;
       if (deps.isOff) return { type: "domain-frozen", attempt };
+      if (isWanted()) await this.#pause.follow(stream.source);
       const stoppedForMs = stream.source.stoppedForMs?.() ?? deps.clock.nowMs() - askedAtMs;
       if (isWanted()) this.#stopped(stoppedForMs);
       meter.frozen(stoppedForMs);
@@ -421,16 +440,18 @@ export class MemoryCopy {
   }
 
   /**
-   * Lets the guest run again. After a restart no memory stream is known, so the guest's process is asked for its state.
+   * Lets the guest run again, unless its operator has paused it. After a restart no memory stream is known, so the
+   * guest's process is asked for its state.
    */
   async unfreeze(): Promise<void> {
     const { context, meter, deps } = this.#run;
     const { id } = context.domain;
+    const source = this.#stream?.source;
     meter.thawed();
     await this.cancel({ mayRun: true });
     await deps.resting?.stays();
     const { state } = await deps.hypervisor.status(id);
-    if (state === "suspended" && !deps.isPaused) await deps.hypervisor.resume(id);
+    if (state === "suspended" && !(await this.#pause.staysPaused(source))) await deps.hypervisor.resume(id);
   }
 
   /** Ends the frozen guest that stayed here, once the VM runs at the destination. */

@@ -180,6 +180,10 @@ export class OutgoingMigration {
         protection: this.#protection(),
         toName: this.#to,
         isPaused: this.#domain.state === "suspended",
+        notePause: async (isPaused) => {
+          const record = await domains.mine(this.#domain.id);
+          await domains.store({ domain: { ...record, state: isPaused ? "suspended" : "running" } });
+        },
         isOff: this.isOff,
         guard: this.#deps.guardComparison({
           domain: this.#domain,

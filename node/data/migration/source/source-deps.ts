@@ -41,8 +41,10 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   protection?: ReplicationAccess;
   /** The destination's name, for messages. */
   toName: string;
-  /** The operator has paused the VM: it stays paused whether or not the migration succeeds. */
+  /** The operator had paused the VM when the migration began. */
   isPaused: boolean;
+  /** Stores that the operator has paused or resumed the VM since, so that a restart of the daemon leaves it so. */
+  notePause?(isPaused: boolean): Promise<void>;
   /** The VM is off: it has no memory to copy, and no guest waits for the handover. */
   isOff: boolean;
   guard?: ComparisonGuard | undefined;

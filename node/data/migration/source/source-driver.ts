@@ -330,6 +330,7 @@ export class SourceDriver {
       await this.#tellSchedules(session);
       this.#memory.askPages(session);
     }
+    if (message.type === "prepare" && session !== undefined) this.#memory.tellPause(session);
     session?.send(message);
     if (message.type === "prepare") this.#deps.fenced(message.written);
     // The destination loads the memory now. Prepare the handover's record meanwhile, so that the frozen guest does

@@ -29,6 +29,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "sparse-sums",
     "long-chunks",
     "off-domains",
+    "guest-state",
     "schedules",
     "choices",
     "qcow2",
