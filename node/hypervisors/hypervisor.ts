@@ -251,6 +251,11 @@ export interface Compatibility {
    */
   survey(spec: DomainSpec): Promise<string>;
   /**
+   * Throws HYPERVISOR_IMMOVABLE if the hypervisor would refuse to send the VM's guest. Unlike `survey`, this is not
+   * called for recovery points and backups. The VM may be off. Missing if the hypervisor cannot tell in advance.
+   */
+  refuseBlocked?(id: string): Promise<void>;
+  /**
    * Throws if this host could not run an arriving VM, because it lacks something or does not allow it. Called before
    * anything is copied, and also when the user only asks for a plan. May take a second.
    */

@@ -137,6 +137,35 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
     expect(await generationId(beta)).toBe(generationIds[0]);
   });
 
+  it("`plan` and `migrate` refuse a running machine with a boot ROM of another size, or a blocker in QEMU", async () => {
+    const monitor = (line: string): Promise<string> =>
+      virsh(alpha, "qemu-monitor-command", "small", "--hmp", line);
+    const rom = "/var/lib/libvirt/images/card.rom";
+    writeFileSync(libvirt.path("alpha", rom), Buffer.alloc(4096));
+    writeFileSync(libvirt.path("beta", rom), Buffer.alloc(8192));
+    const xml = `<domain type='qemu'><name>small</name><memory unit='MiB'>32</memory>
+      <os><type arch='x86_64' machine='pc'>hvm</type></os>
+      <devices><disk type='file' device='disk'><driver name='qemu' type='raw'/>
+        <source file='${rom}.img'/><target dev='vda' bus='virtio'/></disk></devices></domain>`;
+    writeFileSync(libvirt.path("alpha", `${rom}.img`), Buffer.alloc(1 << 20));
+    writeFileSync(libvirt.path("alpha", "/var/tmp/vm.xml"), xml);
+    await virsh(alpha, "define /var/tmp/vm.xml; start small");
+    await sojourn(alpha, "create", "--from-libvirt", "small");
+    const move = { domain: "small", to: "beta" };
+
+    expect(await monitor(`device_add virtio-rng-pci,romfile=${rom}`)).toBe("");
+    expect(await alpha.call("plan", { domain: "small" })).toMatchObject([
+      { differences: [{ text: expect.stringContaining(`boot ROM ${rom}`), isFatal: true }] },
+    ]);
+    await expect(alpha.call("migrate", move)).rejects.toMatchObject({ code: "HOST_UNFIT" });
+
+    writeFileSync(libvirt.path("beta", rom), Buffer.alloc(4096));
+    expect(await monitor("device_add nvme,serial=1")).toBe("");
+    await expect(alpha.call("plan", { domain: "small" })).rejects.toThrow(/cannot be migrated.*nvme/);
+    await expect(alpha.call("migrate", move)).rejects.toThrow(/says that it cannot be migrated.*nvme/);
+    await virsh(alpha, "destroy", "small");
+  });
+
   it("a restore gives the guest a new generation ID, and so does its undo", async () => {
     await sojourn(beta, "backup", "running", "--to", BACKUP);
     const said = await sojourn(beta, "restore", "running", "--from", BACKUP, "--yes", "--force");

@@ -161,13 +161,16 @@ export class DomainService implements DomainSide {
     });
   }
 
-  /** The VM's record with the present sizes of its disks. Throws VBD_RESIZED. */
+  /** The VM's record with the present sizes of its disks. Throws VBD_RESIZED, HYPERVISOR_IMMOVABLE. */
   async fitting(query: string): Promise<DomainRecord> {
     const { domains } = this.#deps;
     const known = await domains.mine(query);
-    return domains.survey(
+    const record = await domains.survey(
       await domains.promptly(known, async () => domains.fit(await domains.mine(known.id))),
     );
+    if (!domains.jobs.isMoving(record.id))
+      await domains.hypervisor(record.hypervisor).compatibility?.refuseBlocked?.(record.id);
+    return record;
   }
 
   async verify(query: string): Promise<VerifyReport> {

@@ -6,6 +6,7 @@ import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import { badSpec } from "../errors.ts";
+import { BootRoms, romDifferences } from "../qemu/boot-roms.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { checkedCpu, type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { removal } from "./drives.ts";
@@ -18,8 +19,9 @@ import { lacksCd } from "./layers.ts";
 import type { Libvirt, MachineKind } from "./libvirt.ts";
 import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts";
 import { refuseNamesakes } from "./namesakes.ts";
+import { runningXml, tscDifferences } from "./running-cpu.ts";
 import { snapshotLacks } from "./snapshots.ts";
-import { attributeAt, elementsAt, parseXml, type XmlElement } from "./xml.ts";
+import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xml.ts";
 
 /** `root`: the folder under which the host's paths are looked up; `/` except in tests. */
 export type CheckedHost = {
@@ -38,6 +40,9 @@ const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
   cpu: z.string(),
   isHostsCpu: z.boolean(),
+  /** True if `cpu` has exactly the guest's features, and libvirt's comparison accepts it on the guest's own host. */
+  isCpuExact: z.boolean().optional(),
+  roms: BootRoms.optional(),
   loader: z.object({ path: z.string(), sizeBytes: z.int() }).optional(),
   /** Hosts up to version 0.4.0 change the `<genid>` of a VM that arrives, and warn of that. */
   hasGenid: z.boolean(),
@@ -160,10 +165,10 @@ async function canBuild(libvirt: Libvirt, kind: MachineKind): Promise<boolean> {
 export async function needsOf(
   { libvirt, root = "/" }: CheckedHost,
   uuid: string,
-  { isOff = false } = {},
+  { isOff = false, roms = [] }: { isOff?: boolean; roms?: BootRoms } = {},
 ): Promise<string> {
   const definition = await libvirt.xml(uuid, { isInactive: true });
-  const xml = forOtherHosts(isOff ? definition : await libvirt.xml(uuid, { isMigratable: true }), root);
+  const xml = forOtherHosts(isOff ? definition : await runningXml(libvirt, uuid), root);
   const domain = readDomain(xml);
   const { type, emulator, machine, element, firmware } = domain;
   const next = resourcesOf(readDomain(definition));
@@ -173,10 +178,13 @@ export async function needsOf(
   const isHostsCpu = ["host-passthrough", "maximum"].includes(attributeAt(element, "mode", "cpu"));
   const [cpu] = elementsAt(element, "cpu");
   const sizeBytes = statSync(join(root, firmware.loader), { throwIfNoEntry: false })?.size;
+  const cpuXml = isHostsCpu ? await hostsCpu(libvirt, domain) : xml.slice(cpu?.start ?? 0, cpu?.end ?? 0);
   return JSON.stringify({
     machine: { type, emulator, machine },
-    cpu: isHostsCpu ? await hostsCpu(libvirt, domain) : xml.slice(cpu?.start ?? 0, cpu?.end ?? 0),
+    cpu: cpuXml,
     isHostsCpu,
+    isCpuExact: cpu?.attributes.check === "full" && (await hasCpu(libvirt, cpuXml, domain)),
+    roms,
     ...(firmware.loader !== "" &&
       sizeBytes !== undefined && { loader: { path: firmware.loader, sizeBytes } }),
     hasGenid: elementsAt(element, "genid").length > 0,
@@ -202,14 +210,19 @@ export async function differencesHere(
   const domain = readDomain(parseLibvirtConfig(config).xml);
   const { uuid, firmware, element } = domain;
   const differences: HostDifference[] = [];
-  if (
-    !(await hasCpu(host.libvirt, needs.cpu, { ...kindHere(host, domain), machine: needs.machine.machine }))
-  ) {
-    const text = needs.isHostsCpu
+  const kind = { ...kindHere(host, domain), machine: needs.machine.machine };
+  if (!(await hasCpu(host.libvirt, needs.cpu, kind))) {
+    const isFatal = needs.isHostsCpu || needs.isCpuExact === true;
+    const text = isFatal
       ? "its processor lacks features of the one that the guest uses now; set a CPU model that both hosts have (`virsh edit`), and restart the guest"
       : "its processor lacks features of the VM's CPU model, and libvirt will refuse a guest that has them";
-    differences.push({ text, isFatal: needs.isHostsCpu });
+    differences.push({ text, isFatal });
   }
+  differences.push(...(await tscDifferences(host.libvirt, domain)));
+  // The next lines compare a firmware that the XML names.
+  const roms = (needs.roms ?? []).filter(({ file }) => file !== firmware.loader);
+  if (roms.length > 0)
+    differences.push(...(await romDifferences(roms, await emulatorOf(host.libvirt, kind))));
   if (needs.loader?.path === firmware.loader) {
     const size = statSync(join(host.root ?? "/", firmware.loader), { throwIfNoEntry: false })?.size;
     const text = `its firmware ${firmware.loader} has ${size} bytes, and the guest's has ${needs.loader.sizeBytes}`;
@@ -219,6 +232,12 @@ export async function differencesHere(
     differences.push({ text: `it lacks ${lack}`, isFatal: true });
   const changes = changesHere(element, { own: host.stays.definitionOf(uuid), root: host.root });
   return [...differences, ...changes.map((text) => ({ text, isFatal: false }))];
+}
+
+/** Returns the QEMU that libvirt would start; "" if it has none, which `tryHere` reports. */
+async function emulatorOf(libvirt: Libvirt, kind: MachineKind): Promise<string> {
+  const offered = await unlessRefused(libvirt.domainCapabilities(kind));
+  return offered === undefined ? "" : textAt(parseXml(offered), "path");
 }
 
 /**

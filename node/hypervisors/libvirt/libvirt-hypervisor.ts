@@ -29,6 +29,8 @@ import {
   type RestingDomains,
 } from "../hypervisor.ts";
 import { announce } from "../qemu/announcement.ts";
+import { refuseBlockedNow } from "../qemu/blockers.ts";
+import { bootRomsOf } from "../qemu/boot-roms.ts";
 import { measureMemory } from "../qemu/memory-use.ts";
 import { isPausedIn } from "../qemu/operator-pause.ts";
 import { endEarlier, goOn, QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
@@ -175,7 +177,16 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
 
   async needs({ id }: Pick<DomainSpec, "id">): Promise<string> {
     const { uuid } = parseLibvirtConfig((await this.#specOf(id)).config);
-    return needsOf(this.#host, uuid, { isOff: isOff((await this.#ask(uuid)).state) });
+    if (isOff((await this.#ask(uuid)).state)) return needsOf(this.#host, uuid, { isOff: true });
+    // Ignore the error, so that the other needs are still compared. The next host's QEMU checks the ROMs in any case.
+    const roms = await this.#client(id)
+      .then(bootRomsOf)
+      .catch(() => []);
+    return needsOf(this.#host, uuid, { roms });
+  }
+
+  async refuseBlocked(id: string): Promise<void> {
+    if (!isOff((await this.status(id)).state)) await refuseBlockedNow(await this.#client(id));
   }
 
   differences({ config }: Pick<DomainSpec, "config">, needs: string): Promise<HostDifference[]> {

@@ -21,6 +21,7 @@ import { refuseExternalSnapshot } from "./external-snapshots.ts";
 import { listedChains, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { immovable as immovableAt } from "./obstacle.ts";
+import { runningXml } from "./running-cpu.ts";
 import { snapshotMachines, surveySnapshots } from "./snapshots.ts";
 
 /** The VM as Sojourn knows it, and its state. */
@@ -46,7 +47,7 @@ export async function examineDomain(
 ): Promise<MovableDomain> {
   const isOff = registered?.isOff ?? hasEnded(await askStatus(libvirt, uuid));
   const definition = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });
-  const xml = isOff ? definition : await libvirt.xml(uuid, { isMigratable: true, withSecrets: true });
+  const xml = isOff ? definition : await runningXml(libvirt, uuid, { withSecrets: true });
   if (registered !== undefined) await refuseExternalSnapshot(libvirt, xml, registered);
   const [now, next] = [readDomain(xml), readDomain(definition)];
   if (registered !== undefined) refuseOtherDisks(registered, now);

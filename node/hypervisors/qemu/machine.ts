@@ -40,8 +40,12 @@ export async function readMachine(client: QmpClient): Promise<Machine> {
     // Only x86 has this property.
     cpuFeatures: featuresOf(await ofCpu("feature-words").catch(() => [])),
     memory: parseMemory(blocks["human-readable-text"]),
-    devices: parseTree(await client.execute("human-monitor-command", { "command-line": "info qtree" })),
+    devices: await readDevices(client),
   };
+}
+
+export async function readDevices(client: QmpClient): Promise<MachineDevice[]> {
+  return parseTree(await client.execute("human-monitor-command", { "command-line": "info qtree" }));
 }
 
 /** All devices as a flat list, each before its children. */

@@ -5,6 +5,7 @@
 
 import { symlink } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { DomainFolder, isAlive } from "../domain-folder.ts";
@@ -30,6 +31,8 @@ import { hasPlaceholders } from "../qmp/vbd-nodes.ts";
 import { leavePlaceholders } from "../vbd-switch.ts";
 import { checkAdoptable, namedNodes, quitAdopted, withUpperNodes } from "./adoption.ts";
 import { announce } from "./announcement.ts";
+import { refuseBlockedNow } from "./blockers.ts";
+import { BootRoms, bootRomsOf, romDifferences } from "./boot-roms.ts";
 import { changedQemuSettings } from "./changed-settings.ts";
 import { type LaunchMode, qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuHostOptions, withProcessor } from "./config.ts";
@@ -136,11 +139,20 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   /** Checks nothing: `start` and `tryOut` check the settings when they build QEMU's command line. */
   check(): void {}
 
-  /** There are no further needs: the settings specify the machine type and CPU, and `tryOut` tests them. */
-  async needs(): Promise<undefined> {}
+  async refuseBlocked(id: string): Promise<void> {
+    if (!isOff((await this.status(id)).state)) await refuseBlockedNow(await this.#client(id));
+  }
 
-  async differences(): Promise<[]> {
-    return [];
+  /** Names only the guest's boot ROMs: the settings specify the machine type and CPU, and `tryOut` tests them. */
+  async needs({ id, config }: Pick<DomainSpec, "id" | "config">): Promise<string | undefined> {
+    // With these arguments, the sizes do not follow from the files in QEMU's own folders.
+    const choosesRoms = parseQemuConfig(config).arguments.some((word) => /^--?L$|romsize/.test(word));
+    if (choosesRoms || isOff((await this.status(id)).state)) return undefined;
+    return JSON.stringify({ roms: await bootRomsOf(await this.#client(id)) });
+  }
+
+  differences(_domain: unknown, needs: string): Promise<HostDifference[]> {
+    return romDifferences(BootRoms.parse(JSON.parse(needs).roms), this.#host.executable);
   }
 
   tryOut(domain: ArrivingDomain): Promise<void> {

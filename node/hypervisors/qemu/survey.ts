@@ -6,6 +6,7 @@ import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
 import { vbdNode } from "../qmp/vbd-nodes.ts";
 import { namedNodes } from "./adoption.ts";
+import { refuseBlocked } from "./blockers.ts";
 import { parseQemuConfig, type QemuConfig, type QemuHostOptions } from "./config.ts";
 import { allDevices, type Machine, propertyOf, readMachine } from "./machine.ts";
 import { type Difference, differencesOf, type NamedDevice } from "./machine-differences.ts";
@@ -25,12 +26,7 @@ export async function surveyMachine(
   spec: DomainSpec,
   deps: SurveyDeps,
 ): Promise<{ config: string; isCompared: boolean }> {
-  const { "blocked-reasons": reasons = [] } = await client.execute("query-migrate");
-  if (reasons.length > 0) {
-    const reason = `its QEMU says that it cannot be migrated: ${reasons.join("; ")}`;
-    const remedy = "remove the named devices from the VM first";
-    throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy });
-  }
+  await refuseBlocked(client);
   const running = await readMachine(client);
   const config = withRoms(spec.config, running);
   const settings = parseQemuConfig(config);

@@ -28,6 +28,7 @@ export class StillHypervisor implements Hypervisor {
   readonly volumes = undefined;
   readonly files = undefined;
   readonly cpuCap = undefined;
+  readonly #paused = new Set<string>();
   readonly measureMemory = undefined;
   readonly selfCheck = undefined;
   readonly release = undefined;
@@ -59,9 +60,15 @@ export class StillHypervisor implements Hypervisor {
 
   async suspend(id: string): Promise<void> {
     this.#change(id, "suspended");
+    this.#paused.add(id);
+  }
+
+  async isPaused(id: string): Promise<boolean> {
+    return this.#paused.has(id);
   }
 
   async resume(id: string): Promise<void> {
+    this.#paused.delete(id);
     this.#change(id, "running");
   }
 
@@ -80,6 +87,7 @@ export class StillHypervisor implements Hypervisor {
     return {
       stream,
       onPass: (listener) => listener({ number: 1, remainingBytes: 0, converged: true, bufferedBytes: 0 }),
+      isPaused: () => this.#paused.has(id),
       freeze: async () => this.#change(id, "suspended"),
       ended: async () => PAGE.length,
       thaw: async () => this.#change(id, before),

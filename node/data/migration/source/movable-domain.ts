@@ -36,6 +36,9 @@ export async function movable(
   const entries = await metadata.journal.list();
   const isFrozen = entries.some(({ domain, record: { phase } }) => domain === id && FROZEN.has(phase));
   const isPaused = state === "suspended" && hypervisor.movesPaused === true && !isFrozen;
-  if (state === "running" || isPaused) return { ...(await domains.survey(await domains.fit(record))), state };
-  throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
+  if (state !== "running" && !isPaused)
+    throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
+  const surveyed = await domains.survey(await domains.fit(record));
+  await hypervisor.compatibility?.refuseBlocked?.(id);
+  return { ...surveyed, state: isPaused ? "suspended" : "running" };
 }

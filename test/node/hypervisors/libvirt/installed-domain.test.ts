@@ -159,6 +159,42 @@ describe.each(VERSIONS)("a domain of virt-install that arrives, with libvirt %s"
     expect(there.answer("hypervisor-cpu-compare.given")).toMatch(/^<cpu mode='custom'.*>EPYC<.*<feature /s);
   });
 
+  it("travels with the processor that its guest has got, and is refused where that does not fit", async () => {
+    const real =
+      "<cpu mode='custom' match='exact' check='full'><model>Westmere</model><feature policy='require' name='hypervisor'/></cpu>";
+    here.put("answers/dumpxml", here.answer("dumpxml--migratable").replace(/<cpu .*<\/cpu>/s, real));
+    const { xml, definition } = JSON.parse(await survey());
+    expect([xml.includes(real), definition.includes("Westmere")]).toEqual([true, false]);
+    const differences = async () => differencesHere(there, await survey(), await needsOf(here, uuid));
+    there.put("answers/hypervisor-cpu-compare", "incompatible");
+    expect(await differences()).toEqual([
+      { text: expect.stringContaining("processor lacks"), isFatal: true },
+    ]);
+    expect(there.answer("hypervisor-cpu-compare.given")).toContain("Westmere");
+    // A comparison that fails on the guest's own host proves nothing.
+    here.put("answers/hypervisor-cpu-compare", "incompatible");
+    expect(await differences()).toMatchObject([{ isFatal: false }]);
+  });
+
+  it.each([
+    [2_000_000_000, "no", 1],
+    [2_000_000_000, "yes", 0],
+    [3_000_700_000, "no", 0],
+  ])(
+    "with a TSC of 3 GHz, on a host with %d Hz and scaling '%s', has %d obstacles",
+    async (hz, scaling, count) => {
+      here.change("dumpxml--migratable", (text) =>
+        text
+          .replace(/<domain type='\w+'/, "<domain type='kvm'")
+          .replace("</clock>", "<timer name='tsc' frequency='3000000000'/></clock>"),
+      );
+      const counter = `<counter name='tsc' frequency='${hz}' scaling='${scaling}'/>`;
+      there.put("answers/capabilities", `<capabilities><host><cpu>${counter}</cpu></host></capabilities>`);
+      const differences = await differencesHere(there, await survey(), await needsOf(here, uuid));
+      expect(differences.filter(({ text, isFatal }) => isFatal && text.includes("TSC"))).toHaveLength(count);
+    },
+  );
+
   it("never counts as fitting the processor because libvirt refuses in another language, or does not answer", async () => {
     here.change("dumpxml--migratable", (text) =>
       text.replace(/<cpu .*<\/cpu>/s, "<cpu mode='host-passthrough'/>"),

@@ -5,7 +5,7 @@
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, readdir, rm } from "node:fs/promises";
+import { mkdtemp, readdir, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
@@ -198,6 +198,27 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
           remedy: expect.stringContaining("--disk NAME="),
         },
       });
+    });
+
+    it("a boot ROM of another size is found before the migration, which would fail at the end", async () => {
+      const rom = join(folder, "card.rom");
+      await writeFile(rom, Buffer.alloc(40_000));
+      const card = `virtio-net-pci,romfile=${rom}`;
+      const spec = await takeOver({ devices: [card] }, { arguments: ["-device", card] });
+      await source.adopt(spec);
+      const needs = (await source.needs(spec))!;
+      await source.disown(ID);
+      expect(needs).toContain("bios-256k.bin");
+      await writeFile(rom, Buffer.alloc(65_536));
+      expect(await target.differences(spec, needs)).toEqual([]);
+      await writeFile(rom, Buffer.alloc(65_537));
+      expect(await target.differences(spec, needs)).toEqual([
+        {
+          text: expect.stringContaining("takes 131072 bytes of memory, and the guest's takes 65536"),
+          isFatal: true,
+        },
+      ]);
+      expect(await moves(spec)).toBe(false);
     });
 
     it("a QEMU with a better CPU is refused, because its guest would crash after the migration", async () => {
