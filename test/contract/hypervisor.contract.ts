@@ -380,8 +380,11 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       if (!source.movesPaused) return;
       await startWorking();
       const begun = await begin();
+      await converged(begun.outgoing);
       // The hypervisor may stop an idle guest by itself for a moment, and `suspend` does nothing then.
-      await expect.poll(() => source.suspend(id).then(() => source.isPaused(id))).toBe(true);
+      const isPaused = async (): Promise<unknown> =>
+        (await source.isPaused(id)) || begun.outgoing.isPaused?.();
+      await expect.poll(() => source.suspend(id).then(isPaused)).toBe(true);
       await freezeWhenReady(begun.outgoing);
       expect(begun.outgoing.isPaused?.()).toBe(true);
       await begun.outgoing.cancel({ mayRun: true });

@@ -144,7 +144,7 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
     writeFileSync(libvirt.path("alpha", rom), Buffer.alloc(4096));
     writeFileSync(libvirt.path("beta", rom), Buffer.alloc(8192));
     const xml = `<domain type='qemu'><name>small</name><memory unit='MiB'>32</memory>
-      <os><type arch='x86_64' machine='pc'>hvm</type></os>
+      <os><type arch='x86_64' machine='pc'>hvm</type></os><features><acpi/></features>
       <devices><disk type='file' device='disk'><driver name='qemu' type='raw'/>
         <source file='${rom}.img'/><target dev='vda' bus='virtio'/></disk></devices></domain>`;
     writeFileSync(libvirt.path("alpha", `${rom}.img`), Buffer.alloc(1 << 20));

@@ -21,7 +21,7 @@ import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts"
 import { refuseNamesakes } from "./namesakes.ts";
 import { runningXml, tscDifferences } from "./running-cpu.ts";
 import { snapshotLacks } from "./snapshots.ts";
-import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xml.ts";
+import { attributeAt, changedAt, elementsAt, parseXml, textAt, writeXml, type XmlElement } from "./xml.ts";
 
 /** `root`: the folder under which the host's paths are looked up; `/` except in tests. */
 export type CheckedHost = {
@@ -40,7 +40,7 @@ const Needs = z.object({
   machine: z.object({ type: z.string(), emulator: z.string(), machine: z.string() }),
   cpu: z.string(),
   isHostsCpu: z.boolean(),
-  /** True if `cpu` has exactly the guest's features, and libvirt's comparison accepts it on the guest's own host. */
+  /** True if the guest has all features of `cpu`, and libvirt's comparison accepts it on the guest's own host. */
   isCpuExact: z.boolean().optional(),
   roms: BootRoms.optional(),
   loader: z.object({ path: z.string(), sizeBytes: z.int() }).optional(),
@@ -179,17 +179,30 @@ export async function needsOf(
   const [cpu] = elementsAt(element, "cpu");
   const sizeBytes = statSync(join(root, firmware.loader), { throwIfNoEntry: false })?.size;
   const cpuXml = isHostsCpu ? await hostsCpu(libvirt, domain) : xml.slice(cpu?.start ?? 0, cpu?.end ?? 0);
+  const exact = cpu?.attributes.check === "full" ? await comparableCpu(libvirt, cpuXml, domain) : undefined;
   return JSON.stringify({
     machine: { type, emulator, machine },
-    cpu: cpuXml,
+    cpu: exact ?? cpuXml,
     isHostsCpu,
-    isCpuExact: cpu?.attributes.check === "full" && (await hasCpu(libvirt, cpuXml, domain)),
+    isCpuExact: exact !== undefined,
     roms,
     ...(firmware.loader !== "" &&
       sizeBytes !== undefined && { loader: { path: firmware.loader, sizeBytes } }),
     hasGenid: elementsAt(element, "genid").length > 0,
     resources: { now: resourcesOf(domain), next },
   } satisfies Needs);
+}
+
+/**
+ * Returns the guest's processor in a form that libvirt's comparison accepts on this host; undefined if there is none.
+ * That comparison knows nothing of a feature or a vendor that QEMU only emulates, so those are left out.
+ */
+async function comparableCpu(libvirt: Libvirt, cpu: string, kind: MachineKind): Promise<string | undefined> {
+  if (await hasCpu(libvirt, cpu, kind)) return cpu;
+  const withoutVendor = (xml: string): string => writeXml(changedAt(parseXml(xml), ["vendor"], () => []));
+  const both = [cpu, await hostsCpu(libvirt, kind)].map(withoutVendor);
+  const common = await unlessRefused(libvirt.baselineCpu(both, kind));
+  return common && (await hasCpu(libvirt, common, kind)) ? withoutVendor(common) : undefined;
 }
 
 /** Describes this host's processor with all features that a guest can have. */

@@ -1,4 +1,13 @@
-/** Tells a guest that its operator has paused from one that QEMU has stopped for its migration. */
+/**
+ * Tells a guest that its operator has paused from one that QEMU has stopped for its migration. The event STOP is the same
+ * for both. The run state differs, but only until the migration completes, which for a paused guest may take a
+ * millisecond. So the order of the events counts too:
+ *
+ *     QEMU's own stop   PASS  STOP        (device)  PASS  completed
+ *     the operator's          STOP  PASS  (device)  PASS  completed
+ *
+ * QEMU decides to complete after one pass, and makes one more with the guest stopped.
+ */
 
 import type { QmpClient, QmpEvent } from "../qmp/qmp-client.ts";
 
@@ -11,8 +20,9 @@ export async function isPausedIn(client: QmpClient): Promise<boolean> {
 export class OperatorPause {
   readonly #client: QmpClient;
   #isPaused: boolean;
-  /** Counts the events STOP and RESUME, so that an outdated answer is ignored. */
-  #changes = 0;
+  /** The guest's present stop, unless a disk's error has caused it. `passes`: how many have begun since. */
+  #stop: { passes: number; isJudged: boolean } | undefined;
+  #hasDiskFailed = false;
   #asking: Promise<void> = Promise.resolve();
 
   constructor(client: QmpClient, { isPaused }: { isPaused: boolean }) {
@@ -24,23 +34,22 @@ export class OperatorPause {
     return this.#isPaused;
   }
 
-  /** Call this with each of QEMU's events. Returns true if the event ends the operator's pause. */
-  observe({ event }: QmpEvent): boolean {
-    if (event !== "STOP" && event !== "RESUME") return false;
-    const change = ++this.#changes;
+  /** Call this with each of QEMU's events. */
+  observe({ event, data }: QmpEvent): void {
+    if (event === "BLOCK_IO_ERROR" && data.action === "stop") this.#hasDiskFailed = true;
+    if (event === "STOP" && !this.#hasDiskFailed) this.#stopped();
     if (event === "RESUME") {
-      const wasPaused = this.#isPaused;
       this.#isPaused = false;
-      return wasPaused;
+      this.#hasDiskFailed = false;
+      this.#stop = undefined;
     }
-    // The event does not say who has stopped the guest. Ignore the error: QEMU has ended.
-    this.#asking = isPausedIn(this.#client).then(
-      (isPaused) => {
-        if (change === this.#changes) this.#isPaused = isPaused;
-      },
-      () => undefined,
-    );
-    return false;
+    if (this.#stop === undefined || this.#stop.isJudged) return;
+    if (event === "MIGRATION_PASS") this.#stop.passes++;
+    const isSwitching =
+      event === "MIGRATION" && (data.status === "pre-switchover" || data.status === "device");
+    if (this.#stop.passes > (isSwitching ? 0 : 1)) this.#isPaused = true;
+    // No later event says more, and QEMU 10 reports `device` twice.
+    if (isSwitching || (event === "MIGRATION" && data.status === "completed")) this.#stop.isJudged = true;
   }
 
   /**
@@ -50,5 +59,17 @@ export class OperatorPause {
   async isPausedForSure(): Promise<boolean> {
     await this.#asking;
     return this.#isPaused;
+  }
+
+  #stopped(): void {
+    const stop = { passes: 0, isJudged: false };
+    this.#stop = stop;
+    // Ignore the error: QEMU has ended.
+    this.#asking = isPausedIn(this.#client).then(
+      (isPaused) => {
+        if (isPaused && this.#stop === stop) this.#isPaused = true;
+      },
+      () => undefined,
+    );
   }
 }

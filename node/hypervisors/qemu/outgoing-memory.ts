@@ -116,8 +116,10 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#ended.promise.catch(() => {});
     this.#stopListening = client.onEvent((told) => {
       const { event, data } = told;
+      const endsPause = event === "RESUME" && this.#pause.isPaused;
+      this.#pause.observe(told);
       // The guest changes its memory again, so a stream that QEMU has completed meanwhile is out of date.
-      if (this.#pause.observe(told) && this.isStopped() && this.#undoing === undefined) this.#undoUnasked();
+      if (endsPause && this.isStopped() && this.#undoing === undefined) this.#undoUnasked();
       if (event === "STOP") this.#stoppedAtMs = performance.now();
       if (event === "STOP" || event === "RESUME") this.#hasStopped = event === "STOP";
       if (event === "STOP" && this.#isFreezing()) this.#limit?.stopped(0);

@@ -190,6 +190,7 @@ export class RecordedHost {
         this.put("answers/hypervisor-cpu-compare.given", values.string());
         return [xdr.int(this.#ask("hypervisor-cpu-compare") === "incompatible" ? 0 : 2)];
       },
+      CONNECT_BASELINE_HYPERVISOR_CPU: () => [xdr.string(this.#ask("hypervisor-cpu-baseline"))],
       CONNECT_LIST_ALL_DOMAINS: () =>
         this.#list("list", (line) => domainRef({ uuid: line.slice(0, 36), name: line.slice(37), id: -1 })),
       NETWORK_LOOKUP_BY_NAME: (values) => {
