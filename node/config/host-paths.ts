@@ -68,6 +68,8 @@ export type HostPaths = {
   readonly lacksAtStop: string;
   /** The file that lists the files used by the VM's guest. */
   guestFiles(domain: string): string;
+  /** The file by which the VM's files and devices outside the data folder are recognised. */
+  fileNotes(domain: string): string;
 };
 
 export function hostPaths(dataDir: string): HostPaths {
@@ -104,6 +106,7 @@ export function hostPaths(dataDir: string): HostPaths {
     lacks: (domain) => join(domainFolder(domain), "replicas-lack.json"),
     lacksAtStop: join(dataDir, "replicas-lack.json"),
     guestFiles: (domain) => join(dataDir, "run", "files", `${domain}.json`),
+    fileNotes: (domain) => join(dataDir, "file-notes", `${domain}.json`),
   };
 }
 

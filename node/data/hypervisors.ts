@@ -61,6 +61,8 @@ export type HypervisorsDeps = {
   onEnd(domain: string): void;
   /** Called when a guest of QEMU or libvirt runs again after a pause. */
   onResume(domain: string): void;
+  /** Returns the disks of a VM that this host owns, as its records have them now. */
+  disksOf(domain: string): Promise<readonly { name: string; path: string }[]>;
   /** Lets guests' QEMUs reach our exports on one more socket. */
   serveExports: ServeExports;
   /** Begins and ends NBD mode: moves a running VM's disk I/O to our exports, and back to its own files or devices. */
@@ -164,7 +166,15 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
   }
   const stays = new EarlierStays(paths.dataDir);
   const shared = { libvirt, qmp, sockets, elsewhere, states, stays, arriving, endWindow: deps.window.end };
-  const hypervisor = new LibvirtHypervisor({ ...shared, runDir: paths.runDir, host, log, onEnd, onResume });
+  const hypervisor = new LibvirtHypervisor({
+    ...shared,
+    runDir: paths.runDir,
+    host,
+    log,
+    onEnd,
+    onResume,
+    disksOf: deps.disksOf,
+  });
   return {
     isAvailable: () => hasLibvirt(),
     hypervisor: () => hypervisor,

@@ -198,6 +198,7 @@ function buildDomains(host: HostDeps): DataParts {
       void clocks.correct(domain);
       void noteResume(domain, { ...host, domains, migrations });
     },
+    disksOf: async (domain) => domains.vbds.vbdsOf((await host.metadata.domains.get(domain))!),
     window: {
       begin: (domain) => domains.endsNext(domain),
       end: (domain) => domains.endWindow(domain),
@@ -266,7 +267,7 @@ function buildDomains(host: HostDeps): DataParts {
     replication,
     points,
     seeding,
-    restores: new Restores({ ...shared, hypervisors, points }),
+    restores: new Restores({ ...shared, points }),
     readers: new Readers({
       ...shared,
       exports,

@@ -353,10 +353,12 @@ export interface Manager {
   /** Called when all blocks of a received VM are on disk. Until then, the manager must not start the VM. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**
-   * Removes the remains of a purged VM, which is off, including the files from `arrivingFile`. `twin` is set if another
-   * local VM has the same UUID. Then `twin.files` and everything stored under that UUID are kept.
+   * Removes the remains of a purged VM, which is off, but none of its disks. `hasTwin`: another local VM has the same
+   * UUID, so everything stored under that UUID is kept.
    */
-  forget(id: string, twin?: { files: readonly string[] }): Promise<void>;
+  forget(id: string, options: { hasTwin: boolean }): Promise<void>;
+  /** Tells the manager that these files were deleted. Never rejects. */
+  filesChanged(files: readonly { path: string }[]): Promise<void>;
 }
 
 /** A test guest that writes to all its disks and checks its own data. */

@@ -152,6 +152,7 @@ export type DomainReport = {
   fullDisks?: readonly FullDisk[];
   /** Set while a disk's path does not lead to the file that the guest uses. */
   replacedDisk?: { says: string; remedy: string };
+  foreignPaths?: NonNullable<DomainRow["foreignPaths"]>;
   /** The reason why some of the guest's writes may not have been noticed; absent if all were. */
   untrusted?: string;
   /** The guest's process will end when the guest reboots, because an earlier version of Sojourn has moved it here. */

@@ -7,7 +7,7 @@ import { open, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { expect, it, onTestFinished } from "vitest";
-import { CopyAttachment } from "../../node/data/attachment/copy-attachment.ts";
+import { CopyAttachment, openUngated } from "../../node/data/attachment/copy-attachment.ts";
 import { NbdAttachment } from "../../node/data/attachment/nbd-attachment.ts";
 import { readBlocks } from "../../node/data/transfer/block-reader.ts";
 import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
@@ -92,7 +92,7 @@ else
       exports,
     });
     onTestFinished(() => attachment.close());
-    const copies = CopyAttachment.open([copy]);
+    const copies = CopyAttachment.of([openUngated(copy)]);
     onTestFinished(() => copies.close());
     const { address } = await serve([], {}, exports);
 

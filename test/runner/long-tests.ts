@@ -14,6 +14,7 @@ export const LONG_TESTS = [
   "test/node/hypervisors/qemu/*.test.ts",
   "test/node/hypervisors/libvirt/{contract,real-libvirt}.test.ts",
   "test/node/data/domains/job-pairs.test.ts",
+  "test/node/data/domains/disks/gate/destructive-steps.test.ts",
   "test/node/data/check/checks.test.ts",
   "test/node/data/layers/layers.test.ts",
   "test/node/data/leases/leases.test.ts",

@@ -7,7 +7,7 @@
  */
 
 import { generateKeyPair } from "@libp2p/crypto/keys";
-import { CopyAttachment } from "../../node/data/attachment/copy-attachment.ts";
+import { CopyAttachment, openUngated } from "../../node/data/attachment/copy-attachment.ts";
 import { Session } from "../../node/data/migration/session.ts";
 import { PushWindow } from "../../node/data/migration/source/push-window.ts";
 import { readBlocks } from "../../node/data/transfer/block-reader.ts";
@@ -47,7 +47,7 @@ async function startNetwork(): Promise<Libp2pNetwork> {
 async function receive(path: string, sizeBytes: number): Promise<void> {
   const network = await startNetwork();
   await FileBlockStore.create(path, { sizeBytes }).close();
-  const copies = CopyAttachment.open([{ path, sizeBytes }]);
+  const copies = CopyAttachment.of([openUngated({ path, sizeBytes })]);
   const served = Promise.withResolvers<void>();
   await network.handle(MIGRATION_PROTOCOL, async (channel, connection) => {
     const figures = await store(channel, {

@@ -135,6 +135,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(seen?.restarting && { restarting: true }),
     ...(seen?.waitsForDisk && { waitsForDisk: true }),
     ...(isMine && seen?.replacedDisk && { replacedDisk: seen.replacedDisk }),
+    ...(seen?.foreignPaths && { foreignPaths: seen.foreignPaths }),
     ...(seen?.fullDisks && { fullDisks: seen.fullDisks }),
     ...(isMine && seen?.untrusted !== undefined && { untrusted: seen.untrusted }),
     ...older,

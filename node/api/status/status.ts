@@ -35,6 +35,7 @@ import { fullRelays } from "../ways/relay-quotas.ts";
 import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
+import { foreignPaths } from "./foreign-paths.ts";
 import { missingReplicas } from "./missing-replicas.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
@@ -260,6 +261,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
     ];
   },
   savedInPart,
+  foreignPaths,
   endingAtReboot,
   ({ domains }) =>
     domains.flatMap(({ name, hostName, untrusted }) => {

@@ -64,7 +64,7 @@ export async function examineHost(
     Promise.all([
       examineHypervisors(config, { run, paths: SYSTEM_PATHS }),
       examineVolumes("Xen", config.xen),
-      examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir) }),
+      examineLibvirt({ ...config.libvirt, dataDir: resolve(dataDir), socketPath }),
       examineSelinux({ ...config.libvirt, dataDir: resolve(dataDir), root: "/", run: runConfined }),
     ]).then((findings) => findings.flat()),
     examineDom0({ xl: config.xen.xl, ...unit }, { run, root: "/" }),

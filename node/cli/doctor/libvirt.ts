@@ -11,10 +11,15 @@ import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { isRefusal, LibvirtError, unlessRefused } from "../../hypervisors/libvirt/libvirt-error.ts";
 import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
+import { filesInUse } from "../../hypervisors/libvirt/used-files.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { MARK } from "../../system/marked-file.ts";
 import type { Finding } from "./finding.ts";
+import { examineSharing, listedVms } from "./shared-folder.ts";
 import { examineVolumes } from "./volumes.ts";
+
+/** `socketPath`: the daemon's socket. */
+type Host = LibvirtHostOptions & { dataDir: string; socketPath?: string | undefined };
 
 /** At most this many VMs are checked, to keep the output short. */
 const DOMAINS_MAX = 100;
@@ -25,10 +30,7 @@ const SETUP = "sojourn setup --libvirt --yes";
 /**
  * Checks libvirt and its VMs. Returns no findings on a host without libvirt. `root`: the folder with the host's files.
  */
-export async function examineLibvirt(
-  options: LibvirtHostOptions & { dataDir: string },
-  root = "/",
-): Promise<Finding[]> {
+export async function examineLibvirt(options: Host, root = "/"): Promise<Finding[]> {
   if (!hasLibvirt(root)) return [];
   const libvirt = new Libvirt(options.socketFolder);
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
@@ -47,7 +49,7 @@ export async function examineLibvirt(
 
 async function examine(
   libvirt: Libvirt,
-  { imageFolder, dataDir, ...options }: LibvirtHostOptions & { dataDir: string },
+  { imageFolder, dataDir, socketPath, ...options }: Host,
   root: string,
 ): Promise<Finding[]> {
   const what = "libvirt";
@@ -61,7 +63,7 @@ async function examine(
   const qemu = await unlessRefused(libvirt.qemuVersion());
   return [
     hook,
-    ...examineImageFolder(root, imageFolder),
+    ...(await examineImageFolder(libvirt, { imageFolder, dataDir, socketPath }, root)),
     ...(await examineVolumes("libvirt", options)),
     ...(await examineDomains(libvirt, qemu)),
   ];
@@ -78,8 +80,17 @@ function lackOfHook(root: string, dataDir: string): Pick<Finding, "state" | "fou
   };
 }
 
-function examineImageFolder(root: string, imageFolder: string): Finding[] {
-  if (existsSync(join(root, imageFolder))) return [];
+async function examineImageFolder(
+  libvirt: Libvirt,
+  { imageFolder, dataDir, socketPath }: Pick<Host, "imageFolder" | "dataDir" | "socketPath">,
+  root: string,
+): Promise<Finding[]> {
+  const folder = join(root, imageFolder);
+  if (existsSync(folder)) {
+    const vms = socketPath === undefined ? [] : await listedVms(socketPath);
+    const used = vms.length === 0 ? [] : (await filesInUse(libvirt)).map(({ path }) => path);
+    return examineSharing(folder, { dataDir, vms, used });
+  }
   return [
     {
       what: "libvirt's images",

@@ -83,6 +83,13 @@ export const DomainRow = z.strictObject({
       "a disk's path no longer leads to the file that the guest uses; only the VM's own host reports this",
     )
     .exactOptional(),
+  foreignPaths: z
+    .array(z.object({ disk: z.string(), path: z.string(), reason: z.string(), isForgotten: z.boolean() }))
+    .readonly()
+    .describe(
+      "paths of the reporting host's replica that lead to other data by now, which Sojourn leaves alone",
+    )
+    .exactOptional(),
   fullDisks: z
     .array(FullDisk)
     .readonly()

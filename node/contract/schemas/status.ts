@@ -16,6 +16,7 @@ export const WantCode = z.enum([
   "DOMAIN_IN_DOUBT",
   "DOMAIN_CRASHED",
   "DISK_REPLACED",
+  "PATH_FOREIGN",
   "HOST_SILENT",
   "MIGRATION_FAILED",
   "MIGRATION_STUCK",

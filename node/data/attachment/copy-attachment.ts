@@ -15,6 +15,7 @@ import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { reservedBytesOf } from "../../../storage/blocks/reserved-space.ts";
 import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
 import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
+import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { SummedStore } from "../../../storage/sums/summed-store.ts";
 import { writeBlocks } from "../transfer/copy.ts";
@@ -36,10 +37,27 @@ type Undo = {
   save(vbd: VbdIndex, store: BlockStore, runs: readonly BlockRun[]): Promise<void>;
   close(): Promise<void>;
 };
-type CopyOptions = { arriving?: Arriving; sums?: readonly SumFile[]; undo?: Undo | undefined };
+type CopyOptions = { arriving?: Arriving; undo?: Undo | undefined };
 
-/** Opens the held file or device, or else the one at `path`, without sums. Fails if its size differs from `sizeBytes`. */
-export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStore {
+/** A copy that the gate lets us overwrite (architecture.md rule 11). */
+export type WritableCopy = CopyFile & { held: WritableFile };
+
+/** Opens the held file or device, or else the one at `path`, for reading. Fails if its size differs from `sizeBytes`. */
+export function openCopy(file: CopyFile): FdBlockStore {
+  return openHeld(file, true);
+}
+
+/** Like `openCopy`, for writing. */
+export function openWritable(file: WritableCopy): FdBlockStore {
+  return openHeld(file, false);
+}
+
+/** Opens a disk for its guest, or a file that the caller has just created. `test/import-rules.ts` lists who may. */
+export function openUngated(file: CopyFile): FdBlockStore {
+  return openHeld(file, false);
+}
+
+function openHeld(file: CopyFile, readOnly: boolean): FdBlockStore {
   const store = openAt(usedPath(file), file, readOnly);
   if (file.held === undefined || store.isAt(file.held.link)) return store;
   // Another file has just taken this path. Open the held file through its descriptor instead.
@@ -48,8 +66,8 @@ export function openCopy(file: CopyFile, { readOnly = false } = {}): FdBlockStor
 }
 
 /** Opens a copy, with its checksums, to receive blocks. Damage does not fail reads, which only serve comparisons. */
-export function openSummed(file: CopyFile, sums: SumFile): SummedStore<FdBlockStore> {
-  return new SummedStore(openCopy(file), sums, { what: file.path, onDamage: "note", fillsUnknown: true });
+export function openSummed(file: WritableCopy, sums: SumFile): SummedStore<FdBlockStore> {
+  return new SummedStore(openWritable(file), sums, { what: file.path, onDamage: "note", fillsUnknown: true });
 }
 
 function openAt(path: string, { sizeBytes, isQcow2, layer }: CopyFile, readOnly: boolean): FdBlockStore {
@@ -69,9 +87,11 @@ export class CopyAttachment implements Copies {
   readonly #arriving: Arriving | undefined;
   readonly #undo: Undo | undefined;
 
-  private constructor(files: readonly CopyFile[], { arriving, sums, undo }: CopyOptions) {
-    const summed = sums?.map((each, vbd) => openSummed(files[vbd]!, each));
-    const stores = summed?.map(({ file }) => file) ?? files.map((file) => openCopy(file));
+  private constructor(
+    stores: readonly FdBlockStore[],
+    summed: readonly SummedStore[] | undefined,
+    { arriving, undo }: CopyOptions,
+  ) {
     this.#summed = summed;
     this.#stores = stores;
     this.#arriving = arriving;
@@ -80,8 +100,32 @@ export class CopyAttachment implements Copies {
     this.#bulk = stores.map((store) => new BulkData(store));
   }
 
-  static open(files: readonly CopyFile[], options: CopyOptions = {}): CopyAttachment {
-    return new CopyAttachment(files, options);
+  /** Opens the files for reading. */
+  static open(files: readonly CopyFile[]): CopyAttachment {
+    return CopyAttachment.of(files.map((file) => openCopy(file)));
+  }
+
+  /** Takes over stores that are open already. */
+  static of(stores: readonly FdBlockStore[]): CopyAttachment {
+    return new CopyAttachment(stores, undefined, {});
+  }
+
+  /** Opens the files, with their checksums, to receive blocks. Closes the gate's handles, which `held` has per file. */
+  static overwriting(
+    files: readonly CopyFile[],
+    held: readonly WritableFile[],
+    { sums, ...options }: CopyOptions & { sums: readonly SumFile[] },
+  ): CopyAttachment {
+    try {
+      const summed = files.map((file, vbd) => openSummed({ ...file, held: held[vbd]! }, sums[vbd]!));
+      return new CopyAttachment(
+        summed.map(({ file }) => file),
+        summed,
+        options,
+      );
+    } finally {
+      for (const file of held) file.close();
+    }
   }
 
   store(vbd: VbdIndex): BlockStore {

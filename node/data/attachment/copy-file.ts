@@ -11,7 +11,7 @@ import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
 import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
 import { closing } from "../../system/closing.ts";
 import { copyBlocks } from "../transfer/copy.ts";
-import { CopyAttachment, type CopyFile, openCopy } from "./copy-attachment.ts";
+import { CopyAttachment, type CopyFile, openCopy, openUngated } from "./copy-attachment.ts";
 
 /** A copy is flushed after this much, so that it leaves the page cache to this host's guests. */
 const FLUSH_BYTES = 64 << 20;
@@ -33,7 +33,7 @@ export function copyToFile(from: string | CopyFile, path: string, options: CopyO
   const { mayClone = true, beforeCopy, take, segments = () => [], signal } = options;
   return closing(async (later) => {
     const file = typeof from === "string" ? { path: from, sizeBytes: sizeOfPath(from) } : from;
-    const source = later(new PointView(openCopy(file, { readOnly: true }), { segments, rollBacks: () => 0 }));
+    const source = later(new PointView(openCopy(file), { segments, rollBacks: () => 0 }));
     const stats = await stat(file.path);
     const isClone = mayClone && stats.isFile() && (await isCloned(file.path, path));
     if (!isClone) {
@@ -42,7 +42,9 @@ export function copyToFile(from: string | CopyFile, path: string, options: CopyO
     }
     const { sizeBytes, isQcow2, layer } = file;
     const copy = later(
-      CopyAttachment.open([{ path, sizeBytes, ...(isQcow2 && { isQcow2 }), ...(layer && { layer }) }]),
+      CopyAttachment.of([
+        openUngated({ path, sizeBytes, ...(isQcow2 && { isQcow2 }), ...(layer && { layer }) }),
+      ]),
     );
     const blocks = isClone ? changedBlocks(segments(), sizeBytes) : BlockBitmap.full(blockCountOf(sizeBytes));
     let unflushedBytes = 0;

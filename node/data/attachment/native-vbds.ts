@@ -24,7 +24,7 @@ export class NativeVbds {
 
   constructor(vbds: readonly NbdVbd[], tracker: string) {
     this.tracker = tracker;
-    this.stores = vbds.map((vbd) => openCopy(vbd, { readOnly: true }));
+    this.stores = vbds.map((vbd) => openCopy(vbd));
   }
 
   async flush(): Promise<void> {

@@ -41,7 +41,7 @@ import type {
   GuestBond,
   WrittenBlocks,
 } from "./attachment.ts";
-import { openCopy } from "./copy-attachment.ts";
+import { openUngated } from "./copy-attachment.ts";
 import { DomainCut, type PointAccess } from "./domain-cut.ts";
 import { growWritesSince } from "./grown-log.ts";
 import { StaleCacheStore } from "./stale-cache-store.ts";
@@ -484,7 +484,7 @@ async function openStack(
   const { generation, bootId, incoming, trackers = [], doubts = [], since } = options;
   const landed = (start: number, count: number): void => since?.add(index, start, count);
   const blockCount = blockCountOf(vbd.sizeBytes);
-  const file = openCopy(vbd);
+  const file = openUngated(vbd);
   const asOpened = await lastChangeOf(usedPath(vbd));
   // A guest that has just arrived writes to many places of its disks at first. Mark the whole disk as being written in
   // the log now, so that these writes do not have to wait for the log.

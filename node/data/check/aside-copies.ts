@@ -11,11 +11,11 @@ import type { CopyFile } from "../attachment/copy-attachment.ts";
 import { type BackupList, examineList, LIST, stampOf, writeList } from "../backup/backup-list.ts";
 import { checkFile, damageTexts } from "../backup/folder-check.ts";
 import { type FolderFile, imagesIn, layersIn, sumFilesOf } from "../backup/folder-files.ts";
-import { setAsideFolders } from "../domains/copies/undo-files.ts";
+import { MANIFEST, setAsideFolders } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
-import { imageIn, logIn, MANIFEST, type Shelf, sumsOfShelf } from "../replication/set-aside.ts";
+import { imageIn, logIn, type Shelf, sumsOfShelf } from "../replication/set-aside.ts";
 import { filesOfReplaced, replacedFolders } from "../restore/replaced-states.ts";
 import { addNote } from "./check-results.ts";
 import { findingOf } from "./findings.ts";
@@ -162,14 +162,14 @@ async function checkImage(deps: AsideDeps, pass: Pass, image: Image): Promise<vo
   if (hasLostEnd(image)) {
     // Without checksums, the lost blocks would silently become zeroes.
     if (sums.unknown.population > 0) return found(pass, "damaged", `${path} is truncated`);
-    await writeTo(image, async () => undefined);
+    await writeTo(deps.domains.vbds.gate, image, async () => undefined);
     found(pass, "mended", `${path} was truncated`);
   }
   const slices = new SliceCheck(deps, pass, {
     ...image,
     isForeign: false,
     overwritten: () => [],
-    mend: (work) => writeTo(image, work),
+    mend: (work) => writeTo(deps.domains.vbds.gate, image, work),
     editSums: async (edit) => {
       edit(sums);
       return true;

@@ -10,7 +10,6 @@ import { NodeError } from "../../errors/errors.ts";
 import { refuseUnlessOff } from "../domains/copies/purge.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { isUnwritten, showsWrite } from "../domains/disks/vbd-identity.ts";
-import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
 import { LinkLost } from "../transfer/connection.ts";
 import { type CheckLinks, HasNoChecks } from "./check-links.ts";
 import { blocksIn, type KeepingDeps, type KeptBlock, keptFileOf } from "./kept-blocks.ts";
@@ -60,7 +59,7 @@ export function withClosedDisks<T>(
     await refuseRunning();
     await domains.closeLeft(record);
     const present = await domains.mine(record.id);
-    for (const { path } of await domains.vbds.vbdsOf(present)) await refuseOpenElsewhere(path);
+    for (const vbd of await domains.vbds.vbdsOf(present)) await domains.vbds.gate.refuseUsed(vbd);
     return write(present);
   };
   // Refuse before the job ends a running VM's backups.
@@ -154,7 +153,7 @@ export async function putBack(
   if (wanted.size === 0) return { written: 0, overwritten };
   const [isForeign, isCertain] = [await showsWrite(vbd), await isUnwritten(vbd)];
   await new LiveWrites(deps, record, index).add([...wanted.keys()]);
-  await writeTo(withFormats(record, [vbd])[0]!, (file) =>
+  await writeTo(domains.vbds.gate, withFormats(record, [vbd])[0]!, (file) =>
     replaceBlocks(deps, { domain: record.id, disk, path, file }, wanted),
   );
   if (!isForeign)

@@ -53,8 +53,9 @@ export async function liveDisksOf(deps: LiveCheckDeps, domain: string): Promise<
   return { domain, kind: "live", dataBytes, check: (pass) => new LiveCheck(deps, record, pass).run() };
 }
 
-export function layersCopy(deps: HostCopiesDeps, record: DomainRecord): StoredCopy {
+export function layersCopy(deps: HostCopiesDeps, known: DomainRecord): StoredCopy {
   const check = async ({ tally, signal, onRead, holders }: Pass): Promise<void> => {
+    const record = await presentRecord(deps, known);
     const hosts = (await holders()).hosts.filter((host) => host !== deps.self);
     const guest = deps.domains.vbds.attachment(record.id);
     for (const { use, state, sizeBytes, reason } of await checkLayers(deps, record, {
@@ -72,6 +73,17 @@ export function layersCopy(deps: HostCopiesDeps, record: DomainRecord): StoredCo
     for (const disk of (guest && staleLayers.get(guest)) ?? [])
       tally.findings.push(findingOf({ kind: "damaged", disk, reason }));
   };
-  const dataBytes = layersOf(record).reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
-  return { domain: record.id, kind: "layer", dataBytes, check };
+  const dataBytes = layersOf(known).reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
+  return { domain: known.id, kind: "layer", dataBytes, check };
+}
+
+/** Returns the VM's record with the disks and layers that it has now: libvirt may have made a layer its disk. */
+async function presentRecord(
+  { domains, metadata, self }: HostCopiesDeps,
+  known: DomainRecord,
+): Promise<DomainRecord> {
+  const record = (await metadata.domains.get(known.id)) ?? known;
+  if (record.owner !== self || domains.hypervisor(record.hypervisor).manager === undefined) return record;
+  await domains.disks.prepare(record);
+  return domains.promptly(record, async () => domains.fit(await domains.mine(record.id)));
 }

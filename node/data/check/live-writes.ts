@@ -5,7 +5,7 @@ import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockIndex, blockCountOf } from "../../../protocol/units.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN } from "../../../storage/sums/block-sum.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import type { DataDeps } from "../deps.ts";
@@ -66,7 +66,7 @@ export class LiveWrites {
       return attachment.untrusted()[this.vbd] === undefined ? attachment.written()[this.vbd]! : unknown;
     return domains.exclusive(this.#record.id, async () => {
       const file = (await domains.vbds.vbdsOf(this.#record))[this.vbd]!;
-      if (!this.isCurrent || (await showsWrite(file)))
+      if (!this.isCurrent || (await showsWrite(file)) || (await this.#isOtherData(file)))
         return `another program may have written to ${file.path}`;
       return (await this.#withClosedLog(async (log) => log.written.clone())) ?? unknown;
     });
@@ -98,6 +98,12 @@ export class LiveWrites {
     // A log that is not trusted counts every block as written.
     await this.#withClosedLog((log) => log.add(this.#sets(blocks)[this.vbd]!));
     await this.#deps.replication.noteWrites(this.#record);
+  }
+
+  /** After a reboot, only its samples show that a device was written, or that its name leads to another one. */
+  async #isOtherData(file: VbdRecord): Promise<boolean> {
+    const { foreign, isWritten = false } = await this.#deps.domains.vbds.gate.examine(file);
+    return foreign !== undefined || isWritten;
   }
 
   /** Returns a set for each disk: `blocks` for this one, and none for the others. */

@@ -4,9 +4,11 @@ import { open } from "node:fs/promises";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { fingerprint } from "../../../storage/files/file-identity.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
-import { type CopyFile, openCopy } from "../attachment/copy-attachment.ts";
+import { type CopyFile, openWritable } from "../attachment/copy-attachment.ts";
 import { enlarge } from "../domains/changes/resize-vbd.ts";
+import type { Gate, StoredDisk } from "../domains/disks/gate/gate.ts";
 
 type Identity = NonNullable<VbdRecord["identity"]>;
 
@@ -30,14 +32,24 @@ export function hasLostEnd({ path, sizeBytes, isQcow2 }: CopyFile): boolean {
   return !isQcow2 && sizeOfPath(path) < sizeBytes;
 }
 
-/** Gives the file its full size again, lets `work` write to it, and syncs it. The sums stay as they are. */
-export async function writeTo(file: CopyFile, work: (store: BlockStore) => Promise<void>): Promise<void> {
-  if (hasLostEnd(file)) enlarge(file.path, file.sizeBytes);
-  const store = openCopy(file);
-  try {
-    await work(store);
-    await store.flush();
-  } finally {
-    await store.close();
-  }
+/**
+ * Gives the file its full size again, lets `work` write to it, and syncs it. The sums stay as they are. Throws
+ * FILE_UNUSABLE or VBD_BUSY if the gate refuses that.
+ */
+export function writeTo(
+  gate: Gate,
+  file: CopyFile & StoredDisk,
+  work: (store: BlockStore) => Promise<void>,
+): Promise<void> {
+  const write = async (held: WritableFile): Promise<void> => {
+    if (hasLostEnd({ ...file, path: held.link })) enlarge(held.link, file.sizeBytes);
+    const store = openWritable({ ...file, held });
+    try {
+      await work(store);
+      await store.flush();
+    } finally {
+      await store.close();
+    }
+  };
+  return gate.writing(file, write, { isMend: true });
 }

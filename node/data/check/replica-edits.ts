@@ -10,7 +10,6 @@ import type { DataDeps } from "../deps.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { isUnwritten, showsWrite } from "../domains/disks/vbd-identity.ts";
-import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { PinnedPoint } from "../replication/point-pins.ts";
 import { hasLostEnd, renewedIdentity, writeTo } from "./own-writes.ts";
@@ -38,12 +37,14 @@ export class ReplicaEdits {
     return this.#pinned.domain;
   }
 
-  /** Whether another program has written to the file or truncated it. */
+  /** Whether another program has written to the file or truncated it. Throws FILE_UNUSABLE if it holds other data. */
   isForeign(): Promise<boolean> {
     // A point takes this lock before its first write.
     return this.#deps.domains.locks.points.run(this.#domain.id, async () => {
       const { closed } = await this.#records();
-      return closed.identity !== undefined && (await showsWrite(closed));
+      // After a reboot, only its samples show that a device was written.
+      const { isWritten = false } = await this.#deps.domains.vbds.gate.refuseForeign(closed);
+      return isWritten || (closed.identity !== undefined && (await showsWrite(closed)));
     });
   }
 
@@ -55,12 +56,15 @@ export class ReplicaEdits {
   mend(work: (file: BlockStore) => Promise<void>): Promise<void> {
     return this.#alone(async (records) => {
       const { closed } = records;
-      await refuseOpenElsewhere(closed.path);
       const [isForeign, isCertain] = [await showsWrite(closed), await isUnwritten(closed)];
+      let hasBegun = false;
       try {
-        await writeTo(withFormats(this.#domain, [closed])[0]!, work);
+        await writeTo(this.#deps.domains.vbds.gate, withFormats(this.#domain, [closed])[0]!, (file) => {
+          hasBegun = true;
+          return work(file);
+        });
       } finally {
-        if (!isForeign) await this.#renewIdentity(records, { isCertain });
+        if (hasBegun && !isForeign) await this.#renewIdentity(records, { isCertain });
       }
     });
   }

@@ -32,7 +32,7 @@ import { DrainNotes } from "./guests/drain-notes.ts";
 import { refuseHalfImported, settleLiveImports } from "./guests/live-imports.ts";
 import { fitToGuest } from "./guests/present-guest.ts";
 import { StartUpChecks } from "./guests/start-up-checks.ts";
-import { sharedFiles, twinsOf } from "./guests/twins.ts";
+import { twinsOf } from "./guests/twins.ts";
 import { HostLocks } from "./host-locks.ts";
 import { Jobs } from "./jobs.ts";
 import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
@@ -287,6 +287,7 @@ export class HostDomains {
       // The folder was created just now for this VM, so nothing else is in it.
       rmSync(paths.domainFolder(id), { recursive: true, force: true });
       await metadata.domains.remove(id, { sync: true });
+      await this.vbds.gate.forgetDomain(id);
       await this.layers.giveBack(params, renamed);
       await this.layers.forget(id);
       throw error;
@@ -512,18 +513,20 @@ export class HostDomains {
     const hypervisor = this.hypervisor(record.hypervisor);
     // A copy may share its guest, definition and firmware state with another VM (see twins.ts). Keep those.
     const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
-    const shared = twins.length === 0 ? undefined : await sharedFiles(metadata, record, twins);
+    const hasTwin = twins.length > 0;
     if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
-    if (shared === undefined) await hypervisor.destroy(record.id);
+    if (!hasTwin) await hypervisor.destroy(record.id);
     await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
-    if (shared === undefined) await this.layers.giveBack(record, await metadata.vbds.list(record.id));
+    const files = await metadata.vbds.list(record.id);
+    if (!hasTwin) await this.layers.giveBack(record, files);
     // Claim all layers that the VM's settings name. Some claims may be missing, as after a move of the data folder.
     await this.layers.claim(record.id, await this.layers.neededBy(record));
-    await hypervisor.manager?.forget(record.id, shared && { files: shared });
     await this.vbds.sums.endFilling([record.id]);
-    const left = await removeDomain(this.#deps, record.id, [...spared, ...(shared ?? [])]);
+    await hypervisor.manager?.forget(record.id, { hasTwin });
+    const left = await removeDomain({ ...this.#deps, domains: this }, record.id, spared);
     await this.layers.forget(record.id);
+    await hypervisor.manager?.filesChanged(files);
     this.#deps.changed(record.id);
     return left.filter((path) => existsSync(path));
   }

@@ -58,6 +58,12 @@ async function mend(
   request: LayerCheckRequest,
 ): Promise<Pick<LayerCheck, "state" | "reason">> {
   const { store } = deps.domains.layers;
+  try {
+    await store.refuseReplacing(placed);
+  } catch (error) {
+    const remedy = "if no VM needs what was written there, move the file away, and check again";
+    return { state: "damaged", reason: `${messageOf(error)}, so it stays as it is; ${remedy}` };
+  }
   const fromHere = async (): Promise<boolean> => {
     const path = await store.findSound(placed.layer, request);
     return path !== undefined && store.exclusive(placed.path, () => store.put(placed, { path }));

@@ -147,7 +147,7 @@ export class VbdMaps {
     { cells, onTurn }: { cells: Cells; onTurn(): void },
   ): Promise<BlockBitmap | undefined> {
     const file = (await this.#deps.domains.vbds.filesOf(record))[vbd]!;
-    const store = openCopy(file, { readOnly: true });
+    const store = openCopy(file);
     const blocks = new BlockBitmap(blockCountOf(store.sizeBytes));
     const stopMs = performance.now() + EXTENTS_TIME_MAX_MS;
     const end = Math.min(cells.end * BLOCK_SIZE_BYTES, store.sizeBytes);

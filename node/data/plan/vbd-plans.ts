@@ -33,7 +33,7 @@ export async function planVbds(
   const allocatedBlocks = async (vbd: number): Promise<number> => {
     const known = allocated.get(vbd);
     if (known !== undefined) return known;
-    const store = openCopy(files[vbd]!, { readOnly: true });
+    const store = openCopy(files[vbd]!);
     try {
       const blocks = (await allocatedNonZeroBlocks(store, { isExact: true }))?.population;
       const count = blocks ?? written[vbd]!.blockCount;

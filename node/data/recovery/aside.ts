@@ -4,7 +4,6 @@
  */
 
 import { readdirSync, statSync } from "node:fs";
-import { rename } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { isPresent } from "../../../storage/files/missing.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
@@ -28,13 +27,14 @@ export async function setAside(
   const now = clock.wallMs();
   const files: string[] = [];
   const vbds = [];
-  for (const { identity: _identity, ...vbd } of await domains.vbds.vbdsOf(known)) {
+  const { gate } = domains.vbds;
+  for (const record of await domains.vbds.vbdsOf(known)) {
+    const { identity: _identity, ...vbd } = record;
     const isFile = isPresent(vbd.path) && statSync(vbd.path).isFile();
     const name = `${vbd.path}.aside-${known.generation}-`;
-    const aside = isFile ? `${name}${now}` : (renamedBefore(name) ?? vbd.path);
-    if (isFile) await rename(vbd.path, aside);
-    files.push(aside);
-    // A device cannot be renamed. It is kept because it is no longer used: a new copy of the VM gets a file of its own.
+    const isRenamed = isFile && (await gate.rename(record, `${name}${now}`));
+    files.push(isRenamed ? `${name}${now}` : (renamedBefore(name) ?? vbd.path));
+    // A device cannot be renamed, nor may a file with other data. Both are safe, because a new copy gets its own file.
     const ownFile = newFileOf({ hypervisor: domains.hypervisor(known.hypervisor), paths }, known, vbd.name);
     vbds.push({ ...vbd, path: isPresent(ownFile) ? `${ownFile}.${now}` : ownFile });
   }
@@ -50,6 +50,7 @@ export async function setAside(
     log: { domain: known.id, entries: [] },
     history: history(files),
   });
+  for (const vbd of vbds) await gate.expect(vbd);
   return files;
 }
 

@@ -9,7 +9,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import { enlarge } from "../domains/changes/resize-vbd.ts";
-import { createCopy, placeOf } from "../domains/copies/arriving-places.ts";
+import { placeOf } from "../domains/copies/arriving-places.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
 type Vbds = Pick<DomainDescription, "vbds">;
@@ -17,7 +17,7 @@ type Vbds = Pick<DomainDescription, "vbds">;
 type Deps = {
   metadata: Pick<Metadata, "vbds">;
   paths: HostPaths;
-  domains: Pick<HostDomains, "hypervisorFor">;
+  domains: Pick<HostDomains, "hypervisorFor" | "vbds">;
 };
 
 /**
@@ -31,6 +31,7 @@ export async function prepareFiles(
 ): Promise<{ vbds: VbdRecord[]; created: string[] }> {
   makeDomainFolder(paths, domain.id);
   const hypervisor = domains.hypervisorFor(domain);
+  const { gate } = domains.vbds;
   const vbds: VbdRecord[] = [];
   const created: string[] = [];
   for (const { name, sizeBytes } of domain.vbds) {
@@ -48,11 +49,13 @@ export async function prepareFiles(
     if (!isPresent(path)) {
       // Store the record before creating the file: a file without a record would block the next attempt.
       if (found?.path !== path) await metadata.vbds.put(known, { sync: true });
-      await createCopy(hypervisor, { ...known, sizeBytes });
+      await gate.create({ ...known, sizeBytes });
       created.push(name);
     } else if (sizeOfPath(known.path) < sizeBytes) {
-      await beforeGrowth();
-      enlarge(known.path, sizeBytes);
+      await gate.writing(found ?? known, async ({ link }) => {
+        await beforeGrowth();
+        enlarge(link, sizeBytes);
+      });
     }
     vbds.push({ ...known, sizeBytes });
   }

@@ -50,6 +50,8 @@ async function changedFile(
   for (const [index, vbd] of (await domains.vbds.vbdsOf(known)).entries()) {
     const { path } = vbd;
     if (!isPresent(path)) return { path, isWritten: true };
+    const { foreign, isAlike } = await domains.vbds.gate.examine(vbd);
+    if (foreign !== undefined && !isAlike) return { path, isWritten: true };
     const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
     if (identity === undefined || (await seemsUnchanged({ ...vbd, identity }))) continue;
     // Leave damage to the sums, which name its blocks. A changed state would lose its sums, and be read unchecked.

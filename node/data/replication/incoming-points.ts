@@ -15,6 +15,7 @@ import type { ControlSide } from "../../ipc/control-side.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
+import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Job, Jobs } from "../domains/jobs.ts";
 import type { WithLanes } from "../transfer/connection.ts";
@@ -186,6 +187,7 @@ export class IncomingPoints {
     const { kept, hostName: host } = this.#deps;
     const [newest] = await this.list(id);
     if (newest === undefined) return [];
+    await this.#refuseOthersFiles(id);
     const isChanged = await kept.isChanged(id, point);
     if (isChanged && point === undefined && !isFailover)
       throw new NodeError("POINT_CHANGED", { domain, host, point: newest.name, way: "adopt" });
@@ -201,6 +203,16 @@ export class IncomingPoints {
       if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
       const { what, reason } = error.detail as { what: string; reason: string };
       return [...notes, `${what} could not be set aside, and is lost: ${reason}`];
+    }
+  }
+
+  /** Throws FILE_UNUSABLE or VBD_BUSY if a guest on the replica would overwrite other data. It may run on a copy of it. */
+  async #refuseOthersFiles(id: string): Promise<void> {
+    const { metadata, domains } = this.#deps;
+    const { gate } = domains.vbds;
+    for (const vbd of await domains.vbds.vbdsOf((await metadata.domains.get(id))!)) {
+      if (!(await gate.examine(vbd)).isAlike) await gate.refuseForeign(vbd);
+      await gate.refuseUsed(vbd);
     }
   }
 
@@ -258,6 +270,7 @@ export class IncomingPoints {
    */
   async settle(domain: string): Promise<Point | undefined> {
     try {
+      await this.#jobs.run({ id: domain }, "rollback", () => forgetForeignPaths(this.#deps, domain));
       return await this.fromWhole(domain, () => exactPoint(this.#deps, domain));
     } catch (error) {
       // The replica counts as unknown, and the migration compares it.

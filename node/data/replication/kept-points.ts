@@ -15,16 +15,19 @@ import {
   OWN_END_KEPT_MS,
   wantedOf,
 } from "../../../protocol/points/kept.ts";
+import { StorageError } from "../../../storage/errors.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
+import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../storage/logs/open-undo-logs.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
-import type { VbdRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import { type CopyFile, openSummed } from "../attachment/copy-attachment.ts";
+import { restoreFormerCopies } from "../domains/copies/former-copies.ts";
 import { removeUndoLogs, unlessDamaged } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import {
@@ -235,12 +238,31 @@ export class KeptPoints {
    * The caller makes sure that no block arrives meanwhile, and that this runs once at a time.
    */
   async goBackToWhole(domain: string): Promise<WholeState | undefined> {
-    const { metadata, log, self, domains } = this.#deps;
+    const { metadata, self, domains } = this.#deps;
     const record = await presentPoint(metadata, { domain, self });
     if (record?.arriving === undefined) return record?.whole;
-    const { whole, arriving, source } = record;
+    const { whole } = record;
     const known = await metadata.domains.get(domain);
     if (whole === undefined || known === undefined || (await this.#isPromised(domain))) return undefined;
+    await restoreFormerCopies(this.#deps, domain);
+    const vbds = withFormats(known, await domains.vbds.vbdsOf(known));
+    const held = await domains.vbds.gate.open(vbds.filter(({ path }) => isPresent(path)));
+    try {
+      await this.#undoPoint(known, { ...record, whole, arriving: record.arriving }, { vbds, held });
+      return whole;
+    } finally {
+      await domains.vbds.gate.settle(domain);
+      for (const file of held) file.close();
+    }
+  }
+
+  async #undoPoint(
+    known: DomainRecord,
+    record: Required<PointRecord>,
+    { vbds, held }: { vbds: readonly (VbdRecord & CopyFile)[]; held: readonly WritableFile[] },
+  ): Promise<void> {
+    const { metadata, log, domains } = this.#deps;
+    const { domain, whole, arriving, source } = record;
     await this.noteForeignWrite(domain);
     const exact = await exactState(this.#deps, domain);
     // The VM's host assumes that the blocks which it has sent are still here. So store a new `state` before undoing
@@ -249,7 +271,6 @@ export class KeptPoints {
     // Drop the files' identities: after a crash, the rollback's own writes would look like those of another program.
     const { left: _left, ...undoing } = arriving;
     const point = { ...record, state: random, arriving: undoing };
-    const vbds = withFormats(known, await domains.vbds.vbdsOf(known));
     const sums = await domains.vbds.sums.editCopy(domain);
     try {
       // Hold the lock, so that no reader opens the outdated checksums meanwhile.
@@ -257,7 +278,11 @@ export class KeptPoints {
         for (const vbd of vbds) await this.#forgetSums(vbd, arriving.undo, sums.of(vbd));
         await metadata.journal.commit({ point, sums: await sums.arriving(point) });
       });
-      for (const vbd of vbds) await this.#rollBack(vbd, arriving.undo, sums.of(vbd));
+      for (const vbd of vbds)
+        await this.#rollBack(vbd, arriving.undo, {
+          sums: sums.of(vbd),
+          held: held.find(({ path }) => path === vbd.path),
+        });
       const state = exact === undefined ? random : stateFrom(random, exact);
       const changes = await wholeCommit(this.#deps, known, { source, state, whole });
       // A state with another program's changes differs from its sums, but is not damaged.
@@ -267,7 +292,6 @@ export class KeptPoints {
       await sums.close();
     }
     log.info("a replica went back to its last whole state", { domain, whole });
-    return whole;
   }
 
   /** Whether a migration has promised to run the VM on the blocks that it has written to the replica. */
@@ -290,12 +314,17 @@ export class KeptPoints {
     for (const pin of this.#pinsOf(domain)) pin.vbds.find((vbd) => vbd.name === name)?.sums.forget(blocks);
   }
 
-  async #rollBack(vbd: VbdRecord & CopyFile, logName: string, sums: SumFile): Promise<void> {
+  async #rollBack(
+    vbd: VbdRecord & CopyFile,
+    logName: string,
+    { sums, held }: { sums: SumFile; held: WritableFile | undefined },
+  ): Promise<void> {
     const { domain, name, sizeBytes } = vbd;
     const file = this.#deps.paths.undoLog(domain, name, logName);
     const hasLog = isPresent(file);
-    if (!hasLog && !isPresent(vbd.path)) return;
-    const store = openSummed(vbd, sums);
+    if (held === undefined && hasLog) throw new StorageError({ code: "STORAGE_NOT_FOUND", path: vbd.path });
+    if (held === undefined) return;
+    const store = openSummed({ ...vbd, held }, sums);
     try {
       const tellReaders = (): void => {
         for (const pin of this.#pinsOf(domain)) pin.rollBacks += 1;
@@ -317,6 +346,11 @@ export class KeptPoints {
     const { metadata, self, paths } = this.#deps;
     const { held, state } = await this.#find(domain, name);
     const steps = held.older.slice(0, held.older.indexOf(state as OlderState) + 1);
+    const { gate } = this.#deps.domains.vbds;
+    // Ask the gate now, because each step first gives up the newer state.
+    const files =
+      steps.length === 0 ? [] : await this.#deps.domains.vbds.vbdsOf((await metadata.domains.get(domain))!);
+    for (const vbd of files) await gate.refuseForeign(vbd).then(() => gate.refuseUsed(vbd));
     for (const { undo, logs } of steps)
       for (const { vbd, blocks } of logs)
         await this.logs.with(paths.undoLog(domain, vbd, undo), 0, (log) => log.verify(blocks));

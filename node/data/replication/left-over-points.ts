@@ -7,10 +7,7 @@ import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/m
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { Finding } from "../../contract/schemas/checks.ts";
-import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
-import { removeCopy } from "../domains/copies/arriving-places.ts";
-import { isOwnFile } from "../domains/copies/purge.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
@@ -108,32 +105,26 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
 }
 
 /**
- * Forgets what the replica contains, and deletes its files. Files that Sojourn did not create stay, and are returned.
- * No point may arrive meanwhile.
+ * Forgets what the replica contains, and deletes its files. Files that Sojourn did not create stay, as do those
+ * that the gate keeps. They are returned. No point may arrive meanwhile.
  */
 export async function discardReplica(deps: LeftOverDeps, domain: string): Promise<string[]> {
   const { kept, self, clock } = deps;
   const label = { domain, host: self, generation: 0, updatedAt: clock.wallMs() };
   await kept.commit(domain, { replicas: [{ ...label, state: "unknown", reason: "the replica was purged" }] });
-  const files = await filesOf(deps, domain);
-  for (const file of files) if (file.isOwn) await removeCopy([file.hypervisor], file);
-  return files.flatMap(({ path, isOwn }) => (isOwn ? [] : [path]));
+  const left: string[] = [];
+  for (const file of await filesOf(deps, domain))
+    if (!(await deps.domains.vbds.gate.remove(file))) left.push(file.path);
+  return left;
 }
 
 async function filesOf(
-  { metadata, paths, domains }: LeftOverDeps,
+  { metadata, domains }: LeftOverDeps,
   domain: string,
-): Promise<(VbdRecord & { isOwn: boolean; hypervisor: Hypervisor })[]> {
+): Promise<(VbdRecord & { isOwn: boolean })[]> {
   const record = await metadata.domains.get(domain);
   if (record === undefined) return [];
-  const hypervisor = domains.hypervisor(record.hypervisor);
-  const hypervisors = new Map([[record.hypervisor, hypervisor]]);
-  const files = await domains.vbds.vbdsOf(record);
-  return files.map((vbd) => ({
-    ...vbd,
-    hypervisor,
-    isOwn: isOwnFile({ metadata, paths, hypervisors }, vbd),
-  }));
+  return (await domains.vbds.vbdsOf(record)).map((vbd) => ({ ...vbd, isOwn: domains.vbds.gate.isOwn(vbd) }));
 }
 
 function generationOf(state: HeldState | undefined): number {

@@ -39,6 +39,9 @@ export async function ownEndOf(
   if (entries.some(({ role, record }) => role === "destination" && record.phase === "owner"))
     return undefined;
 
+  // After a reboot, a path may lead to other data, which the new owner's points must not overwrite.
+  for (const vbd of await deps.domains.vbds.vbdsOf(known)) await deps.domains.vbds.gate.refuseForeign(vbd);
+
   const last = replications.find(({ host }) => host === owner)?.point;
   const written = await stopWrites(deps.domains, known);
   const since = last?.generation === generation ? last : undefined;

@@ -161,7 +161,7 @@ export class Pin implements PinnedPoint {
     const copy = withFormats(this.domain, [vbd])[0]!;
     const foundBytes = copy.isQcow2 ? vbd.sizeBytes : sizeOfPath(vbd.path);
     if (foundBytes < vbd.sizeBytes) throw errorFor(Math.floor(foundBytes / BLOCK_SIZE_BYTES));
-    const file = openCopy(copy, { readOnly: true });
+    const file = openCopy(copy);
     // Skip checksums if the operator chose a state that another program has modified: they would not match.
     return new PointView(file, way, this.state.isChanged ? undefined : { sums: vbd.sums, errorFor });
   }

@@ -19,7 +19,7 @@ import {
 } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { digestsOf } from "../../../storage/blocks/digests.ts";
-import { type HeldFile, holdAll } from "../../../storage/files/held-file.ts";
+import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -29,6 +29,7 @@ import type { FaultPoints } from "../../errors/fault-points.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
 import { type CopiesDeps, describedFields, examineCopies, ownedHere } from "../domains/copies/copies.ts";
+import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
@@ -54,7 +55,7 @@ import { keepTerms, type Told } from "./terms.ts";
 
 export type ReceptionDeps = CopiesDeps &
   CopyStateDeps & {
-    domains: Pick<HostDomains, "hypervisorFor" | "vbds" | "layers">;
+    domains: Pick<HostDomains, "hypervisor" | "hypervisorFor" | "vbds" | "layers">;
     room: ReceptionRoom;
     faults: FaultPoints;
     kept: KeptPoints;
@@ -87,7 +88,7 @@ export class PointReception {
   readonly #isFromFile: boolean;
   readonly #writer: ReplicaWriter;
   /** The files that the blocks go to. */
-  #files: readonly HeldFile[] = [];
+  #files: readonly WritableFile[] = [];
   /** The replica's record while the point arrives. */
   #arriving: PointRecord | undefined;
   /** Set if the VM has other disks than the replica. */
@@ -122,6 +123,7 @@ export class PointReception {
     const known = await metadata.domains.get(domain.id);
     // Do not leave this to `#examined`: if this host is fenced until then, its last state would get no undo log.
     if (known?.owner === this.#deps.self) throw ownedHere(known, this.#deps.hostName);
+    await forgetForeignPaths(this.#deps, domain.id);
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);
@@ -155,7 +157,7 @@ export class PointReception {
     const rearranged = await rearrangement?.prepare(beforeGrowth);
     const { vbds, created } = rearranged ?? (await prepareFiles(this.#deps, domain, beforeGrowth));
     const files = rearranged?.files ?? vbds;
-    this.#files = holdAll(files);
+    this.#files = await this.#deps.domains.vbds.gate.open(files, { isRoutine: true });
     this.#writer.open(
       withFormats(domain, files).map((vbd, index) => ({
         ...vbd,
@@ -239,6 +241,7 @@ export class PointReception {
       await this.#writer.close();
       await this.#noteLeft();
     } finally {
+      if (this.#files.length > 0) await this.#deps.domains.vbds.gate.settle(this.#begin.domain.id);
       for (const file of this.#files) file.close();
       await this.#sums?.close();
     }

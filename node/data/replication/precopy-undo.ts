@@ -98,12 +98,17 @@ export class PrecopyUndo {
 
   /**
    * Opens the undo logs for the files that the migration writes to. Returns what has to be stored with their records:
-   * the VM's record, if a disk has grown. Undefined if the point is given up.
+   * the VM's record, if a disk has grown. Undefined if the point is given up. `replaced`: the disks whose files
+   * stay as they are, because the migration writes to new ones.
    */
-  async open(vbds: readonly VbdRecord[]): Promise<{ domain?: DomainRecord } | undefined> {
+  async open(
+    vbds: readonly VbdRecord[],
+    replaced: readonly string[],
+  ): Promise<{ domain?: DomainRecord } | undefined> {
     const { kept, paths } = this.#deps;
     const { known, files } = this.#replica;
-    const fileOf = (name: string): VbdRecord | undefined => files.find((file) => file.name === name);
+    const fileOf = (name: string): VbdRecord | undefined =>
+      replaced.includes(name) ? undefined : files.find((file) => file.name === name);
     if (vbds.some(({ name, path }) => (fileOf(name)?.path ?? path) !== path))
       await this.giveUp("a disk of the replica gets another file");
     if (!this.keepsPoint) return undefined;
@@ -117,7 +122,7 @@ export class PrecopyUndo {
       return undefined;
     }
     const sized = known.vbds.map((vbd) => {
-      const { sizeBytes } = vbds.find(({ name }) => name === vbd.name) ?? vbd;
+      const { sizeBytes } = vbds.find(({ name }) => name === vbd.name && !replaced.includes(name)) ?? vbd;
       return { ...vbd, sizeBytes };
     });
     return haveSameVbds(known, { vbds: sized }) ? {} : { domain: { ...known, vbds: sized } };

@@ -20,7 +20,7 @@ import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { SummedStore } from "../../../storage/sums/summed-store.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { BulkData } from "../attachment/bulk-data.ts";
-import { type CopyFile, openSummed } from "../attachment/copy-attachment.ts";
+import { openSummed, type WritableCopy } from "../attachment/copy-attachment.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import { type Blocks, partsOf, writeBlocks } from "../transfer/copy.ts";
 import { FlushBehind } from "../transfer/flush-behind.ts";
@@ -73,7 +73,7 @@ export class ReplicaWriter {
     return this.#disks.flatMap(({ undo }) => (undo === undefined ? [] : [undo.log.blocks]));
   }
 
-  open(files: readonly (CopyFile & { sums: SumFile })[]): void {
+  open(files: readonly (WritableCopy & { sums: SumFile })[]): void {
     for (const each of files) {
       const space = statSync(each.path).isFile() ? this.#spaceOf(each.path) : undefined;
       const file = openSummed(each, each.sums);

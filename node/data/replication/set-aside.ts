@@ -39,7 +39,13 @@ import { replaceFile } from "../../system/replace-file.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
 import { type CopyOptions, copyToFile } from "../attachment/copy-file.ts";
-import { SET_ASIDE_PREFIX, setAsideFolders, unlessDamaged } from "../domains/copies/undo-files.ts";
+import {
+  MANIFEST,
+  removeSetAside,
+  SET_ASIDE_PREFIX,
+  setAsideFolders,
+  unlessDamaged,
+} from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { partsOf } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
@@ -86,8 +92,6 @@ type Plan = {
   held: KeptPointsRecord;
   bytes: number;
 };
-
-export const MANIFEST = "points.json";
 
 export class SetAsidePoints {
   readonly #deps: SetAsideDeps;
@@ -258,7 +262,7 @@ export class SetAsidePoints {
     return this.#lock.run(domain, async () => {
       for (const { folder } of await this.shelves(domain)) {
         for (const pin of this.#pinsOf(folder)) await pin.end("the point was purged");
-        await removeFolder(folder);
+        await removeSetAside(this.#deps.domains.vbds.gate, domain, folder);
       }
     });
   }
@@ -269,7 +273,8 @@ export class SetAsidePoints {
     for (const domain of await this.#domains()) {
       await this.#lock.run(domain, async () => {
         for (const folder of await setAsideFolders(paths, domain))
-          if (!isPresent(join(folder, MANIFEST))) await removeFolder(folder);
+          if (!isPresent(join(folder, MANIFEST)))
+            await removeSetAside(this.#deps.domains.vbds.gate, domain, folder);
         for (const shelf of await this.shelves(domain))
           if (shelf.untilMs <= clock.wallMs()) await this.#removeUnread(shelf);
       });
@@ -376,8 +381,9 @@ export class SetAsidePoints {
   }
 
   /** Deletes the folder, unless a backup or a test boot reads it. */
-  async #removeUnread({ folder }: Shelf): Promise<void> {
-    if (this.#pinsOf(folder).length === 0) await removeFolder(folder);
+  async #removeUnread({ folder, domain }: Shelf): Promise<void> {
+    if (this.#pinsOf(folder).length === 0)
+      await removeSetAside(this.#deps.domains.vbds.gate, domain.id, folder);
   }
 
   #pinsOf(folder: string): Pin[] {
@@ -433,10 +439,4 @@ function bytesIn(paths: readonly string[]): number {
 
 async function bytesOfFolder(folder: string): Promise<number> {
   return bytesIn((await namesIn(folder)).map((name) => join(folder, name)));
-}
-
-async function removeFolder(folder: string): Promise<void> {
-  // Delete the list first, so that a crash cannot leave points that are listed and lack files.
-  await rm(join(folder, MANIFEST), { force: true });
-  await rm(folder, { recursive: true, force: true });
 }

@@ -63,7 +63,7 @@ export async function fetchLayers(
     // Skip a CD or a kernel that neither the source nor this host has. The plan has warned of it.
     const isLost = "file" in layer && !offered.includes(name) && !(await layers.store.find(layer));
     if (isLost) continue;
-    await storeLayer(deps, placed, read).catch((error: unknown) => {
+    await storeLayer(deps, { ...placed, restored: record.id }, read).catch((error: unknown) => {
       throw error instanceof WrongLayer
         ? new Error(
             `${name} in the backup is damaged: ${error.message}; replace it by the file of this name in another backup or on another host`,
@@ -157,10 +157,7 @@ async function fetchDisk(
 /** Returns undefined if the VM has no such disk, or its file is missing or damaged. */
 function openPresent({ present, format }: PlannedDisk, later: CloseLater): BlockStore | undefined {
   try {
-    return (
-      present &&
-      later(openCopy({ ...present, ...(format === "qcow2" && { isQcow2: true }) }, { readOnly: true }))
-    );
+    return present && later(openCopy({ ...present, ...(format === "qcow2" && { isQcow2: true }) }));
   } catch {
     return undefined;
   }

@@ -8,22 +8,24 @@
 
 import { statSync } from "node:fs";
 import { chmod, chown, mkdir, readFile, rename, rm } from "node:fs/promises";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { isPresent, namesIn } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { closing } from "../../system/closing.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
-import { openCopy } from "../attachment/copy-attachment.ts";
+import { openWritable } from "../attachment/copy-attachment.ts";
 import { readImage } from "../backup/image-blocks.ts";
 import { enlarge } from "../domains/changes/resize-vbd.ts";
+import type { Copy } from "../domains/disks/gate/own-copies.ts";
 import { identified } from "../domains/disks/vbd-identity.ts";
 import { differences } from "./differences.ts";
 import { removeReplaced, replacedFolder } from "./replaced-states.ts";
@@ -157,13 +159,16 @@ export class PendingRestores {
     const unused = moves.filter(({ staged }) => isPresent(staged) && !used.includes(staged));
     // If an error has left the note behind, the VM may have run or migrated since. Then its files stay where they are.
     const isUntouched = switching === undefined || unused.length === moves.length;
-    if (isUntouched) await removeReplaced(replacedFolder(paths, domain, stamp));
+    if (isUntouched) await removeReplaced(domains.vbds.gate, domain, replacedFolder(paths, domain, stamp));
     // Let libvirt start the VM again, unless an earlier restore of it is still unfinished.
     if (isUntouched && switching && record?.owner === self && !domains.unfinishedRestores.has(domain)) {
       const spec = domains.vbds.spec(record, await domains.vbds.vbdsOf(record));
       await domains.hypervisor(record.hypervisor).manager?.resting.stays(spec);
     }
-    for (const { staged } of unused) await rm(staged, { force: true });
+    await domains.vbds.gate.removeStates(
+      domain,
+      unused.map(({ staged }) => staged),
+    );
     if (isNew && record === undefined && (isUntouched || unused.length > 0)) {
       await rm(paths.domainFolder(domain), { recursive: true, force: true });
       await domains.layers.forget(domain);
@@ -178,7 +183,8 @@ export class PendingRestores {
       // If this is repeated after a purge, `to` is gone, and `from` is the restored disk.
       const isRestored = moves.some(({ staged, place }) => place === from && !isPresent(staged));
       if (isRestored || isPresent(to) || !isPresent(from)) continue;
-      await renameDurably(from, to).catch((error: unknown) =>
+      const name = moves.find(({ place }) => place === from)?.name ?? basename(from);
+      await this.#putAside({ domain: committed.id, name, path: from }, to).catch((error: unknown) =>
         notes.push(`the replaced disk stays in ${from}: ${messageOf(error)}`),
       );
     }
@@ -202,20 +208,29 @@ export class PendingRestores {
     return notes;
   }
 
+  async #putAside(disk: Copy, to: string): Promise<void> {
+    const { gate } = this.#deps.domains.vbds;
+    await gate.refuseUsed(disk);
+    if (!(await gate.rename(disk, to))) throw new Error("that path leads to other data by now");
+  }
+
   /** Moves a disk from its temporary file to its place. `former`: where the file from that place is now. */
   async #move(
     vbd: VbdRecord,
     { staged, path, place, isFixed }: Move,
     former: string | undefined,
   ): Promise<void> {
+    const { gate } = this.#deps.domains.vbds;
     if (vbd.path === staged && isPresent(staged)) {
-      if (isFixed) await copyInto(place, staged);
+      if (isFixed)
+        await gate.writing({ ...vbd, path: place }, (held) => copyInto(held, staged), { source: staged });
       else if (isPresent(place)) throw new Error("another file already has this path");
       else {
         if (former !== undefined && isPresent(former)) await copyPermissions(former, staged);
         await renameDurably(staged, place);
       }
     }
+    if (vbd.path === staged) await gate.accept([{ ...vbd, path }]);
     try {
       if (vbd.path === staged) await this.#deps.metadata.journal.commit({ vbds: [{ ...vbd, path }] });
     } catch (error) {
@@ -245,12 +260,12 @@ async function copyPermissions(from: string, to: string): Promise<void> {
   await chmod(to, mode & 0o777).catch(() => undefined);
 }
 
-/** Makes the device or file at `place` equal to `staged`, followed by zeroes. Writes only the blocks that differ. */
-function copyInto(place: string, staged: string): Promise<void> {
+/** Makes the device or file equal to `staged`, followed by zeroes. Writes only the blocks that differ. */
+function copyInto(held: WritableFile, staged: string): Promise<void> {
   return closing(async (later) => {
-    if (sizeOfPath(place) < sizeOfPath(staged)) enlarge(place, sizeOfPath(staged));
-    const sizeBytes = sizeOfPath(place);
-    const target = later(openCopy({ path: place, sizeBytes }));
+    if (sizeOfPath(held.link) < sizeOfPath(staged)) enlarge(held.link, sizeOfPath(staged));
+    const sizeBytes = sizeOfPath(held.link);
+    const target = later(openWritable({ path: held.path, held, sizeBytes }));
     for await (const { offset, contents } of differences(target, later(readImage(staged, sizeBytes))))
       for (const { from, to, isZero } of zeroParts(contents))
         await (isZero

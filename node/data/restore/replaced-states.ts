@@ -27,7 +27,8 @@ import type { LeftOver } from "../../ipc/data-side.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
 import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
 import { sumFilesOf } from "../backup/folder-files.ts";
-import { isOwnFile, type PurgeDeps } from "../domains/copies/purge.ts";
+import type { PurgeDeps } from "../domains/copies/purge.ts";
+import type { Gate } from "../domains/disks/gate/gate.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { meterAt } from "./fetch-disks.ts";
 import type { Plan, PlannedDisk } from "./restore-plan.ts";
@@ -72,7 +73,7 @@ export async function prepareReplaced(
     const from = disk?.place ?? vbd.path;
     if (disk?.isFixed) {
       await copyToFile(from, image, { mayClone: false, take: meterAt(image, reserves) });
-    } else if (disk === undefined && !(isOwnFile(deps, vbd) && statSync(from).isFile())) {
+    } else if (disk === undefined && !(deps.domains.vbds.gate.isOwn(vbd) && statSync(from).isFile())) {
       // The VM loses this disk. A device, or the user's own file, stays as it is.
       await symlink(from, image);
     } else if (dirname(from) === paths.domainFolder(id)) renames.push({ from, to: image });
@@ -170,13 +171,16 @@ export async function replacedStates({
   return found;
 }
 
-/** Deletes the VM's replaced states. The caller holds the VM's lock. */
-export async function removeReplacedStates(paths: HostPaths, domain: string): Promise<void> {
-  for (const folder of replacedFolders(paths, domain)) await removeReplaced(folder);
+/** Deletes the VM's replaced states. Returns those that stay, because they are in use. The caller holds the VM's lock. */
+export async function removeReplacedStates({ paths, domains }: PurgeDeps, domain: string): Promise<string[]> {
+  for (const folder of replacedFolders(paths, domain))
+    await removeReplaced(domains.vbds.gate, domain, folder);
+  return replacedFolders(paths, domain);
 }
 
-export async function removeReplaced(folder: string): Promise<void> {
-  for (const file of filesOfReplaced(folder)) await rm(file, { force: true });
+/** Keeps the whole state if a user has given one of its images to a VM. */
+export async function removeReplaced(gate: Gate, domain: string, folder: string): Promise<void> {
+  if (!(await gate.removeStates(domain, filesOfReplaced(folder)))) return;
   await rm(folder, { recursive: true, force: true });
   // Ignore the error: the VM has other replaced states.
   await rmdir(dirname(folder)).catch(() => undefined);

@@ -29,7 +29,6 @@ import type { PurgeDeps } from "../domains/copies/purge.ts";
 import { qcow2SizeOf } from "../domains/disks/qcow2-vbds.ts";
 import { rearrangedLog } from "../domains/disks/stored-log.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
-import { refuseOpenElsewhere } from "../domains/disks/vbd-users.ts";
 import { differences } from "./differences.ts";
 import { type PendingRestore, pendingOf } from "./pending-restores.ts";
 import { prepareReplaced, replacedFolder, sumReplaced } from "./replaced-states.ts";
@@ -92,6 +91,12 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
   const log = { domain: before.id, entries: await rearrangedLog(metadata, { before, after, formerNames }) };
   const sums = await domains.vbds.sums.carried(before.id, new Map(vbds.map((vbd) => [vbd.name, vbd])));
 
+  // The operator has asked to replace what these paths hold now. After a crash, they may hold something else.
+  const places = [
+    ...renames.map(({ from }) => from),
+    ...plan.disks.flatMap(({ isFixed, place }) => (isFixed ? place : [])),
+  ];
+  await domains.vbds.gate.accept(places.map((path) => ({ domain: before.id, name: "", path })));
   await note({
     ...pendingOf(plan),
     switching: { tokens: vbds.map(({ exportToken }) => exportToken), renames },
@@ -130,7 +135,7 @@ async function closedAsPlanned(
     JSON.stringify(all.map(({ name, path }) => [name, path]));
   if (record.generation !== plan.record.generation || places(vbds) !== places(plan.before!.vbds))
     throw new Error("the VM has migrated, or its disks have changed, during the restore");
-  for (const { path } of vbds) if (isPresent(path)) await refuseOpenElsewhere(path);
+  for (const vbd of vbds) await domains.vbds.gate.refuseUsed(vbd);
   return { record, vbds };
 }
 
@@ -167,9 +172,7 @@ async function changedBlocks(
 ): Promise<BlockBitmap | undefined> {
   const compare = closing(async (later) => {
     if ((await changeOf(old)) !== undefined) return undefined;
-    const present = later(
-      openCopy({ ...old, ...(format === "qcow2" && { isQcow2: true }) }, { readOnly: true }),
-    );
+    const present = later(openCopy({ ...old, ...(format === "qcow2" && { isQcow2: true }) }));
     const blocks = new BlockBitmap(blockCountOf(old.sizeBytes));
     const restored = later(readImage(staged, old.sizeBytes));
     await sumReplaced(replaced, old, async (take) => {

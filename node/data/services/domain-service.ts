@@ -4,7 +4,7 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import { untilAborted } from "../../../storage/turns.ts";
 import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { CpuOffer } from "../../hypervisors/hypervisor.ts";
+import type { CpuOffer, Hypervisor } from "../../hypervisors/hypervisor.ts";
 import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
 import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
 import { removeKeptBlocks, replacedBlocks } from "../check/kept-blocks.ts";
@@ -26,6 +26,7 @@ export type DomainServiceDeps = PurgeDeps & {
   migrations: Migrations;
   replication: Replication;
   points: IncomingPoints;
+  hypervisors: ReadonlyMap<string, Hypervisor>;
   qemuExecutable: string;
 };
 
@@ -87,7 +88,7 @@ export class DomainService implements DomainSide {
   async purge(id: string): Promise<readonly string[]> {
     const { domains, replication } = this.#deps;
     return domains.jobs.run(await this.#settled(id), "purge", () =>
-      replication.removing(id, async () => domains.purge(await this.#settled(id))),
+      replication.removing(id, async () => domains.purge(await this.#withPresentDisks(id))),
     );
   }
 
@@ -108,6 +109,16 @@ export class DomainService implements DomainSide {
     return record;
   }
 
+  /** Like `#settled`. A disk that libvirt has detached from a VM of this host is no longer that VM's to delete. */
+  async #withPresentDisks(id: string): Promise<DomainRecord> {
+    const { domains, self } = this.#deps;
+    const record = await this.#settled(id);
+    // Ignore the error: a VM whose disks cannot be taken over must still be removable, and the gate guards its files.
+    return record.owner === self
+      ? domains.disks.follow(record, { isHurried: true }).catch(() => record)
+      : record;
+  }
+
   async leftOver(): Promise<readonly LeftOver[]> {
     const { points } = this.#deps;
     return [
@@ -126,12 +137,12 @@ export class DomainService implements DomainSide {
   async removeLeftOver(id: string): Promise<readonly string[]> {
     const { domains, metadata } = this.#deps;
     return domains.jobs.run((await metadata.domains.get(id)) ?? { id }, "upkeep", async () => {
-      await removeReplacedStates(this.#deps.paths, id);
+      const states = await removeReplacedStates(this.#deps, id);
       await removeKeptBlocks(this.#deps, id);
       const left = await this.#deps.points.removeLeftOver(id);
       const files = await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id));
       await domains.layers.removeLeftOver(id);
-      return [...left, ...files.filter((path) => existsSync(path))];
+      return [...states, ...left, ...files.filter((path) => existsSync(path))];
     });
   }
 

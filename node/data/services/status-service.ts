@@ -77,6 +77,7 @@ export class StatusService implements StatusSide {
     const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
     const replaced = hasGuest ? await domains.disks.displacement(record, status) : undefined;
     const saveWarnings = [domains.saveWarnings.get(id) ?? [], replication.warnings(record)].flat();
+    const foreignPaths = domains.vbds.gate.foreignPaths(record);
     const isAsked = options.guest && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
     return {
@@ -84,6 +85,7 @@ export class StatusService implements StatusSide {
       ...(detail === undefined ? {} : { detail }),
       ...(isFull && { fullDisks }),
       ...(replaced && { replacedDisk: { says: replaced.message, remedy: replaced.remedy ?? "" } }),
+      ...(foreignPaths.length > 0 && { foreignPaths }),
       ...(guest === undefined ? {} : { guest }),
       ...(outgoing === undefined ? {} : { outgoing }),
       ...(incoming === undefined ? {} : { incoming }),

@@ -95,7 +95,7 @@ export async function stoppedDisks(
   const stores: BlockStore[] = [];
   const close = async (): Promise<void> => void (await Promise.all(stores.map((store) => store.close())));
   try {
-    for (const file of files) stores.push(openCopy(file, { readOnly: true }));
+    for (const file of files) stores.push(openCopy(file));
   } catch (error) {
     await close();
     throw error;

@@ -6,7 +6,7 @@
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { DomainFolder } from "../domain-folder.ts";
+import type { DomainFile, DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
@@ -17,6 +17,7 @@ export type ArrivalsDeps = {
   elsewhere: Elsewhere;
   definitions: Definitions;
   folderOf(id: string): DomainFolder;
+  disksOf(domain: string): Promise<readonly { name: string; path: string }[]>;
   log?: { warn(message: string, fields?: Record<string, unknown>): void } | undefined;
 };
 
@@ -47,7 +48,7 @@ export class Arrivals {
     const { elsewhere, folderOf } = this.#deps;
     await elsewhere.lacksBlocks(uuidOf(spec), pathsOf(spec));
     // From now on the VM is found like one that has been started here.
-    await folderOf(spec.id).write({ mode: "boot", spec });
+    await folderOf(spec.id).write(bootedFile(spec));
     void this.#finish(spec.id);
   }
 
@@ -91,7 +92,7 @@ export class Arrivals {
       await stay.turns.run(async () => {
         const spec = (await folderOf(id).domain())?.spec;
         if (spec === undefined || !elsewhere.isLacking(uuidOf(spec))) return;
-        if (!stay.isDefined) await definitions.give(spec, { isNew: true });
+        if (!stay.isDefined) await definitions.give(await this.#withPaths(spec), { isNew: true });
         stay.isDefined = true;
         if (stay.isWhole) await elsewhere.isHere(uuidOf(spec));
       });
@@ -102,6 +103,11 @@ export class Arrivals {
       stay.hasWarned = true;
       setTimeout(() => void this.#finish(id), AGAIN_MS).unref();
     }
+  }
+
+  async #withPaths(spec: DomainSpec): Promise<DomainSpec> {
+    const paths = new Map((await this.#deps.disksOf(spec.id)).map(({ name, path }) => [name, path]));
+    return { ...spec, vbds: spec.vbds.map((vbd) => ({ ...vbd, path: paths.get(vbd.name) ?? "" })) };
   }
 
   #stay(id: string): Stay {
@@ -118,6 +124,17 @@ export class Arrivals {
 
 function uuidOf({ config }: Pick<DomainSpec, "config">): string {
   return parseLibvirtConfig(config).uuid;
+}
+
+/**
+ * Returns the `domain.json` of a VM that is not arriving. It names no files: libvirt may change the VM's disks at any
+ * time, and only the VM's records follow that.
+ */
+export function bootedFile(spec: DomainSpec): DomainFile {
+  return {
+    mode: "boot",
+    spec: { ...spec, vbds: spec.vbds.map(({ path: _path, layers: _layers, ...vbd }) => vbd) },
+  };
 }
 
 export function pathsOf({ vbds }: Pick<DomainSpec, "vbds">): string[] {

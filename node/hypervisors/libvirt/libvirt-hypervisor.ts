@@ -3,7 +3,6 @@
  * and after that they are ordinary libvirt VMs. libvirt passes our commands on to QEMU (libvirt-monitor.ts).
  */
 
-import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import type { HostDifference } from "../../ipc/data-side.ts";
@@ -41,7 +40,7 @@ import { connectVbds } from "../qmp/libvirt-switch.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
 import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
-import { Arrivals, pathsOf } from "./arrivals.ts";
+import { Arrivals, bootedFile, pathsOf } from "./arrivals.ts";
 import { libvirtCommonCpu } from "./common-cpu.ts";
 import type { LibvirtConfig } from "./config.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
@@ -83,6 +82,8 @@ export type LibvirtHypervisorOptions = {
   stays: EarlierStays;
   /** The restore of each arriving VM, by UUID. libvirt takes no commands for the VM until that has ended. */
   arriving: Map<string, Promise<unknown>>;
+  /** Returns the VM's disks on this host, as its records have them now. */
+  disksOf(domain: string): Promise<readonly { name: string; path: string }[]>;
   /** Ends NBD mode: lets a VM use its disks directly, as soon as it needs no more blocks from its source. */
   endWindow(domain: string): Promise<void>;
   /** The folder under which the host's paths, such as libvirt's hook, are looked up; `/` except in tests. */
@@ -155,7 +156,13 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     this.#frozen = new FrozenGuests(deps);
     void this.#frozen.watchLeft();
     const { elsewhere } = deps;
-    this.#arrivals = new Arrivals({ elsewhere, definitions: this.#definitions, folderOf, log: deps.log });
+    this.#arrivals = new Arrivals({
+      elsewhere,
+      definitions: this.#definitions,
+      folderOf,
+      disksOf: deps.disksOf,
+      log: deps.log,
+    });
     const uuidOf = async (id: string): Promise<string> => this.uuidOf((await this.#specOf(id)).config);
     this.cpuCap = libvirtCpuCap({ ...deps, socketFolder: deps.host.socketFolder, uuidOf });
     this.measureMemory = (id) => measureMemory(id, { runDir: deps.runDir, clientOf: () => this.#client(id) });
@@ -232,7 +239,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async adopt(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = answered(await this.#ask(uuid));
-    await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
+    await this.#folder(spec.id).create(spec.id, bootedFile(spec));
     if (!isOff(state))
       await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
     this.#deps.log?.info("a VM of libvirt was taken over", { domain: spec.id, uuid });
@@ -259,7 +266,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async start(spec: DomainSpec): Promise<void> {
     const { uuid } = parseLibvirtConfig(spec.config);
     await this.#makeRoom(spec, uuid);
-    await this.#folder(spec.id).create(spec.id, { mode: "boot", spec });
+    await this.#folder(spec.id).create(spec.id, bootedFile(spec));
     this.#deps.arriving.delete(uuid);
     let isStarted = false;
     try {
@@ -459,23 +466,20 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await this.#deps.elsewhere.leaves(uuid, pathsOf(spec));
   }
 
-  async forget(id: string, twin?: { files: readonly string[] }): Promise<void> {
-    const folder = this.#folder(id);
-    const spec = (await folder.domain())?.spec;
-    if (spec === undefined) return;
-    for (const { name, path } of spec.vbds) {
-      if (path === this.arrivingFile(id, name) && !twin?.files.includes(path))
-        await rm(path, { force: true });
-    }
-    const { libvirt, elsewhere, states, stays } = this.#deps;
-    const { uuid } = parseLibvirtConfig(spec.config);
-    if (twin === undefined) {
+  async forget(id: string, { hasTwin }: { hasTwin: boolean }): Promise<void> {
+    const uuid = await this.#uuidOf(id);
+    if (uuid === undefined) return;
+    const { elsewhere, states, stays } = this.#deps;
+    if (!hasTwin) {
       if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
       await stays.forget(uuid);
       await elsewhere.isHere(uuid);
     }
-    await refreshPools(libvirt, spec);
-    await folder.remove();
+    await this.#folder(id).remove();
+  }
+
+  filesChanged(files: readonly { path: string }[]): Promise<void> {
+    return refreshPools(this.#deps.libvirt, { vbds: files });
   }
 
   #end(uuid: string): Promise<void> {
@@ -495,7 +499,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     if (state !== "running" && state !== "suspended") throw badState("migrate-out", state);
     const client = await this.#client(id);
     // Record now that the VM may leave. At the freeze, the guest would have to wait for this disk write.
-    const leaves = (): Promise<void> => elsewhere.leaves(uuid, pathsOf(spec));
+    const paths = (await this.#deps.disksOf(id)).map(({ path }) => path);
+    const leaves = (): Promise<void> => elsewhere.leaves(uuid, paths);
     await leaves();
     const stays = (): Promise<void> => elsewhere.isHere(uuid);
     try {

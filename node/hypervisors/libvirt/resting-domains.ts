@@ -5,6 +5,7 @@
 
 import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec, RestingDomains } from "../hypervisor.ts";
+import { bootedFile } from "./arrivals.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import type { Definitions } from "./definitions.ts";
 import type { Elsewhere } from "./elsewhere.ts";
@@ -25,8 +26,8 @@ export class LibvirtRestingDomains implements RestingDomains {
   async leaves(spec: DomainSpec): Promise<void> {
     const { elsewhere, folderOf } = this.#deps;
     const folder = folderOf(spec.id);
-    // `forget` needs the folder to find the files of a replica, also on a host that never ran the VM.
-    if ((await folder.domain()) === undefined) await folder.create(spec.id, { mode: "boot", spec });
+    // `forget` needs the folder to find what this host keeps under the VM's UUID, also on a host that never ran the VM.
+    if ((await folder.domain()) === undefined) await folder.create(spec.id, bootedFile(spec));
     const disks = spec.vbds.map(({ path = "" }) => path);
     await elsewhere.leaves(parseLibvirtConfig(spec.config).uuid, disks);
   }
@@ -47,7 +48,7 @@ export class LibvirtRestingDomains implements RestingDomains {
     const { elsewhere, definitions, folderOf } = this.#deps;
     await definitions.refuseOther(spec);
     // The adapter needs this folder to find the VM after libvirt has started it.
-    await folderOf(spec.id).create(spec.id, { mode: "boot", spec });
+    await folderOf(spec.id).create(spec.id, bootedFile(spec));
     await definitions.give(spec, { isNew: true });
     await elsewhere.isHere(parseLibvirtConfig(spec.config).uuid);
   }

@@ -21,14 +21,24 @@ export async function filesInUse(libvirt: Libvirt): Promise<FileUse[]> {
       ...snapshots.map((name) => libvirt.snapshotXml(uuid, name)),
     ]);
     // A snapshot names the files that were written when it was taken. They may be backing files by now.
-    const sources = texts.flatMap((xml, index) => (xml ? sourcesIn(parseXml(xml), index < 2) : []));
+    const sources = texts.flatMap((xml, index) => (xml ? sourcesOf(xml, index < 2) : []));
     return sources.map((source) => ({ ...source, uuid, vm }));
   });
   return (await Promise.all(uses)).flat();
 }
 
+/** XML that our parser refuses must not stop all replicas of this host. Every path in it counts then. */
+function sourcesOf(xml: string, isPresent: boolean): Source[] {
+  const tree = quietly(() => parseXml(xml));
+  if (tree !== undefined) return sourcesIn(tree, isPresent);
+  return [...xml.matchAll(/ (?:file|dev)='(\/[^']*)'/g)].map(([, path]) => ({
+    path: path!,
+    isWritten: isPresent,
+  }));
+}
+
 /** `isPresent`: the XML describes the VM as it is, and not as it was at a snapshot. */
-export function sourcesIn(element: XmlTree, isPresent: boolean): Source[] {
+function sourcesIn(element: XmlTree, isPresent: boolean): Source[] {
   if (element.name === "metadata") return [];
   const below = element.children.flatMap((child) => sourcesIn(child, isPresent));
   if (["kernel", "initrd"].includes(element.name)) return [{ path: element.text.trim(), isWritten: false }];

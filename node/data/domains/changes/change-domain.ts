@@ -172,9 +172,9 @@ async function changeMachine(
   });
   for (const vbd of removed) {
     const isOurs = vbd.path !== vbds.find((each) => each.name === vbd.name)?.path;
-    const isDeleted = machine.deletesFiles === true && isOurs;
+    const mayDelete = machine.deletesFiles === true && isOurs;
+    const isDeleted = mayDelete && (await domains.vbds.gate.removeStates(id, [vbd.path]));
     if (!isDeleted) (await domains.layers.release(record, [vbd], { isAll: false })).forEach(note);
-    if (isDeleted) await rm(vbd.path, { force: true });
     // Remove the folder only if nothing else is in it.
     if (isDeleted) await rmdir(dirname(vbd.path)).catch(() => undefined);
     note(

@@ -1,24 +1,26 @@
 /**
- * Chooses, creates and deletes the files and volumes that hold the copies of arriving disks. A raw disk gets a volume if
+ * Chooses the files and volumes that hold the copies of arriving disks. A raw disk gets a volume if
  * the host's settings name a store for that; every other disk gets a file.
  */
 
-import { rm } from "node:fs/promises";
 import type { DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
-import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
 import { isPresent } from "../../../../storage/files/missing.ts";
-import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
-import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
-import type { VolumeStore } from "../../../hypervisors/volume-stores.ts";
 import type { RoomNeed } from "../../../ipc/data-side.ts";
+import {
+  type Copy,
+  isInDataFolder,
+  isOwnVolume,
+  type Managed,
+  storeOf,
+  volumeNameOf,
+} from "../disks/gate/own-copies.ts";
+import { freePath } from "./kept-copies.ts";
 
-type Managed = Pick<Hypervisor, "manager" | "volumes">;
-type Host = { hypervisor: Managed; paths: Pick<HostPaths, "vbdFile"> };
+type Host = { hypervisor: Managed; paths: Pick<HostPaths, "vbdFile" | "vbds"> };
 type Domain = Pick<DomainDescription, "id" | "config">;
-type Copy = Pick<VbdRecord, "domain" | "name" | "path">;
 
 /** Returns where this host creates the file of an arriving disk. */
 export function newFileOf({ hypervisor, paths }: Host, domain: Domain, vbd: string): string {
@@ -38,35 +40,17 @@ export async function placeOf(
     const isLostDevice = /^\/dev\/(?!shm\/)/.test(known) && !isPresent(known);
     if (!isLostDevice || storeOf([hypervisor], { domain: domain.id, name, path: known })) return known;
   }
-  const file = newFileOf(host, domain, name);
+  const usual = newFileOf(host, domain, name);
+  // Take over no file without a record of it: another host may share the folder, or another VM may have the file.
+  const file = isInDataFolder(host.paths, usual) ? usual : freePath(usual, 1);
   const store = hypervisor.volumes;
   if (store === undefined || qcow2Names(domain).includes(name) || isPresent(file)) return file;
   const { unitBytes, names, obstacle } = await store.state();
   if (obstacle !== undefined) return file;
-  const volume = volumeNameOf(domain.id, name);
+  const volume = volumeNameOf({ domain: domain.id, name });
   // Use a file if the volume's size would be rounded up, which the guest would see. Also use one if the volume exists
   // already: it may hold a copy that was set aside.
   return sizeBytes % unitBytes === 0 && !names.includes(volume) ? store.pathOf(volume) : file;
-}
-
-/** True if the copy is a volume that Sojourn creates and deletes. */
-export function isOwnVolume(hypervisors: Iterable<Managed>, copy: Copy): boolean {
-  return storeOf(hypervisors, copy) !== undefined;
-}
-
-/** Creates a copy that reads as zeroes. Store its record first: a volume without a record is never used or deleted. */
-export async function createCopy(hypervisor: Managed, copy: Copy & { sizeBytes: number }): Promise<void> {
-  const { domain, name, path, sizeBytes } = copy;
-  const store = storeOf([hypervisor], copy);
-  if (store === undefined) await FileBlockStore.create(path, { sizeBytes }).close();
-  else await store.create(volumeNameOf(domain, name), sizeBytes);
-}
-
-/** Deletes a file or a volume that Sojourn has created. Idempotent. */
-export async function removeCopy(hypervisors: Iterable<Managed>, copy: Copy): Promise<void> {
-  const store = storeOf(hypervisors, copy);
-  if (store === undefined) await rm(copy.path, { force: true });
-  else await store.remove(volumeNameOf(copy.domain, copy.name));
 }
 
 /**
@@ -96,13 +80,4 @@ export async function refuseFullStore(
       freeBytes,
     });
   return { fileBytesMax, volumes: { pool: "space for volumes", bytes: neededBytes, spareBytes: freeBytes } };
-}
-
-function storeOf(hypervisors: Iterable<Managed>, { domain, name, path }: Copy): VolumeStore | undefined {
-  const stores = [...hypervisors].map(({ volumes }) => volumes);
-  return stores.find((store) => store?.pathOf(volumeNameOf(domain, name)) === path);
-}
-
-function volumeNameOf(domain: string, vbd: string): string {
-  return `sojourn-${domain}-${vbd}`;
 }

@@ -21,18 +21,19 @@ import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { Need, ReceptionRoom } from "../../transfer/reception-room.ts";
+import type { WithGate } from "../disks/gate/gate.ts";
 import { changeOf } from "../disks/vbd-identity.ts";
-import { refuseOpenElsewhere, refuseOtherDomains } from "../disks/vbd-users.ts";
 import { type ArrivingNetworksDeps, refuseNetworks } from "./arriving-networks.ts";
 import { placeOf, refuseFullStore } from "./arriving-places.ts";
 import { KEPT_MAX } from "./kept-copies.ts";
 import { disksOfOtherForm } from "./other-forms.ts";
 
-export type CopiesDeps = ArrivingNetworksDeps & {
-  metadata: Metadata;
-  paths: HostPaths;
-  room: Pick<ReceptionRoom, "refuse">;
-};
+export type CopiesDeps = ArrivingNetworksDeps &
+  WithGate & {
+    metadata: Metadata;
+    paths: HostPaths;
+    room: Pick<ReceptionRoom, "refuse">;
+  };
 
 /**
  * Which copy of each disk this host has. `need`: the space and memory that the VM takes here. `doubt`: why the source
@@ -97,14 +98,17 @@ export function ownedHere({ name, generation }: DomainRecord, hostName: string):
 
 /** Examines this host's files for the arriving VM without changing them. `known`: this host's record of the VM. */
 async function examineFiles(
-  { metadata, paths, self, hostName, control }: CopiesDeps,
+  { metadata, paths, self, hostName, control, domains }: CopiesDeps,
   { domain, generation, source, bytesNeeded, repairsEnds = false, hypervisor }: Arrival,
   { known, memoryBytes }: { known: DomainRecord | undefined; memoryBytes: number },
 ): Promise<ExaminedCopies> {
   const replica = await metadata.replicas.get(domain.id, self);
+  const { gate } = domains.vbds;
   const places: Place[] = [];
   for (const vbd of domain.vbds) {
-    const record = await metadata.vbds.get(domain.id, vbd.name);
+    const found = await metadata.vbds.get(domain.id, vbd.name);
+    // A path that leads to other data is forgotten before anything is written: see `forgetForeignPaths`.
+    const record = found && (await gate.examine(found)).foreign === undefined ? found : undefined;
     const path = await placeOf({ hypervisor, paths }, domain, { ...vbd, known: record?.path });
     places.push({ vbd, record, path });
   }
@@ -128,13 +132,13 @@ async function examineFiles(
     return { copies: places.map(() => ({ kind: "none" })), need, doubt };
   }
   const copies: CopyAtDestination[] = [];
-  const replaced = await disksOfOtherForm({ metadata, paths, hypervisor }, domain);
+  const replaced = await disksOfOtherForm({ metadata, paths, hypervisor, domains }, domain);
   for (const place of places) {
     if (replaced.includes(place.vbd)) {
       copies.push({ kind: "unknown", reason: "the disk has another format, base image or size now" });
       continue;
     }
-    if (place.record !== undefined) await refuseOtherDomains(metadata, [place.record]);
+    await gate.refuseUsed({ domain: domain.id, name: place.vbd.name, path: place.path });
     copies.push(await examineCopy(place, { domain, replica, hostName, repairsEnds }));
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);
@@ -233,10 +237,6 @@ async function examineCopy(
     vbd,
     hostName,
     knownBytes: record && (repairsEnds ? 0 : record.sizeBytes),
-  });
-  await refuseOpenElsewhere(path, {
-    vbd: `${domain.name}/${vbd.name} (${path} on ${hostName})`,
-    isNew: record === undefined,
   });
   if (record === undefined || replica === undefined) {
     return { kind: "unknown", reason: "this host has no record of what the file contains" };

@@ -5,10 +5,9 @@
 
 import { statSync } from "node:fs";
 import { basename } from "node:path";
-import { findOpenElsewhere, nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { FencedDisk } from "../../../../storage/metadata/migration-history.ts";
-import { removeCopy } from "./arriving-places.ts";
-import { isOwnFile, type PurgeDeps } from "./purge.ts";
+import type { PurgeDeps } from "./purge.ts";
 
 /** `isOwn`: Sojourn has created the file or volume. `name`: the disk's name, if the path has it. */
 type FoundDisk = FencedDisk & { name: string; isOwn: boolean };
@@ -34,7 +33,7 @@ export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDi
         .replace(/\.img(\.\d+)?$/, "");
       // Prefer the generation in the file's name: the history's is higher if the new owner has skipped some.
       const generation = Number(ASIDE_SUFFIX.exec(disk.path)?.[1] ?? disk.generation);
-      return { ...disk, name, generation, isOwn: isOwnFile(deps, { ...disk, name, path }) };
+      return { ...disk, name, generation, isOwn: deps.domains.vbds.gate.isOwn({ ...disk, name }) };
     });
 }
 
@@ -42,18 +41,10 @@ export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDi
 export async function removeFencedDisks(deps: PurgeDeps, id: string): Promise<string[]> {
   const left: string[] = [];
   for (const disk of await fencedDisks(deps, id)) {
-    const isBusy = disk.isOwn && (await isInUse(deps, disk.path));
-    if (disk.isOwn && !isBusy) await removeCopy(deps.hypervisors.values(), disk);
-    else left.push(disk.path);
-    if (!isBusy) await deps.metadata.history.forgetFencedDisk(disk);
+    // To rescue its data, a user may have mounted the disk, or given it to a libvirt VM.
+    const isDeleted = await deps.domains.vbds.gate.remove(disk, { isLeftOver: true });
+    if (!isDeleted) left.push(disk.path);
+    if (isDeleted || !disk.isOwn) await deps.metadata.history.forgetFencedDisk(disk);
   }
   return left;
-}
-
-/** To rescue its data, a user may have mounted the disk, or given it to a libvirt VM. */
-async function isInUse({ hypervisors }: PurgeDeps, path: string): Promise<boolean> {
-  let unused = [path];
-  for (const { manager } of hypervisors.values())
-    unused = (await manager?.overlays.unusedAmong(unused)) ?? unused;
-  return unused.length === 0 || (await findOpenElsewhere(path)).length > 0;
 }

@@ -6,10 +6,10 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { rm } from "node:fs/promises";
 import { isPresent } from "../../../../storage/files/missing.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { WithGate } from "../disks/gate/gate.ts";
 
 /**
  * At most this many old copies of one disk are kept. Without a limit, a source that proves nothing could fill the file
@@ -76,7 +76,7 @@ export async function forgetNotes(
  * the copies were set aside; undefined if the migration kept no copy. May be repeated after an interruption.
  */
 export async function restoreKept(
-  metadata: Pick<Metadata, "vbds" | "journal">,
+  { metadata, domains }: WithGate & { metadata: Pick<Metadata, "vbds" | "journal"> },
   { domain, migration }: { domain: string; migration: string },
 ): Promise<number | undefined> {
   const beside = (await metadata.vbds.list(domain)).filter(
@@ -85,7 +85,7 @@ export async function restoreKept(
   for (const { name, path, kept = [] } of beside) {
     const { before, path: former } = kept.at(-1)!;
     const rest = kept.slice(0, -1);
-    await rm(path, { force: true });
+    await domains.vbds.gate.remove({ domain, name, path });
     if (before === undefined) await metadata.vbds.remove(domain, name, { sync: true });
     else {
       const record = { domain, name, path: former, ...before, ...(rest.length > 0 && { kept: rest }) };

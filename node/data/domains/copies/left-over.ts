@@ -7,14 +7,12 @@
 import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { dirname } from "node:path";
-import { isMissing } from "../../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
-import { removeCopy } from "./arriving-places.ts";
 import { fencedDisks, removeFencedDisks } from "./fenced-disks.ts";
-import { isOwnFile, type PurgeDeps, removeDomain } from "./purge.ts";
+import { type PurgeDeps, removeDomain } from "./purge.ts";
 
 type LeftOverDeps = PurgeDeps & { self: string };
 
@@ -23,7 +21,7 @@ type LeftOverDeps = PurgeDeps & { self: string };
  */
 function isOwnCopy(deps: PurgeDeps, { domain, name }: VbdRecord, { path, before }: KeptCopy): boolean {
   const isRecorded = before !== undefined || dirname(path) === deps.paths.domainFolder(domain);
-  return isRecorded && isOwnFile(deps, { domain, name, path });
+  return isRecorded && deps.domains.vbds.gate.isOwn({ domain, name, path });
 }
 
 export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
@@ -33,7 +31,7 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
   for (const vbd of await metadata.vbds.list()) {
     const { domain, name, path, kept = [] } = vbd;
     if (arriving.has(domain)) continue;
-    const isOwn = isOwnFile(deps, vbd);
+    const isOwn = deps.domains.vbds.gate.isOwn(vbd);
     for (const copy of kept) {
       const { path: former, generation, reason } = copy;
       found.push({
@@ -73,8 +71,8 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
 }
 
 /**
- * Deletes what `leftOverOf` lists of the VM, except for files and devices that Sojourn did not create. Returns the
- * paths of those. The caller holds the VM's lock and `filesOf`.
+ * Deletes what `leftOverOf` lists of the VM, except for files and devices that Sojourn did not create, or that the
+ * gate keeps. Returns the paths of those. The caller holds the VM's lock and `filesOf`.
  */
 export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promise<string[]> {
   const { metadata } = deps;
@@ -83,9 +81,10 @@ export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promis
   const left = await removeFencedDisks(deps, domain);
   for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
     for (const copy of kept) {
-      const { path } = copy;
-      if (isOwnCopy(deps, vbd, copy)) await removeCopy(deps.hypervisors.values(), { ...vbd, path });
-      else if (!isMissing(path)) left.push(path);
+      const { path, before: { identity } = {} } = copy;
+      const file = { domain, name: vbd.name, path, ...(identity && { identity }) };
+      const options = { isLeftOver: true, isOwn: isOwnCopy(deps, vbd, copy) };
+      if (!(await deps.domains.vbds.gate.remove(file, options))) left.push(path);
     }
     if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
   }
@@ -101,12 +100,11 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
   const left: string[] = [];
   const copies = await metadata.vbds.list(id);
   const present = copies.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
-  for (const { name, path } of copies.filter((copy) => !present.includes(copy))) {
+  for (const copy of copies.filter((each) => !present.includes(each))) {
+    const { name, path } = copy;
     // If the user has deleted the file, a present disk may have got its path since.
     const isUnused = present.every((disk) => disk.path !== path);
-    if (isUnused && isOwnFile(deps, { domain: id, name, path }))
-      await removeCopy(deps.hypervisors.values(), { domain: id, name, path });
-    else if (isUnused && !isMissing(path)) left.push(path);
+    if (isUnused && !(await deps.domains.vbds.gate.remove(copy, { isLeftOver: true }))) left.push(path);
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
       await rm(log, { force: true });
     await metadata.vbds.remove(id, name, { sync: true });

@@ -11,7 +11,7 @@
 
 import { randomBytes } from "node:crypto";
 import { statSync } from "node:fs";
-import { open, rm } from "node:fs/promises";
+import { open } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { baseNameOf, diskLayersOf, formatOfLayerName, layerName } from "../../../../protocol/layers.ts";
 import type { DomainDescription, VbdDescription } from "../../../../protocol/messages.ts";
@@ -25,22 +25,24 @@ import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/recor
 import type { HostPaths } from "../../../config/host-paths.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
-import { createCopy, newFileOf, removeCopy } from "./arriving-places.ts";
+import type { WithGate } from "../disks/gate/gate.ts";
+import { newFileOf } from "./arriving-places.ts";
 import { freePath } from "./kept-copies.ts";
-import { isOwnFile } from "./purge.ts";
 
-type Host = { metadata: Metadata; paths: HostPaths; hypervisor: Hypervisor };
+export type OtherFormsHost = WithGate & { metadata: Metadata; paths: HostPaths; hypervisor: Hypervisor };
 
 /** Returns the disks of the arriving VM that cannot be written to the files that this host has for them. */
-export async function disksOfOtherForm(host: Host, domain: DomainDescription): Promise<VbdDescription[]> {
+export async function disksOfOtherForm(
+  host: OtherFormsHost,
+  domain: DomainDescription,
+): Promise<VbdDescription[]> {
   const { metadata, hypervisor } = host;
   const known = hypervisor.manager && (await metadata.domains.get(domain.id));
   if (known === undefined) return [];
   const copies = await metadata.vbds.list(domain.id);
   return domain.vbds.filter(({ name, sizeBytes }) => {
     const copy = copies.find((each) => each.name === name);
-    // A file may exist without a record, if a disk of this name was detached on this host.
-    if (copy === undefined) return isPresent(newFileOf(host, domain, name));
+    if (copy === undefined) return false;
     const isOther = known.vbds.some((vbd) => vbd.name === name)
       ? formOf(known, name) !== formOf(domain, name)
       : !isOurs(host, copy) || (qcow2Names(domain).includes(name) && isDevice(copy.path));
@@ -75,63 +77,72 @@ export async function fileAtDepth(
  * is. Throws DESTINATION_FULL.
  */
 export async function nextCopy(
-  host: Host & { room: Pick<ReceptionRoom, "demand"> },
+  host: OtherFormsHost & { room: Pick<ReceptionRoom, "demand"> },
   domain: DomainDescription,
   { name, sizeBytes }: VbdDescription,
 ): Promise<VbdRecord> {
-  const { metadata, hypervisor, room } = host;
+  const { metadata, room } = host;
+  const { gate } = host.domains.vbds;
   const { id } = domain;
+  const origin = formOf(domain, name);
   const begun = await metadata.vbds.get(id, `${name}~next`);
+  const isResumed = begun?.origin === origin && isPresent(begun.path) && sizeOfPath(begun.path) === sizeBytes;
+  if (begun !== undefined && !isResumed) await gate.remove(begun, { isLeftOver: true });
   const { kept } = (await metadata.vbds.get(id, name)) ?? {};
-  const path = begun?.path ?? freePath(newFileOf(host, domain, name), 1);
+  const path = isResumed ? begun.path : freePath(newFileOf(host, domain, name), 1);
   const file = { domain: id, path, sizeBytes, exportToken: randomBytes(16).toString("hex") };
   const next = { ...file, name, ...(kept && { kept }) };
-  const origin = formOf(domain, name);
-  if (begun?.origin === origin && isPresent(path) && sizeOfPath(path) === sizeBytes) return next;
-  await rm(path, { force: true });
+  if (isResumed) return next;
   const wanted = { disk: name, depth: diskLayersOf(domain, name).length, format: formatOf(domain, name) };
   const similar = await fileAtDepth(metadata, (await metadata.domains.get(id))!, wanted);
   const start = similar !== undefined && sizeOfPath(similar) <= sizeBytes ? similar : undefined;
   if (start !== undefined) await room.demand(occupiedBytes(start), { folder: dirname(path) });
   await metadata.vbds.put({ ...file, name: `${name}~next`, origin }, { sync: true });
-  await createCopy(hypervisor, next);
-  if (start !== undefined) await copyData(start, path);
+  await gate.create(next);
+  if (start !== undefined) await gate.writing(next, ({ link }) => copyData(start, link), { isRoutine: true });
   return next;
 }
 
 /**
  * Lets `commit` store the records that `nextCopy` has returned, together with `changes`. Then deletes the former copies.
- * A file of the user's stays, and `purge` lists it.
+ * A file of the user's stays, as does one that the gate keeps, and `purge` lists it.
  */
 export async function replaceCopies(
-  host: Host,
+  host: OtherFormsHost,
   next: readonly VbdRecord[],
   commit: (changes: { vbds: VbdRecord[]; vbdsRemoved: VbdRecord[] }) => Promise<void>,
 ): Promise<void> {
-  const { metadata, hypervisor } = host;
+  const { metadata } = host;
   const former: VbdRecord[] = [];
   for (const { domain, name, path } of next) {
     const copy = await metadata.vbds.get(domain, name);
     if (copy !== undefined && copy.path !== path) former.push(copy);
   }
-  await commit({
-    vbds: former.map(({ kept: _kept, ...copy }) => ({ ...copy, name: formerName(host, copy) })),
-    vbdsRemoved: next.map((copy) => ({ ...copy, name: `${copy.name}~next` })),
-  });
+  const vbdsRemoved = next.map((copy) => ({ ...copy, name: `${copy.name}~next` }));
+  await removeFormer(host, former, (vbds) => commit({ vbds, vbdsRemoved }));
+}
+
+/** Lets `commit` store records under which `purge` finds these copies, and then deletes those that it may. */
+export async function removeFormer(
+  host: OtherFormsHost,
+  former: readonly VbdRecord[],
+  commit: (vbds: VbdRecord[]) => Promise<void>,
+): Promise<void> {
+  const { metadata } = host;
+  await commit(former.map(({ kept: _kept, ...copy }) => ({ ...copy, name: formerName(host, copy) })));
   for (const copy of former.filter((each) => isOurs(host, each))) {
-    await removeCopy([hypervisor], copy);
+    if (!(await host.domains.vbds.gate.remove(copy, { isLeftOver: true, isOwn: true }))) continue;
     await metadata.vbds.remove(copy.domain, formerName(host, copy), { sync: true });
   }
 }
 
-function formerName(host: Host, copy: VbdRecord): string {
+function formerName(host: OtherFormsHost, copy: VbdRecord): string {
   return `${copy.name}~${isOurs(host, copy) ? "replaced" : "former"}`;
 }
 
 /** Whether Sojourn created the file. This includes a layer's file that a block commit has turned into the disk. */
-function isOurs({ hypervisor, ...host }: Host, copy: VbdRecord): boolean {
-  const hypervisors = new Map([[hypervisor.kind, hypervisor]]);
-  return isOwnFile({ ...host, hypervisors }, copy) || formatOfLayerName(basename(copy.path)) !== undefined;
+function isOurs({ domains }: OtherFormsHost, copy: VbdRecord): boolean {
+  return domains.vbds.gate.isOwn(copy) || formatOfLayerName(basename(copy.path)) !== undefined;
 }
 
 function isDevice(path: string): boolean {
@@ -142,7 +153,8 @@ function formatOf(domain: { config: string }, disk: string): string {
   return qcow2Names(domain).includes(disk) ? "qcow2" : "raw";
 }
 
-function formOf(domain: { config: string }, disk: string): string {
+/** Returns the name of the disk's base image, or else its format. */
+export function formOf(domain: { config: string }, disk: string): string {
   return baseNameOf(domain, disk) ?? formatOf(domain, disk);
 }
 

@@ -424,10 +424,10 @@ export class HostVbds {
     try {
       await this.#closeAttachment(record.id);
       const notePath = this.#deps.paths.guestFiles(record.id);
+      await this.gate.settle(record.id);
       // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
       // points.
-      await shortenClosed(await this.filesOf({ config: "", ...record }));
-      await this.gate.settle(record.id);
+      await shortenClosed(this.gate, await this.filesOf({ config: "", ...record }));
       const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identifiedAsHeld(vbd, held)));
       // A file that has replaced the noted one gets no identity, so it is compared later.
       for (const vbd of vbds)

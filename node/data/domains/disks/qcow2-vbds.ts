@@ -21,6 +21,7 @@ import {
 import { findOpenElsewhere } from "../../../../storage/files/file-identity.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { CopyFile } from "../../attachment/copy-attachment.ts";
+import type { Gate, StoredDisk } from "./gate/gate.ts";
 
 /**
  * Marks the VM's qcow2 images among `vbds`, and names their layers, so that `openCopy` can open them. Do not store the
@@ -106,10 +107,17 @@ export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact
 }
 
 /** Truncates closed qcow2 images to their real lengths, after a migration has extended them to their recorded sizes. */
-export async function shortenClosed(files: readonly CopyFile[]): Promise<void> {
-  for (const { path, sizeBytes, isQcow2 } of files) {
+export async function shortenClosed(gate: Gate, files: readonly (CopyFile & StoredDisk)[]): Promise<void> {
+  for (const file of files) {
+    const { path, sizeBytes, isQcow2 } = file;
     if (!isQcow2 || statSync(path, { throwIfNoEntry: false })?.size !== sizeBytes) continue;
     // Skip a file that another process has open: libvirt may have started the VM meanwhile.
-    if ((await findOpenElsewhere(path)).length === 0) shorten(path, sizeBytes);
+    if ((await findOpenElsewhere(path)).length > 0) continue;
+    await gate
+      .writing(file, async ({ link }) => shorten(link, sizeBytes), { isRoutine: true })
+      // An image that the gate refuses keeps its length, which does no harm.
+      .catch((error: unknown) => {
+        if (!(error instanceof NodeError)) throw error;
+      });
   }
 }

@@ -4,7 +4,7 @@
  */
 
 import { existsSync, lstatSync, statSync } from "node:fs";
-import { rm, rmdir } from "node:fs/promises";
+import { rmdir } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import {
@@ -33,6 +33,7 @@ import type { DataDeps } from "../../deps.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import { newFileOf } from "../copies/arriving-places.ts";
 import { isVbdName } from "../copies/copies.ts";
+import { LayerGate } from "../disks/gate/layer-gate.ts";
 import { identified } from "../disks/vbd-identity.ts";
 import { hasWholeSectors } from "../disks/vbd-size.ts";
 import { LayerNotes } from "./layer-notes.ts";
@@ -62,15 +63,17 @@ export class HostLayers {
   readonly #deps: HostLayersDeps;
   readonly #notes: LayerNotes;
   readonly #overlays: Overlays;
+  readonly #gate: LayerGate;
   /** The ids of the VMs whose layers are being received, once for each session. */
   readonly #arriving: string[] = [];
 
   constructor(deps: HostLayersDeps) {
     this.#deps = deps;
     this.#notes = new LayerNotes(deps.paths.dataDir, deps.log);
+    this.#gate = new LayerGate({ ...deps, ownersOf: (path) => this.#ownersOf(path) });
     this.store = new LayerStore(this.#notes, {
       room: deps.room,
-      isDisk: async (path) => (await deps.metadata.vbds.list()).some((vbd) => vbd.path === path),
+      gate: this.#gate,
       isForeign: (folder) =>
         [...deps.hypervisors.values()].some(
           ({ manager }) => manager !== undefined && dirname(manager.arrivingFile("", "")) === folder,
@@ -385,8 +388,7 @@ export class HostLayers {
     for (const path of await this.#unused(id, paths)) {
       await this.store.exclusive(path, async () => {
         // Another VM may have claimed the layer since.
-        if (!this.#isClaimed(path, id))
-          for (const file of [path, partOf(path)]) await rm(file, { force: true });
+        if (!this.#isClaimed(path, id)) await this.#gate.remove(path);
       });
     }
     // Remove the folder of a deleted VM if only layers were left in it. Ignore errors: it is missing or not empty.
@@ -412,6 +414,17 @@ export class HostLayers {
     for (const { manager } of this.#deps.hypervisors.values())
       unused = (await manager?.overlays.unusedAmong(unused)) ?? unused;
     return unnamedAmong(unused);
+  }
+
+  /** Returns the VMs of this host whose disks lie on the layer, also one that was released. */
+  async #ownersOf(path: string): Promise<{ id: string; name: string }[]> {
+    const { metadata, self, hypervisors } = this.#deps;
+    const owners = this.#notes.now.released.includes(path) ? [{ id: path, name: "a released VM" }] : [];
+    for (const record of await metadata.domains.list()) {
+      if (record.owner !== self || !hypervisors.has(record.hypervisor)) continue;
+      if ((await this.#placesOf(record)).some((placed) => placed.path === path)) owners.push(record);
+    }
+    return owners;
   }
 
   /** True if a VM other than `id` has claimed the layer, or a released VM uses it. */

@@ -3,17 +3,10 @@
  * QEMU, libvirt and `qemu-img` find it by its relative name. Folders share a layer by hard links.
  */
 
-import { existsSync, realpathSync, statSync } from "node:fs";
-import { link, mkdir, rm, symlink } from "node:fs/promises";
+import { existsSync, statSync } from "node:fs";
+import { mkdir } from "node:fs/promises";
 import { basename, dirname } from "node:path";
-import {
-  formatOfLayerName,
-  type Layer,
-  maskedHash,
-  type UsedLayer,
-  useOf,
-  withHashes,
-} from "../../../../protocol/layers.ts";
+import { type Layer, maskedHash, type UsedLayer, useOf, withHashes } from "../../../../protocol/layers.ts";
 import {
   identityOf,
   type LayerSource,
@@ -22,7 +15,6 @@ import {
   type ReadPace,
   sha256Of,
   storedSha256,
-  syncPath,
   WrongLayer,
 } from "../../../../storage/blocks/layer-file.ts";
 import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
@@ -32,17 +24,17 @@ import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import { KeyedLock } from "../../../../storage/turns.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
+import type { LayerGate, WrongFile } from "../disks/gate/layer-gate.ts";
 import type { LayerNotes, Notes } from "./layer-notes.ts";
 
-/** A layer, and where this host needs it. `below`: the name of the next layer in its disk's chain. */
-export type Placed = { layer: Layer; path: string; below?: string | undefined };
+/** A layer, and where this host needs it. `below`: the name of the next layer in its disk's chain. `restored`: see `WrongFile`. */
+export type Placed = { layer: Layer; path: string; below?: string | undefined; restored?: string };
 
 export type LayerStoreDeps = {
   room: Pick<ReceptionRoom, "demand"> | undefined;
   /** True for a folder that belongs to another program, such as libvirt. */
   isForeign(folder: string): boolean;
-  /** True if a VM uses the file as its disk, as after `virsh blockcommit` into a layer. */
-  isDisk?(path: string): Promise<boolean>;
+  gate: LayerGate;
 };
 
 export class LayerStore {
@@ -173,7 +165,7 @@ export class LayerStore {
 
   /**
    * Puts the layer in its place, from `source` or from any file of this host with its contents. Returns false if there is
-   * none. The caller holds `exclusive`. Throws DESTINATION_FULL, `WrongLayer`.
+   * none. The caller holds `exclusive`. A file with other contents stays until the layer is whole. Throws DESTINATION_FULL, `WrongLayer`, and the errors of `refuseReplacing`.
    */
   async put(placed: Placed, source?: LayerSource): Promise<boolean> {
     const { layer, path } = placed;
@@ -185,10 +177,8 @@ export class LayerStore {
     if (from.path === undefined) return false;
     if (source?.head === undefined) refuseOtherFiles({ ...placed, path: from.path });
     await this.#makeFolder(dirname(path));
-    await this.#refuseDisk(path);
-    // Remove any file at this path: its contents have changed. Other hard links to it stay.
-    await rm(path, { force: true });
-    if (source?.head === undefined && (await isLinked(from.path, path))) return this.has(placed);
+    if (source?.head === undefined && (await this.#deps.gate.link(from.path, this.#wrongFile(placed))))
+      return this.has(placed);
     await this.#deps.room?.demand(occupiedBytes(from.path), { folder: dirname(path) });
     await this.write(placed, async (writer) => {
       const pieces = piecesOf({ path: from.path!, head: source?.head }, { offset: writer.offset });
@@ -201,13 +191,15 @@ export class LayerStore {
    * Lets `fill` write the rest of the layer, checks it, and gives it its name. If `fill` throws, what it has written is
    * kept for the next call. The caller holds `exclusive`. Throws `WrongLayer`.
    */
-  async write({ layer, path, below }: Placed, fill: (writer: LayerWriter) => Promise<void>): Promise<void> {
-    await this.#refuseDisk(path);
+  async write(placed: Placed, fill: (writer: LayerWriter) => Promise<void>): Promise<void> {
+    const { layer, path, below } = placed;
+    await this.refuseReplacing(placed);
     let writer: LayerWriter | undefined;
     try {
       await this.#makeFolder(dirname(path));
       writer = await LayerWriter.open(path, layer);
       await fill(writer);
+      await this.#deps.gate.makeWay(this.#wrongFile(placed));
       await writer.finish(below);
     } catch (error) {
       throw error instanceof Error && "syscall" in error ? storageErrorOf(error, "write") : error;
@@ -217,11 +209,14 @@ export class LayerStore {
     await this.#remember(path, { sha256: layer.sha256, over: undefined });
   }
 
-  async #refuseDisk(path: string): Promise<void> {
-    if (!(await this.#deps.isDisk?.(path))) return;
-    const reason = "a base image needs this file name, but a block commit has made the file a VM's disk";
-    const remedy = "give that disk another file with `virsh blockcopy VM DISK FILE --transient-job --pivot`";
-    throw new NodeError("FILE_UNUSABLE", { path, reason, remedy });
+  /** See `LayerGate.refuseReplacing`. Call this for a file that does not have the layer's contents. */
+  refuseReplacing(placed: Placed): Promise<void> {
+    return this.#deps.gate.refuseReplacing(this.#wrongFile(placed));
+  }
+
+  #wrongFile({ layer, path, restored }: Placed): WrongFile {
+    // Nothing is committed into a CD or a kernel.
+    return { path, restored, isWritten: "disk" in layer && this.sha256BeforeDamage(path) === undefined };
   }
 
   /** Creates the layer's folder, unless it is libvirt's: guests could not access it, and it may just be unmounted. */
@@ -265,22 +260,4 @@ async function sha256Now(source: LayerSource): Promise<string> {
 function isSameFile(one: string, other: string): boolean {
   const [first, second] = [one, other].map((path) => statSync(path, { bigint: true, throwIfNoEntry: false }));
   return first !== undefined && first.dev === second?.dev && first.ino === second.ino;
-}
-
-/**
- * Gives the file a second name, and changes neither its mode nor its owner. Across file systems, only a user's file gets a
- * symbolic link: a layer in another folder may be deleted with its VMs. Returns false if the file has to be copied.
- */
-async function isLinked(from: string, to: string): Promise<boolean> {
-  // A deleted file cannot be linked, even if a guest still has it open.
-  if (statSync(from).nlink === 0) return false;
-  const real = realpathSync(from);
-  try {
-    await link(real, to);
-  } catch {
-    if (formatOfLayerName(basename(real)) !== undefined) return false;
-    await symlink(real, to);
-  }
-  await syncPath(dirname(to));
-  return true;
 }

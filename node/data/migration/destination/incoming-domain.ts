@@ -15,7 +15,7 @@ import { isPresent } from "../../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
-import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { sumsOf } from "../../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../../storage/sums/sum-file.ts";
 import { Turns } from "../../../../storage/turns.ts";
@@ -31,10 +31,15 @@ import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import { enlarge } from "../../domains/changes/resize-vbd.ts";
-import { createCopy, newFileOf, placeOf } from "../../domains/copies/arriving-places.ts";
+import { newFileOf, placeOf } from "../../domains/copies/arriving-places.ts";
+import { forgetForeignPaths } from "../../domains/copies/foreign-paths.ts";
+import {
+  beginOtherForms,
+  removeFormerCopies,
+  restoreFormerCopies,
+} from "../../domains/copies/former-copies.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/copies/kept-copies.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
-import { disksOfOtherForm, nextCopy, replaceCopies } from "../../domains/copies/other-forms.ts";
 import { setAsideFolders } from "../../domains/copies/undo-files.ts";
 import type { DiskSums } from "../../domains/disks/disk-sums.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks/qcow2-vbds.ts";
@@ -140,7 +145,10 @@ export class DomainReception {
     const hypervisor = domains.hypervisor(domain.hypervisor);
     this.#choices = choices;
     makeDomainFolder(paths, domain.id);
-    if (this.doubt === undefined) await this.#replaceOtherForms();
+    const { gate } = domains.vbds;
+    await forgetForeignPaths(this.#deps, domain.id);
+    const replaced =
+      this.doubt === undefined ? await beginOtherForms({ ...this.#deps, hypervisor }, domain) : [];
     const sums = await domains.vbds.sums.editCopy(domain.id);
     this.sums = sums;
     await this.undo?.begin(sums);
@@ -155,19 +163,22 @@ export class DomainReception {
         continue;
       }
       // The disk has grown since this copy was made. The source sends the new blocks too.
-      if (isPresent(path) && sizeOfPath(path) < sizeBytes) enlarge(path, sizeBytes);
+      if (isPresent(path) && sizeOfPath(path) < sizeBytes)
+        await gate.writing({ ...known, domain: domain.id, name, path }, async ({ link }) =>
+          enlarge(link, sizeBytes),
+        );
       const exportToken = known?.exportToken ?? randomBytes(16).toString("hex");
       const { origin, kept } = known ?? {};
       const facts = { ...(origin && { origin }), ...(kept && { kept }) };
       vbds.push({ domain: domain.id, name, path, sizeBytes, exportToken, ...facts });
     }
     // Checksums outlast a crash only with undo logs, which name the blocks that have changed.
-    const changes = (await this.undo?.open(vbds)) ?? { sums: await sums.atRest([]) };
+    const changes = (await this.undo?.open(vbds, replaced)) ?? { sums: await sums.atRest([]) };
     // Store no file identity yet: these files are half written, and after a crash must not be taken for a replica.
     await metadata.journal.commit({ vbds, ...changes });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
     const created = vbds.filter(({ path }) => !isPresent(path));
-    for (const vbd of created) await createCopy(hypervisor, vbd);
+    for (const vbd of created) await gate.create(vbd);
     this.#sumFiles = vbds.map((vbd) => sums.of(vbd, { isNew: created.includes(vbd) }));
     this.trusted = vbds
       .map(({ path }, vbd) => ({ vbd, path, sums: this.#sumFiles[vbd]! }))
@@ -179,7 +190,8 @@ export class DomainReception {
       vbds.map(({ path }) => path),
     );
     domains.vbds.noteFiles(this.#record(), vbds);
-    this.#copies = CopyAttachment.open(withFormats(domain, vbds), {
+    const held = await gate.open(vbds, { isRoutine: true });
+    this.#copies = CopyAttachment.overwriting(withFormats(domain, vbds), held, {
       sums: this.#sumFiles,
       arriving: (bytes) => this.#arriving(bytes),
       undo: this.undo,
@@ -193,24 +205,6 @@ export class DomainReception {
     await this.#deps.room.arrived(this.#incoming.migration, bytes).catch(async (error: unknown) => {
       if (!(await this.undo?.giveWay(error))) throw error;
     });
-  }
-
-  /** Creates new files for disks whose old copies no longer match in format, base image or size. */
-  async #replaceOtherForms(): Promise<void> {
-    const { metadata, domains } = this.#deps;
-    const { domain } = this.#incoming;
-    const host = { ...this.#deps, hypervisor: domains.hypervisor(domain.hypervisor) };
-    const replaced = await disksOfOtherForm(host, domain);
-    if (replaced.length > 0) await this.undo?.giveUp("a disk has another format, base image or size now");
-    for (const vbd of replaced) {
-      const next = await nextCopy(host, domain, vbd);
-      await replaceCopies(host, [next], ({ vbds, vbdsRemoved }) =>
-        metadata.journal.commit({ vbds: [next, ...vbds], vbdsRemoved }),
-      );
-    }
-    // Points that were set aside here may still need the former layers.
-    if (replaced.length > 0 && (await setAsideFolders(host.paths, domain.id)).length === 0)
-      await domains.layers.keepOnly(domain.id, [domain]);
   }
 
   async #reasonToKeep(reason: string): Promise<Keeping> {
@@ -255,7 +249,9 @@ export class DomainReception {
       await copies.close();
     }
     const about = { domain: domain.id, migration: this.#incoming.migration };
-    const keptSinceMs = await restoreKept(metadata, about);
+    await domains.vbds.gate.settle(domain.id);
+    const restored = await restoreFormerCopies(this.#deps, domain.id);
+    const keptSinceMs = await restoreKept(this.#deps, about);
     const isFirstVisit = (await metadata.domains.get(domain.id)) === undefined;
     if (keptSinceMs !== undefined || isFirstVisit) {
       await forgetNotes(metadata, { domain: domain.id, self, sinceMs: keptSinceMs ?? 0 });
@@ -270,6 +266,10 @@ export class DomainReception {
     const replica = await metadata.replicas.get(domain.id, self);
     if (replica === undefined) return;
     const updatedAt = clock.wallMs();
+    if (await this.#isAsBefore(restored, replica)) {
+      const { dirtySince: _dirtySince, reason: _reason, ...label } = replica;
+      return metadata.journal.commit({ replicas: [{ ...label, updatedAt, state: "whole" }] });
+    }
     const isReplica =
       copies !== undefined &&
       this.#copies?.displaced === undefined &&
@@ -279,7 +279,8 @@ export class DomainReception {
       this.#choices.length > 0 &&
       this.#choices.every(({ rung }) => rung === "bitmaps");
     if (!isReplica) {
-      await shortenClosed(withFormats(domain, await metadata.vbds.list(domain.id)));
+      const written = (await metadata.vbds.list(domain.id)).filter(({ name }) => !restored.includes(name));
+      await shortenClosed(domains.vbds.gate, withFormats(domain, written));
       await metadata.journal.commit({
         replicas: [
           { ...replica, updatedAt, state: "unknown", reason: "a migration to this host was cut short" },
@@ -296,6 +297,17 @@ export class DomainReception {
       sums: await this.sums?.atRest(vbds),
       replicas: [{ ...label, updatedAt, state: "whole", ...(isMixed && { dirtySince }) }],
     });
+  }
+
+  /** Whether the migration has left a complete old copy alone, because each of its disks had got another file. */
+  async #isAsBefore(restored: readonly string[], label: ReplicaRecord): Promise<boolean> {
+    const { metadata, domains } = this.#deps;
+    const known = restored.length > 0 ? await metadata.domains.get(label.domain) : undefined;
+    // A copy that gets recovery points is not the end of a generation. An older `dirtySince` is an earlier attempt's.
+    if (known === undefined || (await metadata.points.get(known.id)) !== undefined) return false;
+    if (label.generation === 0 || label.dirtySince !== label.updatedAt) return false;
+    const vbds = await domains.vbds.vbdsOf(known);
+    return vbds.every(({ name, identity }) => restored.includes(name) && identity !== undefined);
   }
 
   async prepareMemory(): Promise<IncomingMemory> {
@@ -551,6 +563,18 @@ export class DomainReception {
     await this.#sealSums();
     for (const { name } of domain.vbds) await rm(paths.presenceLog(domain.id, name), { force: true });
     await domains.hypervisor(domain.hypervisor).manager?.hasAllBlocks(domain);
+    await this.#removeFormerCopies().catch((error: unknown) =>
+      this.#deps.log.warn("a VM's former disks could not be deleted", { domain: domain.id, error }),
+    );
+  }
+
+  async #removeFormerCopies(): Promise<void> {
+    const { paths, domains } = this.#deps;
+    const { domain } = this.#incoming;
+    const host = { ...this.#deps, hypervisor: domains.hypervisor(domain.hypervisor) };
+    // Points that were set aside here may still need the former layers.
+    if ((await removeFormerCopies(host, domain.id)) && (await setAsideFolders(paths, domain.id)).length === 0)
+      await domains.layers.keepOnly(domain.id, [domain]);
   }
 
   async #vbds(): Promise<VbdRecord[]> {

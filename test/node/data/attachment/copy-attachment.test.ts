@@ -3,7 +3,7 @@ import { mkdtempSync, readFileSync, rmSync, statfsSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, afterEach, describe, expect, test, vi } from "vitest";
-import { CopyAttachment } from "../../../../node/data/attachment/copy-attachment.ts";
+import { CopyAttachment, openUngated } from "../../../../node/data/attachment/copy-attachment.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
 import { linuxCalls } from "../../../../storage/files/linux.ts";
@@ -53,7 +53,7 @@ describe.skipIf(!canDrop)("the page cache (needs fincore, and its files on a dis
   test("bulk data leaves the cache when it is on disk; blocks that the guest writes meanwhile stay", async () => {
     const copy = new ArrivingCopy("bulk");
     await copy.create();
-    const copies = CopyAttachment.open([{ path: copy.path, sizeBytes: SIZE_BYTES }]);
+    const copies = CopyAttachment.of([openUngated({ path: copy.path, sizeBytes: SIZE_BYTES })]);
     // Short runs with zero blocks between them, as in a disk with files. The guest writes one of the blocks again.
     for (let run = 0; run < 64; run++) await copy.arrive(copies, run * 48, 32);
     await copy.arrive(copies, 10, 1);
@@ -72,7 +72,7 @@ describe.skipIf(!canDrop)("the page cache (needs fincore, and its files on a dis
   test("copies that are closed during a flush drop nothing, because their file may be another one by then", async () => {
     const copy = new ArrivingCopy("closing");
     await copy.create();
-    const copies = CopyAttachment.open([{ path: copy.path, sizeBytes: SIZE_BYTES }]);
+    const copies = CopyAttachment.of([openUngated({ path: copy.path, sizeBytes: SIZE_BYTES })]);
     await copy.arrive(copies, 0, MIB_BLOCKS);
     const drops = vi.spyOn(linuxCalls()!, "dropCachedLater");
     await Promise.all([copies.flush(), copies.close()]);
@@ -88,7 +88,7 @@ test("blocks arrive and are flushed on a system without these system calls", asy
   Object.defineProperty(process, "platform", { ...platform, value: "other" });
   try {
     const fresh = await import("../../../../node/data/attachment/copy-attachment.ts");
-    const copies = fresh.CopyAttachment.open([{ path: copy.path, sizeBytes: SIZE_BYTES }]);
+    const copies = fresh.CopyAttachment.of([fresh.openUngated({ path: copy.path, sizeBytes: SIZE_BYTES })]);
     await copy.arrive(copies, 0, MIB_BLOCKS);
     await copies.flush();
     await copies.close();

@@ -29,7 +29,8 @@ test("the data process opens a disk without its sums only for a listed reason", 
   const opening = sources()
     .filter(
       ({ path, text }) =>
-        path.startsWith("node/data/") && /(?:openCopy|(?:CopyAttachment|Store)\.open)\(/.test(text),
+        path.startsWith("node/data/") &&
+        /(?:open(?:Copy|Writable|Ungated)|(?:CopyAttachment|Store)\.(?:open|overwriting))\(/.test(text),
     )
     .map(({ path }) => path);
   expect(opening).toContain("node/data/replication/point-pins.ts");

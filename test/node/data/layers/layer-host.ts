@@ -29,6 +29,7 @@ import { withLayers } from "../../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
 import type { MemoryHub, MemoryNetwork } from "../../network/memory-network.ts";
+import { withGate } from "../domains/disks/gate/lone-gate.ts";
 
 export function qemuImg(...words: string[]): string {
   return execFileSync("qemu-img", words, { encoding: "utf8" });
@@ -82,6 +83,7 @@ export class LayerHost {
   /** Lets the host receive layers. Without this, it is like one of an earlier version. */
   serve(): Promise<void> {
     const domains = {
+      ...withGate(this.#deps).domains,
       layers: this.layers,
       hypervisorFor: ({ hypervisor }: { hypervisor: string }) => this.#hypervisors.get(hypervisor)!,
     };

@@ -17,6 +17,7 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { LayerGate } from "../../../../node/data/domains/disks/gate/layer-gate.ts";
 import { LayerNotes } from "../../../../node/data/domains/layers/layer-notes.ts";
 import { LayerStore } from "../../../../node/data/domains/layers/layer-store.ts";
 import {
@@ -37,6 +38,7 @@ import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
 import { type MemoryConnection, MemoryHub } from "../../network/memory-network.ts";
+import { withGate } from "../domains/disks/gate/lone-gate.ts";
 import { LayerHost, layersAt, qemuImg, recordOf, sha256Of } from "./layer-host.ts";
 
 const MIB = 1 << 20;
@@ -144,7 +146,15 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
     const [layer] = layersOf(await alpha.takeOver(overlay("top.qcow2")));
     const unmounted = join(folder, "unmounted");
     const notes = new LayerNotes(alpha.paths.dataDir, NO_LOG);
-    const store = new LayerStore(notes, { room: undefined, isForeign: (path) => path === unmounted });
+    const { paths, metadata } = alpha;
+    const gate = new LayerGate({
+      paths,
+      metadata,
+      hypervisors: new Map(),
+      log: NO_LOG,
+      ownersOf: async () => [],
+    });
+    const store = new LayerStore(notes, { gate, room: undefined, isForeign: (path) => path === unmounted });
     const placed = { layer: layer!, path: join(unmounted, layerName(layer!)) };
     await expect(store.put(placed)).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
     await expect(store.write(placed, async () => undefined)).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
@@ -196,13 +206,13 @@ describe.skipIf(!isInstalled("qemu-img"))("the state that a restore replaces", (
     const { paths, metadata } = alpha;
     const vbds = await metadata.vbds.list(record.id);
     const plan = { stamp: "now", disks: [{ present: vbds[0], place: top, isFixed: false }] };
-    const deps = { paths, metadata, hypervisors: new Map() };
+    const deps = withGate({ paths, metadata, self: "alpha" });
     for (const { from, to } of await prepareReplaced(deps, { plan, record, vbds, reserves: [], atMs: 0 }))
       renameSync(from, to);
     const [state] = await replacedStates({ paths, metadata, self: "alpha" });
     qemuImg("compare", "-f", "qcow2", "-F", "raw", join(state!.path, "root.qcow2"), base);
     expect(state!.bytes).toBeLessThan(MIB);
-    await removeReplaced(state!.path);
+    await removeReplaced(deps.domains.vbds.gate, record.id, state!.path);
     expect(layersAt(images)).toHaveLength(2);
   });
 });

@@ -14,12 +14,19 @@ import { systemClock } from "../../../../node/system/clock.ts";
 import type { DomainRecord, HistoryRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { withGate } from "../domains/disks/gate/lone-gate.ts";
 
 let folder: string;
 beforeEach(async () => {
   folder = await mkdtemp(join(tmpdir(), "sj-aside-"));
 });
 afterEach(() => rm(folder, { recursive: true, force: true }));
+
+function domainsWith(metadata: MemoryMetadata, vbd: VbdRecord): HostDomains {
+  const { gate } = withGate({ self: "A", metadata, paths: { ...hostPaths(folder), vbds: folder } }).domains
+    .vbds;
+  return { hypervisor: () => ({}), vbds: { gate, vbdsOf: async () => [vbd] } } as unknown as HostDomains;
+}
 
 test("a domain that is given up loses its unfinished migrations in the same commit", async () => {
   const metadata = new MemoryMetadata();
@@ -52,7 +59,7 @@ test("a domain that is given up loses its unfinished migrations in the same comm
     paths: hostPaths(folder),
     clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal: once }) as MemoryMetadata,
-    domains: { hypervisor: () => ({}), vbds: { vbdsOf: async () => [vbd] } } as unknown as HostDomains,
+    domains: domainsWith(metadata, vbd),
   };
   const history = { migration: "fenced-3", domain: "d", from: "A", to: "B", generation: 2 };
   await setAside(parts, known, {
@@ -75,7 +82,7 @@ test("after a crash between moving a domain's files and writing its records, the
     paths: hostPaths(folder),
     clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal }) as MemoryMetadata,
-    domains: { hypervisor: () => ({}), vbds: { vbdsOf: async () => [vbd] } } as unknown as HostDomains,
+    domains: domainsWith(metadata, vbd),
   });
   const facts = { migration: "fenced-3", domain: "d", from: "A", to: "B", generation: 2, outcome: "fenced" };
   const changes = {

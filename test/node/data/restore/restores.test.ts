@@ -24,7 +24,6 @@ beforeEach(async () => {
   hosts.alpha.onChange = (domain) => void replication.changed(domain);
   restores = new Restores({
     ...parts,
-    hypervisors: new Map(),
     points: hosts.points,
   });
 });
@@ -108,7 +107,7 @@ test("the VM has its restored disk although the disk's new name cannot be stored
 
 test("a restore that is finished only after a purge leaves the restored disk in its place", async () => {
   await changeAfterPoint();
-  const { metadata, paths, parts } = hosts.alpha;
+  const { metadata, parts } = hosts.alpha;
   const path = join(hosts.folder, "images", "root.raw");
   mkdirSync(join(hosts.folder, "images"));
   await hosts.alpha.domains.vbds.close(ID);
@@ -117,7 +116,7 @@ test("a restore that is finished only after a purge leaves the restored disk in 
   // The first two writes store the names of the two disks.
   failJournal(3);
   await restore("3.1");
-  await removeReplacedStates(paths, ID);
+  await removeReplacedStates(parts, ID);
   await new PendingRestores(parts).settleAll();
   expect(await rootPath()).toBe(path);
   expect(existsSync(path) && readFileSync(path)[0]).toBe(1);

@@ -105,6 +105,7 @@ function adapter(side: string, listen: NbdVbds["listen"], client: Libvirt): Hear
   const dataDir = join(folder, side);
   const hypervisor = new Heard({
     libvirt: client,
+    disksOf: async () => [{ name: "vda", path: DISK }],
     runDir: join(dataDir, "run"),
     host: { socketFolder: "", imageFolder: "" },
     qmp: new LibvirtConnections(client),

@@ -401,7 +401,8 @@ describe("a domain that runs here before its last blocks have arrived", () => {
     const elsewhere = new Elsewhere(there.root);
     const folderOf = (id: string): DomainFolder => new DomainFolder({ runDir: there.root, id });
     mkdirSync(folderOf(spec.id).path);
-    const arrivals = new Arrivals({ elsewhere, definitions: definitionsOf(there), folderOf });
+    const disksOf = async () => spec.vbds.map(({ name, path = "" }) => ({ name, path }));
+    const arrivals = new Arrivals({ elsewhere, definitions: definitionsOf(there), folderOf, disksOf });
     const arrived = { ...spec, config: await survey() };
     there.disconnectAt("define");
     await arrivals.owns(arrived);

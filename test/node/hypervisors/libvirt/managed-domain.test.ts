@@ -1,6 +1,17 @@
 /** Tests how a host starts, stops, guards and removes a domain of libvirt, on libvirt's recorded answers. */
 
-import { existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  utimesSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
@@ -9,6 +20,12 @@ import { type HostPaths, hostPaths } from "../../../../node/config/host-paths.ts
 import { disown } from "../../../../node/control/recovery/repair.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
 import { releaseDomain } from "../../../../node/data/domains/changes/release.ts";
+import { placeOf } from "../../../../node/data/domains/copies/arriving-places.ts";
+import {
+  beginOtherForms,
+  removeFormerCopies,
+  restoreFormerCopies,
+} from "../../../../node/data/domains/copies/former-copies.ts";
 import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/copies/left-over.ts";
 import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
@@ -28,6 +45,7 @@ import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts"
 import { writeMark } from "../../../../node/hypervisors/marks.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { layerName } from "../../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { removeFuse } from "../../../../testnet/restarts/fuses.ts";
@@ -93,6 +111,7 @@ beforeEach(async () => {
     root,
     stays: host.stays,
     arriving: new Map(),
+    disksOf: (id) => metadata.vbds.list(id),
     endWindow: async () => {},
   });
   domains = new HostDomains({
@@ -111,6 +130,7 @@ beforeEach(async () => {
   folder = new DomainFolder({ runDir: paths.runDir, id: ID });
   await folder.create(ID, { mode: "boot", spec });
   host.put("answers/asked", "");
+  host.put("answers/list", "");
   says("shut off (unknown)");
 });
 
@@ -372,6 +392,80 @@ test("the file of a first migration that was cancelled can be removed", async ()
   await putDisk(disk);
   expect((await leftOverOf(deps())).map(({ path, stays }) => [path, stays])).toEqual([[disk, undefined]]);
   expect(await removeLeftOver(deps(), ID)).toEqual([]);
+  expect(existsSync(disk)).toBe(false);
+});
+
+/** Lets libvirt list the VM db, whose disk is the file that `putDisk` has named last. */
+function listOtherVm(): void {
+  host.put("answers/list", "0ed92377-289d-4640-813c-98c76c2096a4 db");
+}
+
+test.each<[string, () => unknown]>([
+  ["another VM of libvirt has it", listOtherVm],
+  [
+    "another VM of libvirt has it under another name",
+    () => {
+      symlinkSync(disk, `${disk}.link`);
+      host.change("dumpxml--inactive", (xml) => xml.replace(disk, `${disk}.link`));
+      listOtherVm();
+    },
+  ],
+  ["libvirt does not answer", () => host.disconnectAt("list")],
+  ["another host has put its own file there", () => renameSync(host.put("images/new", "theirs"), disk)],
+  ["another host's guest has written to it", () => utimesSync(disk, 1, 1)],
+])("the image of an old copy is not deleted if %s", async (_, meddle) => {
+  const old = { ...record, generation: 4, owner: "B", state: "away" } as const;
+  const vbds = await domains.vbds.identify(record);
+  await domains.vbds.gate.accept(vbds);
+  await metadata.journal.commit({ domain: old, vbds });
+  meddle();
+  expect(await domains.purge(old)).toEqual([disk]);
+});
+
+test("a host takes over no file in the image folder without a record of it", async () => {
+  const place = () => placeOf({ hypervisor, paths }, record, { ...VBD, known: undefined });
+  expect(await place()).toBe(`${disk}.1`);
+  const copy = { domain: ID, ...VBD, path: await place() };
+  await domains.vbds.gate.expect(copy);
+  writeFileSync(copy.path, "another host was faster");
+  await expect(domains.vbds.gate.open([copy])).rejects.toMatchObject({ code: "FILE_UNUSABLE" });
+});
+
+test("a layer that has become the disk of a VM of libvirt is not replaced", async () => {
+  const layer = { disk: "vda", sha256: "a".repeat(64), sizeBytes: 1, format: "raw" } as const;
+  const path = host.put(`images/${layerName(layer)}`, "committed");
+  host.change("dumpxml--inactive", (xml) => xml.replace(disk, path));
+  listOtherVm();
+  await expect(domains.layers.store.write({ layer, path }, async () => undefined)).rejects.toThrow(
+    "block commit",
+  );
+  expect(readFileSync(path, "utf8")).toBe("committed");
+});
+
+test("the adapter's folder names no disk of a VM that was taken over", async () => {
+  const { id } = await takeOver();
+  expect(
+    JSON.stringify((await new DomainFolder({ runDir: paths.runDir, id }).domain())!.spec.vbds),
+  ).not.toContain(disk);
+});
+
+/** Lets a migration begin that brings the VM's disk as a qcow2 image. Returns the new file. */
+async function beginOtherForm(): Promise<string> {
+  await metadata.journal.commit({ domain: { ...record, generation: 4, owner: "B", state: "away" } });
+  const room = { demand: async () => undefined };
+  const arriving = { ...record, config: JSON.stringify({ uuid: UUID, qcow2: ["vda"] }) };
+  expect(await beginOtherForms({ ...deps(), hypervisor, room }, arriving)).toEqual(["vda"]);
+  return (await metadata.vbds.get(ID, "vda"))!.path;
+}
+
+test("a copy of another form is the replica again after a failed migration, and goes only after a whole one", async () => {
+  const before = await metadata.vbds.get(ID, "vda");
+  const next = await beginOtherForm();
+  expect(await restoreFormerCopies(deps(), ID)).toEqual(["vda"]);
+  expect([await metadata.vbds.get(ID, "vda"), existsSync(disk)]).toEqual([before, true]);
+  expect(await beginOtherForm()).toBe(next);
+  await removeFormerCopies({ ...deps(), hypervisor }, ID);
+  expect((await metadata.vbds.list(ID)).map(({ path }) => path)).toEqual([next]);
   expect(existsSync(disk)).toBe(false);
 });
 

@@ -104,6 +104,7 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       states: new FirmwareStates(folder, root),
       stays: new EarlierStays(folder),
       arriving: new Map(),
+      disksOf: async () => spec.vbds.map(({ name, path = "" }) => ({ name, path })),
       onResume: (id) => resumed.push(id),
       endWindow: async () => undefined,
     });

@@ -4,9 +4,10 @@
  */
 
 import { mkdir, rm } from "node:fs/promises";
-import { join } from "node:path";
+import { dirname } from "node:path";
 import { z } from "zod";
 import { errnoOf, storageErrorOf } from "../../../../../storage/errors.ts";
+import type { HostPaths } from "../../../../config/host-paths.ts";
 import { JsonFile } from "../../../../system/json-file.ts";
 import type { Log } from "../../../../system/log.ts";
 
@@ -28,19 +29,18 @@ export type FileNote = z.infer<typeof FileNote>;
 
 /** A path that was found to lead to other data. `forgottenAtMs`: since then, the disk's record names another path. */
 const LostPath = z.object({ disk: z.string(), reason: z.string(), forgottenAtMs: z.number().optional() });
-export type LostPath = z.infer<typeof LostPath>;
 
 /** Both are keyed by path. */
 const Notes = z.object({ files: z.record(z.string(), FileNote), lost: z.record(z.string(), LostPath) });
 type Notes = z.infer<typeof Notes>;
 
 export class FileNotes {
-  readonly #folder: string;
+  readonly #pathOf: HostPaths["fileNotes"];
   readonly #log: Pick<Log, "warn">;
   readonly #files = new Map<string, JsonFile<Notes>>();
 
-  constructor(dataDir: string, log: Pick<Log, "warn">) {
-    this.#folder = join(dataDir, "file-notes");
+  constructor({ fileNotes }: Pick<HostPaths, "fileNotes">, log: Pick<Log, "warn">) {
+    this.#pathOf = fileNotes;
     this.#log = log;
   }
 
@@ -52,7 +52,7 @@ export class FileNotes {
   /** Lets `edit` change the VM's notes. They are durable when this resolves. */
   async change(domain: string, edit: (notes: Notes) => void): Promise<void> {
     try {
-      await mkdir(this.#folder, { recursive: true, mode: 0o700 });
+      await mkdir(dirname(this.#pathOf(domain)), { recursive: true, mode: 0o700 });
       await this.#fileOf(domain).change((notes) => {
         const next = structuredClone(notes);
         edit(next);
@@ -85,9 +85,5 @@ export class FileNotes {
       });
     this.#files.set(domain, file);
     return file;
-  }
-
-  #pathOf(domain: string): string {
-    return join(this.#folder, `${domain}.json`);
   }
 }

@@ -9,15 +9,16 @@
 import { randomInt } from "node:crypto";
 import { rename, rm, stat } from "node:fs/promises";
 import { toType } from "../../../../../protocol/command-text.ts";
-import { messageOf } from "../../../../../protocol/errors.ts";
+import { messageOf, quietly } from "../../../../../protocol/errors.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
+import { syncDirectoryOf } from "../../../../../storage/files/byte-file.ts";
 import type { FileIdentity } from "../../../../../storage/files/file-identity.ts";
 import { fileIdOf } from "../../../../../storage/files/held-file.ts";
 import { isMissing, isPresent } from "../../../../../storage/files/missing.ts";
 import { WritableFile } from "../../../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../../../storage/logs/open-undo-logs.ts";
 import { presentPoint } from "../../../../../storage/metadata/point-repository.ts";
-import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN } from "../../../../../storage/sums/block-sum.ts";
 import { SAMPLES_MAX, type Sample } from "../../../../../storage/sums/samples.ts";
 import { KeyedLock } from "../../../../../storage/turns.ts";
@@ -25,7 +26,7 @@ import { NodeError } from "../../../../errors/errors.ts";
 import type { DataDeps } from "../../../deps.ts";
 import type { HostSums } from "../host-sums.ts";
 import { refuseOpenElsewhere } from "../vbd-users.ts";
-import { type FileNote, FileNotes, type LostPath } from "./file-notes.ts";
+import { type FileNote, FileNotes } from "./file-notes.ts";
 import { refuseUsed, type UsersDeps } from "./file-users.ts";
 import { type Copy, isInDataFolder, isOwnFile, storeOf, volumeNameOf } from "./own-copies.ts";
 import {
@@ -48,6 +49,8 @@ export type StoredDisk = Copy & Pick<VbdRecord, "identity">;
 /** For the dependencies of code that needs no more of `HostDomains` than its gate. */
 export type WithGate = { domains: { vbds: { gate: Gate } } };
 
+type ForeignPath = { disk: string; path: string; reason: string; isForgotten: boolean };
+
 export type OpenOptions = {
   /**
    * The second question was answered for this state of the replica, as for the last point. It is then asked in full only
@@ -62,7 +65,7 @@ export type OpenOptions = {
 
 /** How often the notes of files that are being written are renewed, so that they still fit after a crash. */
 const RENEW_EVERY_MS = 5 * 60_000;
-/** How long `lostPaths` names a path after it was forgotten. */
+/** How long `foreignPaths` names a path after it was forgotten. */
 const FORGOTTEN_SHOWN_MS = 7 * 24 * 3_600_000;
 
 export class Gate {
@@ -75,7 +78,7 @@ export class Gate {
 
   constructor(deps: GateDeps) {
     this.#deps = deps;
-    this.#notes = new FileNotes(deps.paths.dataDir, deps.log);
+    this.#notes = new FileNotes(deps.paths, deps.log);
   }
 
   // The next methods only ask.
@@ -103,12 +106,23 @@ export class Gate {
     return isOwnFile(this.#deps, disk);
   }
 
-  /** Returns the VM's paths that lead to other data, or did when they were forgotten, for `status`. */
-  lostPaths(domain: string): (LostPath & { path: string })[] {
+  /**
+   * Returns the paths of the VM's replica that lead to other data, or did when they were forgotten. Leaves out live
+   * disks, which their user may replace.
+   */
+  foreignPaths({ id, owner }: Pick<DomainRecord, "id" | "owner">): ForeignPath[] {
     const sinceMs = this.#deps.clock.wallMs() - FORGOTTEN_SHOWN_MS;
-    return Object.entries(this.#notes.of(domain).lost)
-      .map(([path, lost]) => ({ path, ...lost }))
-      .filter(({ forgottenAtMs = Infinity }) => forgottenAtMs > sinceMs);
+    // `status` must not fail for unreadable notes. The next write reports them.
+    return Object.entries(quietly(() => this.#notes.of(id).lost) ?? {})
+      .filter(([, { forgottenAtMs }]) =>
+        forgottenAtMs === undefined ? owner !== this.#deps.self : forgottenAtMs > sinceMs,
+      )
+      .map(([path, { disk, reason, forgottenAtMs }]) => ({
+        disk,
+        path,
+        reason,
+        isForgotten: forgottenAtMs !== undefined,
+      }));
   }
 
   // The next methods write, rename and delete.
@@ -198,6 +212,7 @@ export class Gate {
   async rename(disk: StoredDisk, to: string): Promise<boolean> {
     if (!(await this.#isFree(disk, () => this.refuseForeign(disk)))) return false;
     await rename(disk.path, to);
+    for (const path of [to, disk.path]) syncDirectoryOf(path);
     await this.accept([{ ...disk, path: to }]);
     return true;
   }

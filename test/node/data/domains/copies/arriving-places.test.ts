@@ -4,15 +4,14 @@ import { existsSync, mkdirSync, mkdtempSync, rmSync, statSync, writeFileSync } f
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, it, vi } from "vitest";
-import {
-  createCopy,
-  placeOf,
-  refuseFullStore,
-  removeCopy,
-} from "../../../../../node/data/domains/copies/arriving-places.ts";
+import { hostPaths } from "../../../../../node/config/host-paths.ts";
+import { placeOf, refuseFullStore } from "../../../../../node/data/domains/copies/arriving-places.ts";
+import type { Gate } from "../../../../../node/data/domains/disks/gate/gate.ts";
 import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { volumeStoreOf } from "../../../../../node/hypervisors/volume-stores.ts";
 import { hasLoopDevices, loopDeviceOn } from "../../../../loop-devices.ts";
+import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
+import { withGate } from "../disks/gate/lone-gate.ts";
 
 const MIB = 1 << 20;
 const ZFS = `#!/bin/sh
@@ -33,6 +32,7 @@ let folder: string;
 let hypervisor: Pick<Hypervisor, "manager" | "volumes">;
 let volume: string;
 let file: string;
+let gate: Gate;
 
 beforeEach(() => {
   folder = mkdtempSync(join(tmpdir(), "sojourn-places-"));
@@ -46,6 +46,8 @@ beforeEach(() => {
     manager: undefined,
     volumes: volumeStoreOf({ zfsDataset: "tank/vms" }, { devices: folder }),
   };
+  const host = { self: "A", metadata: new MemoryMetadata(), paths: hostPaths(folder) };
+  ({ gate } = withGate({ ...host, hypervisors: new Map([["xen", hypervisor]]) }).domains.vbds);
 });
 
 afterEach(() => {
@@ -59,7 +61,7 @@ function place({
   known = undefined as string | undefined,
 } = {}): Promise<string> {
   return placeOf(
-    { hypervisor, paths: { vbdFile: () => file } },
+    { hypervisor, paths: { vbdFile: () => file, vbds: folder } },
     { id: "d", config },
     { name: "vda", sizeBytes, known },
   );
@@ -67,30 +69,28 @@ function place({
 
 it("a raw disk gets a volume of its size, which can be deleted again", async () => {
   const copy = { domain: "d", name: "vda", path: await place(), sizeBytes: MIB };
-  await createCopy(hypervisor, copy);
+  await gate.create(copy);
   expect(statSync(volume).size).toBe(MIB);
   expect(await place({ known: volume })).toBe(volume);
-  for (const _time of [1, 2]) await removeCopy([hypervisor], copy);
+  for (const _time of [1, 2]) await gate.remove(copy);
   expect(existsSync(volume)).toBe(false);
 });
 
 it("a new zvol is used only after ZFS has made its device anew, to apply the mode", async () => {
   writeFileSync(join(folder, "zvol/volmode"), "default\n");
-  await createCopy(hypervisor, { domain: "d", name: "vda", path: volume, sizeBytes: MIB });
+  await gate.create({ domain: "d", name: "vda", path: volume, sizeBytes: MIB });
   expect(statSync(volume).size).toBe(MIB);
 });
 
 it("a zvol that is busy for a moment is deleted; one with snapshots stays, and they are named", async () => {
   const copy = { domain: "d", name: "vda", path: volume, sizeBytes: MIB };
-  await createCopy(hypervisor, copy);
+  await gate.create(copy);
   writeFileSync(join(folder, "zvol/snapshots"), "tank/vms/sojourn-d-vda@hourly\n");
-  await expect(removeCopy([hypervisor], copy)).rejects.toThrow(
-    /@hourly.*zfs destroy '?tank.vms.sojourn-d-vda@%/,
-  );
+  await expect(gate.remove(copy)).rejects.toThrow(/@hourly.*zfs destroy '?tank.vms.sojourn-d-vda@%/);
   expect(existsSync(volume)).toBe(true);
   writeFileSync(join(folder, "zvol/snapshots"), "");
   writeFileSync(join(folder, "zvol/busy"), "");
-  await removeCopy([hypervisor], copy);
+  await gate.remove(copy);
   expect(existsSync(volume)).toBe(false);
 });
 

@@ -9,11 +9,13 @@ import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { doubtOfArrival } from "../../../../../node/control/recovery/custody-arrival.ts";
 import { CustodyKeeper } from "../../../../../node/control/recovery/custody-keeper.ts";
 import { type CopiesDeps, examineCopies } from "../../../../../node/data/domains/copies/copies.ts";
+import { identified } from "../../../../../node/data/domains/disks/vbd-identity.ts";
 import { ReceptionRoom } from "../../../../../node/data/transfer/reception-room.ts";
 import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
+import { withGate } from "../disks/gate/lone-gate.ts";
 
 const ID = "3f2a0c11-0000-4000-8000-000000000001";
 const SIZE_BYTES = 1 << 20;
@@ -31,7 +33,7 @@ async function hostWith(path: string): Promise<CopiesDeps> {
   const facts = { name: "web", hypervisor: "wasm", memoryBytes: 1, config: "{}", createdAt: 0 };
   await metadata.journal.commit({
     domain: { ...facts, id: ID, vbds: [shape], generation: 2, owner: "B", state: "away" },
-    vbds: [{ ...shape, domain: ID, path, exportToken: "t" }],
+    vbds: [await identified({ ...shape, domain: ID, path, exportToken: "t" })],
     replicas: [{ domain: ID, host: "A", generation: 1, updatedAt: 0, state: "whole" }],
   });
   const asker = { chain: async () => [], signed: async () => undefined, claims: async () => [] };
@@ -40,9 +42,7 @@ async function hostWith(path: string): Promise<CopiesDeps> {
   const deps = { self: "A", metadata, asker, custody, clock: systemClock, isMember: () => false };
   const limits = { freeBytesMin: 1, checkMemory: true };
   return {
-    metadata,
-    paths,
-    self: "A",
+    ...withGate({ metadata, paths, self: "A" }),
     hostName: "alpha",
     control: { doubtOfArrival: (domain, source) => doubtOfArrival(deps, { domain, source }) },
     room: new ReceptionRoom({ hostName: "alpha", paths, limits }),
@@ -64,7 +64,7 @@ test("only the last owner is told of this host's copy, not a source that cannot 
     copies: [{ kind: "none" }],
     doubt: "it shows no certificate",
   });
-  expect((await examineCopies(host, arrivalFrom("B"))).copies).toMatchObject([{ kind: "unknown" }]);
+  expect((await examineCopies(host, arrivalFrom("B"))).copies).toMatchObject([{ kind: "replica" }]);
 });
 
 test("a source that cannot prove its ownership may not write to a device of this host", async ({ skip }) => {

@@ -11,6 +11,7 @@ import { leftOverOf, removeLeftOver } from "../../../../../node/data/domains/cop
 import { HISTORY_PER_DOMAIN_MAX } from "../../../../../storage/metadata/migration-history.ts";
 import { domainRecord } from "../../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
+import { withGate } from "../disks/gate/lone-gate.ts";
 
 const MOVE = { migration: "m", domain: "d", from: "A", to: "B", generation: 4, startedAt: 1, endedAt: 1 };
 
@@ -29,7 +30,7 @@ async function fencedHost() {
     { ...MOVE, outcome: "fenced", figures: JSON.stringify({ files }) },
     { sync: true },
   );
-  return { self: "A", paths, metadata, hypervisors: new Map(), own, users, files };
+  return withGate({ self: "A", paths, metadata, own, users, files });
 }
 
 test("a fenced VM's disks are listed after any number of migrations, and the user's own file stays", async () => {

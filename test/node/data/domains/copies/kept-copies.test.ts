@@ -13,6 +13,7 @@ import { besideKept, forgetNotes, restoreKept } from "../../../../../node/data/d
 import { removeLeftOver } from "../../../../../node/data/domains/copies/left-over.ts";
 import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
 import { recordOf } from "../../layers/layer-host.ts";
+import { withGate } from "../disks/gate/lone-gate.ts";
 
 const dataDir = mkdtempSync(join(tmpdir(), "sj-kept-"));
 const paths = hostPaths(dataDir);
@@ -20,6 +21,7 @@ afterAll(() => rmSync(dataDir, { recursive: true }));
 
 test("after an aborted migration the old copy is the vbd again, and the new file is deleted", async () => {
   const metadata = new MemoryMetadata();
+  const host = withGate({ metadata, paths, self: "beta" });
   const path = paths.vbdFile("d", "root");
   mkdirSync(dirname(path), { recursive: true });
   writeFileSync(path, "the replica");
@@ -31,11 +33,11 @@ test("after an aborted migration the old copy is the vbd again, and the new file
   await metadata.journal.commit({ vbds: [beside] });
   writeFileSync(beside.path, "what M sent");
 
-  expect(await restoreKept(metadata, { domain: "d", migration: "another" })).toBeUndefined();
-  expect(await restoreKept(metadata, { domain: "d", migration: "m" })).toBe(7);
+  expect(await restoreKept(host, { domain: "d", migration: "another" })).toBeUndefined();
+  expect(await restoreKept(host, { domain: "d", migration: "m" })).toBe(7);
   expect(await metadata.vbds.list("d")).toEqual([replica]);
   expect([existsSync(beside.path), existsSync(path)]).toEqual([false, true]);
-  expect(await restoreKept(metadata, { domain: "d", migration: "m" })).toBeUndefined();
+  expect(await restoreKept(host, { domain: "d", migration: "m" })).toBeUndefined();
 });
 
 test("the new file is where the hypervisor wants it", () => {
@@ -76,7 +78,7 @@ test("purge deletes the next file of an interrupted change, unless a disk has it
     domain: recordOf({ id: "e", name: "web", hypervisor: "qemu", config: "" }),
     vbds,
   });
-  await removeLeftOver({ metadata, paths, hypervisors: new Map(), self: "beta" }, "e");
+  await removeLeftOver(withGate({ metadata, paths, self: "beta" }), "e");
   expect(await metadata.vbds.list("e")).toEqual([vbds[0]]);
   expect(vbds.map(({ path }) => existsSync(path))).toEqual([true, true, false]);
 });

@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { Readable } from "node:stream";
 import { afterEach, beforeEach, expect, it } from "vitest";
 import type { Copies } from "../../../../../node/data/attachment/attachment.ts";
-import { CopyAttachment } from "../../../../../node/data/attachment/copy-attachment.ts";
+import { CopyAttachment, openUngated } from "../../../../../node/data/attachment/copy-attachment.ts";
 import type { DestinationDeps } from "../../../../../node/data/migration/destination/destination-deps.ts";
 import { DestinationDriver } from "../../../../../node/data/migration/destination/destination-driver.ts";
 import { Session } from "../../../../../node/data/migration/session.ts";
@@ -46,7 +46,7 @@ beforeEach(async () => {
   folder = await mkdtemp(join(tmpdir(), "sojourn-destination-"));
   const file = { path: join(folder, "root.raw"), sizeBytes: DOMAIN.vbds[0]!.sizeBytes };
   await FileBlockStore.create(file.path, file).close();
-  const copies = withFlush(CopyAttachment.open([file]));
+  const copies = withFlush(CopyAttachment.of([openUngated(file)]));
   flush = async () => undefined;
   phases = [];
   looked = [];
