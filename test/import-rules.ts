@@ -215,3 +215,109 @@ export function namedAdapters(file: SourceFile): string[] {
     return !mayName && new RegExp(`\\b${name}\\b`).test(code) ? [`${file.path} names ${name}`] : [];
   });
 }
+
+const GATE = "node/data/domains/disks/gate/";
+
+/** The files that may delete, rename, truncate or open for writing without the gate, by what they do that to. */
+export const UNGATED: Record<string, readonly string[]> = {
+  "logs, checksums and notes beside a disk": [
+    "data/attachment/grown-log",
+    "data/backup/backup-list",
+    "data/backup/backup-marks",
+    "data/domains/changes/managed-disks",
+    "data/domains/copies/kept-memory",
+    "data/domains/copies/left-over",
+    "data/domains/copies/purge",
+    "data/domains/disks/guest-files",
+    "data/domains/disks/host-sums",
+    "data/migration/destination/incoming-domain",
+    "data/quiesce/freezer",
+    "data/recovery/ownership",
+    "data/replication/stored-lacks",
+    "data/restore/switch-disks",
+  ],
+  "undo logs and kept blocks in the data folder, which no VM can use": [
+    "data/check/kept-blocks",
+    "data/domains/copies/undo-files",
+  ],
+  "a folder whose images the gate has deleted": ["data/restore/replaced-states"],
+  "their own unfinished work": [
+    "data/attachment/copy-file",
+    "data/backup/image-blocks",
+    "data/domains/changes/new-vbd",
+    "data/domains/changes/vbd-image",
+    "data/domains/guests/live-imports",
+    "data/domains/host-domains",
+    "data/replication/set-aside",
+    "data/restore/fetch-disks",
+    "data/restore/pending-restores",
+    "hypervisors/volume-stores",
+  ],
+  "the first name of a file that has got a second one": [
+    "data/domains/changes/change-domain",
+    "data/domains/changes/release",
+  ],
+  "a live disk, for its guest or for `resize`": [
+    "data/attachment/nbd-attachment",
+    "data/domains/changes/resize-vbd",
+  ],
+  "it opens what the gate's handle names": ["data/attachment/copy-attachment"],
+  "the scratch disks of a test": [
+    "data/trials/trial-remains",
+    "hypervisors/libvirt/self-test",
+    "hypervisors/libvirt/trial-guest",
+    "hypervisors/xen/trial-guest",
+  ],
+  "firmware state, which is named by its VM's UUID": ["hypervisors/libvirt/firmware-state"],
+  "sockets, pipes, and the state of a hypervisor": [
+    "data/attachment/qmp/bitmap-reader",
+    "data/backup/backups",
+    "hypervisors/bounded-logs",
+    "hypervisors/domain-folder",
+    "hypervisors/guarded-cap",
+    "hypervisors/kernel/loop-device",
+    "hypervisors/kernel/nbd-socket",
+    "hypervisors/kernel/tracker/build",
+    "hypervisors/kernel/write-tracker",
+    "hypervisors/libvirt-starts",
+    "hypervisors/libvirt/earlier-stays",
+    "hypervisors/libvirt/elsewhere",
+    "hypervisors/libvirt/restore-pipe",
+    "hypervisors/marks",
+    "hypervisors/qemu/opened-parts",
+    "hypervisors/qemu/outgoing-stream",
+    "hypervisors/qmp/activation",
+    "hypervisors/qmp/libvirt-locks",
+    "hypervisors/xen/config-file",
+    "hypervisors/xen/kept-uuids",
+    "hypervisors/xen/own-programs",
+    "hypervisors/xen/save-helper",
+    "hypervisors/xen/xen-hypervisor",
+    "hypervisors/xen/xen-qdisks",
+    "hypervisors/xen/xen-vbds",
+    "hypervisors/xen/xl-monitor",
+  ],
+};
+
+/** Only the gate may destroy a stored disk (architecture.md rule 11). `excepted`: the files that have a reason. */
+export function waysAroundGate(
+  { path, text }: SourceFile,
+  excepted = Object.values(UNGATED).flat(),
+): string[] {
+  if (!/^node\/(data|hypervisors)\//.test(path) || path.startsWith(GATE)) return [];
+  const imported = [...text.matchAll(/^import (?!type )([^;]*) from "node:fs(?:\/promises)?";/gm)].map(
+    ([, names]) => names,
+  );
+  const found = [
+    // A whole module would bring all its functions along.
+    ...imported.flatMap(
+      (names) => names!.match(/^[^{]+|\b(?:rm|unlink|rename|f?truncate)(?:Sync)?\b/g) ?? [],
+    ),
+    ...(text.match(/\b(?:(?:FileBlock|DeviceBlock|Qcow2File)Store\.(?:open|create)|openUngated)\b/g) ?? []),
+  ];
+  const ways = [
+    ...(excepted.includes(path.slice("node/".length, -".ts".length)) ? [] : found),
+    ...(text.match(/\bnew WritableFile\b/g) ?? []),
+  ];
+  return ways.map((way) => `${path} uses ${way} without the gate`);
+}

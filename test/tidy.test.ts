@@ -23,6 +23,8 @@ import {
   importsOfOtherRooms,
   importsOfStrangers,
   namedAdapters,
+  UNGATED,
+  waysAroundGate,
 } from "./import-rules.ts";
 import {
   circles,
@@ -121,6 +123,24 @@ describe("imports between files", () => {
     const back = 'import type { X } from "../api/x.ts";\n';
     expect(importsOfOtherRooms({ path: "node/control/a.ts", text: back })).toHaveLength(1);
     expect(breaches(importsOfOtherRooms)).toEqual([]);
+  });
+
+  it("only the gate deletes a stored disk, or opens one for writing", () => {
+    const ways = [
+      'import { readFile, rm as drop } from "node:fs/promises";',
+      'import {\n  renameSync,\n} from "node:fs";',
+      'import * as fs from "node:fs";',
+      "FileBlockStore.open(path);",
+      "new WritableFile(path);",
+    ];
+    for (const text of ways) expect(waysAroundGate({ path: "node/data/a.ts", text })).toHaveLength(1);
+    expect(breaches((file) => waysAroundGate(file))).toEqual([]);
+    const needing = breaches((file) => waysAroundGate(file, [])).join();
+    expect(
+      Object.values(UNGATED)
+        .flat()
+        .filter((name) => !needing.includes(`node/${name}.ts `)),
+    ).toEqual([]);
   });
 
   it("no files import each other in a circle", () => {
