@@ -13,6 +13,7 @@ import { closeSync, constants, lstatSync, openSync, readlinkSync, statSync } fro
 import { type FileHandle, open, readdir, readFile, stat } from "node:fs/promises";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
+import { isUnreadable } from "../blocks/unreadable.ts";
 import { errnoOf, StorageError, storageErrorOf } from "../errors.ts";
 import { allDone } from "../turns.ts";
 import { currentBootId } from "./boot-id.ts";
@@ -234,10 +235,14 @@ async function hashSpots(file: FileHandle, sizeBytes: number, seed: string): Pro
   const read = async (): Promise<void> => {
     for (const block of unread) {
       if (tryCache(block)) continue;
-      const { buffer, bytesRead } = await file.read({
-        buffer: bufferOf(block),
-        position: block * BLOCK_SIZE_BYTES,
-      });
+      const buffer = bufferOf(block);
+      const { bytesRead } = await file
+        .read({ buffer, position: block * BLOCK_SIZE_BYTES })
+        .catch((error: unknown) => {
+          // An unreadable block differs from its sample, like any other damaged one.
+          if (isUnreadable(error)) return { bytesRead: 0 };
+          throw error;
+        });
       note(block, buffer.subarray(0, bytesRead));
     }
   };

@@ -11,6 +11,8 @@ import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, blockCountOf } from "
 import { type BlockStore, blocksTouched, type Extent } from "../blocks/block-store.ts";
 import { ReadOnlyStore } from "../blocks/read-only-store.ts";
 import { runsIn, withData } from "../blocks/replaced-blocks.ts";
+import { readAround } from "../blocks/unreadable.ts";
+import { StorageError } from "../errors.ts";
 import { SUM_UNKNOWN, sumsOf } from "../sums/block-sum.ts";
 import type { SumFile } from "../sums/sum-file.ts";
 import { inWholeBlocks, withLostData } from "../sums/summed-store.ts";
@@ -51,8 +53,12 @@ export class PointView extends ReadOnlyStore {
 
   #read(offset: number, target: Uint8Array, purpose: "bulk" | undefined): Promise<void> {
     return this.#steadily(
-      () => this.#copy.read(offset, target, purpose),
-      (_, segments) => {
+      () => readAround(this.#copy, offset, target, purpose),
+      (unreadable, segments) => {
+        const lost = unreadable.find(
+          (block) => !segments.some(({ blocks }) => block < blocks.blockCount && blocks.has(block)),
+        );
+        if (lost !== undefined) throw this.#check?.errorFor(lost) ?? unreadableError(lost);
         // Apply the oldest log last: if several logs have a block, the oldest has its contents at the point.
         for (const segment of segments.toReversed()) replace(segment, offset, target);
         if (this.#check === undefined) return;
@@ -117,6 +123,11 @@ export function unionOf(sets: readonly BlockBitmap[], sizeBytes: number): BlockB
       for (const run of runsIn(set, { start: 0, count: all.blockCount })) all.addRange(run.start, run.count);
   }
   return all;
+}
+
+function unreadableError(block: BlockIndex): StorageError {
+  const reason = `the block at byte ${block * BLOCK_SIZE_BYTES} cannot be read`;
+  return new StorageError({ code: "STORAGE_IO", operation: "read", reason });
 }
 
 function blocksOf(segments: readonly UndoSegment[]): BlockBitmap[] {

@@ -11,6 +11,9 @@
  * A record that is on disk gets a seal: an empty record after it, which the next record replaces. So a record that is
  * damaged later is not the last one, and is not cut off as torn.
  *
+ * A block that cannot be read is saved as zeroes, with a checksum that shows the loss. The write goes on, which often
+ * heals the drive's sector, and only the older points lack that block.
+ *
  * `rollBack` restores the last records first and cuts them off the file, because the restored blocks may need the space.
  */
 
@@ -21,10 +24,11 @@ import { assert } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf, byteRangeOf } from "../../protocol/units.ts";
 import type { BlockStore } from "../blocks/block-store.ts";
 import { runsIn } from "../blocks/replaced-blocks.ts";
+import { isUnreadable, readAround } from "../blocks/unreadable.ts";
 import { type KnownRun, knownZeroes, zeroParts } from "../blocks/zero-parts.ts";
 import { StorageError } from "../errors.ts";
 import { type ByteFile, FdByteFile, syncDirectoryOf } from "../files/byte-file.ts";
-import { crc32, SUM_UNKNOWN } from "../sums/block-sum.ts";
+import { crc32, SUM_MIN, SUM_UNKNOWN } from "../sums/block-sum.ts";
 import type { SumFile } from "../sums/sum-file.ts";
 import { SummedStore } from "../sums/summed-store.ts";
 import { Turns } from "../turns.ts";
@@ -108,7 +112,7 @@ export class UndoLog implements OldContents, UndoSegment {
   /** Like `open`, with an open file. */
   static async load(file: UndoFile, { sizeBytes }: { sizeBytes: number }): Promise<UndoLog> {
     const log = new UndoLog(file, blockCountOf(sizeBytes));
-    const isSealed = await log.#readRecords();
+    const isSealed = await log.#readRecords().catch(asCorrupt);
     await file.resize(log.#end + (isSealed ? RECORD_UNIT_BYTES : 0));
     // A killed daemon may have left its last record in the page cache only.
     await file.fdatasync();
@@ -307,7 +311,7 @@ export class UndoLog implements OldContents, UndoSegment {
       // Cut off the remains of a failed attempt first: blocks of zeroes are stored as holes, which would keep old bytes.
       if (this.#file.size() > start) await this.#file.resize(start);
       await this.#file.resize(end);
-      const contentsCrc32 = await this.#copyOld(store, data, contentsAt);
+      const contentsCrc32 = await this.#copyOld(store, { data, sums }, contentsAt);
       const sequence = this.#starts.length;
       const header = { log: this.#id, sequence, data, zeroes, sums };
       this.#file.pwrite(start, encodeUndoHeader({ ...header, contentsCrc32 }));
@@ -339,15 +343,27 @@ export class UndoLog implements OldContents, UndoSegment {
     }
   }
 
-  /** Copies blocks from the store to the file, and returns the checksum. Blocks of zeroes become holes in the file. */
-  async #copyOld(store: OldSource, blocks: BlockBitmap, contentsAt: number): Promise<number> {
+  /**
+   * Copies blocks from the store to the file, and returns the checksum. Blocks of zeroes become holes in the file. Gives
+   * an unreadable block without a checksum a wrong one in `sums`.
+   */
+  async #copyOld(
+    store: OldSource,
+    { data, sums }: Pick<PlacedRecord, "data" | "sums">,
+    contentsAt: number,
+  ): Promise<number> {
     let sum = 0;
-    for (const piece of piecesOf(blocks)) {
+    for (const piece of piecesOf(data)) {
       const contents = Buffer.alloc(piece.blocks * BLOCK_SIZE_BYTES);
       await Promise.all(
         piece.runs.map(async ({ run, at }) => {
           const { offset, length } = byteRangeOf(run, store.sizeBytes);
-          await store.read(offset, contents.subarray(at, at + length), "bulk");
+          const target = contents.subarray(at, at + length);
+          // Only a checksum can show that a block is lost.
+          if (sums.length === 0) return store.read(offset, target, "bulk");
+          const first = (piece.at + at) / BLOCK_SIZE_BYTES - run.start;
+          for (const block of await readAround(store, offset, target, "bulk"))
+            sums[first + block] ||= SUM_MIN;
         }),
       );
       sum = crc32(contents, sum);
@@ -395,9 +411,12 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   async #recordAt(start: number): Promise<PlacedRecord> {
-    const record = readUndoHeader(this.#file, start);
-    if (record === undefined || !(await isWhole(this.#file, record)))
-      throw corrupt(this.#starts.indexOf(start));
+    const read = async (): Promise<PlacedRecord | undefined> => {
+      const header = readUndoHeader(this.#file, start);
+      return header && (await isWhole(this.#file, header)) ? header : undefined;
+    };
+    const record = await read().catch(asCorrupt);
+    if (record === undefined) throw corrupt(this.#starts.indexOf(start));
     for (const blocks of [record.data, record.zeroes]) blocks.grow(this.#saved.blockCount, { isSet: false });
     return record;
   }
@@ -453,7 +472,11 @@ function restoreSums({ data, sums: saved }: PlacedRecord, sums: SumFile): void {
   for (const run of runsIn(data, { start: 0, count: sums.blockCount })) {
     const written = sums.get(run);
     if (saved.length === 0) sums.forget(run);
-    else sums.set(run.start, saved.subarray(at, at + run.count));
+    else {
+      sums.set(run.start, saved.subarray(at, at + run.count));
+      // The log does not say which of its checksums were proven.
+      sums.unproven.addRange(run.start, run.count);
+    }
     for (const block of sums.mismatches(run.start, written))
       if (written[block - run.start] !== SUM_UNKNOWN) sums.damaged.add(block);
     at += run.count;
@@ -517,6 +540,15 @@ async function restore(file: ByteFile, record: PlacedRecord, store: BlockStore):
     }
     await setImmediate();
   }
+}
+
+/** Rethrows the error. A log that cannot be read counts as damaged, so that its callers go on without it. */
+function asCorrupt(cause: unknown): never {
+  if (!isUnreadable(cause)) throw cause;
+  throw new StorageError(
+    { code: "STORAGE_CORRUPT", what: "undo log", reason: "it cannot be read" },
+    { cause },
+  );
 }
 
 function corrupt(record: number): StorageError {

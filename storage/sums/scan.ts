@@ -50,8 +50,8 @@ export async function scan(path: string, sums: SumFile, options: ScanOptions = {
 }
 
 /**
- * Computes the missing checksums from the file, when no other host can supply them. Stops after `limitMs`, because a
- * takeover or a migration waits for it. Nothing may write to the file meanwhile.
+ * Computes the missing checksums from the file, when no other host can supply them. They are unproven. Stops after
+ * `limitMs`, because a takeover or a migration waits for it. Nothing may write to the file meanwhile.
  */
 export async function fillUnknownSums(path: string, sums: SumFile, limitMs = FILLING_MS_MAX): Promise<void> {
   const untilMs = performance.now() + limitMs;
@@ -60,7 +60,7 @@ export async function fillUnknownSums(path: string, sums: SumFile, limitMs = FIL
     for (const run of sums.unknown.clone().runs()) {
       for await (const found of reader.read(run)) {
         if (performance.now() >= untilMs) return;
-        sums.fillUnknown(found, found.sums);
+        sums.fillUnproven(found, found.sums);
       }
     }
   } finally {

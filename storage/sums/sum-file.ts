@@ -19,7 +19,7 @@ import { fdatasyncLater, openFile, readFully, syncDirectoryOf, writeFully } from
 import { Turns } from "../turns.ts";
 import { encodeSums, SUM_MIN, SUM_UNKNOWN, SUM_ZERO } from "./block-sum.ts";
 import { decodePage, encodePage, PAGE_BYTES, PAGE_SUMS } from "./sum-page.ts";
-import { bitmapOfText, blocksOfSeal, type SumSeal, textOfBitmap } from "./sum-seal.ts";
+import { bitmapOfText, blocksOfSeal, OPTIONAL_SETS, type SumSeal, textOfBitmap } from "./sum-seal.ts";
 
 const CACHED_PAGES_MAX = 64;
 /** The page that is being read or written. */
@@ -35,8 +35,17 @@ export class SumFile {
   readonly damaged: BlockBitmap;
   /** The blocks whose checksums come from another host; callers add to this set. Blocks leave it as they leave `damaged`. */
   readonly borrowed: BlockBitmap;
+  /**
+   * The blocks whose checksums were read from the resting disk. These show later damage, but not that the block is
+   * right (CHECKS.md §24.2). Callers add to this set, and blocks leave it as they leave `damaged`.
+   */
+  readonly unproven: BlockBitmap;
+  /** The unproven blocks that differ from the VM's. Callers add to this set, and blocks leave it as they leave `damaged`. */
+  readonly disputed: BlockBitmap;
   /** How many sectors of this file were invalid or missing. The checksums in them are now unknown. */
   badSectors = 0;
+  /** The sets that say something about a block's present checksum. */
+  readonly #marks: readonly BlockBitmap[];
   readonly #id: number;
   readonly #readOnly: boolean;
   readonly #stored: BlockBitmap;
@@ -58,6 +67,9 @@ export class SumFile {
     this.unknown = blocksOfSeal(seal, "unknown");
     this.damaged = blocksOfSeal(seal, "damaged");
     this.borrowed = blocksOfSeal(seal, "borrowed");
+    this.unproven = blocksOfSeal(seal, "unproven");
+    this.disputed = blocksOfSeal(seal, "disputed");
+    this.#marks = [this.damaged, ...OPTIONAL_SETS.map((name) => this[name])];
   }
 
   /** Creates checksums for a disk: all unknown, or all "zero block". The first write replaces any file at `path`. */
@@ -108,6 +120,11 @@ export class SumFile {
     for (const { start, count } of runsIn(this.unknown, run))
       sums.fill(SUM_UNKNOWN, start - run.start, start - run.start + count);
     return sums;
+  }
+
+  /** Whether the block's checksum shows what the block must contain: it dates from the block's arrival, or was compared. */
+  isProof(block: BlockIndex): boolean {
+    return !this.unknown.has(block) && !this.unproven.has(block);
   }
 
   /** Returns checksums to store elsewhere. A damaged block without one gets a dummy, so that it still fails checks. */
@@ -169,6 +186,13 @@ export class SumFile {
     }
   }
 
+  /** Like `fillUnknown`, for checksums that were read from the resting disk. They are `unproven`. */
+  fillUnproven(run: BlockRun, sums: Uint32Array | undefined): void {
+    const lacking = runsIn(this.unknown, run);
+    this.fillUnknown(run, sums);
+    for (const { start, count } of lacking) this.unproven.addRange(start, count);
+  }
+
   /** Records that the blocks are all zero. The cost depends on the data that the run had, not on its length. */
   setZero(run: BlockRun): void {
     for (const { start, count } of this.storedIn(run)) {
@@ -187,8 +211,7 @@ export class SumFile {
       this.#unmark(blocks);
     } else if (blocks.blockCount === this.blockCount) {
       this.unknown.union(blocks);
-      this.damaged.subtract(blocks);
-      this.borrowed.subtract(blocks);
+      for (const set of this.#marks) set.subtract(blocks);
     } else for (const run of runsIn(blocks, { start: 0, count: this.blockCount })) this.forget(run);
   }
 
@@ -199,8 +222,7 @@ export class SumFile {
     const firstChanged = blockCountOf(this.#sizeBytes + 1) - 1;
     this.#sizeBytes = sizeBytes;
     this.#stored.grow(pageCountOf(sizeBytes), { isSet: false });
-    for (const set of [this.unknown, this.damaged, this.borrowed])
-      set.grow(blockCountOf(sizeBytes), { isSet: false });
+    for (const set of [this.unknown, ...this.#marks]) set.grow(blockCountOf(sizeBytes), { isSet: false });
     if (isZero) this.setZero({ start: before, count: this.blockCount - before });
     else this.forget({ start: firstChanged, count: this.blockCount - firstChanged });
   }
@@ -233,7 +255,7 @@ export class SumFile {
   }
 
   #presentSeal(): SumSeal {
-    return {
+    const seal: SumSeal = {
       version: 1,
       function: "crc32",
       id: this.#id,
@@ -241,13 +263,13 @@ export class SumFile {
       stored: textOfBitmap(this.#stored),
       unknown: textOfBitmap(this.unknown),
       damaged: textOfBitmap(this.damaged),
-      ...(this.borrowed.population > 0 && { borrowed: textOfBitmap(this.borrowed) }),
     };
+    for (const name of OPTIONAL_SETS) if (this[name].population > 0) seal[name] = textOfBitmap(this[name]);
+    return seal;
   }
 
   #unmark({ start, count }: BlockRun): void {
-    this.damaged.deleteRange(start, count);
-    this.borrowed.deleteRange(start, count);
+    for (const set of this.#marks) set.deleteRange(start, count);
   }
 
   /** Returns the sums of the block's page, for the caller to change. */

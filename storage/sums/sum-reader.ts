@@ -7,7 +7,8 @@ import { closeSync, constants, fstatSync, read, readSync } from "node:fs";
 import { promisify } from "node:util";
 import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, blockCountOf } from "../../protocol/units.ts";
 import { onBulkThread } from "../blocks/bulk-reader.ts";
-import { errnoOf, storageErrorOf } from "../errors.ts";
+import { isUnreadable } from "../blocks/unreadable.ts";
+import { storageErrorOf } from "../errors.ts";
 import { alignedBuffer } from "../files/aligned-buffer.ts";
 import { openFile } from "../files/byte-file.ts";
 import { linuxCalls } from "../files/linux.ts";
@@ -17,8 +18,6 @@ const PIECE_BLOCKS = 512;
 const SHORT_HOLE_BLOCKS = 64;
 /** The disk reads this many pieces while the caller works on another. */
 const READS_AHEAD = 2;
-/** How file systems report a block that they cannot read, or that fails their own checksum. */
-const UNREADABLE: readonly unknown[] = ["EIO", "EBADMSG", "ENODATA", "EILSEQ"];
 
 const readLater = promisify(read);
 
@@ -63,7 +62,7 @@ export class SumReader {
       const bytes = readSync(this.#fd, this.#block, 0, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES);
       return this.#sumsOf(block, this.#block, bytes)[0]!;
     } catch (error) {
-      if (UNREADABLE.includes(errnoOf(error))) return SUM_UNKNOWN;
+      if (isUnreadable(error)) return SUM_UNKNOWN;
       throw storageErrorOf(error, "read");
     }
   }
@@ -121,7 +120,7 @@ export class SumReader {
         await onBulkThread(() => this.#fill(start * BLOCK_SIZE_BYTES, target)),
       );
     } catch (error) {
-      if (!UNREADABLE.includes(errnoOf(error))) throw storageErrorOf(error, "read");
+      if (!isUnreadable(error)) throw storageErrorOf(error, "read");
     }
     const sums = new Uint32Array(target.length / BLOCK_SIZE_BYTES).fill(SUM_UNKNOWN);
     if (sums.length === 1) return sums;

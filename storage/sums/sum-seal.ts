@@ -19,10 +19,20 @@ export const SumSeal = z.object({
   damaged: z.base64(),
   /** An encoded bitmap: the blocks whose sums come from another host, and were never seen to match. Absent if empty. */
   borrowed: z.base64().exactOptional(),
+  /** An encoded bitmap: the blocks whose sums were read from the resting disk, and never compared. Absent if empty. */
+  unproven: z.base64().exactOptional(),
+  /** An encoded bitmap: the unproven blocks that differ from the VM's. Absent if empty. */
+  disputed: z.base64().exactOptional(),
 });
 export type SumSeal = z.infer<typeof SumSeal>;
 
-export function blocksOfSeal(seal: SumSeal, which: "unknown" | "damaged" | "borrowed"): BlockBitmap {
+/** The sets of blocks that a seal has only if they are not empty. */
+export const OPTIONAL_SETS = ["borrowed", "unproven", "disputed"] as const;
+
+export function blocksOfSeal(
+  seal: SumSeal,
+  which: "unknown" | "damaged" | (typeof OPTIONAL_SETS)[number],
+): BlockBitmap {
   return bitmapOfText(seal[which] ?? "", blockCountOf(seal.sizeBytes));
 }
 

@@ -3,6 +3,7 @@
  * writes and failed writes make checksums unknown. `flush` and `close` do not save them: the caller must seal them.
  */
 
+import { randomFillSync } from "node:crypto";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { assert } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, byteRangeOf } from "../../protocol/units.ts";
@@ -16,16 +17,20 @@ import {
 } from "../blocks/block-store.ts";
 import { laneSumsOf } from "../blocks/lane-buffers.ts";
 import { runsIn, withData } from "../blocks/replaced-blocks.ts";
+import { readAround } from "../blocks/unreadable.ts";
 import { StorageError } from "../errors.ts";
-import { SUM_ZERO, sumsOf } from "./block-sum.ts";
+import { SUM_UNKNOWN, SUM_ZERO, sumsOf } from "./block-sum.ts";
 import type { SumFile } from "./sum-file.ts";
 
 export type SummedOptions = {
   /** The disk's name or path, for errors. */
   what: string;
-  /** A read adds damaged blocks to `sums.damaged`. With "note", it does not also throw `STORAGE_DAMAGED`. */
+  /**
+   * A read adds damaged and unreadable blocks to `sums.damaged`. With "note", it does not also throw `STORAGE_DAMAGED`,
+   * and an unreadable block has random bytes: it differs in every comparison, and is therefore sent again.
+   */
   onDamage?: "fail" | "note";
-  /** Reads store the checksums that are missing. Used while a copy is being compared with its original. */
+  /** Reads store the checksums that are missing, as unproven. Used while a copy is being compared with its original. */
   fillsUnknown?: boolean;
 };
 
@@ -57,16 +62,23 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
   async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
     await inWholeBlocks({ offset, target, sizeBytes: this.sizeBytes }, async (start, blocks) => {
       const fill = this.#filler();
-      await this.file.read(start * BLOCK_SIZE_BYTES, blocks, purpose);
+      const bytesOf = (block: BlockIndex): Uint8Array =>
+        blocks.subarray((block - start) * BLOCK_SIZE_BYTES).subarray(0, BLOCK_SIZE_BYTES);
+      const damaged = new Set(await readAround(this.file, start * BLOCK_SIZE_BYTES, blocks, purpose));
       const found = sumsOf(blocks);
-      fill({ start, count: found.length }, found);
-      const damaged: BlockIndex[] = [];
-      for (const block of this.sums.mismatches(start, found)) {
-        const at = (block - start) * BLOCK_SIZE_BYTES;
-        if (await this.#isDamaged(block, blocks.subarray(at, at + BLOCK_SIZE_BYTES))) damaged.push(block);
+      for (const block of damaged) {
+        found[block - start] = SUM_UNKNOWN;
+        this.sums.damaged.add(block);
+        randomFillSync(bytesOf(block));
       }
-      if (damaged.length > 0 && this.#options.onDamage !== "note")
-        throw damageError(this.#options.what, damaged);
+      fill({ start, count: found.length }, found);
+      for (const block of this.sums.mismatches(start, found))
+        if (!damaged.has(block) && (await this.#isDamaged(block, bytesOf(block)))) damaged.add(block);
+      if (damaged.size > 0 && this.#options.onDamage !== "note")
+        throw damageError(
+          this.#options.what,
+          [...damaged].sort((a, b) => a - b),
+        );
     });
   }
 
@@ -131,7 +143,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     const before = this.#unsummedWrites;
     return (run, found) => {
       if (!this.#options.fillsUnknown || this.#unsummedWrites !== before) return;
-      this.sums.fillUnknown(run, found);
+      this.sums.fillUnproven(run, found);
       for (const write of this.#writes) this.sums.forget(write);
     };
   }

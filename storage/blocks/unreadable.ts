@@ -1,0 +1,43 @@
+/** Reads around the blocks that a drive cannot read. Such a block is damaged, and must not stop the work on the others. */
+
+import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../protocol/units.ts";
+import { errnoOf, StorageError } from "../errors.ts";
+import type { BlockStore } from "./block-store.ts";
+
+/** How file systems report a block that they cannot read, or that fails their own checksum. */
+const UNREADABLE: readonly unknown[] = ["EIO", "EBADMSG", "ENODATA", "EILSEQ"];
+
+/** Whether a read has failed with this error because of the blocks that it asked for. */
+export function isUnreadable(error: unknown): boolean {
+  return UNREADABLE.includes(errnoOf(error instanceof StorageError ? error.cause : error));
+}
+
+/**
+ * Fills `target` from `offset`, which must be the start of a block. Returns the blocks that cannot be read, in ascending
+ * order, and puts zeroes in their place. Throws all other errors.
+ */
+export async function readAround(
+  store: Pick<BlockStore, "read">,
+  offset: number,
+  target: Uint8Array,
+  purpose?: "bulk",
+): Promise<BlockIndex[]> {
+  try {
+    await store.read(offset, target, purpose);
+    return [];
+  } catch (error) {
+    if (!isUnreadable(error)) throw error;
+  }
+  const unreadable: BlockIndex[] = [];
+  for (let at = 0; at < target.length; at += BLOCK_SIZE_BYTES) {
+    const block = target.subarray(at, at + BLOCK_SIZE_BYTES);
+    try {
+      await store.read(offset + at, block, purpose);
+    } catch (error) {
+      if (!isUnreadable(error)) throw error;
+      block.fill(0);
+      unreadable.push((offset + at) / BLOCK_SIZE_BYTES);
+    }
+  }
+  return unreadable;
+}
