@@ -148,3 +148,11 @@ export function errnoOf(error: unknown): string | undefined {
   if (!(error instanceof Error) || !("code" in error)) return undefined;
   return typeof error.code === "string" ? error.code : undefined;
 }
+
+/** How file systems report a block that they cannot read, or that fails their own checksum. */
+const UNREADABLE: readonly unknown[] = ["EIO", "EBADMSG", "ENODATA", "EILSEQ"];
+
+/** Whether a read has failed with this error because of the blocks that it asked for. */
+export function isUnreadable(error: unknown): boolean {
+  return UNREADABLE.includes(errnoOf(error instanceof StorageError ? error.cause : error));
+}

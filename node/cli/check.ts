@@ -32,7 +32,10 @@ export function addCheck(program: Command): void {
     .argument("[vm...]", "name or id; not with --from")
     .addOption(labelOption())
     .option("--put-back", "after a conflict: write the blocks that were kept aside to the stopped VM's disks")
-    .option("--unverified", "with --put-back: also write blocks that no checksum shows to be sound")
+    .option(
+      "--unverified",
+      "with --put-back: also write blocks that no checksum shows to be sound, and replace blocks that match their checksums",
+    )
     .addOption(
       new Option("--accept", "after a conflict: accept the VM's disks as they are").conflicts("putBack"),
     );
@@ -130,7 +133,7 @@ function formatResolved(result: ResolvedConflicts, how: "put-back" | "accept"): 
     lines.push(`${formatSize(overwrittenBytes)} was overwritten since the check, and stays`);
   if (unverifiedBytes > 0)
     lines.push(
-      `${formatSize(unverifiedBytes)} may be damaged in the copy, and was not put back; ${toType`sojourn check ${name} --accept`} keeps the VM's side, and --unverified takes the copy's`,
+      `${formatSize(unverifiedBytes)} was not put back, because no checksum shows that the copy is right and the VM wrong; ${toType`sojourn check ${name} --accept`} keeps the VM's side, and --unverified takes the copy's`,
     );
   return textOf(lines);
 }

@@ -17,6 +17,33 @@ const KINDS: Record<CopyCheck["kind"], string> = {
 
 const RANGES_SHOWN = 3;
 
+/** The label of the row in which the VM's host lists the open doubts. */
+export const IN_DOUBT = "in doubt";
+/** The reason for a damaged block of a copy, if the live block does not match the copy's checksum either. */
+export const LIVE_DIFFERS_TOO = "the live disk is damaged there too, so check the guest's files";
+
+/** Leaves out a VM's row of open doubts if another row reports a conflict of that VM, with the same remedies. */
+export function withoutRepeatedDoubts(copies: readonly CopyCheck[]): CopyCheck[] {
+  const needsDecision = (copy: CopyCheck): boolean =>
+    copy.verdict === "conflict" ||
+    copy.findings.some(
+      ({ kind, reason }) => kind === "damaged" && (copy.kind === "live" || reason === LIVE_DIFFERS_TOO),
+    );
+  const reported = new Set(
+    copies.filter((copy) => !isDoubtRow(copy) && needsDecision(copy)).map(({ domain }) => domain),
+  );
+  return copies.filter((copy) => !isDoubtRow(copy) || !reported.has(copy.domain));
+}
+
+function isDoubtRow({ kind, label }: CopyCheck): boolean {
+  return kind === "live" && label === IN_DOUBT;
+}
+
+/** Returns the warning of a command that copies or boots disks with blocks in doubt. */
+export function doubtNote(name: string, findings: readonly Finding[]): string {
+  return `a check has found a conflict in the disks of ${name}${findings.map(placeOf).join(" and")}, so they may be damaged there; ${toType`sojourn check ${name}`} says how to end it`;
+}
+
 export function nameOfCopy({ kind, label }: Pick<CopyCheck, "kind" | "label">): string {
   return label === undefined ? KINDS[kind] : `${KINDS[kind]} ${label}`;
 }
@@ -33,6 +60,8 @@ export function isProved({ verdict, problem, notes = [] }: CopyCheck): boolean {
 
 export function sentenceOf(copy: CopyCheck, finding: Finding): string {
   const { name, hostName } = copy;
+  if (isDoubtRow(copy))
+    return `The live disk of ${name} on ${hostName} differed from a copy or from its checksums, and may be damaged${placeOf(finding)}`;
   const { kind, point, reason = doubtOf(finding) } = finding;
   const whole = `${nameOfCopy(copy)} of ${name} on ${hostName}`;
   const subject = point === undefined ? `The ${whole}` : `Point ${point} in the ${whole}`;
@@ -55,16 +84,14 @@ function doubtOf({ kind, isUnverified }: Finding): string | undefined {
 }
 
 /** Returns advice on how to fix the finding; undefined if the operator need not act. */
-export function remedyOf(
-  { name, hostName, kind: copy }: CopyCheck,
-  { kind, point, reason, isUnverified }: Finding,
-): string | undefined {
+export function remedyOf(row: CopyCheck, { kind, point, reason, isUnverified }: Finding): string | undefined {
+  const { name, hostName, kind: copy } = row;
   if (kind === "mended" || kind === "sums-renewed") return undefined;
   const again = toType`sojourn check ${name}`;
   const accept = `${toType`sojourn check ${name} --accept`} accepts the disk as it is`;
   if (isUnverified)
     return `check the guest's files; on the VM's host, ${accept}; only if they are damaged, stop the VM and type ${toType`sojourn check ${name} --put-back --unverified`}`;
-  if (copy === "live" && kind === "damaged")
+  if ((copy === "live" && kind === "damaged") || reason === LIVE_DIFFERS_TOO || isDoubtRow(row))
     return `bring up a host that has a sound copy and type ${again}, or restore a backup; on the VM's host, ${accept}`;
   // On a live disk, `reason` is set only if no correct bytes were saved for `--put-back`.
   if (copy === "live" && reason !== undefined)
@@ -98,7 +125,9 @@ export function obstaclesOf(copy: CopyCheck): { says: string; remedy: string }[]
   const isSent = kind === "replica" || kind === "old-copy";
   const problems = problemsOf({
     ...copy,
-    findings: copy.findings.filter((each) => !isSent || each.kind !== "damaged"),
+    findings: copy.findings.filter(
+      (each) => !isSent || each.kind !== "damaged" || each.reason === LIVE_DIFFERS_TOO,
+    ),
   });
   if (problem === undefined && verdict !== "not-checked") return problems;
   const says = `The check on ${hostName} is incomplete: ${problem ?? "it has not run"}`;

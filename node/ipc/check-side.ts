@@ -5,7 +5,19 @@ import type { CheckProgress, CopyCheck, Resolution, ResolvedConflicts } from "..
 /** The hosts that have a VM or a copy of it, as far as this host knows. `hosts` includes the owner. */
 export type Holders = { owner?: string | undefined; hosts: readonly string[] };
 
+/** The blocks of a VM that are in doubt on this host (CHECKS.md §24.9). */
+export type DoubtedBlocks = {
+  /** What every command that copies or boots the disks has to tell the user. */
+  note: string;
+  /** How much of it this host has in a version that differs from its checksums. */
+  damagedBytes: number;
+  /** `otherSum`: the checksum of the version that the live disk does not have. */
+  blocks: readonly { disk: string; offset: number; otherSum: number }[];
+};
+
 export type CheckSide = {
+  /** Returns undefined if no block is in doubt. */
+  doubted(domain: string): Promise<DoubtedBlocks | undefined>;
   /** Lists this host's copies, of one VM or of all, with what their last checks have found. */
   list(domain?: string): Promise<CopyCheck[]>;
   /** Checks the VM's copies on all hosts, or just on its owner and `only`. Pass `id` to `progress` and `leave`. */

@@ -1,16 +1,8 @@
 /** Reads around the blocks that a drive cannot read. Such a block is damaged, and must not stop the work on the others. */
 
 import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../protocol/units.ts";
-import { errnoOf, StorageError } from "../errors.ts";
+import { isUnreadable } from "../errors.ts";
 import type { BlockStore } from "./block-store.ts";
-
-/** How file systems report a block that they cannot read, or that fails their own checksum. */
-const UNREADABLE: readonly unknown[] = ["EIO", "EBADMSG", "ENODATA", "EILSEQ"];
-
-/** Whether a read has failed with this error because of the blocks that it asked for. */
-export function isUnreadable(error: unknown): boolean {
-  return UNREADABLE.includes(errnoOf(error instanceof StorageError ? error.cause : error));
-}
 
 /**
  * Fills `target` from `offset`, which must be the start of a block. Returns the blocks that cannot be read, in ascending

@@ -13,8 +13,7 @@ import { closeSync, constants, lstatSync, openSync, readlinkSync, statSync } fro
 import { type FileHandle, open, readdir, readFile, stat } from "node:fs/promises";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
-import { isUnreadable } from "../blocks/unreadable.ts";
-import { errnoOf, StorageError, storageErrorOf } from "../errors.ts";
+import { errnoOf, isUnreadable, StorageError, storageErrorOf } from "../errors.ts";
 import { allDone } from "../turns.ts";
 import { currentBootId } from "./boot-id.ts";
 import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";

@@ -40,8 +40,6 @@ export class SumFile {
    * right (CHECKS.md §24.2). Callers add to this set, and blocks leave it as they leave `damaged`.
    */
   readonly unproven: BlockBitmap;
-  /** The unproven blocks that differ from the VM's. Callers add to this set, and blocks leave it as they leave `damaged`. */
-  readonly disputed: BlockBitmap;
   /** How many sectors of this file were invalid or missing. The checksums in them are now unknown. */
   badSectors = 0;
   /** The sets that say something about a block's present checksum. */
@@ -68,7 +66,6 @@ export class SumFile {
     this.damaged = blocksOfSeal(seal, "damaged");
     this.borrowed = blocksOfSeal(seal, "borrowed");
     this.unproven = blocksOfSeal(seal, "unproven");
-    this.disputed = blocksOfSeal(seal, "disputed");
     this.#marks = [this.damaged, ...OPTIONAL_SETS.map((name) => this[name])];
   }
 

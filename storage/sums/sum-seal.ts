@@ -21,13 +21,11 @@ export const SumSeal = z.object({
   borrowed: z.base64().exactOptional(),
   /** An encoded bitmap: the blocks whose sums were read from the resting disk, and never compared. Absent if empty. */
   unproven: z.base64().exactOptional(),
-  /** An encoded bitmap: the unproven blocks that differ from the VM's. Absent if empty. */
-  disputed: z.base64().exactOptional(),
 });
 export type SumSeal = z.infer<typeof SumSeal>;
 
 /** The sets of blocks that a seal has only if they are not empty. */
-export const OPTIONAL_SETS = ["borrowed", "unproven", "disputed"] as const;
+export const OPTIONAL_SETS = ["borrowed", "unproven"] as const;
 
 export function blocksOfSeal(
   seal: SumSeal,

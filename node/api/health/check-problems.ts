@@ -2,7 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { CopyCheck, DomainRow, Want } from "../../contract/api.ts";
-import { nameOfCopy, problemsOf, sentenceOf } from "../../contract/check-words.ts";
+import { nameOfCopy, problemsOf, sentenceOf, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import type { Finding } from "../../contract/schemas/checks.ts";
 
 type Facts = { domains: readonly DomainRow[]; checks?: readonly CopyCheck[] };
@@ -17,7 +17,7 @@ const TEXT_LENGTH_MAX = 300;
 export function checkProblems({ domains, checks = [] }: Facts): Want[] {
   if (checks.length === 0) return [];
   const owners = new Map(domains.map(({ id, hostName }) => [id, hostName]));
-  return worstFirst(checks).flatMap((copy) =>
+  return worstFirst(withoutRepeatedDoubts(checks)).flatMap((copy) =>
     wantsOf(brief(copy), owners.get(copy.domain)).map((want) => ({
       ...want,
       domain: copy.name,

@@ -78,7 +78,7 @@ export type CheckProgress = z.infer<typeof CheckProgress>;
 export const Resolution = z
   .enum(["put-back", "put-back-unverified", "accept"])
   .describe(
-    "`put-back`: write the blocks that were kept aside to the VM's disks; `put-back-unverified`: also those that may be damaged; `accept`: accept the disks as they are",
+    "`put-back`: write the blocks that were kept aside to the VM's disks; `put-back-unverified`: also those that may be damaged, and over blocks that match their checksums; `accept`: accept the disks as they are",
   );
 export type Resolution = z.infer<typeof Resolution>;
 

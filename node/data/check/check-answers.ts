@@ -8,12 +8,14 @@ import type { ControlSide } from "../../ipc/control-side.ts";
 import type { CheckResults } from "./check-results.ts";
 import { rowsAfter } from "./check-rows.ts";
 import { type CheckRuns, FOLLOWED_MS } from "./check-runs.ts";
-import { resend } from "./conflicts.ts";
+import { resendProven } from "./conflicts.ts";
+import type { DoubtSharing } from "./doubt-sharing.ts";
 import type { HostCopiesDeps } from "./host-copies.ts";
-import { nextConflict, readKept } from "./kept-blocks.ts";
+import { keptFileOf, nextConflict, readKept } from "./kept-blocks.ts";
 import { compareWithLive } from "./live-comparison.ts";
 import type { LiveDeps } from "./live-writes.ts";
 import { readBlocks } from "./matching-blocks.ts";
+import { openDoubts } from "./open-doubts.ts";
 import type { Answers, Params } from "./requests.ts";
 import type { StoredCopy } from "./stored-copy.ts";
 
@@ -21,6 +23,7 @@ export type AnswersDeps = HostCopiesDeps &
   LiveDeps & { control: Pick<ControlSide, "doubtOfArrival" | "holdersOf"> };
 type Deps = AnswersDeps & {
   runs: CheckRuns;
+  sharing: DoubtSharing;
   results: CheckResults;
   copiesOf(domain: string): Promise<StoredCopy[]>;
 };
@@ -29,10 +32,11 @@ type Deps = AnswersDeps & {
 const FOLLOW_MS = 500;
 /** How long `begin` waits for a point that makes the replica complete. */
 const FIRST_POINT_MS = 5_000;
+const OTHER_OWNER = "this host knows another owner of the VM";
 const NO_RECORD = "the VM's host has no record of this copy";
 
 export function checkAnswers(deps: Deps): Answers {
-  const { metadata, domains, runs, results, clock, paths } = deps;
+  const { metadata, domains, runs, results, clock, paths, doubts, sharing } = deps;
   return {
     holders: ({ domain }) => deps.control.holdersOf(domain),
     begin: async ({ domain }) => {
@@ -42,6 +46,7 @@ export function checkAnswers(deps: Deps): Answers {
       if (record.owner !== deps.self && domains.jobs.isMoving(domain))
         throw new Error("the VM is being migrated");
       await untilFirstPoint(deps, domain);
+      if (record.owner === deps.self) await openDoubts(deps, domain);
       const copies = await deps.copiesOf(domain);
       const present = runs.of(domain);
       const joins = present !== undefined && runs.isFollowed(present);
@@ -68,7 +73,20 @@ export function checkAnswers(deps: Deps): Answers {
     resend: async ({ domain, disk, blocks }, host) => {
       const record = await owned(deps, domain);
       if (!(await hasCopy(deps, record, host))) throw new Error(NO_RECORD);
-      await resend(deps, record, disk, blocks);
+      await sharing.raise(domain, await resendProven(deps, record, disk, blocks));
+      return {};
+    },
+    doubt: async ({ domain, doubts: found }, host) => {
+      if (!(await hasCopy(deps, await owned(deps, domain), host))) throw new Error(NO_RECORD);
+      await sharing.reported(domain, host, found);
+      return {};
+    },
+    doubts: async (params, host) => {
+      const record = await metadata.domains.get(params.domain);
+      if (record === undefined && params.doubts.length === 0) return {};
+      if (record === undefined || record.owner === deps.self || !(await isOwner(deps, record, host, params)))
+        throw new Error(OTHER_OWNER);
+      await sharing.told(record.id, host, params.doubts);
       return {};
     },
     blocks: async (params, host) => {
@@ -83,11 +101,18 @@ export function checkAnswers(deps: Deps): Answers {
       const isLive = (result: { domain: string; kind: string }): boolean =>
         result.domain === domain && result.kind === "live";
       const hasAny =
-        results.all().some(isLive) || (await nextConflict(paths, domain, undefined)) !== undefined;
+        results.all().some(isLive) ||
+        doubts.of(domain).length > 0 ||
+        (await nextConflict(paths, domain, undefined)) !== undefined;
       if (record === undefined || !hasAny) return {};
-      if (!(await isOwner(deps, record, host, { generation })))
-        throw new Error("this host knows another owner of the VM");
+      if (!(await isOwner(deps, record, host, { generation }))) throw new Error(OTHER_OWNER);
       if (how === "accept") await results.drop(isLive);
+      // A host of version 0.5.0 does not tell the end of a doubt.
+      const ended = stays ? undefined : keptFileOf(resolved ?? "");
+      await doubts.remove(
+        domain,
+        ({ disk, block }) => how === "accept" || (disk === ended?.disk && ended.blocks.includes(block)),
+      );
       const name = await nextConflict(paths, domain, resolved, { stays });
       if (name === undefined) return {};
       return {

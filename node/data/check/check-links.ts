@@ -10,6 +10,7 @@ import {
   type Answer,
   type Answers,
   CHECK_PROTOCOL,
+  DOUBTS_PROTOCOL,
   type Params,
   REQUESTS,
   type RequestType,
@@ -35,7 +36,7 @@ const FAILURE_LENGTH_MAX = 1000;
 export class HasNoChecks extends LinkLost {}
 
 /** Registers the handler for other hosts' check requests. Call this before the network starts. */
-export function answerChecks(network: Pick<Network, "handle">, answers: Answers): Promise<void> {
+export async function answerChecks(network: Pick<Network, "handle">, answers: Answers): Promise<void> {
   const answer = async <Type extends RequestType>(
     type: Type,
     params: unknown,
@@ -45,7 +46,7 @@ export function answerChecks(network: Pick<Network, "handle">, answers: Answers)
     if (!parsed.success) throw new Error("the request cannot be read");
     return answers[type](parsed.data as Params<Type>, peer);
   };
-  return network.handle(CHECK_PROTOCOL, async (channel, connection) => {
+  const serve: Parameters<Network["handle"]>[1] = async (channel, connection) => {
     connection.sendSteadily();
     try {
       for await (const frame of channel.frames()) {
@@ -60,7 +61,8 @@ export function answerChecks(network: Pick<Network, "handle">, answers: Answers)
       // The other host closes the connection when it has what it needs.
       if ((error as { code?: string }).code !== "NETWORK_LOST") throw error;
     }
-  });
+  };
+  for (const protocol of [CHECK_PROTOCOL, DOUBTS_PROTOCOL]) await network.handle(protocol, serve);
 }
 
 /** One operation's connections to other hosts. Each is opened on first use. */
@@ -68,13 +70,15 @@ export class CheckLinks {
   readonly #deps: LinksDeps;
   readonly #own: Answers;
   readonly #signal: AbortSignal;
+  readonly #protocol: string;
   readonly #links = new Map<string, Link>();
   readonly #lost = new Map<string, { error: LinkLost; atMs: number }>();
   readonly #turns = new KeyedLock();
 
   /** `own` answers the requests to this host itself. */
-  constructor(deps: LinksDeps, own: Answers, signal: AbortSignal) {
+  constructor(deps: LinksDeps, own: Answers, signal: AbortSignal, protocol = CHECK_PROTOCOL) {
     this.#deps = deps;
+    this.#protocol = protocol;
     this.#own = own;
     this.#signal = signal;
   }
@@ -127,7 +131,7 @@ export class CheckLinks {
     const signal = AbortSignal.any([this.#signal, AbortSignal.timeout(DIAL_MS)]);
     const bulk = await BulkConnection.dial(this.#deps, await this.#deps.addressOf(host), signal);
     try {
-      const channel = await bulk.open(CHECK_PROTOCOL, signal);
+      const channel = await bulk.open(this.#protocol, signal);
       const link = { bulk, channel, frames: channel.frames() };
       this.#links.set(host, link);
       return link;

@@ -5,17 +5,21 @@ import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { IN_DOUBT, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import { type CopyCheck, FINDINGS_MAX, type Finding } from "../../contract/schemas/checks.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { heldStates } from "../replication/copy-state.ts";
 import type { CheckResults, CopyName, Result } from "./check-results.ts";
+import type { Doubts } from "./doubts.ts";
 import { UNMENDED, verdictOf } from "./findings.ts";
 import { conflictsOf, domainsWithKeptBlocks } from "./kept-blocks.ts";
+import { findingsOfDoubts } from "./open-doubts.ts";
 
 type Deps = DataDeps<"self" | "hostName" | "metadata" | "paths"> & {
   domains: HostDomains;
   results: CheckResults;
+  doubts: Doubts;
 };
 type Facts = Pick<CopyCheck, "kind" | "findings" | "unknownBytes">;
 
@@ -23,7 +27,7 @@ export async function allRows(deps: Deps): Promise<CopyCheck[]> {
   const { metadata, self, results, paths } = deps;
   const labels = (await metadata.replicas.list()).filter(({ host }) => host === self);
   const known = [...labels, ...results.all()].map(({ domain }) => domain);
-  const domains = new Set([...known, ...(await domainsWithKeptBlocks(paths))]);
+  const domains = new Set([...known, ...deps.doubts.domains, ...(await domainsWithKeptBlocks(paths))]);
   return (await Promise.all([...domains].map((domain) => rowsOf(deps, domain)))).flat();
 }
 
@@ -35,13 +39,14 @@ export async function rowsOf(deps: Deps, domain: string): Promise<CopyCheck[]> {
     .filter(
       (each) => each.domain === domain && each.kind !== "replica" && each.kind !== "live" && !isGone(each),
     );
-  return [
+  return withoutRepeatedDoubts([
     ...(await liveRows(deps, record)),
+    ...doubtRows(deps, record),
     ...(await replicaRows(deps, record)),
     ...others.map((result) =>
       rowOf(deps, record, result, { kind: result.kind, findings: findingsOf(result) }),
     ),
-  ];
+  ]);
 }
 
 /** Like `rowsOf`, after a check of `copies`. Also names a replica that could not be read because it is incomplete. */
@@ -81,6 +86,14 @@ async function liveRows(deps: Deps, record: DomainRecord): Promise<CopyCheck[]> 
   return findings.length > 0 || (isHere && result)
     ? [rowOf(deps, record, result, { kind: "live", findings })]
     : [];
+}
+
+/** Returns a row for the open doubts of this host's VM. The host that has found them may be down. */
+function doubtRows(deps: Deps, record: DomainRecord): CopyCheck[] {
+  const findings = record.owner === deps.self ? findingsOfDoubts(deps.doubts.of(record.id)) : [];
+  return findings.length === 0
+    ? []
+    : [{ ...rowOf(deps, record, undefined, { kind: "live", findings }), label: IN_DOUBT }];
 }
 
 /** Returns the damage of live disks that a guest may have read. */

@@ -16,7 +16,7 @@ import { REGION_BYTES, SLICE_REGIONS_MAX } from "./slice.ts";
 import type { Pass, StoredCopy } from "./stored-copy.ts";
 
 /** How a check reaches the other hosts. */
-export type Reach = Pick<Pass, "links" | "holders" | "fetch">;
+export type Reach = Pick<Pass, "links" | "holders" | "fetch" | "raise">;
 
 type Deps = {
   clock: Clock;

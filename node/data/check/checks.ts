@@ -3,7 +3,9 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { layersOf } from "../../../protocol/layers.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
+import { doubtNote, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import type {
   CheckProgress,
   CopyCheck,
@@ -11,7 +13,7 @@ import type {
   Resolution,
   ResolvedConflicts,
 } from "../../contract/schemas/checks.ts";
-import type { CheckSide, Holders } from "../../ipc/check-side.ts";
+import type { CheckSide, DoubtedBlocks, Holders } from "../../ipc/check-side.ts";
 import type { Network } from "../../network/network.ts";
 import type { DataDeps } from "../deps.ts";
 import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
@@ -23,14 +25,19 @@ import { CheckRuns, type Reach } from "./check-runs.ts";
 import { checkOnSchedule } from "./check-schedule.ts";
 import { SoundBlocksGuard } from "./comparison-guard.ts";
 import { resolveConflicts } from "./conflicts.ts";
+import { DoubtSharing } from "./doubt-sharing.ts";
+import { Doubts } from "./doubts.ts";
 import { copiesOnHost, layersCopy, liveDisksOf } from "./host-copies.ts";
 import { acceptDamaged } from "./live-check.ts";
 import { fetchMatching } from "./matching-blocks.ts";
-import type { Answers } from "./requests.ts";
+import { findingsOfDoubts, openDoubts } from "./open-doubts.ts";
+import { type Answers, DOUBTS_PROTOCOL } from "./requests.ts";
 import type { StoredCopy } from "./stored-copy.ts";
 import { TakeoverChecks } from "./takeover-checks.ts";
 
-export type ChecksDeps = AnswersDeps & LinksDeps & DataDeps<"log"> & { settings: CheckSettings };
+export type ChecksDeps = Omit<AnswersDeps, "doubts"> &
+  LinksDeps &
+  DataDeps<"log"> & { settings: CheckSettings };
 
 /** A call of `everywhere`, with the progress of each host. */
 type Call = { left: AbortController; progress: Map<string, CheckProgress> };
@@ -39,6 +46,8 @@ export class Checks implements CheckSide {
   readonly #deps: ChecksDeps & {
     results: CheckResults;
     runs: CheckRuns;
+    doubts: Doubts;
+    sharing: DoubtSharing;
     copiesOf(domain: string): Promise<StoredCopy[]>;
   };
   readonly #answers: Answers;
@@ -50,7 +59,11 @@ export class Checks implements CheckSide {
   constructor(deps: ChecksDeps) {
     const results = new CheckResults(deps);
     const runs = new CheckRuns({ ...deps, results, reach: (domain, signal) => this.#reach(domain, signal) });
-    this.#deps = { ...deps, results, runs, copiesOf: (domain) => this.#copiesOf(domain) };
+    const doubts = new Doubts(deps);
+    const links = (): CheckLinks =>
+      new CheckLinks(deps, this.#answers, this.#stopping.signal, DOUBTS_PROTOCOL);
+    const sharing = new DoubtSharing({ ...deps, doubts, links }, this.#stopping.signal);
+    this.#deps = { ...deps, results, runs, doubts, sharing, copiesOf: (domain) => this.#copiesOf(domain) };
     this.#answers = checkAnswers(this.#deps);
     const reach = (domain: string, signal: AbortSignal): Reach =>
       this.#reach(domain, signal, { asksOwner: false });
@@ -68,16 +81,20 @@ export class Checks implements CheckSide {
     domains.vbds.sums.onDamage = (domain) => void this.#checkSoon(domain, () => this.#copiesOf(domain));
     for (const { domain, arrival } of results.all())
       if (arrival) void this.#checkSoon(domain, async () => [await liveDisksOf(this.#deps, domain)]);
+    this.#deps.sharing.start();
     this.#scheduling = checkOnSchedule(this.#deps, this.#stopping.signal);
   }
 
   async stop(): Promise<void> {
     this.#stopping.abort(new Error("the daemon was stopped"));
     await Promise.all([this.#deps.runs.stop(), this.#takeovers.idle(), this.#scheduling]);
+    await this.#deps.sharing.idle();
   }
 
   /** Call this when a VM's record has changed. Forgets the results of copies that are gone. Never rejects. */
   async changed(domain: string): Promise<void> {
+    // A new owner or a new replica has to hear of the VM's doubts.
+    void this.#deps.sharing.share(domain);
     // Ignore the error: the next check or round of the schedule does the same.
     if (this.#deps.results.all().some((each) => each.domain === domain))
       await this.#copiesOf(domain).catch(() => undefined);
@@ -85,6 +102,18 @@ export class Checks implements CheckSide {
 
   list(domain?: string): Promise<CopyCheck[]> {
     return domain === undefined ? allRows(this.#deps) : rowsOf(this.#deps, domain);
+  }
+
+  async doubted(domain: string): Promise<DoubtedBlocks | undefined> {
+    const open = await openDoubts(this.#deps, domain);
+    const record = open.length === 0 ? undefined : await this.#deps.metadata.domains.get(domain);
+    if (record === undefined) return undefined;
+    const damaged = open.filter(({ kind, hasLiveSide }) => kind === "live-damaged" && hasLiveSide);
+    return {
+      note: doubtNote(record.name, findingsOfDoubts(open)),
+      damagedBytes: findingsOfDoubts(damaged).reduce((sum, { bytes }) => sum + bytes, 0),
+      blocks: open.map(({ disk, block, otherSum }) => ({ disk, offset: block * BLOCK_SIZE_BYTES, otherSum })),
+    };
   }
 
   replicaFindings(domain: string): readonly Finding[] {
@@ -124,7 +153,7 @@ export class Checks implements CheckSide {
           : await links.ask(owner, "holders", { domain }).catch(() => undefined);
       const asked = only === undefined ? [self, ...hosts, ...(told?.hosts ?? [])] : [owner ?? self, only];
       const copies = await Promise.all([...new Set(asked)].map(checkOn));
-      return copies.flat().sort((a, b) => a.hostName.localeCompare(b.hostName));
+      return withoutRepeatedDoubts(copies.flat()).sort((a, b) => a.hostName.localeCompare(b.hostName));
     } finally {
       this.#calls.delete(id);
       await links.close();
@@ -156,6 +185,8 @@ export class Checks implements CheckSide {
     const resolved = await resolveConflicts(this.#deps, record, { how, hosts, links }).finally(() =>
       links.close(),
     );
+    await openDoubts(this.#deps, domain);
+    await this.#deps.sharing.share(domain);
     return { ...resolved, resolvedBytes: resolved.resolvedBytes + acceptedBytes };
   }
 
@@ -191,11 +222,10 @@ export class Checks implements CheckSide {
   }
 
   guardComparison(comparison: Comparison): ComparisonGuard {
-    return new SoundBlocksGuard(
-      this.#deps,
-      comparison,
-      this.#reach(comparison.domain.id, this.#stopping.signal).links,
-    );
+    const { id } = comparison.domain;
+    // A new replica has just begun to receive its first point, which has the blocks in doubt.
+    void this.#deps.sharing.share(id);
+    return new SoundBlocksGuard(this.#deps, comparison, this.#reach(id, this.#stopping.signal));
   }
 
   /** Begins a check of these copies, unless one of the VM is running. Never rejects. */
@@ -239,6 +269,6 @@ export class Checks implements CheckSide {
       signal.throwIfAborted();
       return found;
     };
-    return { links, holders, fetch };
+    return { links, holders, fetch, raise: (doubts) => this.#deps.sharing.raise(domain, doubts) };
   }
 }

@@ -1,10 +1,9 @@
 /** Ends a VM's conflicts as the operator has decided: puts the kept blocks back, or accepts the live disks. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { BLOCK_SIZE_BYTES, type BlockIndex, blockCountOf } from "../../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
-import { SumReader } from "../../../storage/sums/sum-reader.ts";
 import type { Resolution, ResolvedConflicts } from "../../contract/schemas/checks.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refuseUnlessOff } from "../domains/copies/purge.ts";
@@ -14,14 +13,17 @@ import { LinkLost } from "../transfer/connection.ts";
 import { type CheckLinks, HasNoChecks } from "./check-links.ts";
 import { blocksIn, type KeepingDeps, type KeptBlock, keptFileOf } from "./kept-blocks.ts";
 import { type LiveDeps, LiveWrites } from "./live-writes.ts";
+import { sumsIn } from "./matching-blocks.ts";
+import { openDoubts } from "./open-doubts.ts";
 import { renewedIdentity, writeTo } from "./own-writes.ts";
+import type { Doubt } from "./requests.ts";
 import { replaceBlocks } from "./slice-check.ts";
 
-type Deps = LiveDeps & KeepingDeps & { nameOf(host: string): Promise<string> };
+type Deps = LiveDeps & KeepingDeps & { self: string; nameOf(host: string): Promise<string> };
 type Decision = { how: Resolution; hosts: readonly string[]; links: CheckLinks };
 
 /** Counts blocks of one of this host's VMs as written. Ignores a disk that the VM no longer has. */
-export function resend(
+export function countAsWritten(
   deps: LiveDeps,
   record: DomainRecord,
   disk: string,
@@ -36,6 +38,36 @@ export function resend(
     const vbd = present.vbds.findIndex(({ name }) => name === disk);
     if (vbd >= 0) await new LiveWrites(deps, present, vbd).add(blocks);
   });
+}
+
+/**
+ * Answers a replica of version 0.5.0, which wants the live bytes of all blocks in which it differs. Only proven blocks
+ * count as written, because every other copy and backup would get them too. Returns the doubts about the rest.
+ */
+export async function resendProven(
+  deps: LiveDeps,
+  record: DomainRecord,
+  disk: string,
+  asked: readonly BlockIndex[],
+): Promise<Doubt[]> {
+  const files = await deps.domains.vbds.filesOf(record);
+  const vbd = files.findIndex(({ name }) => name === disk);
+  const file = files[vbd];
+  if (file === undefined) return [];
+  const blocks = [...(await sumsIn(file, asked))].map(([block, sum]) => ({ block, sum }));
+  const own = await new LiveWrites(deps, record, vbd).ownSums(blocks);
+  const proven = blocks.filter((_, index) => own[index]!.isProven).map(({ block }) => block);
+  if (proven.length > 0) await countAsWritten(deps, record, disk, proven);
+  return blocks
+    .filter((_, index) => !own[index]!.isProven)
+    .map(({ block, sum }) => ({
+      disk,
+      block,
+      liveSum: sum,
+      otherSum: SUM_UNKNOWN,
+      kind: "conflict",
+      isUnproven: true,
+    }));
 }
 
 /** May be repeated after a failure. Throws DOMAIN_STATE, VBD_BUSY, CONFLICT_STAYS. */
@@ -80,6 +112,8 @@ async function resolveEach(
     unverifiedBytes: 0,
     unheard: [] as string[],
   };
+  // Do this first: each host, also this one, drops its doubts when it answers `conflict`.
+  const accepted = how === "accept" ? await acceptDoubted(deps, record) : new Set<string>();
   for (const host of hosts) {
     const stays = async (reason: string, remedy: string): Promise<NodeError> =>
       new NodeError("CONFLICT_STAYS", { domain: name, host: await deps.nameOf(host), reason, remedy });
@@ -108,49 +142,81 @@ async function resolveEach(
       isSkipped = how === "put-back" && file.kind === "unverified";
       if (isSkipped) result.unverifiedBytes += file.blocks.length * BLOCK_SIZE_BYTES;
       else if (how === "accept") {
-        await resend(deps, record, file.disk, file.blocks);
-        result.resolvedBytes += file.blocks.length * BLOCK_SIZE_BYTES;
+        await countAsWritten(deps, record, file.disk, file.blocks);
+        for (const block of file.blocks) accepted.add(`${file.disk} ${block}`);
       } else {
         const blocks = blocksIn(file, Buffer.from(answer.next.contents, "base64"));
         const accept = `restore a backup, or accept the disks with ${toType`sojourn check ${name} --accept`}`;
         if (blocks === undefined) throw await stays(`its file ${file.name} is damaged`, accept);
-        const { written, overwritten } = await putBack(deps, record, file.disk, blocks);
+        const sparesProven = how === "put-back";
+        const { written, overwritten, spared } = await putBack(deps, record, {
+          disk: file.disk,
+          blocks,
+          sparesProven,
+        });
+        isSkipped = spared > 0;
+        result.unverifiedBytes += spared * BLOCK_SIZE_BYTES;
         result.resolvedBytes += written * BLOCK_SIZE_BYTES;
         result.overwrittenBytes += overwritten * BLOCK_SIZE_BYTES;
       }
       resolved = file.name;
     }
   }
-  return result;
+  return { ...result, resolvedBytes: result.resolvedBytes + accepted.size * BLOCK_SIZE_BYTES };
 }
 
-/** Restores the saved blocks, except where the live disk has changed since the check. Returns block counts. */
+/** Counts the blocks in doubt as written, so that all copies follow the live disks. Returns a key for each block. */
+async function acceptDoubted(deps: Deps, record: DomainRecord): Promise<Set<string>> {
+  const doubts = await openDoubts(deps, record.id);
+  for (const [disk, some] of Map.groupBy(doubts, ({ disk }) => disk))
+    await countAsWritten(
+      deps,
+      record,
+      disk,
+      some.map(({ block }) => block),
+    );
+  return new Set(doubts.map(({ disk, block }) => `${disk} ${block}`));
+}
+
+/**
+ * Restores the saved blocks, except where the live disk has changed since the check. With `sparesProven`, also leaves
+ * the live blocks that are proven. Returns block counts.
+ */
 export async function putBack(
   deps: LiveDeps & KeepingDeps,
   record: DomainRecord,
-  disk: string,
-  blocks: readonly KeptBlock[],
-): Promise<{ written: number; overwritten: number }> {
+  {
+    disk,
+    blocks,
+    sparesProven = false,
+  }: { disk: string; blocks: readonly KeptBlock[]; sparesProven?: boolean },
+): Promise<{ written: number; overwritten: number; spared: number }> {
   const { domains, metadata } = deps;
   const index = record.vbds.findIndex(({ name }) => name === disk);
   const vbd = (await domains.vbds.vbdsOf(record))[index];
-  if (vbd === undefined) return { written: 0, overwritten: blocks.length };
-  const { path, identity, sizeBytes } = vbd;
-  const wanted = new Map<BlockIndex, Uint8Array>();
-  let overwritten = 0;
-  const reader = new SumReader(path, vbd);
-  try {
-    for (const { block, contents, liveSum } of blocks.filter(
-      ({ block }) => block < blockCountOf(sizeBytes),
-    )) {
-      const sum = reader.sumNow(block);
-      if (sum === liveSum || sum === SUM_UNKNOWN) wanted.set(block, contents);
-      else if (sum !== sumOf(contents)) overwritten++;
-    }
-  } finally {
-    reader.close();
-  }
-  if (wanted.size === 0) return { written: 0, overwritten };
+  if (vbd === undefined) return { written: 0, overwritten: blocks.length, spared: 0 };
+  const { path, identity } = vbd;
+  const present = await sumsIn(
+    vbd,
+    blocks.map(({ block }) => block),
+  );
+  const differing = blocks.flatMap((kept) => {
+    const sum = present.get(kept.block);
+    return sum === undefined || sum === sumOf(kept.contents) ? [] : [{ ...kept, sum }];
+  });
+  const unchanged = differing.filter(({ sum, liveSum }) => sum === liveSum || sum === SUM_UNKNOWN);
+  const own = sparesProven
+    ? await new LiveWrites(deps, record, index).ownSums(unchanged, { isLocked: true })
+    : [];
+  const wanted = new Map<BlockIndex, Uint8Array>(
+    unchanged.filter((_, at) => !own[at]?.isProven).map(({ block, contents }) => [block, contents]),
+  );
+  const counts = {
+    written: wanted.size,
+    overwritten: differing.length - unchanged.length,
+    spared: unchanged.length - wanted.size,
+  };
+  if (wanted.size === 0) return counts;
   const [isForeign, isCertain] = [await showsWrite(vbd), await isUnwritten(vbd)];
   await new LiveWrites(deps, record, index).add([...wanted.keys()]);
   await writeTo(domains.vbds.gate, withFormats(record, [vbd])[0]!, (file) =>
@@ -160,5 +226,5 @@ export async function putBack(
     await metadata.journal.commit({
       vbds: [{ ...vbd, identity: await renewedIdentity(path, identity!, { isCertain }) }],
     });
-  return { written: wanted.size, overwritten };
+  return counts;
 }

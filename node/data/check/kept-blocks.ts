@@ -12,7 +12,7 @@ import { dirname, join } from "node:path";
 import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
-import { crc32, decodeSums, encodeSums, SUM_UNKNOWN } from "../../../storage/sums/block-sum.ts";
+import { crc32, decodeSums, encodeSums, SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Finding } from "../../contract/schemas/checks.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
@@ -20,7 +20,7 @@ import { replaceFile } from "../../system/replace-file.ts";
 import type { DataDeps } from "../deps.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { addFinding } from "./findings.ts";
-import { CONTENTS_MAX } from "./requests.ts";
+import { CONTENTS_MAX, DOUBTS_MAX, type Doubt } from "./requests.ts";
 
 /** `unverified`: a conflict in which no checksum shows that the copy's side is sound. */
 export type ConflictKind = "conflict" | "live-damaged" | "unverified";
@@ -95,6 +95,19 @@ export async function conflictsOf(paths: HostPaths, domain: string): Promise<Fin
     if (kind !== "replaced") addFinding(findings, { ...subjectOf(kind), disk }, blocks);
   }
   return findings;
+}
+
+/** Returns the doubts that the files show. Leaves `unverified` out: the check may have found the live side right. */
+export async function doubtsOfKept(paths: HostPaths, domain: string): Promise<Doubt[]> {
+  const doubts: Doubt[] = [];
+  for (const name of await conflictNames(paths, domain)) {
+    const file = keptFileOf(name)!;
+    const { disk, kind } = file;
+    if (kind === "replaced" || kind === "unverified" || doubts.length >= DOUBTS_MAX) continue;
+    for (const { block, contents, liveSum } of blocksIn(file, await readKept(paths, domain, name)) ?? [])
+      doubts.push({ disk, block, liveSum: liveSum!, otherSum: sumOf(contents), kind, isKept: true });
+  }
+  return doubts;
 }
 
 export function subjectOf(kind: ConflictKind): Pick<Finding, "kind" | "isUnverified"> {

@@ -15,7 +15,8 @@ import type { DataDeps } from "../deps.ts";
 import { runningDisks } from "../snapshot/disks.ts";
 import { wait } from "../transfer/stall-watch.ts";
 import { addNote, type CheckResults } from "./check-results.ts";
-import { putBack, resend, withClosedDisks } from "./conflicts.ts";
+import { countAsWritten, putBack, withClosedDisks } from "./conflicts.ts";
+import { damageDoubt } from "./doubts.ts";
 import { addFinding } from "./findings.ts";
 import { type KeepingDeps, type KeptBlock, keepBlocks } from "./kept-blocks.ts";
 import { type LiveDeps, LiveWrites } from "./live-writes.ts";
@@ -160,6 +161,11 @@ export class LiveCheck {
     });
     try {
       const isMended = sound.length > 0 && this.#arrival !== undefined && (await this.#mend(vbd, sound));
+      await this.#pass.raise(
+        damage
+          .filter(({ block }) => !isMended || !matching.has(block))
+          .map(({ block, sum, liveSum }) => damageDoubt({ disk, block, liveSum, otherSum: sum })),
+      );
       if (!isMended) await keepBlocks(this.#deps, { domain, disk, kind: "live-damaged" }, sound);
     } catch (error) {
       const reason = "the guest may read wrong data, and the mend has failed";
@@ -182,7 +188,7 @@ export class LiveCheck {
     if (isOffState(present.state))
       return withClosedDisks(this.#deps, present, async (record) => {
         if (this.#arrival?.hasRun !== false) await this.#noteExposed(disk, blocks);
-        await putBack(this.#deps, record, disk, sound);
+        await putBack(this.#deps, record, { disk, blocks: sound });
         if (this.#arrival?.hasRun === false)
           addFinding(this.#pass.tally.findings, { kind: "mended", disk }, blocks);
         return true;
@@ -257,7 +263,7 @@ export async function acceptDamaged(deps: LiveDeps, record: DomainRecord): Promi
     const sums = await deps.domains.vbds.sums.read(record.id, name);
     await sums.close();
     if (sums.damaged.population === 0) continue;
-    await resend(deps, record, name, [...sums.damaged]);
+    await countAsWritten(deps, record, name, [...sums.damaged]);
     const run = { start: 0, count: sums.blockCount };
     await deps.domains.jobs.run(record, "check", () => markDamaged(deps, record, { vbd, run, blocks: [] }));
     bytes += sums.damaged.population * BLOCK_SIZE_BYTES;

@@ -46,14 +46,15 @@ export async function compareWithLive(deps: LiveDeps, asked: Asked): Promise<Ans
   const tooMany = suspects[NAMED_BLOCKS_MAX];
   if (tooMany !== undefined) live.count = tooMany - (tooMany % REGION_BLOCKS) - live.start;
   suspects = suspects.filter((block) => block < live.end);
-  const own = await writes.ownSums(suspects);
+  const differing = suspects.map((block) => ({ block, sum: live.sumOf(block) }));
+  const own = await writes.ownSums(differing);
   return {
     count: live.count,
     readBytes: live.dataBytes,
     written: textOfBitmap(partOf(written, live)),
-    differing: suspects.map((block, index) => {
-      const sum = live.sumOf(block);
-      return { block, sum, isLiveDamaged: sum === SUM_UNKNOWN || own[index] === copy.sumOf(block) };
+    differing: differing.map(({ block, sum }, index) => {
+      const { sum: stored, isProven } = own[index]!;
+      return { block, sum, isLiveDamaged: sum === SUM_UNKNOWN || stored === copy.sumOf(block), isProven };
     }),
   };
 }

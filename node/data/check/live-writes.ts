@@ -14,9 +14,17 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import type { Replication } from "../replication/replication.ts";
 import { runningDisks } from "../snapshot/disks.ts";
 import { type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
+import type { Doubts } from "./doubts.ts";
 
 export type LiveDeps = SnapshotDeps &
-  DataDeps<"metadata"> & { domains: HostDomains; replication: Pick<Replication, "since" | "noteWrites"> };
+  DataDeps<"metadata"> & {
+    domains: HostDomains;
+    doubts: Doubts;
+    replication: Pick<Replication, "since" | "noteWrites">;
+  };
+
+/** `sum`: unknown if the guest has written the block. `isProven`: the block matches the sum that it got on arrival. */
+export type OwnSum = { sum: number; isProven: boolean };
 
 export class LiveWrites {
   readonly vbd: VbdIndex;
@@ -56,32 +64,45 @@ export class LiveWrites {
     await disks.refuseChanged();
   }
 
-  /** Returns the blocks that the present generation has written, or why they are not known. */
-  async ofGeneration(): Promise<BlockBitmap | string> {
+  /**
+   * Returns the blocks that the present generation has written, or why they are not known. `isLocked`: the caller holds
+   * the VM's lock.
+   */
+  async ofGeneration({ isLocked = false } = {}): Promise<BlockBitmap | string> {
     const { domains } = this.#deps;
     const attachment = this.#attachment;
     const unknown = "some writes of the VM were not tracked";
     if (!this.isCurrent) return unknown;
     if (attachment !== undefined)
       return attachment.untrusted()[this.vbd] === undefined ? attachment.written()[this.vbd]! : unknown;
-    return domains.exclusive(this.#record.id, async () => {
+    const ofClosed = async (): Promise<BlockBitmap | string> => {
       const file = (await domains.vbds.vbdsOf(this.#record))[this.vbd]!;
       if (!this.isCurrent || (await showsWrite(file)) || (await this.#isOtherData(file)))
         return `another program may have written to ${file.path}`;
       return (await this.#withClosedLog(async (log) => log.written.clone())) ?? unknown;
-    });
+    };
+    return isLocked ? ofClosed() : domains.exclusive(this.#record.id, ofClosed);
   }
 
-  /** Returns the sums that this host has stored for the live blocks. Written blocks have none. */
-  async ownSums(blocks: readonly BlockIndex[]): Promise<number[]> {
+  /** Takes live blocks with their present sums, and returns what this host has stored for each. */
+  async ownSums(
+    blocks: readonly { block: BlockIndex; sum: number }[],
+    { isLocked = false } = {},
+  ): Promise<OwnSum[]> {
     if (blocks.length === 0) return [];
     const { id, vbds } = this.#record;
-    const written = await this.ofGeneration();
+    const doubts = this.#deps.doubts.ofDisk(id, vbds[this.vbd]!.name);
+    const written = await this.ofGeneration({ isLocked });
     const sums = await this.#deps.domains.vbds.sums.read(id, vbds[this.vbd]!.name);
     try {
-      return blocks.map((start) =>
-        typeof written === "string" || written.has(start) ? SUM_UNKNOWN : sums.get({ start, count: 1 })[0]!,
-      );
+      return blocks.map(({ block, sum: present }) => {
+        if (typeof written === "string" || written.has(block)) return { sum: SUM_UNKNOWN, isProven: false };
+        const sum = sums.get({ start: block, count: 1 })[0]!;
+        const arrivedInDoubt = doubts
+          .get(block)
+          ?.some(({ liveSum, isUnproven }) => isUnproven && liveSum === sum);
+        return { sum, isProven: sum === present && sums.isProof(block) && !arrivedInDoubt };
+      });
     } finally {
       await sums.close();
     }

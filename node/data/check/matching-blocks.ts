@@ -1,6 +1,7 @@
 /** Fetches blocks by checksum from any host's disk or copy. The checksum verifies them, so no lock is needed. */
 
-import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { BLOCK_SIZE_BYTES, type BlockIndex, blockCountOf } from "../../../protocol/units.ts";
 import { SUM_UNKNOWN, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
 import { SumReader } from "../../../storage/sums/sum-reader.ts";
 import type { CheckLinks } from "./check-links.ts";
@@ -48,6 +49,28 @@ export async function readBlocks(
       const contents = await reader.contentsOf(block).catch(() => undefined);
       if (contents !== undefined) found.set(block, contents);
     }
+    return found;
+  } finally {
+    reader.close();
+  }
+}
+
+/** Returns the sums that the blocks have on the drive now. Leaves out blocks beyond the disk's end. */
+export async function sumsIn(
+  disk: { path: string; sizeBytes: number },
+  blocks: readonly BlockIndex[],
+): Promise<Map<BlockIndex, number>> {
+  const end = blockCountOf(disk.sizeBytes);
+  const wanted = BlockBitmap.of(
+    end,
+    blocks.filter((block) => block < end),
+  );
+  const found = new Map<BlockIndex, number>();
+  const reader = new SumReader(disk.path, disk);
+  try {
+    for (const run of wanted.runs())
+      for await (const { start, count, sums } of reader.read(run))
+        for (let at = 0; at < count; at++) found.set(start + at, sums?.[at] ?? SUM_ZERO);
     return found;
   } finally {
     reader.close();

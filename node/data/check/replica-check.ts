@@ -123,6 +123,11 @@ export class ReplicaCheck {
       throw new Error(
         `another program has written to ${path}, which is checked again after the next recovery point`,
       );
+    // The operator may have given a file of their own to other data.
+    if (isForeign && !path.startsWith(`${this.#deps.paths.vbds}/`))
+      throw new Error(
+        `another program has written to ${path}; a check does not undo that outside the data folder, but the next recovery point or migration to this host compares the file`,
+      );
     if (isForeign && !isAsked)
       throw new Error(
         `another program has written to ${path}; ${toType`sojourn check ${this.#record.name}`} undoes that`,
@@ -196,8 +201,6 @@ export class ReplicaCheck {
         else addNote(tally, note);
         return undefined;
       },
-      resend: async (blocks) => void (await links.ask(owner, "resend", { domain, disk, blocks })),
-      hasOlderPoints: async () => ((await this.#deps.metadata.keptPoints.get(domain))?.older.length ?? 0) > 0,
     };
   }
 

@@ -7,11 +7,15 @@ import { CheckProgress, CopyCheck, Finding } from "../../contract/schemas/checks
 import { REGION_BLOCKS, SLICE_BLOCKS_MAX, SLICE_REGIONS_MAX } from "./slice.ts";
 
 export const CHECK_PROTOCOL = "/sojourn/check/1.0.0";
+/** Carries `doubt` and `doubts`. Version 0.5.0 lacks it, and would end a check's channel for an unknown request. */
+export const DOUBTS_PROTOCOL = "/sojourn/doubts/1.0.0";
 
 /** A frame has the contents of at most this many blocks. */
 export const CONTENTS_MAX = 128;
 /** A frame names at most this many blocks. */
 export const NAMED_BLOCKS_MAX = 4096;
+/** A VM has at most this many doubts, which fit into a frame. A check keeps the bytes of further blocks all the same. */
+export const DOUBTS_MAX = 4096;
 
 const domain = z.uuid();
 const disk = z.string().max(NAME_LENGTH_MAX);
@@ -30,6 +34,33 @@ const Slice = z
     regions: z.array(z.tuple([RegionStart, z.base64().max(6 * REGION_BLOCKS)])).max(SLICE_REGIONS_MAX),
   })
   .refine(({ start, regions }) => regions.every(([first]) => first >= start));
+
+/** A live block that differs from a copy. */
+const LiveBlock = z.object({
+  block: Block,
+  sum: Sum,
+  /** The block cannot be read, or the live disk's own stored sum agrees with the copy. */
+  isLiveDamaged: z.boolean(),
+  /** The block matches the sum that it got on arrival. Version 0.5.0 does not say. */
+  isProven: z.boolean().optional(),
+});
+export type LiveBlock = z.infer<typeof LiveBlock>;
+
+/** Two versions of a block, by their sums. `otherSum` is that of a copy, or the live block's stored one; 0 if unknown. */
+export const Doubt = z.object({
+  disk,
+  block: Block,
+  liveSum: Sum,
+  otherSum: Sum,
+  kind: z.enum(["conflict", "live-damaged", "unverified"]),
+  /** The live side had no proof. It gets none by arriving on another host. */
+  isUnproven: z.boolean().optional(),
+  /** A host has kept the other side's bytes aside, for `--put-back`. */
+  isKept: z.boolean().optional(),
+});
+export type Doubt = z.infer<typeof Doubt>;
+
+const Doubts = z.array(Doubt).max(DOUBTS_MAX).readonly();
 
 /** A later version may add fields. */
 const ToldCheck = z.object({ ...CopyCheck.shape, findings: z.array(z.object(Finding.shape)).readonly() });
@@ -66,12 +97,15 @@ export const REQUESTS = {
         readBytes: z.int().min(0),
         /** An encoded bitmap of the blocks that were skipped because the VM has written them since the copy's state. */
         written: z.base64(),
-        /** `sum` is that of the live block. `isLiveDamaged`: the live disk's own stored sum agrees with the copy. */
-        differing: z.array(z.object({ block: Block, sum: Sum, isLiveDamaged: z.boolean() })),
+        differing: z.array(LiveBlock),
       }),
     ]),
   },
-  /** Asks the VM's host to count blocks as written, so that points, migrations and backups send them. */
+  /** Reports doubts to the VM's host. */
+  doubt: { params: z.object({ domain, doubts: Doubts }), answer: Nothing },
+  /** The VM's host tells all open doubts. */
+  doubts: { params: z.object({ domain, generation, doubts: Doubts }), answer: Nothing },
+  /** Version 0.5.0 asks the VM's host to send it these blocks, in which its copy differs. */
   resend: {
     params: z.object({ domain, disk, blocks: z.array(Block).max(NAMED_BLOCKS_MAX) }),
     answer: Nothing,

@@ -1,23 +1,25 @@
 /**
  * Checks one slice of one disk of a copy, and decides what each difference means (CHECKS.md §24.2).
  *
- *    read it against its sums ──▶ mend ──▶ compare it with the VM ──▶ keep conflicts aside ──▶ store new sums
+ *    read it against its sums ──▶ mend ──▶ compare it with the VM ──▶ judge each difference ──▶ store new sums
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
-import { SUM_UNKNOWN, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
+import { SUM_MIN, SUM_UNKNOWN, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { SumReader } from "../../../storage/sums/sum-reader.ts";
+import { LIVE_DIFFERS_TOO } from "../../contract/check-words.ts";
 import { addNote } from "./check-results.ts";
 import { addFinding, findingOf, UNMENDED } from "./findings.ts";
-import { type ConflictKind, type KeepingDeps, keepBlocks, subjectOf } from "./kept-blocks.ts";
+import { type ConflictKind, type KeepingDeps, type KeptBlock, keepBlocks, subjectOf } from "./kept-blocks.ts";
 import { readBlocks } from "./matching-blocks.ts";
-import { type Answer, NAMED_BLOCKS_MAX } from "./requests.ts";
+import { type Answer, type Doubt, type LiveBlock, NAMED_BLOCKS_MAX } from "./requests.ts";
 import { Slice } from "./slice.ts";
 import type { Pass } from "./stored-copy.ts";
+import { whoIsRight } from "./who-is-right.ts";
 
 export type Compared = Extract<Answer<"compare">, { count: number }>;
 
@@ -40,15 +42,23 @@ export type CheckedDisk = {
   live?: {
     /** Returns undefined if the slice was not compared. */
     compare(slice: Slice): Promise<Compared | undefined>;
-    resend(blocks: BlockIndex[]): Promise<void>;
-    hasOlderPoints(): Promise<boolean>;
   };
 };
 
 /** `count`: how many blocks from the run's start are checked. `readBytes`: the most that either host has read. */
 export type SliceOutcome = { count: number; readBytes: number; isCutShort: boolean };
 
-const LOST = "the live disk is damaged there too, so check the guest's files";
+/**
+ * What a slice's check has decided. `renewed`: the blocks whose stored sums are replaced by their present ones.
+ * `differing`: those that still differ from the VM. `written`: those that were not compared, counted from the slice's
+ * start; undefined if none was compared.
+ */
+type Decided = {
+  renewed: BlockIndex[];
+  damaged: BlockIndex[];
+  differing: BlockIndex[];
+  written: BlockBitmap | undefined;
+};
 
 export class SliceCheck {
   readonly #deps: KeepingDeps;
@@ -67,39 +77,43 @@ export class SliceCheck {
     const { name: disk, live } = this.#disk;
     const { found, suspects } = await this.#read(run);
     for (const blocks of batchesOf([...suspects])) await this.#mendSuspects(blocks, found, suspects);
+    const unreadable = new Set(found.unreadable());
+    // No live block has this sum, so the VM's host names the block, with the sum of its own.
+    for (const block of unreadable) found.add(block, Uint32Array.of(SUM_MIN), Infinity);
     const compared = await live?.compare(found);
     const isCutShort = compared !== undefined && compared.count < found.count;
     if (isCutShort) found.count = compared.count;
     const written = compared && BlockBitmap.decode(Buffer.from(compared.written, "base64"), found.count);
-    const differing = new Map(compared?.differing.map((each) => [each.block, each]));
+    const isOfSlice = (block: BlockIndex): boolean =>
+      block >= found.start && block < found.end && !this.#isOverwritten(block);
+    const differing = new Map(
+      compared?.differing.filter(({ block }) => isOfSlice(block)).map((each) => [each.block, each]),
+    );
 
-    const [renewed, damaged]: [BlockIndex[], BlockIndex[]] = [[], []];
-    for (const block of suspects) {
-      if (block >= found.end || this.#isOverwritten(block)) continue;
-      const isCompared = written?.has(block - found.start) === false && found.sumOf(block) !== SUM_UNKNOWN;
-      if (isCompared && !differing.has(block)) renewed.push(block);
-      else damaged.push(block);
+    const [renewed, unmended]: [BlockIndex[], BlockIndex[]] = [[], []];
+    for (const block of [...suspects].filter(isOfSlice)) {
+      if (written?.has(block - found.start) !== false || unreadable.has(block)) unmended.push(block);
+      else if (!differing.has(block)) renewed.push(block);
+      // Without a sum, only an earlier mark says that the block is damaged. Its bytes may be the right ones.
+      else if (!this.#disk.sums.unknown.has(block)) unmended.push(block);
     }
-    const lost = damaged.filter((start) => {
-      const [sum] = this.#disk.sums.get({ start, count: 1 });
-      return sum !== SUM_UNKNOWN && (differing.get(start)?.sum ?? sum) !== sum;
-    });
+    const lacking = unmended.flatMap((block) => differing.get(block) ?? []);
     // Do not save damaged blocks as conflicts: they must never be written back to the VM.
-    for (const block of damaged) differing.delete(block);
-    const conflicts = await this.#keepConflicts([...differing.values()], found);
-    const unsent = damaged.filter((block) => written?.has(block - found.start) === false);
-    for (const blocks of batchesOf([...conflicts, ...unsent])) await live?.resend(blocks);
-    const unsummed = conflicts.filter((block) => this.#disk.sums.unknown.has(block));
-    for (const blocks of batchesOf(unsummed)) {
-      const liveSums = new Map(blocks.map((block) => [block, differing.get(block)!.sum]));
-      damaged.push(...(await this.#followLive(liveSums, found)));
-    }
-    damaged.sort((a, b) => a - b);
-    await this.#storeSums(found, { renewed, damaged, written });
+    for (const block of unmended) differing.delete(block);
+    const { replaced, lost } = await this.#replaceDamaged(lacking, found);
+    const taken = new Set([...replaced, ...(await this.#judge([...differing.values()], found))]);
+    const damaged = unmended.filter((block) => !taken.has(block));
+    const left = [...differing.keys()].filter((block) => !taken.has(block));
+    await this.#storeSums(found, { renewed: [...renewed, ...taken], damaged, differing: left, written });
 
     addFinding(tally.findings, { kind: "sums-renewed", disk }, renewed);
-    addFinding(tally.findings, { kind: "damaged", disk, reason: UNMENDED }, damaged);
-    addFinding(tally.findings, { kind: "damaged", disk, reason: LOST }, lost);
+    addFinding(tally.findings, { kind: "mended", disk }, replaced);
+    addFinding(
+      tally.findings,
+      { kind: "damaged", disk, reason: UNMENDED },
+      damaged.filter((block) => !lost.has(block)),
+    );
+    addFinding(tally.findings, { kind: "damaged", disk, reason: LIVE_DIFFERS_TOO }, lost);
     tally.readBytes += found.dataBytes;
     if (written !== undefined)
       tally.comparedBytes = (tally.comparedBytes ?? 0) + comparedBytesOf(found, written);
@@ -130,14 +144,94 @@ export class SliceCheck {
   }
 
   /**
-   * Gives conflicting blocks without sums the VM's bytes, because their own must not count as sound. Returns the blocks
-   * that keep their own: all of them if older points share them, since the live disk may be the damaged side.
+   * Gives damaged blocks the live bytes, unless their own sums speak against an unproven live block. Such a block is
+   * `lost`: a host that does not answer now may still have the right bytes, so no copy follows the live disk.
    */
-  async #followLive(liveSums: ReadonlyMap<BlockIndex, number>, found: Slice): Promise<BlockIndex[]> {
-    const mended = (await this.#disk.live?.hasOlderPoints())
-      ? undefined
-      : (await this.#mend(liveSums, found)).mended;
-    return [...liveSums.keys()].filter((block) => !mended?.has(block) && !this.#isOverwritten(block));
+  async #replaceDamaged(
+    blocks: readonly LiveBlock[],
+    found: Slice,
+  ): Promise<{ replaced: BlockIndex[]; lost: Set<BlockIndex> }> {
+    const { sums } = this.#disk;
+    const [right, doubts]: [LiveBlock[], Doubt[]] = [[], []];
+    for (const live of blocks) {
+      const stored = sums.get({ start: live.block, count: 1 })[0]!;
+      if (live.isProven || stored === live.sum || stored === SUM_UNKNOWN || stored === SUM_MIN)
+        right.push(live);
+      else doubts.push(this.#doubtOf(live, stored, sums.isProof(live.block) ? "conflict" : "unverified"));
+    }
+    await this.#pass.raise(doubts);
+    return { replaced: await this.#takeLive(right, found), lost: new Set(doubts.map(({ block }) => block)) };
+  }
+
+  /**
+   * Applies `whoIsRight` to blocks that match their sums, or have none. Keeps the copy's bytes of each aside. Returns the
+   * blocks that have got the live bytes.
+   */
+  async #judge(differing: readonly LiveBlock[], found: Slice): Promise<BlockIndex[]> {
+    if (differing.length === 0) return [];
+    const { path, sums } = this.#disk;
+    const read = await readBlocks(
+      path,
+      differing.map(({ block }) => block),
+    );
+    const judged = differing.flatMap((live) => {
+      const { block, sum: liveSum } = live;
+      const contents = read.get(block);
+      if (contents === undefined || this.#isOverwritten(block)) return [];
+      const verdict = whoIsRight(live, { isCopyProven: sums.isProof(block) });
+      return [{ block, contents, liveSum, live, verdict }];
+    });
+    const kinds = Map.groupBy(judged, ({ verdict }) => (verdict === "live" ? "unverified" : verdict));
+    const keptKinds = new Set<ConflictKind>();
+    try {
+      for (const [kind, blocks] of kinds) {
+        await this.#keep(kind, blocks);
+        keptKinds.add(kind);
+      }
+    } finally {
+      // The doubts protect the copies, above all if this host has no space to keep the bytes.
+      await this.#pass.raise(
+        judged.flatMap(({ live, contents, verdict }) =>
+          verdict === "live"
+            ? []
+            : [
+                {
+                  ...this.#doubtOf(live, sumOf(contents), verdict),
+                  ...(keptKinds.has(verdict) && { isKept: true }),
+                },
+              ],
+        ),
+      );
+    }
+    return this.#takeLive(
+      judged.flatMap(({ live, verdict }) => (verdict === "live" ? [live] : [])),
+      found,
+    );
+  }
+
+  async #keep(kind: ConflictKind, blocks: readonly KeptBlock[]): Promise<void> {
+    const { domain, name: disk } = this.#disk;
+    await keepBlocks(this.#deps, { domain, disk, kind }, blocks).catch((error: unknown) => {
+      const reason = "the differing blocks could not be saved, so this copy stays as it is";
+      addFinding(
+        this.#pass.tally.findings,
+        { ...subjectOf(kind), disk, reason },
+        blocks.map(({ block }) => block),
+      );
+      throw error;
+    });
+  }
+
+  #doubtOf({ block, sum, isProven }: LiveBlock, otherSum: number, kind: ConflictKind): Doubt {
+    const { name: disk } = this.#disk;
+    return { disk, block, liveSum: sum, otherSum, kind, ...(isProven === false && { isUnproven: true }) };
+  }
+
+  /** Gives the blocks the bytes that the live disk had at the comparison. Returns those that have got them. */
+  async #takeLive(blocks: readonly LiveBlock[], found: Slice): Promise<BlockIndex[]> {
+    if (blocks.length === 0) return [];
+    const { mended } = await this.#mend(new Map(blocks.map(({ block, sum }) => [block, sum])), found);
+    return [...mended];
   }
 
   /** Gives each block bytes with the wanted sum, if a host has them, and updates `found`. */
@@ -181,55 +275,24 @@ export class SliceCheck {
     return new Set(read.keys());
   }
 
-  /** Saves the copy's version of each conflicting block. Returns the blocks to overwrite with the VM's data. */
-  async #keepConflicts(differing: Compared["differing"], found: Slice): Promise<BlockIndex[]> {
-    if (differing.length === 0) return [];
-    const { domain, name: disk, path, sums } = this.#disk;
-    const asked = differing.filter(({ block }) => block >= found.start && block < found.end);
-    const read = await readBlocks(
-      path,
-      asked.map(({ block }) => block),
-    );
-    const kept = asked.flatMap(({ block, sum: liveSum, isLiveDamaged }) => {
-      const contents = read.get(block);
-      return contents === undefined || this.#isOverwritten(block)
-        ? []
-        : [{ block, contents, liveSum, isLiveDamaged }];
-    });
-    const kinds = Map.groupBy(kept, ({ block, isLiveDamaged }): ConflictKind => {
-      if (isLiveDamaged) return "live-damaged";
-      return sums.unknown.has(block) ? "unverified" : "conflict";
-    });
-    for (const [kind, blocks] of kinds) {
-      await keepBlocks(this.#deps, { domain, disk, kind }, blocks).catch((error: unknown) => {
-        const reason = "the differing blocks could not be saved, so this copy stays as it is";
-        addFinding(
-          this.#pass.tally.findings,
-          { ...subjectOf(kind), disk, reason },
-          blocks.map(({ block }) => block),
-        );
-        throw error;
-      });
-    }
-    return kept.filter(({ isLiveDamaged }) => !isLiveDamaged).map(({ block }) => block);
-  }
-
-  /** Stores the checksums just read, for `renewed` and for blocks that had none. Marks exactly `damaged` as damaged. */
-  async #storeSums(
-    found: Slice,
-    {
-      renewed,
-      damaged,
-      written,
-    }: { renewed: BlockIndex[]; damaged: BlockIndex[]; written: BlockBitmap | undefined },
-  ): Promise<void> {
+  /**
+   * Stores the checksums just read, for `renewed` and for blocks that had none. A new one is proven only if the live
+   * block has it too. Marks exactly `damaged` as damaged.
+   */
+  async #storeSums(found: Slice, { renewed, damaged, differing, written }: Decided): Promise<void> {
     const { tally } = this.#pass;
     const { name: disk, sums: before, isForeign } = this.#disk;
     const unknown = this.#withoutOverwritten(runsIn(before.unknown, found));
     const isMarked = `${blocksOf(before.damaged, found)}` === `${damaged}`;
     const confirmed = this.#withoutOverwritten(runsIn(before.borrowed, found));
     for (const block of damaged) confirmed.delete(block);
-    if (renewed.length === 0 && confirmed.population === 0 && isMarked && unknown.population === 0) return;
+    const unproven = this.#withoutOverwritten([...unknown.runs(), ...runsIn(before.unproven, found)]);
+    const agreed = unproven.clone();
+    for (const { start, count } of written?.runs() ?? [{ start: 0, count: found.count }])
+      agreed.deleteRange(found.start + start, count);
+    for (const block of [...damaged, ...differing]) agreed.delete(block);
+    const changes = renewed.length + confirmed.population + unknown.population + agreed.population;
+    if (isMarked && changes === 0) return;
     const isStored = await this.#disk.editSums((sums) => {
       const taken = this.#withoutOverwritten([
         ...(isForeign ? [] : unknown.runs()),
@@ -240,6 +303,11 @@ export class SliceCheck {
       for (const region of found.regions)
         for (const run of runsIn(taken, region)) sums.set(run.start, found.sumsOf(run));
       for (const { start, count } of confirmed.runs()) sums.borrowed.deleteRange(start, count);
+      for (const { start, count } of this.#withoutOverwritten(unknown.runs()).runs())
+        sums.unproven.addRange(start, count);
+      const proven = [...agreed.runs(), ...renewed.map((start) => ({ start, count: 1 }))];
+      for (const { start, count } of this.#withoutOverwritten(proven).runs())
+        sums.unproven.deleteRange(start, count);
       sums.damaged.deleteRange(found.start, found.count);
       for (const block of damaged) if (!this.#isOverwritten(block)) sums.damaged.add(block);
     });

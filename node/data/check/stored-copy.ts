@@ -4,6 +4,7 @@ import type { BlockIndex } from "../../../protocol/units.ts";
 import type { Holders } from "../../ipc/check-side.ts";
 import type { CheckLinks } from "./check-links.ts";
 import type { CopyName, Position, Tally } from "./check-results.ts";
+import type { Doubt } from "./requests.ts";
 
 export type StoredCopy = CopyName & {
   /** An estimate of the bytes that a check reads. */
@@ -27,6 +28,8 @@ export type Pass = {
   holders(): Promise<Holders>;
   /** Returns the blocks that any host has with the wanted sums. */
   fetch(blocks: WantedBlocks): Promise<Map<BlockIndex, Uint8Array>>;
+  /** Stores doubts about the VM's disks, and reports them to its host. Never rejects. */
+  raise(doubts: readonly Doubt[]): Promise<void>;
   /** How many regions with data the next slice may have. */
   regionsMax(): number;
   /** Counts progress, and waits as the rate limit demands. */

@@ -145,8 +145,13 @@ export type ComparedDigests = Pick<
 > & { differing: number[] };
 
 export type ComparisonGuard = {
-  /** Returns `differing`, without the blocks that are damaged here and sound on the other host. */
+  /** Returns `differing`, without the blocks that are damaged or in doubt here, if the other host has their other version. */
   toSend(store: BlockStore, compared: ComparedDigests): Promise<number[]>;
+  /**
+   * Returns the blocks in conflict whose other side is kept aside. A migration sends them: else the guest would move
+   * onto that side, which only the operator may choose.
+   */
+  undecided(): { vbd: VbdIndex; runs: BlockRun[] }[];
   close(): Promise<void>;
 };
 

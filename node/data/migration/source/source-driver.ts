@@ -71,6 +71,8 @@ export class SourceDriver {
     this.context = context;
     this.#deps = deps;
     this.#damaged = new DamagedBlocks(context.domain.vbds);
+    for (const blocks of deps.guard?.undecided() ?? [])
+      this.#damaged.reported({ type: "damaged", ...blocks });
     this.protection = new TravellingReplication(context, deps.protection);
     this.meter = new SourceMeter(
       deps.clock,

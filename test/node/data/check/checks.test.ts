@@ -93,16 +93,34 @@ describe("a check", () => {
     expect((await listed(beta)).findings).toEqual([]);
   });
 
-  test("has a block sent again that is damaged differently on both hosts", async () => {
+  test("lets no copy follow a live block that is damaged differently, while a host with the right bytes is away", async () => {
+    await start();
+    await hosts.protect(gamma);
+    await hosts.rot(beta, 3);
+    flipBit(fileOf(alpha), 3 * BLOCK, 1);
+    const away = `${fileOf(gamma)}.away`;
+    renameSync(fileOf(gamma), away);
+    const { findings } = await hosts.checkBeta();
+    expect(findings).toMatchObject([{ reason: expect.stringContaining("live disk is damaged there too") }]);
+    renameSync(away, fileOf(gamma));
+    await hosts.point();
+    expect(byteOf(gamma, 3)).toBe(8);
+    await hosts.check();
+    await hosts.turnOff();
+    await resolve("put-back");
+    expect([alpha, beta, gamma].map((host) => byteOf(host, 3))).toEqual([8, 8, 8]);
+  });
+
+  test("has a block that is damaged differently on both hosts sent again when the operator accepts it", async () => {
     await start();
     await hosts.rot(beta, 3);
     flipBit(fileOf(alpha), 3 * BLOCK, 1);
-    await hosts.check();
-    await hosts.point();
-    expect((await listed(beta)).findings).toMatchObject([
-      { reason: expect.stringContaining("live disk is damaged there too") },
+    expect(problemsOf(await hosts.checkBeta())).toMatchObject([
+      { remedy: expect.stringContaining("--accept") },
     ]);
-    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect(await resolve("accept")).toMatchObject({ resolvedBytes: BLOCK });
+    await hosts.point();
+    expect([hosts.isLikeAlpha(beta), (await hosts.check()).every(isFine)]).toEqual([true, true]);
   });
 
   test("mends from another replica's older point, also without the VM's host", async () => {
@@ -149,12 +167,12 @@ describe("a check", () => {
     expect(hosts.isLikeAlpha(beta)).toBe(true);
   });
 
-  test("keeps a conflict aside before the replica follows, and puts back what the guest has not overwritten", async () => {
+  test("keeps a conflict aside, lets no replica follow, and puts back what the guest has not overwritten", async () => {
     await start();
     await hosts.rot(alpha, 3, 4);
     expect(problemsOf(await hosts.checkBeta())).toMatchObject([{ isUrgent: true }]);
     await hosts.point();
-    expect(byteOf(beta, 3)).toBe(9);
+    expect(byteOf(beta, 3)).toBe(8);
     await removeKeptBlocks(beta, ID);
     expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "conflict", ranges: [at(3, 2)] }]);
     await hosts.write(0, 4, 1);
@@ -175,7 +193,7 @@ describe("a check", () => {
     await hosts.rot(alpha, 3);
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "conflict" });
     await hosts.point();
-    expect(hosts.isLikeAlpha(beta)).toBe(true);
+    expect(byteOf(beta, 3)).toBe(8);
     flipBit(hosts.keptFiles(beta)[0]!, 100);
     await expect(resolve("put-back")).rejects.toMatchObject({ code: "CONFLICT_STAYS" });
     await resolve("accept");
@@ -227,33 +245,38 @@ describe("a check", () => {
       findings: [{ kind: "conflict", isUnverified: true, ranges: [at(3)] }],
     });
     expect(row.notes).toBeUndefined();
+    expect(byteOf(beta, 3)).toBe(9);
     await resolve("accept");
-    // No further point has come, and the present one counts as sound now.
+    await hosts.point();
     expect(byteOf(beta, 3)).toBe(byteOf(alpha, 3));
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
     await hosts.rot(beta, 4, 900);
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "mended" });
   });
 
-  test.each([
-    { keep: 1, kinds: ["conflict"], byte: 9 },
-    { keep: 3, kinds: ["conflict", "damaged"], byte: 8 },
-  ])(
-    "keeps a live disk's damage out of older points without sums: $keep kept",
-    async ({ keep, kinds, byte }) => {
-      await start({ keep });
-      await hosts.write(0, 5, 1);
-      await hosts.point();
-      await dropSums();
-      await hosts.rot(alpha, 3);
-      const { findings } = await hosts.checkBeta();
-      expect(byteOf(beta, 3)).toBe(byte);
-      expect([...new Set(findings.map(({ kind }) => kind))].sort()).toEqual(kinds);
-      await hosts.turnOff();
-      await resolve("put-back-unverified");
-      expect(byteOf(alpha, 3)).toBe(8);
-    },
-  );
+  test.each([1, 3])("keeps a live disk's damage out of a replica without sums: %d kept", async (keep) => {
+    await start({ keep });
+    await hosts.write(0, 5, 1);
+    await hosts.point();
+    await dropSums();
+    await hosts.rot(alpha, 3);
+    // The sum that the first check has read proves nothing at the second.
+    for (let round = 0; round < 2; round++)
+      expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "conflict", isUnverified: true }]);
+    expect(byteOf(beta, 3)).toBe(8);
+    await hosts.turnOff();
+    await resolve("put-back-unverified");
+    expect(byteOf(alpha, 3)).toBe(8);
+  });
+
+  test("proves a sum that was read later, once the live block has agreed with it", async () => {
+    await start();
+    await dropSums();
+    await hosts.check();
+    await hosts.rot(alpha, 3);
+    const { findings } = await hosts.checkBeta();
+    expect(findings).toEqual([{ kind: "conflict", disk: "root", bytes: BLOCK, ranges: [at(3)] }]);
+  });
 
   test("says so if it takes sums without a comparison", async () => {
     await start();
@@ -502,6 +525,9 @@ describe("a check", () => {
       reason: expect.stringContaining("no record"),
       isPassing: false,
     });
+    const doubts = [{ disk: "root", block: 1, liveSum: 2, otherSum: 3, kind: "conflict" as const }];
+    await expect(links.ask("alpha", "doubt", { domain: ID, doubts })).rejects.toThrow("no record");
+    await expect(links.ask("beta", "doubts", { domain: ID, doubts: [] })).rejects.toThrow("another owner");
     await expect(links.ask("alpha", "resend", { ...about, blocks: [1] })).rejects.toThrow("no record");
     await expect(links.ask("beta", "conflict", { domain: ID, how: "accept" })).rejects.toThrow(
       "another owner",
