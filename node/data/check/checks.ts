@@ -222,10 +222,11 @@ export class Checks implements CheckSide {
   }
 
   guardComparison(comparison: Comparison): ComparisonGuard {
-    const { id } = comparison.domain;
-    // A new replica has just begun to receive its first point, which has the blocks in doubt.
-    void this.#deps.sharing.share(id);
-    return new SoundBlocksGuard(this.#deps, comparison, this.#reach(id, this.#stopping.signal));
+    const { domain, host } = comparison;
+    return new SoundBlocksGuard(this.#deps, comparison, {
+      ...this.#reach(domain.id, this.#stopping.signal),
+      told: this.#deps.sharing.introduce(domain.id, host),
+    });
   }
 
   /** Begins a check of these copies, unless one of the VM is running. Never rejects. */

@@ -9,7 +9,7 @@
 
 import { isDeepStrictEqual } from "node:util";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import { KeyedLock } from "../../../storage/turns.ts";
+import { KeyedLock, untilAborted } from "../../../storage/turns.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -37,6 +37,7 @@ type Contact = {
 };
 
 const ROUND_MS = 2_000;
+const INTRODUCTION_MS = 3_000;
 const RETRY = { firstMs: 1_000, maxMs: 60_000 };
 /** How often the VM's host reads the blocks in doubt, to notice that the guest has overwritten them. */
 const REREAD_MS = 60_000;
@@ -75,6 +76,16 @@ export class DoubtSharing {
   share(domain: string): Promise<void> {
     for (const contact of this.#contacts.get(domain)?.values() ?? []) contact.retryAtMs = -Infinity;
     return this.#track(this.#share(domain));
+  }
+
+  /** Tells a host that is about to get the VM's disks. This host has the VM. Waits only briefly, and never rejects. */
+  async introduce(domain: string, host: string): Promise<void> {
+    if (this.#deps.doubts.of(domain).length === 0) return;
+    this.#contacts.get(domain)?.delete(host);
+    // Ignore the timeout: the rounds tell the host when it has a copy.
+    await untilAborted(this.#tellOne(domain, host), AbortSignal.timeout(INTRODUCTION_MS)).catch(
+      () => undefined,
+    );
   }
 
   /** Takes the report of a host with a copy. This host has the VM. */
@@ -144,12 +155,17 @@ export class DoubtSharing {
 
   /** Begins to tell each host that has another list. */
   async #tell(domain: string, hosts: readonly string[]): Promise<void> {
-    const { doubts, metadata, self } = this.#deps;
+    const { doubts, self } = this.#deps;
     const isUntold = (host: string): boolean =>
       host !== self && !isDeepStrictEqual(this.#contactOf(domain, host).told, doubts.of(domain));
     const untold = hosts.filter(isUntold);
     if (untold.length === 0 && doubts.of(domain).length === 0) return this.#forget(domain, { ifEmpty: true });
-    const tell = async (host: string, links: CheckLinks, contact: Contact): Promise<void> => {
+    for (const host of untold) void this.#tellOne(domain, host);
+  }
+
+  #tellOne(domain: string, host: string): Promise<void> {
+    const { doubts, metadata } = this.#deps;
+    return this.#ask(domain, host, async (links, contact) => {
       for (let list = doubts.of(domain); !isDeepStrictEqual(contact.told, list); list = doubts.of(domain)) {
         const generation = (await metadata.domains.get(domain))?.generation;
         await links.ask(host, "doubts", { domain, generation, doubts: list }).catch((error: unknown) => {
@@ -158,8 +174,7 @@ export class DoubtSharing {
         });
         contact.told = list;
       }
-    };
-    for (const host of untold) void this.#ask(domain, host, (links, contact) => tell(host, links, contact));
+    });
   }
 
   /** Runs `ask`, unless the host is being asked, or has failed a moment ago. Never rejects. */

@@ -304,6 +304,7 @@ describe("a check", () => {
     await hosts.turnOff();
     expect(await resolve("put-back")).toMatchObject({ resolvedBytes: BLOCK, unverifiedBytes: BLOCK });
     expect([byteOf(alpha, 3), byteOf(alpha, 1500)]).toEqual([8, 8]);
+    await hosts.point();
     // The first check has confirmed the sum of block 2.
     await hosts.rot(beta, 2);
     expect((await hosts.checkBeta()).findings).toMatchObject([doubt, { kind: "mended", ranges: [at(2)] }]);
