@@ -36,7 +36,11 @@ export async function checkFolder(options: FolderOptions): Promise<void> {
     () => line.end(),
   );
   printResult(options, report, () =>
-    [...linesOf(report, sample), ...report.differed.map(differedText)]
+    [
+      ...linesOf(report, sample),
+      ...(report.doubted ?? []).map((text) => `note: ${text}`),
+      ...report.differed.map(differedText),
+    ]
       .map((text) => `${printable(text)}\n`)
       .join(""),
   );

@@ -11,8 +11,8 @@ export type DoubtedBlocks = {
   note: string;
   /** How much of it this host has in a version that differs from its checksums. */
   damagedBytes: number;
-  /** `otherSum`: the checksum of the version that the live disk does not have. */
-  blocks: readonly { disk: string; offset: number; otherSum: number }[];
+  /** Each block has the checksums of its two versions. */
+  blocks: readonly { disk: string; offset: number; liveSum: number; otherSum: number }[];
 };
 
 export type CheckSide = {

@@ -50,6 +50,15 @@ async function expectSound(host: ClusterHost): Promise<void> {
     .toBe(true);
 }
 
+async function expectDoubtNamed(host: ClusterHost, ...words: string[]): Promise<void> {
+  const { code, stdout, stderr } = await sojourn(host, ...words);
+  expect([words[0], code, stdout + stderr]).toEqual([
+    words[0],
+    0,
+    expect.stringContaining("found a conflict"),
+  ]);
+}
+
 async function moveBesideChecks(from: ClusterHost, to: ClusterHost): Promise<void> {
   let isOver = false;
   const moved = from.call("migrate", { domain, to: to.name }).finally(() => (isOver = true));
@@ -60,7 +69,7 @@ async function moveBesideChecks(from: ClusterHost, to: ClusterHost): Promise<voi
 }
 
 test.skipIf(whyMissing("b772e3d4") !== undefined)(
-  "a released host's replica gets sums after its update; damage is mended, and a conflict is put back",
+  "a released host's replica gets sums after its update; damage is mended, and a conflict is named and put back",
   async () => {
     const cluster = await start({ names: ["alpha", "beta", "gamma"], http: "127.0.0.1:0" });
     const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
@@ -108,6 +117,22 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
       code: 1,
       stdout: expect.stringContaining("`sojourn check vm --put-back`"),
     });
+    const [backup, file] = [join(cluster.folder, "backup"), join(cluster.folder, "vm.sojourn")];
+    await expectDoubtNamed(alpha, "backup", domain, "--to", backup);
+    await expectDoubtNamed(beta, "backup", domain, "--to", `${backup}-of-replica`);
+    await expectDoubtNamed(alpha, "export", domain, file);
+    await expectDoubtNamed(alpha, "plan", domain, "gamma");
+    await expectDoubtNamed(alpha, "protect", domain, "--on", "beta", "--every", "1h", "--keep", "2");
+    await expectDoubtNamed(alpha, "restore", domain, "--from", backup, "--as", "of-backup");
+    const [{ name: point } = { name: "" }] = (await alpha.call("points", { domain })).flatMap(
+      (row) => row.point ?? [],
+    );
+    await expectDoubtNamed(alpha, "restore", domain, "--point", point, "--on", "beta", "--as", "of-point");
+    expect(await gamma.call("differences", { domain, to: "beta" })).toMatchObject([
+      { text: expect.stringContaining("found a conflict"), isFatal: false },
+    ]);
+    await sojournJson(alpha, "stop", domain);
+    await expectDoubtNamed(alpha, "start", domain);
     await refusal(alpha, ["check", domain, "--put-back"], "DOMAIN_STATE");
     await refusal(beta, ["check", domain, "--accept"], "DOMAIN_ELSEWHERE");
     await sojournJson(alpha, "stop", domain);

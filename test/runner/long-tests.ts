@@ -16,6 +16,7 @@ export const LONG_TESTS = [
   "test/node/data/domains/job-pairs.test.ts",
   "test/node/data/domains/disks/gate/destructive-steps.test.ts",
   "test/node/data/check/checks.test.ts",
+  "test/node/data/check/doubted-moves.test.ts",
   "test/node/data/layers/layers.test.ts",
   "test/node/data/leases/leases.test.ts",
   "test/node/data/transfer/lanes/lanes.test.ts",

@@ -20,14 +20,17 @@ export function backupHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       const isReplica = record !== undefined && record.owner !== deps.self;
       if (!isReplica && isNewest) await deps.recovery.refuseOutdatedDisks(domain);
       const age = isNewest && (isReplica ? await replicaAge(deps, record) : { isCurrent: true });
-      const { backups } = deps.data();
+      const { backups, checks } = deps.data();
+      const doubted = await checks.doubted(domain);
       const { warning, ...served } = await backups.begin({
         ...request,
         domain,
         ...(since !== undefined && baseOf(since)),
       });
       const backup: Backup = { ...backupOf(served), ...age };
-      if (warning !== undefined) backup.notes = [warning, ...(backup.notes ?? [])];
+      if (doubted !== undefined) backup.doubted = doubted.blocks;
+      const notes = [warning ?? [], doubted?.note ?? [], backup.notes ?? []].flat();
+      if (notes.length > 0) backup.notes = notes;
       const reason = await endingWith(signal, {
         end: () => backups.end(request.id),
         work: async () => {

@@ -7,6 +7,7 @@ import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts"
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { RestoreOrigin, RestoreSide } from "../../ipc/restore-side.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { toldOff } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
@@ -67,7 +68,9 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   if (origin === "folder") call.emit({ socket: await restores.listen(id) });
   const state = await restores.open(id, origin === "folder" ? origin : { ...origin, bandwidth });
   const { target, name, doubts, losses: newer = [] } = await targetOf(deps, params, state);
-  const { config, losses, notes } = await restores.plan(id, target);
+  const { config, losses, notes: planned } = await restores.plan(id, target);
+  // A backup folder says itself which of its blocks were in doubt.
+  const notes = [...planned, ...(origin === "folder" ? [] : await doubtNotes(deps, state.domain))];
   await deps.checkKernels({ hypervisor: state.settings.hypervisor, config });
   const domain = "domain" in target ? target.domain : undefined;
   const isOn = domain !== undefined && (await isRunning(deps, domain));

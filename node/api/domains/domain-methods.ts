@@ -6,6 +6,7 @@ import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import type { Api, ApiHandlers, DomainRow, DomainRowState, ReplicaRow } from "../../contract/api.ts";
 import { guestSizesOf } from "../../control/placement/guest-sizes.ts";
 import { NodeError, usage } from "../../errors/errors.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { toldOff, toldOn } from "../failover/failover-commands.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
@@ -55,13 +56,14 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       const unheard = await deps.recovery.mayRun(id);
       refuseRunningRelative(deps, id);
       const replaced = await replacedDisks(deps, id);
+      const doubted = await doubtNotes(deps, id);
       await deps.failover.beforeStart(id);
       // Look the VM up again: it may have moved to another host meanwhile.
       const started = done(
         await deps.data().domains.start(await domainHere(deps, domain, generation)),
         "running",
       );
-      const notes = [...replaced, ...(await toldOn(deps, { id, name: started.name }))];
+      const notes = [...replaced, ...doubted, ...(await toldOn(deps, { id, name: started.name }))];
       return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
     },
     stop: async ({ domain, drain = false, generation }) =>

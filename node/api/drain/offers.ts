@@ -9,6 +9,7 @@ import { replicationNotes } from "../../contract/replication-notes.ts";
 import type { BatchingAsker } from "../../control/peers/batching-asker.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { Candidate, PlannedProbe } from "../../ipc/data-side.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { refuseLeaseless } from "../failover/failover-commands.ts";
 import { hypervisorDifferences } from "../hypervisor-differences.ts";
@@ -118,6 +119,7 @@ export class Offers {
       warnings: [...textsOf(differences), ...replicationNotes({ ...to, ...losses })],
       notes: [
         ...replicationNotes({ ...to, replicationChanges }),
+        ...(await doubtNotes(this.#deps, vm.id)),
         ...((await asked).isOld ? [EARLIER_VERSION] : []),
       ],
     };

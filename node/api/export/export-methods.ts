@@ -4,6 +4,7 @@
  */
 
 import type { ApiHandlers } from "../../contract/api.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainHere } from "../names.ts";
 
@@ -12,10 +13,13 @@ export function exportHandlers(deps: ApiDeps): Pick<ApiHandlers, "export" | "imp
     export: async ({ domain: query, quiesce = false }, { emit }) => {
       const domain = await domainHere(deps, query);
       await deps.recovery.refuseOutdatedDisks(domain);
+      const doubted = await doubtNotes(deps, domain);
       const { seeding } = deps.data();
       const socket = await seeding.listen();
       emit({ socket });
-      return seeding.export(socket, { domain, cluster: deps.cluster.id, quiesce });
+      const exported = await seeding.export(socket, { domain, cluster: deps.cluster.id, quiesce });
+      const warning = [exported.warning ?? [], doubted].flat().join("; ");
+      return { ...exported, ...(warning !== "" && { warning }) };
     },
     import: async ({ file }, { emit }) => {
       const { seeding } = deps.data();

@@ -5,6 +5,7 @@
 
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { askedAs, hypervisorDifferences } from "../hypervisor-differences.ts";
 import { networkDifferences } from "../networks/network-outlook.ts";
@@ -26,9 +27,10 @@ export async function differencesOf(
   const record = await metadata.domains.get(id);
   if (record === undefined) return async () => [];
   const domain = askedAs(record);
+  const doubted = (await doubtNotes(deps, id)).map((text) => ({ text, isFatal: false }));
   return async (host, asked) => {
     const ofHypervisor =
       needs === undefined ? [] : hypervisorDifferences(asked ?? peers.ask(host), { domain, needs });
-    return (await Promise.all([networkDifferences(deps, record, host), ofHypervisor])).flat();
+    return (await Promise.all([networkDifferences(deps, record, host), ofHypervisor, doubted])).flat();
   };
 }

@@ -5,9 +5,10 @@ import { callerName } from "../../contract/caller-name.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { refuseUnchecked } from "../checks/check-methods.ts";
+import { farDoubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { recoverGuarded, refuseLeaseless } from "../failover/failover-commands.ts";
-import { domainHere, hostCalled } from "../names.ts";
+import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import { differencesOf } from "./host-differences.ts";
 import { learnMoves, plan } from "./plan.ts";
 
@@ -17,6 +18,9 @@ export function migrationHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     plan: async ({ domain, ...options }) => plan(deps, await domainHere(deps, domain), options),
     differences: async ({ domain, to, forceCpu }) => {
+      const there = await domainElsewhere(deps, domain);
+      const doubted = there === undefined ? [] : await farDoubtNotes(deps, there);
+      if (doubted.length > 0) return doubted.map((text) => ({ text, isFatal: false }));
       const id = await domainHere(deps, domain);
       return (await differencesOf(deps, id, forceCpu))(targetOf(deps, to).host);
     },

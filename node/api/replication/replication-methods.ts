@@ -12,6 +12,7 @@ import { namedHost } from "../../contract/named-host.ts";
 import { pointsText } from "../../contract/replication-notes.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { replicaObstacles } from "../hypervisor-differences.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
@@ -73,6 +74,7 @@ async function protect(
   const obstacles = record === undefined ? [] : await replicaObstacles(record, () => deps.peers.ask(host));
   const notes = [
     ...dropped,
+    ...(await doubtNotes(deps, domain)),
     ...obstacles.map(
       (text) => `${hostName} keeps the replica, but cannot run ${name} as it is configured: ${text}`,
     ),

@@ -11,6 +11,7 @@ import { TrialNews as News } from "../../contract/schemas/trials.ts";
 import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { endingWith } from "../backups/backup-methods.ts";
+import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostCalled } from "../names.ts";
 import { refuseJoinedBridge } from "../networks/trial-bridge.ts";
@@ -101,6 +102,7 @@ async function tryHere(
   if (request.bridge !== undefined) await refuseJoinedBridge(deps, request.domain, request.bridge);
   const { trials } = deps.data();
   const isFar = caller.kind === "host";
+  const doubted = await doubtNotes(deps, request.domain);
   const { atMs, consoleSocket, warning, ...point } = await trials.begin({
     ...(isFar && { forMs: FAR_TRIAL_MS }),
     ...request,
@@ -108,7 +110,7 @@ async function tryHere(
   if (signal.aborted) await trials.end(request.id);
   const begun = { ...point, takenAt: new Date(atMs).toISOString(), hostName };
   emit({ ...begun, text: "", ...(consoleSocket !== undefined && !isFar && { consoleSocket }) });
-  if (warning !== undefined) emit({ ...begun, text: `sojourn: ${warning}\n` });
+  for (const text of [warning ?? [], doubted].flat()) emit({ ...begun, text: `sojourn: ${text}\n` });
   for (;;) {
     const { text, outcome } = await trials.news(request.id);
     if (text !== "") emit({ ...begun, text });

@@ -208,7 +208,7 @@ export class BackupFolder {
       const asidePath = this.#pathOf(`${file}.differed-${timeInName(this.#list!)}`);
       const { readBytes, conflicts, ...sums } = await image.read(
         { socketPath, exportName, isIncremental },
-        { scrubbed, asidePath },
+        { scrubbed, asidePath, doubted: (backup.doubted ?? []).filter(({ disk }) => disk === exportName) },
       );
       this.#sums[file] = { ...sums, checkFrom: scrubbed?.checkFrom };
       bytes += readBytes;

@@ -7,7 +7,7 @@
 import { closeSync, constants, fstatSync, ftruncateSync, lstatSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, byteRangeOf } from "../../../protocol/units.ts";
-import { type BlockStore, blocksCovered } from "../../../storage/blocks/block-store.ts";
+import { type BlockStore, blocksCovered, blocksTouched } from "../../../storage/blocks/block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
@@ -34,7 +34,7 @@ import {
 } from "../../data/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import type { Scrubbed } from "./folder-scrub.ts";
-import { ImageUpdate } from "./image-update.ts";
+import { type DoubtedBlock, ImageUpdate } from "./image-update.ts";
 
 /** NBD asks for the status of less than 4 GiB at a time. */
 const WINDOW_BYTES = 1 << 30;
@@ -44,8 +44,8 @@ const WINDOW_BYTES = 1 << 30;
  */
 export type ServedDisk = { socketPath: string; exportName: string; isIncremental: boolean };
 
-/** `scrubbed` is undefined for an image without checksums. `asidePath`: see `ImageUpdate`. */
-type Former = { scrubbed: Scrubbed | undefined; asidePath: string };
+/** `scrubbed` is undefined for an image without checksums. `asidePath`, `doubted`: see `ImageUpdate`. */
+type Former = { scrubbed: Scrubbed | undefined; asidePath: string; doubted: readonly DoubtedBlock[] };
 
 /** `conflicts`: ranges that differ from the VM, although no write was tracked and no checksum shows damage. */
 type Read = { readBytes: number; conflicts: ByteRange[]; changesSha256?: string };
@@ -87,13 +87,13 @@ export class FolderImage {
     try {
       if (found === undefined || found.size > whole.length) {
         const readBytes = await this.#readNew(disk, whole, sums);
-        return { readBytes, conflicts: [], seal: await sums.seal() };
+        return { readBytes, conflicts: [], ...(await sealed(sums, former.doubted)) };
       }
       this.how = "changes";
       const marks = isIncremental ? await statusOf(disk, CHANGED_CONTEXT, whole) : [{ ...whole, flags: 1 }];
       const written = marks.filter(({ flags }) => flags !== 0);
       const read = await closing((later) => this.#readChanges(disk, { ...former, written, sums }, later));
-      return { ...read, seal: await sums.seal() };
+      return { ...read, ...(await sealed(sums, former.doubted)) };
     } finally {
       disk.destroy();
       await sums.close();
@@ -123,12 +123,19 @@ export class FolderImage {
   /** Keeps only the blocks that differ from the image. So even reading a whole disk needs space only for those. */
   async #readChanges(
     disk: NbdClient,
-    { scrubbed, asidePath, written, sums }: Former & { written: readonly ByteRange[]; sums: SumFile },
+    {
+      scrubbed,
+      asidePath,
+      doubted,
+      written,
+      sums,
+    }: Former & { written: readonly ByteRange[]; sums: SumFile },
     later: CloseLater,
   ): Promise<Read> {
     const image = later(readImage(this.#path, this.#shape.sizeBytes));
     const changes = later(new ChangesWriter(this.#changesPath, this.#take));
     const known = {
+      doubted,
       written,
       damaged: scrubbed?.damaged ?? [],
       former: scrubbed && later(openSums(scrubbed.sums)),
@@ -243,6 +250,15 @@ export class FolderImage {
       closeSync(fd);
     }
   }
+}
+
+/** Seals the sums of the new backup, and notes the blocks of which it has the doubted version. */
+async function sealed(sums: SumFile, doubts: readonly DoubtedBlock[]): Promise<FileSums> {
+  const copied = doubts.filter(
+    ({ offset, liveSum }) => offset < sums.sizeBytes && sums.get(blocksTouched(offset, 1))[0] === liveSum,
+  );
+  const doubted = [...new Set(copied.map(({ offset }) => offset))].sort((a, b) => a - b);
+  return { seal: await sums.seal(), ...(doubted.length > 0 && { doubted }) };
 }
 
 async function statusOf(

@@ -4,7 +4,7 @@ import { readdirSync, statSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
-import { examineList, LIST, lockFolder } from "../../data/backup/backup-list.ts";
+import { doubtedTexts, examineList, LIST, lockFolder } from "../../data/backup/backup-list.ts";
 import { checkFolder, damageTexts, type FileCheck } from "../../data/backup/folder-check.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { sampleOf } from "./slices.ts";
@@ -24,6 +24,8 @@ export type FolderReport = {
   damage: string[];
   /** The files with blocks that a backup has kept aside, because they differed from the VM. */
   differed: string[];
+  /** Warnings about blocks that were in doubt when the backup copied them. Absent if there are none. */
+  doubted?: string[];
 };
 
 /** `share`: how much of the data is read, up to 1. Throws FOLDER_NOT_CHECKED. */
@@ -56,6 +58,7 @@ export async function reportOn(
     const { point, takenAt } = list?.next ?? list ?? {};
     const hasSums = list !== undefined && files.every(({ unknownBytes }) => unknownBytes === 0);
     const isComplete = hasSums && share === 1;
+    const doubted = list === undefined ? [] : doubtedTexts(list);
     const ok = hasSums && damage.length === 0;
     return {
       folder,
@@ -69,6 +72,7 @@ export async function reportOn(
       files,
       damage,
       differed: readdirSync(folder).filter((file) => /\.differed-[\dT]+$/.test(file)),
+      ...(doubted.length > 0 && { doubted }),
     };
   } catch (error) {
     if (error instanceof NodeError) throw error;

@@ -11,6 +11,7 @@ import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import {
   type BackupList,
+  doubtedTexts,
   type ExaminedList,
   examineList,
   formatOf,
@@ -108,7 +109,7 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
     settings: { hypervisor, memoryBytes, config },
     vbds: images.map(({ vbd }) => vbd),
     layers: [...layers.keys()],
-    notes: [...notes, ...checks.flatMap((check) => doubtsOf(folder, list, check))],
+    notes: [...notes, ...doubtedTexts(list), ...checks.flatMap((check) => doubtsOf(folder, list, check))],
   };
   const asOpened = await Promise.all(images.map(({ path }) => lastChangeOf(path)));
   const confirm = async (): Promise<void> => {

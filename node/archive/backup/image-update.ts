@@ -5,11 +5,11 @@
 
 import { rmSync } from "node:fs";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { BLOCK_SIZE_BYTES, byteRangeOf } from "../../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, type BlockIndex, byteRangeOf } from "../../../protocol/units.ts";
 import { type BlockStore, blocksTouched } from "../../../storage/blocks/block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
-import { sumsOf } from "../../../storage/sums/block-sum.ts";
+import { sumOf, sumsOf } from "../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { PAGE_BYTES } from "../../../storage/sums/sum-page.ts";
 import { ChangesWriter } from "../../data/backup/changes-file.ts";
@@ -31,19 +31,31 @@ type Parts = {
   take: TakeSpace;
 };
 
+/** A block in an open conflict, with the checksums of the VM's version and of the other one. */
+export type DoubtedBlock = { offset: number; liveSum: number; otherSum: number };
+
 /** `written`: what the guest wrote since the image's recovery point. `former`: the image's sums. */
-type Known = { written: readonly ByteRange[]; damaged: readonly ByteRange[]; former: SumFile | undefined };
+type Known = {
+  doubted: readonly DoubtedBlock[];
+  written: readonly ByteRange[];
+  damaged: readonly ByteRange[];
+  former: SumFile | undefined;
+};
 
 export class ImageUpdate {
   readonly #parts: Parts;
   readonly #written: BlockBitmap;
   readonly #damaged: BlockBitmap;
   readonly #conflicts: BlockBitmap;
+  readonly #doubted: Map<BlockIndex, DoubtedBlock[]>;
+  /** The blocks in doubt that keep the image's version, with their sums. */
+  readonly #spared = new Map<BlockIndex, number>();
   #aside: ChangesWriter | undefined;
   /** The ranges that the caller has to pass to `take` or `takeZeroes`, in their order and in whole blocks. */
   readonly wanted: ByteRange[];
 
-  constructor(parts: Parts, { written, damaged, former }: Known) {
+  constructor(parts: Parts, { doubted, written, damaged, former }: Known) {
+    this.#doubted = Map.groupBy(doubted, ({ offset }) => offset / BLOCK_SIZE_BYTES);
     this.#parts = parts;
     this.#written = this.#blocksOf(written);
     this.#damaged = this.#blocksOf(damaged);
@@ -64,6 +76,7 @@ export class ImageUpdate {
     // If the image has an unreadable sector here, replace the whole piece.
     const present = await contentsOf(image, piece).catch(() => undefined);
     if (present === undefined) return changes.add(piece.offset, contents);
+    this.#spareDoubted(run.start, { contents, sums: after }, present);
     const differing = differingParts(contents, present);
     for (const { from, to } of differing) {
       for (let index = from / BLOCK_SIZE_BYTES; index * BLOCK_SIZE_BYTES < to; index++)
@@ -95,12 +108,29 @@ export class ImageUpdate {
 
   /** Makes the blocks that were kept aside durable, and returns their ranges. */
   async finish(): Promise<ByteRange[]> {
+    for (const [block, sum] of this.#spared) this.#parts.sums.set(block, Uint32Array.of(sum));
     await this.#aside?.finish();
     return this.#rangesOf(this.#conflicts);
   }
 
   close(): void {
     this.#aside?.close();
+  }
+
+  /** Where the VM has the doubted version of a block and the image has the other one, puts the image's into `read`. */
+  #spareDoubted(
+    start: BlockIndex,
+    read: { contents: Uint8Array; sums: Uint32Array },
+    image: Uint8Array,
+  ): void {
+    if (this.#doubted.size === 0) return;
+    for (const [index, sum] of read.sums.entries()) {
+      const doubts = this.#doubted.get(start + index)?.filter(({ liveSum }) => liveSum === sum) ?? [];
+      const kept = image.subarray(index * BLOCK_SIZE_BYTES, (index + 1) * BLOCK_SIZE_BYTES);
+      if (!doubts.some(({ otherSum }) => otherSum === sumOf(kept))) continue;
+      read.contents.set(kept, index * BLOCK_SIZE_BYTES);
+      this.#spared.set(start + index, sumOf(kept));
+    }
   }
 
   #keepAside(block: number, contents: Uint8Array): void {

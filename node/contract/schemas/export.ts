@@ -15,7 +15,10 @@ export const Exported = z.strictObject({
   at,
   dataBytes: Bytes.describe("the blocks of the disks that are not zero"),
   isFrozen: z.boolean().describe("whether the guest's file systems were frozen at that instant"),
-  warning: z.string().describe("what the file lacks of the VM's disks or settings").exactOptional(),
+  warning: z
+    .string()
+    .describe("what the file lacks of the VM's disks or settings, or has in doubt")
+    .exactOptional(),
   notFrozen: z.string().describe("why they were not, although that was asked for").exactOptional(),
 });
 export type Exported = z.infer<typeof Exported>;

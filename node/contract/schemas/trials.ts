@@ -34,6 +34,11 @@ export const Backup = z.strictObject({
     .describe("the adoptions, known or possible, by which the VM has lost the writes after an earlier state")
     .exactOptional(),
   notes: z.array(z.string()).readonly().describe("what the user has to know").exactOptional(),
+  doubted: z
+    .array(z.strictObject({ disk: z.string(), offset: Count, liveSum: Count, otherSum: Count }))
+    .readonly()
+    .describe("the blocks in an open conflict, with the checksums of the VM's version and of the other one")
+    .exactOptional(),
   reserves: z
     .array(z.strictObject({ device: z.number(), freeBytesMin: Count }))
     .readonly()

@@ -10,10 +10,12 @@ import { rm, stat } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { z } from "zod";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { readSmallFile } from "../../system/handed-text.ts";
 import { replaceFile } from "../../system/replace-file.ts";
+import { formatSize } from "../../system/sizes.ts";
 
 export const LIST = "backup.json";
 const SPARE = `${LIST}.spare`;
@@ -41,6 +43,8 @@ const FileSums = z.object({
   /** The block at which the next backup's check begins. */
   checkFrom: z.int().min(0).optional(),
   changesSha256: z.string().optional(),
+  /** The offsets of the blocks that were in an open conflict, and of which the image has the VM's version. */
+  doubted: z.array(z.int().min(0)).optional(),
 });
 export type FileSums = z.infer<typeof FileSums>;
 
@@ -121,6 +125,17 @@ export async function examineList(folder: string): Promise<ExaminedList> {
 export async function readList(folder: string): Promise<BackupList | "damaged" | undefined> {
   const { state, list } = await examineList(folder);
   return state === "damaged" ? state : list;
+}
+
+/** Returns a warning for each image that has blocks which a check of the VM had put in doubt. */
+export function doubtedTexts(list: BackupList): string[] {
+  return Object.entries((list.next ?? list).sums?.files ?? {}).flatMap(([file, { doubted = [] }]) =>
+    doubted.length === 0
+      ? []
+      : [
+          `${formatSize(doubted.length * BLOCK_SIZE_BYTES)} of ${file}, from byte ${doubted[0]}, may be damaged: a check of the VM had found a conflict there before this backup`,
+        ],
+  );
 }
 
 export function listProblemOf({ state }: ExaminedList): string | undefined {

@@ -112,7 +112,12 @@ export class Checks implements CheckSide {
     return {
       note: doubtNote(record.name, findingsOfDoubts(open)),
       damagedBytes: findingsOfDoubts(damaged).reduce((sum, { bytes }) => sum + bytes, 0),
-      blocks: open.map(({ disk, block, otherSum }) => ({ disk, offset: block * BLOCK_SIZE_BYTES, otherSum })),
+      blocks: open.map(({ disk, block, liveSum, otherSum }) => ({
+        disk,
+        offset: block * BLOCK_SIZE_BYTES,
+        liveSum,
+        otherSum,
+      })),
     };
   }
 

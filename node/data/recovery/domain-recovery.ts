@@ -16,6 +16,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
 import type { HostSigner } from "../../network/host-signer.ts";
 import { formatSize } from "../../system/sizes.ts";
+import type { Checks } from "../check/checks.ts";
 import type { DataDeps } from "../deps.ts";
 import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
@@ -33,7 +34,7 @@ export type DomainRecoveryDeps = TestimonyDeps &
     points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
     replication: Pick<Replication, "ownEnd" | "migrationFailed">;
     sign: HostSigner;
-    checks?: { arrived(domain: string): Promise<void>; beforeTakeover(domain: string): Promise<void> };
+    checks?: Pick<Checks, "arrived" | "beforeTakeover" | "doubted">;
   };
 
 type Part<Kind extends Decision["do"]> = Extract<Decision, { do: Kind }>;
@@ -234,6 +235,8 @@ export class DomainRecovery {
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     const damagedBytes = await domains.vbds.sums.damagedBytes(id);
     if (damagedBytes > 0) notes.push(damageNote(found.name, damagedBytes));
+    const doubted = await this.#deps.checks?.doubted(id);
+    if (doubted !== undefined) notes.push(doubted.note);
     await own(this.#deps, record, {
       mine,
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the VM under the same

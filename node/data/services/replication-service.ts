@@ -1,5 +1,6 @@
 import type { ScheduleChange } from "../../../protocol/points/moved-schedules.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { CheckSide } from "../../ipc/check-side.ts";
 import type { Outrun, ReplicationRequest, ReplicationSide } from "../../ipc/data-side.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -13,6 +14,7 @@ export type ReplicationServiceDeps = {
   forecasts: Forecasts;
   replication: Replication;
   points: IncomingPoints;
+  checks: Pick<CheckSide, "doubted">;
 };
 
 export class ReplicationService implements ReplicationSide {
@@ -59,13 +61,14 @@ export class ReplicationService implements ReplicationSide {
   }
 
   async heldPoints(id: string): Promise<HeldPoints> {
-    const { points, domains } = this.#deps;
+    const { points, domains, checks } = this.#deps;
     const held = await points.held(id);
+    const { damagedBytes: copiedDamage = 0 } = (await checks.doubted(id)) ?? {};
     const pointsLost = held.setAside && (await points.wouldLose(id));
     return {
       ...held,
       atMove: { ...(pointsLost && { pointsLost }) },
-      damagedBytes: await domains.vbds.sums.damagedBytes(id),
+      damagedBytes: (await domains.vbds.sums.damagedBytes(id)) + copiedDamage,
     };
   }
 }

@@ -230,7 +230,11 @@ export class RunningHost {
     try {
       const { base } = folder;
       const since = base && { since: base.point, sinceAtMs: Date.parse(base.takenAt) };
-      const backup = backupOf(await backups.begin({ ...request, ...since }));
+      const doubted = (await this.service.checks.doubted(id))?.blocks;
+      const backup = {
+        ...backupOf(await backups.begin({ ...request, ...since })),
+        ...(doubted && { doubted }),
+      };
       const outcome = backups.outcome(request.id);
       const readBytes = await folder.read(backup).finally(() => backups.end(request.id));
       expect(await outcome).toBeUndefined();

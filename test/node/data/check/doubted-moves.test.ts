@@ -1,0 +1,74 @@
+/** Tests what becomes of a block in doubt when its VM moves, is adopted or is backed up (CHECKS.md §24.9). */
+
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { expect, test } from "vitest";
+import { reportOn } from "../../../../node/archive/backup/folder-report.ts";
+import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
+import { flipBit } from "../../../rot.ts";
+import { type RunningHost, startHosts } from "../data-hosts.ts";
+
+const OFFSET = 3 * BLOCK_SIZE_BYTES;
+const [SOUND, DAMAGED] = [8, 9];
+
+/** Alpha has created the VM, and beta has a replica. */
+async function start() {
+  const hosts = await startHosts();
+  const { alpha, beta } = hosts;
+  const id = await alpha.create({ vbds: [{ name: "root", sizeBytes: 1 << 20 }] });
+  await alpha.write(id, { block: 0, byte: SOUND, count: 8 });
+  await alpha.protect(id, beta);
+  const byteOn = async (host: RunningHost) => (await host.disk(id))[OFFSET];
+  const isDoubtedOn = async (host: RunningHost) => (await host.service.checks.doubted(id)) !== undefined;
+  const damage = async (): Promise<void> => {
+    flipBit(await alpha.pathOf(id), OFFSET);
+    expect(await alpha.check(id)).toContainEqual(expect.objectContaining({ verdict: "conflict" }));
+  };
+  return { ...hosts, id, byteOn, isDoubtedOn, damage };
+}
+
+test.each(["beta", "gamma"] as const)(
+  "a move to %s decides nothing: the doubt follows the VM, and --put-back works there",
+  async (name) => {
+    const { alpha, id, byteOn, isDoubtedOn, damage, [name]: to } = await start();
+    await damage();
+    await alpha.migrate(id, to);
+    expect(await byteOn(to)).toBe(DAMAGED);
+    await expect.poll(() => isDoubtedOn(to), { timeout: 20_000 }).toBe(true);
+    await to.service.domains.halt(id, { isDrain: false });
+    expect(await to.service.checks.resolve(id, "put-back")).toMatchObject({
+      resolvedBytes: BLOCK_SIZE_BYTES,
+    });
+    expect([await byteOn(to), await isDoubtedOn(to)]).toEqual([SOUND, false]);
+  },
+);
+
+test("an adoption names the doubt, also on a host that has got only the doubted version", async () => {
+  const { alpha, beta, gamma, id, byteOn, damage } = await start();
+  await damage();
+  await alpha.protect(id, gamma);
+  await alpha.kill();
+  expect((await gamma.adopt(id)).did).toContain("a check has found a conflict in the disks of web");
+  expect([await byteOn(beta), await byteOn(gamma)]).toEqual([SOUND, DAMAGED]);
+});
+
+test("a backup leaves its own side of a doubt, and a new folder notes that it has the doubted one", async () => {
+  const { alpha, folder, id, damage } = await start();
+  const [older, newer] = [join(folder, "older"), join(folder, "newer")];
+  const byteIn = (backup: string) => readFileSync(join(backup, "root.raw"))[OFFSET];
+  await alpha.backUp(id, older);
+  await damage();
+  // A write of the same bytes makes the next backup read the block, as one that reads whole disks does.
+  await alpha.write(id, { block: 3, byte: SOUND });
+  flipBit(await alpha.pathOf(id), OFFSET);
+  for (const backup of [older, newer]) await alpha.backUp(id, backup);
+  expect([byteIn(older), byteIn(newer)]).toEqual([SOUND, DAMAGED]);
+  const [spared, copied] = [await reportOn(older), await reportOn(newer)];
+  expect([spared.ok, spared.doubted]).toEqual([true, undefined]);
+  expect(copied.doubted).toEqual([
+    expect.stringContaining("4KiB of root.raw, from byte 12288, may be damaged"),
+  ]);
+  await alpha.service.checks.resolve(id, "accept");
+  for (const backup of [older, newer]) await alpha.backUp(id, backup);
+  expect([byteIn(older), (await reportOn(newer)).doubted]).toEqual([DAMAGED, undefined]);
+});
