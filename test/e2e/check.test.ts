@@ -121,7 +121,7 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
     await expectDoubtNamed(alpha, "backup", domain, "--to", backup);
     await expectDoubtNamed(beta, "backup", domain, "--to", `${backup}-of-replica`);
     await expectDoubtNamed(alpha, "export", domain, file);
-    await expectDoubtNamed(alpha, "plan", domain, "gamma");
+    await expectDoubtNamed(alpha, "plan", domain);
     await expectDoubtNamed(alpha, "protect", domain, "--on", "beta", "--every", "1h", "--keep", "2");
     await expectDoubtNamed(alpha, "restore", domain, "--from", backup, "--as", "of-backup");
     const [{ name: point } = { name: "" }] = (await alpha.call("points", { domain })).flatMap(

@@ -253,7 +253,10 @@ export class FolderImage {
 }
 
 /** Seals the sums of the new backup, and notes the blocks of which it has the doubted version. */
-async function sealed(sums: SumFile, doubts: readonly DoubtedBlock[]): Promise<FileSums> {
+async function sealed(
+  sums: SumFile,
+  doubts: readonly DoubtedBlock[],
+): Promise<Pick<FileSums, "seal" | "doubted">> {
   const copied = doubts.filter(
     ({ offset, liveSum }) => offset < sums.sizeBytes && sums.get(blocksTouched(offset, 1))[0] === liveSum,
   );

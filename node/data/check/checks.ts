@@ -4,6 +4,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { layersOf } from "../../../protocol/layers.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { untilAborted } from "../../../storage/turns.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
 import { doubtNote, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import type {
@@ -186,13 +187,13 @@ export class Checks implements CheckSide {
     const record = await this.#deps.domains.mine(domain);
     const { links, holders } = this.#reach(domain, this.#stopping.signal);
     const { hosts } = await holders();
-    const acceptedBytes = how === "accept" ? await acceptDamaged(this.#deps, record) : 0;
-    const resolved = await resolveConflicts(this.#deps, record, { how, hosts, links }).finally(() =>
+    const accepted = how === "accept" ? await acceptDamaged(this.#deps, record) : [];
+    const resolved = await resolveConflicts(this.#deps, record, { how, hosts, links, accepted }).finally(() =>
       links.close(),
     );
     await openDoubts(this.#deps, domain);
     await this.#deps.sharing.share(domain);
-    return { ...resolved, resolvedBytes: resolved.resolvedBytes + acceptedBytes };
+    return resolved;
   }
 
   /** Starts checking a VM that has arrived here: its layers, and its disks unless the move has read them. Never rejects. */
@@ -275,6 +276,9 @@ export class Checks implements CheckSide {
       signal.throwIfAborted();
       return found;
     };
-    return { links, holders, fetch, raise: (doubts) => this.#deps.sharing.raise(domain, doubts) };
+    // Ignore the abort: the doubts are shared all the same.
+    const raise: Reach["raise"] = (doubts) =>
+      untilAborted(this.#deps.sharing.raise(domain, doubts), signal).catch(() => undefined);
+    return { links, holders, fetch, raise };
   }
 }

@@ -88,10 +88,11 @@ export class SoundBlocksGuard implements ComparisonGuard {
     const wanted = new Map<BlockIndex, number>();
     for (const block of compared.differing.filter((each) => doubts.has(each))) {
       const sum = await sumIn(store, block);
-      const named = doubts
-        .get(block)!
-        .find(({ liveSum, otherSum }) => liveSum === sum && otherSum !== SUM_UNKNOWN);
-      if (named !== undefined) wanted.set(block, named.otherSum);
+      for (const { kind, liveSum, otherSum } of doubts.get(block)!) {
+        if (sum === liveSum && otherSum !== SUM_UNKNOWN) wanted.set(block, otherSum);
+        // The VM was adopted from the copy that nothing proves.
+        else if (sum === otherSum && kind === "unverified") wanted.set(block, liveSum);
+      }
     }
     return [...(await this.#foundThere(store, compared, wanted)).keys()];
   }

@@ -1,8 +1,9 @@
 /** Ends a VM's conflicts as the operator has decided: puts the kept blocks back, or accepts the live disks. */
 
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
 import type { Resolution, ResolvedConflicts } from "../../contract/schemas/checks.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -20,7 +21,13 @@ import type { Doubt } from "./requests.ts";
 import { replaceBlocks } from "./slice-check.ts";
 
 type Deps = LiveDeps & KeepingDeps & { self: string; nameOf(host: string): Promise<string> };
-type Decision = { how: Resolution; hosts: readonly string[]; links: CheckLinks };
+/** `accepted`: for `accept`, the blocks of each disk that are accepted already. The others are added, to count each once. */
+type Decision = {
+  how: Resolution;
+  hosts: readonly string[];
+  links: CheckLinks;
+  accepted: readonly BlockBitmap[];
+};
 
 /** Counts blocks of one of this host's VMs as written. Ignores a disk that the VM no longer has. */
 export function countAsWritten(
@@ -101,7 +108,7 @@ export function withClosedDisks<T>(
 async function resolveEach(
   deps: Deps,
   record: DomainRecord,
-  { how, hosts, links }: Decision,
+  { how, hosts, links, accepted }: Decision,
 ): Promise<ResolvedConflicts> {
   const { id: domain, name, generation } = record;
   const result = {
@@ -112,8 +119,18 @@ async function resolveEach(
     unverifiedBytes: 0,
     unheard: [] as string[],
   };
+  const accept = async (disk: string, blocks: readonly BlockIndex[]): Promise<void> => {
+    await countAsWritten(deps, record, disk, blocks);
+    const set = accepted[record.vbds.findIndex((vbd) => vbd.name === disk)];
+    for (const block of blocks) if (set !== undefined && block < set.blockCount) set.add(block);
+  };
   // Do this first: each host, also this one, drops its doubts when it answers `conflict`.
-  const accepted = how === "accept" ? await acceptDoubted(deps, record) : new Set<string>();
+  if (how === "accept")
+    for (const [disk, doubts] of Map.groupBy(await openDoubts(deps, domain), ({ disk }) => disk))
+      await accept(
+        disk,
+        doubts.map(({ block }) => block),
+      );
   for (const host of hosts) {
     const stays = async (reason: string, remedy: string): Promise<NodeError> =>
       new NodeError("CONFLICT_STAYS", { domain: name, host: await deps.nameOf(host), reason, remedy });
@@ -141,13 +158,11 @@ async function resolveEach(
         });
       isSkipped = how === "put-back" && file.kind === "unverified";
       if (isSkipped) result.unverifiedBytes += file.blocks.length * BLOCK_SIZE_BYTES;
-      else if (how === "accept") {
-        await countAsWritten(deps, record, file.disk, file.blocks);
-        for (const block of file.blocks) accepted.add(`${file.disk} ${block}`);
-      } else {
+      else if (how === "accept") await accept(file.disk, file.blocks);
+      else {
         const blocks = blocksIn(file, Buffer.from(answer.next.contents, "base64"));
-        const accept = `restore a backup, or accept the disks with ${toType`sojourn check ${name} --accept`}`;
-        if (blocks === undefined) throw await stays(`its file ${file.name} is damaged`, accept);
+        const remedy = `restore a backup, or accept the disks with ${toType`sojourn check ${name} --accept`}`;
+        if (blocks === undefined) throw await stays(`its file ${file.name} is damaged`, remedy);
         const sparesProven = how === "put-back";
         const { written, overwritten, spared } = await putBack(deps, record, {
           disk: file.disk,
@@ -162,20 +177,8 @@ async function resolveEach(
       resolved = file.name;
     }
   }
-  return { ...result, resolvedBytes: result.resolvedBytes + accepted.size * BLOCK_SIZE_BYTES };
-}
-
-/** Counts the blocks in doubt as written, so that all copies follow the live disks. Returns a key for each block. */
-async function acceptDoubted(deps: Deps, record: DomainRecord): Promise<Set<string>> {
-  const doubts = await openDoubts(deps, record.id);
-  for (const [disk, some] of Map.groupBy(doubts, ({ disk }) => disk))
-    await countAsWritten(
-      deps,
-      record,
-      disk,
-      some.map(({ block }) => block),
-    );
-  return new Set(doubts.map(({ disk, block }) => `${disk} ${block}`));
+  for (const { population } of accepted) result.resolvedBytes += population * BLOCK_SIZE_BYTES;
+  return result;
 }
 
 /**
@@ -191,11 +194,10 @@ export async function putBack(
     sparesProven = false,
   }: { disk: string; blocks: readonly KeptBlock[]; sparesProven?: boolean },
 ): Promise<{ written: number; overwritten: number; spared: number }> {
-  const { domains, metadata } = deps;
+  const { domains } = deps;
   const index = record.vbds.findIndex(({ name }) => name === disk);
   const vbd = (await domains.vbds.vbdsOf(record))[index];
   if (vbd === undefined) return { written: 0, overwritten: blocks.length, spared: 0 };
-  const { path, identity } = vbd;
   const present = await sumsIn(
     vbd,
     blocks.map(({ block }) => block),
@@ -216,9 +218,28 @@ export async function putBack(
     overwritten: differing.length - unchanged.length,
     spared: unchanged.length - wanted.size,
   };
-  if (wanted.size === 0) return counts;
+  // After an adoption the VM may have the kept bytes already, while other copies have the doubted ones.
+  const doubted = deps.doubts.ofDisk(record.id, disk);
+  const same = blocks.filter(
+    ({ block, contents }) => doubted.has(block) && present.get(block) === sumOf(contents),
+  );
+  const decided = new Set([...wanted.keys(), ...same.map(({ block }) => block)]);
+  if (decided.size > 0) await new LiveWrites(deps, record, index).add([...decided]);
+  if (wanted.size > 0) await overwrite(deps, record, vbd, wanted);
+  await deps.doubts.remove(record.id, (doubt) => doubt.disk === disk && decided.has(doubt.block));
+  return counts;
+}
+
+/** Writes the blocks to a closed disk, and keeps their former bytes aside. */
+async function overwrite(
+  deps: LiveDeps & KeepingDeps,
+  record: DomainRecord,
+  vbd: VbdRecord,
+  wanted: ReadonlyMap<BlockIndex, Uint8Array>,
+): Promise<void> {
+  const { domains, metadata } = deps;
+  const { name: disk, path, identity } = vbd;
   const [isForeign, isCertain] = [await showsWrite(vbd), await isUnwritten(vbd)];
-  await new LiveWrites(deps, record, index).add([...wanted.keys()]);
   await writeTo(domains.vbds.gate, withFormats(record, [vbd])[0]!, (file) =>
     replaceBlocks(deps, { domain: record.id, disk, path, file }, wanted),
   );
@@ -226,5 +247,4 @@ export async function putBack(
     await metadata.journal.commit({
       vbds: [{ ...vbd, identity: await renewedIdentity(path, identity!, { isCertain }) }],
     });
-  return counts;
 }

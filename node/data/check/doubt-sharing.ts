@@ -69,6 +69,7 @@ export class DoubtSharing {
   async raise(domain: string, found: readonly Doubt[]): Promise<void> {
     if (found.length === 0) return;
     await this.#deps.doubts.add(domain, found);
+    await this.#track(this.#reread(domain));
     await this.share(domain);
   }
 
@@ -91,7 +92,7 @@ export class DoubtSharing {
   /** Takes the report of a host with a copy. This host has the VM. */
   async reported(domain: string, host: string, found: readonly Doubt[]): Promise<void> {
     await this.#deps.doubts.add(domain, found);
-    await openDoubts(this.#deps, domain);
+    await this.#reread(domain);
     this.#contacts.get(domain)?.delete(host);
     await this.share(domain);
   }
@@ -107,29 +108,32 @@ export class DoubtSharing {
   }
 
   async #rounds(): Promise<void> {
-    const { doubts, paths, clock, metadata, self } = this.#deps;
+    const { doubts, paths, clock } = this.#deps;
     const takeUp = async (): Promise<void> => {
       for (const domain of await domainsWithKeptBlocks(paths))
         await doubts.add(domain, await doubtsOfKept(paths, domain));
     };
     await this.#track(takeUp());
-    const reread = async (domain: string): Promise<void> => {
-      if ((await metadata.domains.get(domain))?.owner === self) await openDoubts(this.#deps, domain);
-    };
     for (let readAtMs = -Infinity; !this.#stopping.aborted; await wait(ROUND_MS, this.#stopping)) {
       if (clock.nowMs() - readAtMs >= REREAD_MS) {
         readAtMs = clock.nowMs();
-        for (const domain of doubts.domains) await this.#track(reread(domain));
+        for (const domain of doubts.domains) await this.#track(this.#reread(domain));
       }
       for (const domain of doubts.domains) void this.#track(this.#share(domain));
     }
+  }
+
+  /** Lets the VM's host end the doubts about blocks that were overwritten. */
+  async #reread(domain: string): Promise<void> {
+    const { metadata, self } = this.#deps;
+    if ((await metadata.domains.get(domain))?.owner === self) await openDoubts(this.#deps, domain);
   }
 
   async #share(domain: string): Promise<void> {
     const { doubts, metadata, control, self } = this.#deps;
     if (doubts.listOf(domain) === undefined || this.#stopping.aborted) return;
     const record = await metadata.domains.get(domain);
-    if (record === undefined) return this.#forget(domain);
+    if (record === undefined || record.state === "gone") return this.#forget(domain);
     const { owner, hosts } = await control.holdersOf(domain);
     if (record.owner === self) return this.#tell(domain, hosts);
     for (const contact of this.#contacts.get(domain)?.values() ?? []) delete contact.told;

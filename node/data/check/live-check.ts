@@ -256,19 +256,19 @@ export class LiveCheck {
   }
 }
 
-/** Accepts the live blocks that could not be mended: they count as written. Returns their size. */
-export async function acceptDamaged(deps: LiveDeps, record: DomainRecord): Promise<number> {
-  let bytes = 0;
+/** Accepts the live blocks that could not be mended: they count as written. Returns them for each disk. */
+export async function acceptDamaged(deps: LiveDeps, record: DomainRecord): Promise<BlockBitmap[]> {
+  const accepted: BlockBitmap[] = [];
   for (const [vbd, { name }] of record.vbds.entries()) {
     const sums = await deps.domains.vbds.sums.read(record.id, name);
     await sums.close();
+    accepted.push(sums.damaged);
     if (sums.damaged.population === 0) continue;
     await countAsWritten(deps, record, name, [...sums.damaged]);
     const run = { start: 0, count: sums.blockCount };
     await deps.domains.jobs.run(record, "check", () => markDamaged(deps, record, { vbd, run, blocks: [] }));
-    bytes += sums.damaged.population * BLOCK_SIZE_BYTES;
   }
-  return bytes;
+  return accepted;
 }
 
 /** Marks exactly these blocks of the run as damaged. */

@@ -26,16 +26,24 @@ export async function openDoubts(deps: Deps, domain: string): Promise<OpenDoubt[
   const found = await presentSums(deps, record, known).catch(() => undefined);
   if (found === undefined) return known.map((doubt) => ({ ...doubt, hasLiveSide: true }));
   const isHere = record.owner === self;
-  const open: OpenDoubt[] = [];
-  const ended = new Set<Doubt>();
+  const { generation } = record;
+  const open = new Map<Doubt, OpenDoubt>();
   for (const doubt of known) {
     const sum = found.get(doubt.disk)?.get(doubt.block);
     const hasLiveSide = sum === doubt.liveSum || sum === SUM_UNKNOWN;
-    if (hasLiveSide || (!isHere && sum === doubt.otherSum)) open.push({ ...doubt, hasLiveSide });
-    else ended.add(doubt);
+    // Within one generation only a write brings the other side. A change of hosts does too, but decides nothing.
+    const isWritten = isHere && doubt.generation === generation;
+    if (hasLiveSide || (sum === doubt.otherSum && !isWritten)) open.set(doubt, { ...doubt, hasLiveSide });
   }
-  if (isHere) await doubts.remove(domain, (doubt) => ended.has(doubt));
-  return open;
+  const read = new Set(known);
+  const updated = (doubt: Doubt): Doubt[] => {
+    if (!read.has(doubt)) return [doubt];
+    if (!open.has(doubt)) return [];
+    return [open.get(doubt)!.hasLiveSide ? { ...doubt, generation } : doubt];
+  };
+  if (isHere)
+    await doubts.change(domain, (list) => list && { ...list, doubts: list.doubts.flatMap(updated) });
+  return [...open.values()];
 }
 
 /** Returns one finding for each disk. */

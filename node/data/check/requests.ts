@@ -57,6 +57,8 @@ export const Doubt = z.object({
   isUnproven: z.boolean().optional(),
   /** A host has kept the other side's bytes aside, for `--put-back`. */
   isKept: z.boolean().optional(),
+  /** The last generation in which the live disk was seen with `liveSum`. */
+  generation,
 });
 export type Doubt = z.infer<typeof Doubt>;
 

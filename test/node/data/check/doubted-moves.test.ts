@@ -52,6 +52,26 @@ test("an adoption names the doubt, also on a host that has got only the doubted 
   expect([await byteOn(beta), await byteOn(gamma)]).toEqual([SOUND, DAMAGED]);
 });
 
+test("after an adoption of the sound version the doubt stays, until a decision brings that version to all", async () => {
+  const { alpha, beta, gamma, id, byteOn, isDoubtedOn, damage } = await start();
+  await damage();
+  await alpha.protect(id, gamma);
+  await alpha.kill();
+  expect((await beta.adopt(id)).did).toContain("found a conflict");
+  expect(await isDoubtedOn(beta)).toBe(true);
+  await beta.service.domains.halt(id, { isDrain: false });
+  await beta.service.checks.resolve(id, "put-back");
+  await beta.point(id);
+  expect([await byteOn(gamma), await isDoubtedOn(beta)]).toEqual([SOUND, false]);
+});
+
+test("a guest's write ends a doubt, also if it brings the other version", async () => {
+  const { alpha, id, isDoubtedOn, damage } = await start();
+  await damage();
+  await alpha.write(id, { block: 3, byte: SOUND });
+  expect(await isDoubtedOn(alpha)).toBe(false);
+});
+
 test("a backup leaves its own side of a doubt, and a new folder notes that it has the doubted one", async () => {
   const { alpha, folder, id, damage } = await start();
   const [older, newer] = [join(folder, "older"), join(folder, "newer")];
