@@ -345,11 +345,11 @@ export class BackupFolder {
       await rm(sumFilesOf(this.#pathOf(from))[0], { force: true });
     }
     const files: Record<string, FileSums> = {};
-    for (const [file, { seal, checkFrom }] of Object.entries(sums?.files ?? {})) {
+    for (const [file, { seal, checkFrom, doubted }] of Object.entries(sums?.files ?? {})) {
       const [present, next] = sumFilesOf(this.#pathOf(file));
       if (isPresent(next)) await rename(next, present);
       const fileBytes = this.#images.has(file) ? lstatSync(this.#pathOf(file)).size : undefined;
-      files[file] = { seal, checkFrom, fileBytes };
+      files[file] = { seal, checkFrom, fileBytes, doubted };
     }
     await rm(this.#pathOf(BALLAST), { force: true });
     // The new names have to be durable before the list relies on them.
