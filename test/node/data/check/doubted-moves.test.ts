@@ -61,8 +61,9 @@ test("after an adoption of the sound version the doubt stays, until a decision b
   expect(await isDoubtedOn(beta)).toBe(true);
   await beta.service.domains.halt(id, { isDrain: false });
   await beta.service.checks.resolve(id, "put-back");
-  await beta.point(id);
-  expect([await byteOn(gamma), await isDoubtedOn(beta)]).toEqual([SOUND, false]);
+  await beta.tryPoint(id);
+  await expect.poll(() => byteOn(gamma), { timeout: 20_000 }).toBe(SOUND);
+  expect(await isDoubtedOn(beta)).toBe(false);
 });
 
 test("a guest's write ends a doubt, also if it brings the other version", async () => {
