@@ -12,6 +12,7 @@ import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DataDeps } from "../deps.ts";
+import { isInDataFolder } from "../domains/disks/gate/own-copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { wholeOf } from "../replication/copy-state.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -124,7 +125,7 @@ export class ReplicaCheck {
         `another program has written to ${path}, which is checked again after the next recovery point`,
       );
     // The operator may have given a file of their own to other data.
-    if (isForeign && !path.startsWith(`${this.#deps.paths.vbds}/`))
+    if (isForeign && !isInDataFolder(this.#deps.paths, path))
       throw new Error(
         `another program has written to ${path}; a check does not undo that outside the data folder, but the next recovery point or migration to this host compares the file`,
       );

@@ -57,6 +57,7 @@ async function partsOf({
         return hopReport;
       },
     },
+    checks: { doubted: async () => undefined },
     plans: { learnMoves: async () => undefined },
   };
   return {
@@ -106,7 +107,7 @@ test("no host is asked for differences if the domain needs nothing special, for 
   const deps = await partsOf({ answer: [NO_BRIDGE] });
   const off = {
     ...deps,
-    data: () => ({ migrations: { needs: async () => undefined } }),
+    data: () => ({ ...deps.data(), migrations: { needs: async () => undefined } }),
   } as unknown as ApiDeps;
   expect(await (await differencesOf(off, "d"))("beta")).toEqual([]);
   expect(asked).toEqual([]);
