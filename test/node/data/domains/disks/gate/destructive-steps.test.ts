@@ -21,6 +21,7 @@ import { join } from "node:path";
 import { describe, expect, onTestFinished, test } from "vitest";
 import { foreignPaths } from "../../../../../../node/api/status/foreign-paths.ts";
 import { putBack } from "../../../../../../node/data/check/conflicts.ts";
+import { Doubts } from "../../../../../../node/data/check/doubts.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../../protocol/units.ts";
 import { sumOf } from "../../../../../../storage/sums/block-sum.ts";
 import { domainRecord } from "../../../../../contract/metadata-records.ts";
@@ -166,7 +167,7 @@ const WRITES: Record<string, Step> = {
     return () => {
       const liveSum = sumOf(readFileSync(path).subarray(0, BLOCK_SIZE_BYTES));
       const blocks = [{ block: 0, contents: Buffer.alloc(BLOCK_SIZE_BYTES, 9), liveSum }];
-      return putBack(alpha.parts, record, "root", blocks);
+      return putBack({ ...alpha.parts, doubts: new Doubts(alpha.parts) }, record, { disk: "root", blocks });
     };
   },
   "a resumed restore in place": async (scene) => {
