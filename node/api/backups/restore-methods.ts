@@ -7,8 +7,8 @@ import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts"
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { RestoreOrigin, RestoreSide } from "../../ipc/restore-side.ts";
-import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
+import { doubtNotes } from "../doubt-notes.ts";
 import { toldOff } from "../failover/failover-commands.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";

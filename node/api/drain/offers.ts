@@ -9,8 +9,8 @@ import { replicationNotes } from "../../contract/replication-notes.ts";
 import type { BatchingAsker } from "../../control/peers/batching-asker.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { Candidate, PlannedProbe } from "../../ipc/data-side.ts";
-import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
+import { doubtNotes } from "../doubt-notes.ts";
 import { refuseLeaseless } from "../failover/failover-commands.ts";
 import { hypervisorDifferences } from "../hypervisor-differences.ts";
 import {

@@ -4,8 +4,8 @@
  */
 
 import type { ApiHandlers } from "../../contract/api.ts";
-import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
+import { doubtNotes } from "../doubt-notes.ts";
 import { domainHere } from "../names.ts";
 
 export function exportHandlers(deps: ApiDeps): Pick<ApiHandlers, "export" | "import"> {

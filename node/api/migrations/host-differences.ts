@@ -5,8 +5,8 @@
 
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
-import { doubtNotes } from "../checks/doubt-notes.ts";
 import type { ApiDeps } from "../deps.ts";
+import { doubtNotes } from "../doubt-notes.ts";
 import { askedAs, hypervisorDifferences } from "../hypervisor-differences.ts";
 import { networkDifferences } from "../networks/network-outlook.ts";
 

@@ -1,7 +1,7 @@
 /** Makes the warning of each command that copies or boots disks with blocks in doubt (CHECKS.md §24.9). */
 
-import { doubtNote } from "../../contract/check-words.ts";
-import type { ApiDeps } from "../deps.ts";
+import { doubtNote } from "../contract/check-words.ts";
+import type { ApiDeps } from "./deps.ts";
 
 const ANSWER_MS = 3_000;
 
