@@ -14,6 +14,7 @@ import { FAULT_POINTS } from "../node/errors/fault-points.ts";
 import { DESTINATION_BODIES } from "../protocol/wire/destination-bodies.ts";
 import { SOURCE_BODIES } from "../protocol/wire/source-bodies.ts";
 import { commandsByHand } from "./command-texts.ts";
+import { droppedReadErrors } from "./dropped-errors.ts";
 import {
   ADAPTER_EXCEPTIONS,
   CLI_MAY_IMPORT,
@@ -433,6 +434,13 @@ describe("other programs", () => {
 });
 
 describe("the repository", () => {
+  it("a read of a file that drops every error has its reason in a comment", () => {
+    const read = "const names = await readdir(folder).catch(() => []);";
+    expect(droppedReadErrors({ path: "node/a.ts", text: read })).toHaveLength(1);
+    expect(droppedReadErrors({ path: "node/a.ts", text: `// Only for a hint.\n${read}` })).toEqual([]);
+    expect(breaches(droppedReadErrors)).toEqual([]);
+  });
+
   it("no file has a name without meaning, such as utils.ts", () => {
     const leftovers: Rule = ({ path }) =>
       /(?:^|\/)(?:utils?|helpers?|misc|common)\.ts$/.test(path) ? [`${path} needs a noun for a name`] : [];

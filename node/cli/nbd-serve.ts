@@ -40,7 +40,7 @@ async function serve(file: string, options: NbdServeOptions): Promise<void> {
   const stopAsked = Promise.race([once(process, "SIGINT"), once(process, "SIGTERM")]);
   const exportName = isSecret ? randomBytes(16).toString("hex") : "";
   const served = { path: resolve(file), address: asked, readOnly, exportName, isSecret };
-  const { address, sizeBytes, stop } = await serveFile(served).catch(explainBusy);
+  const { address, sizeBytes, stop } = await serveFile(served).catch(explainRefusal);
   const uri =
     "unixPath" in address
       ? `nbd+unix:///${exportName}?socket=${address.unixPath}`
@@ -60,7 +60,13 @@ function warnOfPort(file: string, { readOnly }: { readOnly: boolean }): void {
   });
 }
 
-function explainBusy(error: { code?: string; detail?: { path?: string; holder?: string } }): never {
+function explainRefusal(
+  error: NodeJS.ErrnoException & { detail?: { path?: string; holder?: string } },
+): never {
+  if (error.syscall === "listen")
+    throw new UsageError(
+      `cannot ${error.message.replace(/^listen \w+:/, "listen there:")}; choose another --unix or --port`,
+    );
   if (error.code !== "STORAGE_BUSY") throw error;
   const { path, holder } = error.detail!;
   throw new UsageError(

@@ -96,5 +96,7 @@ function ruleOf(issue: SchemaIssue, key: string): string {
   const format = key.endsWith("Ms") ? formatDuration : key.endsWith("Bytes") ? formatSize : undefined;
   if (format !== undefined && code === "too_small") return `must be at least ${format(Number(minimum))}`;
   if (format !== undefined && code === "too_big") return `must be at most ${format(Number(maximum))}`;
-  return issueWords(issue);
+  const words = issueWords(issue);
+  // Some schemas have a whole sentence of their own.
+  return /^(?:must|is) /.test(words) ? words : `is refused: ${words}`;
 }

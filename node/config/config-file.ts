@@ -59,6 +59,7 @@ export async function loadConfig(
 
 /** Called if there is no `config.json`. Looks for a file with a similar name, such as `config.json.txt`. */
 async function doubtOfName(file: string): Promise<Doubt[]> {
+  // This is only for a hint.
   const names = await readdir(dirname(file)).catch((): string[] => []);
   const found = names.find((name) => /^config(?:uration)?(?:\.jsonc?)?(?:\.txt)?$/i.test(name.trim()));
   if (found === undefined) return [];

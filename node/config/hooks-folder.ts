@@ -48,6 +48,7 @@ export type StrayFile = { name: string; meant: HookName | undefined };
 
 /** Lists the files in the folder that never run as hooks. Skips those that match `ASIDE`. */
 export async function strayFiles(folder: string): Promise<StrayFile[]> {
+  // This is only for a hint.
   const names = await readdir(folder).catch((): string[] => []);
   return names
     .filter((name) => !NAMES.some((hook) => hook === name) && !ASIDE.test(name))
@@ -94,6 +95,7 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
 
 async function doubtOfHook(folder: string, hook: HookName): Promise<Doubt[]> {
   const path = join(folder, hook);
+  // After an error, `access` fails too, and the hook is named.
   const isFolder = (await stat(path).catch(() => undefined))?.isDirectory() ?? false;
   const canRun = await access(path, constants.X_OK).then(
     () => !isFolder,

@@ -64,6 +64,7 @@ function refuse(weakness: Weakness | undefined): void {
 }
 
 async function withEntries(folder: string): Promise<string[]> {
+  // The folder may not exist yet, or be closed to this user. It is examined itself in any case.
   return [folder, ...(await readdir(folder).catch(() => [])).map((name) => join(folder, name))];
 }
 
@@ -94,6 +95,7 @@ async function firstWeakness(
 async function wayTo(path: string): Promise<{ name: string; isAbove: boolean }[]> {
   const way: { name: string; isAbove: boolean }[] = [];
   for (let part = resolve(path); ; part = dirname(part)) {
+    // A part that is missing or out of reach is guarded by the folders above it, which come next.
     const real = await realpath(part).catch(() => undefined);
     for (let name = real; name !== undefined; name = name === dirname(name) ? undefined : dirname(name)) {
       way.push({ name, isAbove: part !== resolve(path) || name !== real });
@@ -106,6 +108,7 @@ async function examine(
   path: string,
   { mayBeSticky, uid, isForEveryone }: { mayBeSticky: boolean; uid: number; isForEveryone: boolean },
 ): Promise<Weakness | undefined> {
+  // A path that cannot be reached cannot be used either.
   const found = await stat(path).catch(() => undefined);
   if (found === undefined) return undefined;
   const { mode, uid: owner, gid } = found;

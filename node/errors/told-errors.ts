@@ -104,9 +104,21 @@ function storageFailure(code: string, detail: Facts): Told | undefined {
     case "STORAGE_IO":
       return ["STORAGE_FAILED", { reason: `${operation}: ${reason}` }];
     default:
-      return undefined;
+      if (path === "" || !Object.hasOwn(PATH_PROBLEMS, code)) return undefined;
+      return ["FILE_UNUSABLE", { path, reason: PATH_PROBLEMS[code]! }];
   }
 }
+
+const PATH_PROBLEMS: Readonly<Record<string, string>> = {
+  EISDIR: "it is a folder",
+  ENOTDIR: "a part of its path is no folder",
+  ELOOP: "its symbolic links form a loop",
+  ENAMETOOLONG: "its name is too long",
+  EEXIST: "it already exists, and was not changed",
+  EROFS: "its file system is read-only",
+  EIO: "its disk reports an I/O error",
+  ESTALE: "its network file system has lost it",
+};
 
 /**
  * Returns an error's code and details. Omits the code if there are no details: such an error is an unexpected one from

@@ -83,6 +83,7 @@ async function processAt(place: Exclude<GuestPlace, { kind: "xen" }>): Promise<P
 }
 
 function textOf(path: string): Promise<string> {
+  // No error may end the fencing process. Its next answer says that it has found no guest.
   return readFile(path, "latin1").catch(() => "");
 }
 

@@ -26,6 +26,7 @@ export function boundLogs(runDir: string): void {
 
 /** Shortens each log that takes more than `bytesMax` on its disk. Never rejects. */
 export async function cutLogs(runDir: string, bytesMax: number): Promise<void> {
+  // If the folder cannot be read, the next call tries again.
   const folders = await readdir(runDir).catch(() => []);
   for (const path of folders.flatMap((folder) => LOGS.map((name) => join(runDir, folder, name)))) {
     // Ignore the error: the file does not exist, or is gone with its VM.

@@ -160,6 +160,7 @@ export class DomainFolder {
 
   /** The end of the guest process's log, for messages. */
   async logTail(): Promise<string> {
+    // An unreadable log must not hide the error that is being reported.
     return (await readFile(this.logPath, "utf8").catch(() => "")).slice(-LOG_TAIL_CHARS).trim();
   }
 
@@ -168,6 +169,7 @@ export class DomainFolder {
    * offset at which this process's output begins.
    */
   async lastWords(from = 0): Promise<string> {
+    // An unreadable log must not hide the error that is being reported.
     const log = (await readFile(this.logPath).catch(() => Buffer.alloc(0))).toString("utf8", from);
     const lines = log
       .slice(-LOG_TAIL_CHARS)

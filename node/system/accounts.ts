@@ -21,6 +21,7 @@ export function userName(uid: number): Promise<string> {
 export async function otherMembers(gid: number, except: readonly number[]): Promise<string[] | undefined> {
   const [name, , , listed = ""] = await entryOf("group", gid);
   if (!name) return undefined;
+  // A container may have no such file.
   const local = (await readFile("/etc/passwd", "utf8").catch(() => ""))
     .split("\n")
     .map((line) => line.split(":"));

@@ -15,6 +15,7 @@ export async function whyNotOwn(path: string, { nlink, uid }: Stats): Promise<st
 /** Returns the owner that new files get here. FAT, exFAT and some network file systems give all files one owner. */
 async function ownerOfNewFiles(folder: string): Promise<number | undefined> {
   const path = join(folder, `.sojourn-${randomUUID()}`);
+  // In a folder that takes no new files, the owner stays unknown.
   const probe = await open(path, "wx", 0o600).catch(() => undefined);
   if (probe === undefined) return undefined;
   try {

@@ -50,6 +50,7 @@ function credentialsOf(socket: Socket): { pid: number; uid: number } | undefined
 }
 
 async function loginOf(pid: number): Promise<number | undefined> {
+  // The process may have ended, or the kernel may lack auditing.
   const text = await readFile(`/proc/${pid}/loginuid`, "latin1").catch(() => "");
   const uid = Number(text.trim() || NO_LOGIN);
   return uid === NO_LOGIN ? undefined : uid;

@@ -53,6 +53,7 @@ export class SpareCores {
 }
 
 async function idleSecondsOfSystem(): Promise<number | undefined> {
+  // A sandbox may hide the file.
   const text = await readFile("/proc/stat", "latin1").catch(() => "");
   return idleSecondsIn(text);
 }

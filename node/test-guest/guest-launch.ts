@@ -46,6 +46,7 @@ export async function launchGuest(
   }
   const line = await readAll(child.stdio[READY_FD] as Readable);
   if (line === "") {
+    // An unreadable log must not hide that the guest did not start.
     const tail = (await readFile(folder.logPath, "utf8").catch(() => "")).slice(-LOG_TAIL_CHARS);
     throw new HypervisorError({
       code: "HYPERVISOR_PROCESS_FAILED",

@@ -4,14 +4,17 @@
  * or have the same name.
  */
 
-import { copyFile, mkdir, rm } from "node:fs/promises";
+import { copyFile, mkdir, mkdtemp, rm } from "node:fs/promises";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, beforeAll, expect, test } from "vitest";
+import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
 import { buildProgram } from "../../node/cli/main.ts";
 import { Lanes } from "../../storage/turns.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { until } from "../../testnet/waiting.ts";
+import { startTestDaemon } from "../node/api/test-daemon.ts";
 import { type Outcome, runSojourn } from "../node/cli/run-sojourn.ts";
+import { sources } from "../sources.ts";
 import { createDomain, refusal, sojourn } from "./hosts.ts";
 
 let cluster: Cluster;
@@ -178,6 +181,56 @@ test("every command refuses a mistyped name before it does anything, and suggest
     outcomes[index]!.stderr.includes(right) ? [] : [`${typed}: ${outcomes[index]!.stderr}`],
   );
   expect(silent).toEqual([]);
+  expect(await state()).toEqual(before);
+});
+
+test("a value outside a method's limits is refused in the command line's words", async () => {
+  const refusals: [typed: string[], said: string][] = [
+    [["show", ""], "the VM's name must not be empty"],
+    [["set", "web", "--disk", "a b=1MiB"], `a disk's name "a b" must begin with a letter or digit`],
+    [["protect", "web", "--on", "beta", "--every", "1s"], "--every must be at least 10 s"],
+    [["migrate", "far", "alpha", "--iterations", "5000"], "--iterations must be at most 1000"],
+    [
+      ["nbd-serve", import.meta.filename, "--read-only", "--unix", `${alpha.socketPath}/x`],
+      "cannot listen there",
+    ],
+  ];
+  for (const [typed, said] of refusals) {
+    const { code, stderr } = await sojourn(alpha, ...typed);
+    expect([code, stderr]).toEqual([2, expect.stringContaining(said)]);
+    expect(stderr).toContain("(USAGE)");
+  }
+});
+
+test("without a terminal, every command that can ask says what it needs, and changes nothing", async () => {
+  const folder = await mkdtemp(join(tmpdir(), "sojourn-questions-"));
+  onTestFinished(() => rm(folder, { recursive: true }));
+  const at = (name: string): string => join(folder, name);
+  expect(await sojourn(alpha, "backup", "web", "--to", at("backup"))).toMatchObject({ code: 0 });
+  // A real host that could be maintained would reboot this machine if the question were skipped.
+  await using planner = await startTestDaemon({
+    "maintain-plan": () => ({ turns: [], objections: [], risks: [], canStart: true }),
+  });
+  /** By the file in node/cli that asks. */
+  const asking: Record<string, [typed: string, said: RegExp]> = {
+    "export.ts": [`export web ${at("web.sojourn")} --encrypt`, /standard input is empty/],
+    "join.ts": [`join --data-dir ${at("new")}`, /token/],
+    "maintain.ts": [`maintain --address ${planner.socketPath}`, /not confirmed.*--yes/s],
+    "operator-key.ts": [`operator-key ${at("operator.key")}`, /standard input is empty/],
+    "restore.ts": [`restore web --from ${at("backup")}`, /nothing was changed. Add --yes/],
+    "revoke.ts": ["revoke alpha", /itself|this host/],
+    "setup.ts": [`setup --service --root ${folder} --program /usr/bin/sojourn --data-dir /data`, /--yes/],
+  };
+  const asks = sources().filter(
+    ({ path, text }) => path.startsWith("node/cli/") && /await isYes\(|(?<!function )askHidden\(/.test(text),
+  );
+  expect(asks.map(({ path }) => path.slice("node/cli/".length)).sort()).toEqual(Object.keys(asking));
+  const before = await state();
+  for (const [typed, said] of Object.values(asking)) {
+    const { code, stdout, stderr } = await sojourn(alpha, ...typed.split(" "));
+    expect(stderr, typed).not.toMatch(/CONTROL_BAD_PARAMS|INTERNAL/);
+    expect([code === 0, stdout + stderr], typed).toEqual([false, expect.stringMatching(said)]);
+  }
   expect(await state()).toEqual(before);
 });
 

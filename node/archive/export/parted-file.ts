@@ -135,8 +135,8 @@ export class PartedFile {
 
   async #create(): Promise<void> {
     await this.#add(constants.O_RDWR | constants.O_CREAT | constants.O_EXCL);
+    // Some file systems of USB disks can neither open nor sync a folder.
     const folder = await open(dirname(this.path), "r").catch(() => undefined);
-    // Some file systems of USB disks cannot sync a folder.
     await folder?.sync().catch(() => undefined);
     await folder?.close();
   }

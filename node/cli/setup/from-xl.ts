@@ -3,9 +3,10 @@
  * now, and checks that xl does not start it when the host boots.
  */
 
-import { readdir, realpath } from "node:fs/promises";
+import { realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { namesIn } from "../../../storage/files/missing.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { parseRunningConfig } from "../../hypervisors/xen/running-config.ts";
 import { runningXen } from "../../hypervisors/xen/xen-versions.ts";
@@ -115,9 +116,10 @@ async function importFile(file: string, options: XlImportOptions): Promise<XlImp
 
 async function autostartOf(file: string, folder: string): Promise<string | undefined> {
   const path = await realpath(file);
-  const names = await readdir(folder).catch((): string[] => []);
+  const names = await namesIn(folder);
   for (const name of names) {
     const link = join(folder, name);
+    // `xendomains` cannot start a VM from a link that leads nowhere either.
     if ((await realpath(link).catch(() => undefined)) === path) return link;
   }
   return undefined;

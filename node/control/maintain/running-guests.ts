@@ -27,9 +27,10 @@ async function qemuGuests(): Promise<string[]> {
   const network = await readlink("/proc/self/ns/net");
   const names: string[] = [];
   for (const pid of (await readdir("/proc")).filter((name) => /^\d+$/.test(name))) {
-    // The process may have ended, or belong to another user. If its namespace is hidden, its guest counts.
+    // The process may have ended, or belong to another user.
     const words = (await readFile(`/proc/${pid}/cmdline`, "utf8").catch(() => "")).split("\0");
     const name = guestNameIn(words, pid);
+    // A guest whose namespace is hidden counts as this host's: the safe answer before a reboot.
     if (name !== undefined && (await readlink(`/proc/${pid}/ns/net`).catch(() => network)) === network)
       names.push(name);
   }

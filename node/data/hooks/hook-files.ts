@@ -8,6 +8,7 @@ import { toType } from "../../../protocol/command-text.ts";
 export async function whyNotBegun(path: string, error: unknown): Promise<string> {
   const { code, message } = error as NodeJS.ErrnoException;
   if (code === "EACCES") {
+    // This only adds to the message of an error.
     const found = await stat(path).catch(() => undefined);
     if (found?.isDirectory())
       return "it is a folder: put one executable file in its place, which runs the others";
@@ -23,6 +24,7 @@ export async function whyNotBegun(path: string, error: unknown): Promise<string>
   if (reason !== undefined) return reason;
   if (code === "ENOEXEC")
     return 'it does not begin with a line such as "#!/bin/sh": nothing may come before that, not even a byte-order mark';
+  // This fails if the hook is no link.
   const link = await readlink(path).catch(() => undefined);
   return link === undefined ? message : `it is a link to ${link}, which does not exist`;
 }
@@ -30,6 +32,7 @@ export async function whyNotBegun(path: string, error: unknown): Promise<string>
 /** Returns the mount point of the file's file system if it is mounted with `noexec`. */
 async function noexecMountOf(path: string): Promise<string | undefined> {
   const file = await realpath(path);
+  // A sandbox may hide the file. The message then names no mount.
   const lines = (await readFile("/proc/self/mountinfo", "utf8").catch(() => "")).split("\n");
   const mounts = lines.flatMap((line) => {
     const [, , , , point = "", options = ""] = line.split(" ");

@@ -9,6 +9,7 @@
 import { createHash } from "node:crypto";
 import { open, stat } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
+import { unlessMissing } from "../../../storage/files/missing.ts";
 import type { Obstacle } from "./obstacle.ts";
 import { attributeAt, elementsAt, type XmlElement, type XmlTree } from "./xml.ts";
 
@@ -89,12 +90,12 @@ export function removal(domain: string, { drive, isDisk }: Medium): string {
 /** Returns the medium's entry in the setting `media`; undefined if the file at `path` cannot be this medium. */
 export async function entryOfMedium({ isDisk }: Medium, path: string): Promise<string | undefined> {
   if (!isDisk) return fingerprintOf(path);
-  return (await stat(path).catch(() => undefined))?.isFile() ? READ_ONLY_DISK : undefined;
+  return (await stat(path).catch(unlessMissing))?.isFile() ? READ_ONLY_DISK : undefined;
 }
 
 /** Returns the fingerprint of a CD image; undefined if there is no such file, or if it is not a CD image. */
 export async function fingerprintOf(path: string): Promise<string | undefined> {
-  const facts = await stat(path).catch(() => undefined);
+  const facts = await stat(path).catch(unlessMissing);
   if (!facts?.isFile()) return undefined;
   const file = await open(path, "r");
   try {

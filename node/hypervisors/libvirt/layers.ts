@@ -152,7 +152,8 @@ export function readableCd(uuid: string, path: string): string {
 
 /** True if this host has the VM's CD itself, at the same path as the host that wrote the settings. */
 async function hasCd(config: string, path: string, root = "/"): Promise<boolean> {
-  const found = await fingerprintOf(join(root, path));
+  // A file that cannot be read is of no use to the guest, so the CD is sent.
+  const found = await fingerprintOf(join(root, path)).catch(() => undefined);
   return found !== undefined && found === parseLibvirtConfig(config).media?.[path];
 }
 

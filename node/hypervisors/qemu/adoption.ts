@@ -66,6 +66,7 @@ export async function processBehind(client: QmpClient): Promise<ProcessFile | un
   const [cpu] = await client.execute("query-cpus-fast");
   if (cpu === undefined) return undefined;
   const pid = cpu["thread-id"];
+  // The process may be in another container.
   const program = await readlink(`/proc/${pid}/exe`).catch(() => "");
   const startTime = startTimeOf(pid);
   return /qemu|kvm/.test(program) && startTime !== undefined ? { pid, startTime } : undefined;

@@ -88,6 +88,7 @@ async function makeDeadBridge(): Promise<void> {
 /** Deletes the guest's Xen logs. They are kept by name, and each test boot has a new name. */
 export async function removeLogs(name: string): Promise<void> {
   for (const folder of LOG_FOLDERS) {
+    // A log that stays does no harm.
     for (const file of await readdir(folder).catch(() => []))
       if (file.includes(`-${name}.log`)) await rm(join(folder, file), { force: true });
   }

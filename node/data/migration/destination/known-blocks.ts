@@ -30,6 +30,7 @@ export class KnownBlocks {
    * there are too many blocks.
    */
   async open(path: string): Promise<Disk | undefined> {
+    // Known blocks only save traffic.
     const file = await open(path, "r").catch(() => undefined);
     if (file === undefined) return undefined;
     const blockCount = blockCountOf(sizeOfPath(path));
