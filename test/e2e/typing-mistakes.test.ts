@@ -4,7 +4,7 @@
  * or have the same name.
  */
 
-import { copyFile, mkdir, mkdtemp, rm } from "node:fs/promises";
+import { copyFile, mkdir, mkdtemp, readdir, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
@@ -229,9 +229,12 @@ test("without a terminal, every command that can ask says what it needs, and cha
   for (const [typed, said] of Object.values(asking)) {
     const { code, stdout, stderr } = await sojourn(alpha, ...typed.split(" "));
     expect(stderr, typed).not.toMatch(/CONTROL_BAD_PARAMS|INTERNAL/);
-    expect([code === 0, stdout + stderr], typed).toEqual([false, expect.stringMatching(said)]);
+    expect(stdout + stderr, typed).toMatch(said);
+    // Without --yes, `setup` only lists its steps, which is no failure.
+    expect(code === 0, typed).toBe(typed.startsWith("setup"));
   }
   expect(await state()).toEqual(before);
+  expect(await readdir(folder)).toEqual(["backup"]);
 });
 
 test("HTTP refuses a mistyped name before it does anything, and suggests the right one", async () => {
