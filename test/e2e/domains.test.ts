@@ -155,15 +155,15 @@ test("a disk file belongs to one domain only, even if it is named by another pat
   await create("two", second);
   await alpha.call("migrate", { domain: "one", to: "beta" });
   // Replace alpha's old copy of the domain `one` by a link to the disk of the domain `two`. A migration of `one` to
-  // alpha must be refused, because it would overwrite the disk of `two`.
+  // alpha must not overwrite the disk of `two`, so it gets a new file.
   await rm(first);
   await symlink(second, first);
-  await expect(beta.call("migrate", { domain: "one", to: "alpha" })).rejects.toMatchObject({
-    code: "MIGRATION_REFUSED",
-    detail: { cause: "VBD_BUSY" },
-    message: expect.stringContaining("VM two"),
-  });
-  await beta.call("destroy", { domain: "one" });
+  await beta.call("migrate", { domain: "one", to: "alpha" });
+  expect(await vbdPath(alpha, "one")).toMatch(/vbds\/[0-9a-f-]+\/\w+\.raw$/);
+  expect((await alpha.call("status", {})).wants).toContainEqual(
+    expect.objectContaining({ code: "PATH_FOREIGN", domain: "one", says: expect.stringContaining(first) }),
+  );
+  await alpha.call("destroy", { domain: "one" });
   await alpha.call("destroy", { domain: "two" });
 });
 

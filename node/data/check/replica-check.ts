@@ -125,7 +125,7 @@ export class ReplicaCheck {
         `another program has written to ${path}, which is checked again after the next recovery point`,
       );
     // The operator may have given a file of their own to other data.
-    if (isForeign && !isInDataFolder(this.#deps.paths, path))
+    if (isForeign && !isInDataFolder(this.#deps.paths, { domain: this.#record.id, path }))
       throw new Error(
         `another program has written to ${path}; a check does not undo that outside the data folder, but the next recovery point or migration to this host compares the file`,
       );

@@ -50,7 +50,8 @@ export async function setAside(
     log: { domain: known.id, entries: [] },
     history: history(files),
   });
-  for (const vbd of vbds) await gate.expect(vbd);
+  // Ignore the error: the caller has to end the guest in any case.
+  for (const vbd of vbds) await gate.expect(vbd).catch(() => undefined);
   return files;
 }
 

@@ -104,6 +104,7 @@ export async function own(
     await noteFailedBoot(deps, fitting).catch(() => undefined);
     throw error;
   }
+  void domains.vbds.gate.use(files);
   await domains.endWindow(id);
 }
 

@@ -32,6 +32,8 @@ const JOB_POLL_MS = 20;
 
 export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
   readonly #deps: LibvirtLayersDeps;
+  /** Callers that come at the same time, as for the disks of one VM, share one listing. */
+  #listing: Promise<FileUse[]> | undefined;
 
   constructor(deps: LibvirtLayersDeps) {
     this.#deps = deps;
@@ -75,21 +77,17 @@ export class LibvirtLayers implements ReadOnlyFiles, ManagedOverlays {
   }
 
   filesInUse(): Promise<FileUse[]> {
-    return filesInUse(this.#deps.libvirt);
+    this.#listing ??= filesInUse(this.#deps.libvirt).finally(() => {
+      this.#listing = undefined;
+    });
+    return this.#listing;
   }
 
   async unusedAmong(layers: readonly string[]): Promise<string[]> {
-    const { libvirt } = this.#deps;
     if (!layers.some((path) => existsSync(path))) return [...layers];
     try {
-      let all = "";
-      for (const { uuid } of await libvirt.domains()) {
-        for (const isInactive of [false, true])
-          all += (await unlessRefused(libvirt.xml(uuid, { isInactive }), "noDomain")) ?? "";
-        for (const name of (await unlessRefused(libvirt.snapshots(uuid), "noDomain")) ?? [])
-          all += await libvirt.snapshotXml(uuid, name);
-      }
-      return layers.filter((path) => !all.includes(path));
+      const used = new Set((await this.filesInUse()).map(({ path }) => path));
+      return layers.filter((path) => !used.has(path));
     } catch {
       // libvirt does not answer, so any layer in its folder may be in use.
       return layers.filter((path) => path !== join(this.folder, basename(path)));

@@ -14,17 +14,19 @@ type Source = Pick<FileUse, "path" | "isWritten">;
 
 /** Reads each VM's running machine, its definition and its snapshots. Rejects if libvirt does not answer. */
 export async function filesInUse(libvirt: Libvirt): Promise<FileUse[]> {
-  const uses = (await libvirt.domains()).map(async ({ uuid, name: vm }) => {
-    const snapshots = (await unlessRefused(libvirt.snapshots(uuid), "noDomain")) ?? [];
-    const texts = await Promise.all([
-      ...[false, true].map((isInactive) => unlessRefused(libvirt.xml(uuid, { isInactive }), "noDomain")),
-      ...snapshots.map((name) => libvirt.snapshotXml(uuid, name)),
-    ]);
+  const uses: FileUse[] = [];
+  // Ask for one VM at a time, because each concurrent call takes a connection.
+  for (const { uuid, name: vm } of await libvirt.domains()) {
+    const add = (xml: string | undefined, isPresent: boolean): void => {
+      for (const source of xml ? sourcesOf(xml, isPresent) : []) uses.push({ ...source, uuid, vm });
+    };
+    for (const isInactive of [false, true])
+      add(await unlessRefused(libvirt.xml(uuid, { isInactive }), "noDomain"), true);
     // A snapshot names the files that were written when it was taken. They may be backing files by now.
-    const sources = texts.flatMap((xml, index) => (xml ? sourcesOf(xml, index < 2) : []));
-    return sources.map((source) => ({ ...source, uuid, vm }));
-  });
-  return (await Promise.all(uses)).flat();
+    for (const name of (await unlessRefused(libvirt.snapshots(uuid), "noDomain")) ?? [])
+      add(await libvirt.snapshotXml(uuid, name), false);
+  }
+  return uses;
 }
 
 /** XML that our parser refuses must not stop all replicas of this host. Every path in it counts then. */

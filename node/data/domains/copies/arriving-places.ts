@@ -42,7 +42,7 @@ export async function placeOf(
   }
   const usual = newFileOf(host, domain, name);
   // Take over no file without a record of it: another host may share the folder, or another VM may have the file.
-  const file = isInDataFolder(host.paths, usual) ? usual : freePath(usual, 1);
+  const file = isInDataFolder(host.paths, { domain: domain.id, path: usual }) ? usual : freePath(usual, 1);
   const store = hypervisor.volumes;
   if (store === undefined || qcow2Names(domain).includes(name) || isPresent(file)) return file;
   const { unitBytes, names, obstacle } = await store.state();

@@ -133,12 +133,13 @@ async function examineFiles(
   }
   const copies: CopyAtDestination[] = [];
   const replaced = await disksOfOtherForm({ metadata, paths, hypervisor, domains }, domain);
+  const written = present.filter(({ vbd }) => !replaced.includes(vbd));
+  await allDone(written.map(({ vbd: { name }, path }) => gate.refuseUsed({ domain: domain.id, name, path })));
   for (const place of places) {
     if (replaced.includes(place.vbd)) {
       copies.push({ kind: "unknown", reason: "the disk has another format, base image or size now" });
       continue;
     }
-    await gate.refuseUsed({ domain: domain.id, name: place.vbd.name, path: place.path });
     copies.push(await examineCopy(place, { domain, replica, hostName, repairsEnds }));
   }
   const presentBytes = present.reduce((sum, { path }) => sum + occupiedBytes(path), 0);

@@ -35,9 +35,11 @@ export async function removeDomain(
   const { gate } = deps.domains.vbds;
   const folder = paths.domainFolder(id);
   const left: string[] = [];
+  const disks = (await metadata.domains.get(id))?.vbds ?? [];
   for (const vbd of await metadata.vbds.list(id)) {
     const { name, path, kept = [] } = vbd;
-    if (spared.includes(path) || !(await gate.remove(vbd))) left.push(path);
+    const isLeftOver = !disks.some((disk) => disk.name === name);
+    if (spared.includes(path) || !(await gate.remove(vbd, { isLeftOver }))) left.push(path);
     left.push(...kept.map((copy) => copy.path).filter((copy) => !isMissing(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }

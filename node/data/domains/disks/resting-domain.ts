@@ -18,6 +18,8 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
   );
   await dropDeviceCaches(vbds.map(({ path }) => path));
   domains.vbds.noteFiles(record, vbds);
+  // The VM leaves with what these files hold, so they are its old copy afterwards, even if a user has replaced one.
+  await domains.vbds.gate.accept(vbds);
   return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
     generation: record.generation,
     writes: written.map((blocks, vbd) => {

@@ -107,8 +107,11 @@ export class LayerStore {
       );
     if (outdatedIn(this.#notes.now.hashes).length > 0)
       await this.#notes.change(({ hashes }) => {
-        for (const [other] of outdatedIn(hashes))
-          hashes[other] = { identity, sha256, ...(!isSound && { beforeDamage: layer.sha256 }) };
+        for (const [other, note] of outdatedIn(hashes)) {
+          // A file that a program has written to does not become a damaged layer.
+          const isDamaged = !isSound && (note.beforeDamage ?? note.sha256) === layer.sha256;
+          hashes[other] = { identity, sha256, ...(isDamaged && { beforeDamage: layer.sha256 }) };
+        }
       });
     return isSound;
   }

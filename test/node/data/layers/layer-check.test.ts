@@ -3,7 +3,7 @@
 import { randomBytes, randomUUID } from "node:crypto";
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { FileReader } from "../../../../node/archive/export/file-reader.ts";
 import { FileWriter } from "../../../../node/archive/export/file-writer.ts";
@@ -18,7 +18,7 @@ import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { isInstalled } from "../../../../testnet/is-installed.ts";
 import { flipBit } from "../../../rot.ts";
 import { MemoryHub } from "../../network/memory-network.ts";
-import { LayerHost, qemuImg, sha256Of } from "./layer-host.ts";
+import { LayerHost, layersAt, qemuImg, sha256Of } from "./layer-host.ts";
 
 const MIB = 1 << 20;
 const DAMAGED = { code: "LAYER_DAMAGED" };
@@ -79,6 +79,34 @@ describe.skipIf(!isInstalled("qemu-img"))("a damaged base image", () => {
     web = await newVm("web");
   });
   afterEach(() => rmSync(folder, { recursive: true }));
+
+  it("is not mended if a program has written to it, and a VM of this host lies on it", async () => {
+    await replicate(beta, "beta");
+    const layer = layerIn(join(folder, "web"));
+    // Give the layer a file of its own, and leave a sound copy on this host.
+    rmSync(layer);
+    writeFileSync(layer, "committed");
+    expect(await alpha.check(web, "beta")).toMatchObject([
+      { state: "damaged", reason: expect.stringContaining("stays as it is") },
+    ]);
+    await expect(alpha.layers.checked(web)).rejects.toMatchObject({ code: "LAYER_CHANGED" });
+    expect(readFileSync(layer, "utf8")).toBe("committed");
+    rmSync(layer);
+    expect(await alpha.check(web, "beta")).toMatchObject([{ state: "mended" }]);
+  });
+
+  it("is replaced on a replica's host only by a whole layer, and a written file is kept", async () => {
+    const path = await replicate(beta, "beta");
+    rmSync(path);
+    writeFileSync(path, "committed");
+    const placed = { layer: layersOf(web)[0]!, path };
+    const cut = beta.layers.store.write(placed, () => Promise.reject(new Error("the link was cut")));
+    await expect(cut).rejects.toThrow("cut");
+    expect(readFileSync(path, "utf8")).toBe("committed");
+    expect(await beta.check(web, "alpha")).toMatchObject([{ state: "mended" }]);
+    const kept = layersAt(dirname(path)).find((name) => name.includes(".written-"))!;
+    expect([sha256Of(path), readFileSync(join(dirname(path), kept), "utf8")]).toEqual([sound, "committed"]);
+  });
 
   it("is mended for all VMs from a host with a sound one, and the user's file is not written", async () => {
     await newVm("db");

@@ -22,9 +22,9 @@ beforeEach(async () => {
 });
 afterEach(() => rm(folder, { recursive: true, force: true }));
 
-function domainsWith(metadata: MemoryMetadata, vbd: VbdRecord): HostDomains {
-  const { gate } = withGate({ self: "A", metadata, paths: { ...hostPaths(folder), vbds: folder } }).domains
-    .vbds;
+async function domainsWith(metadata: MemoryMetadata, vbd: VbdRecord): Promise<HostDomains> {
+  const { gate } = withGate({ self: "A", metadata, paths: hostPaths(folder) }).domains.vbds;
+  await gate.accept([vbd]);
   return { hypervisor: () => ({}), vbds: { gate, vbdsOf: async () => [vbd] } } as unknown as HostDomains;
 }
 
@@ -59,7 +59,7 @@ test("a domain that is given up loses its unfinished migrations in the same comm
     paths: hostPaths(folder),
     clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal: once }) as MemoryMetadata,
-    domains: domainsWith(metadata, vbd),
+    domains: await domainsWith(metadata, vbd),
   };
   const history = { migration: "fenced-3", domain: "d", from: "A", to: "B", generation: 2 };
   await setAside(parts, known, {
@@ -77,12 +77,13 @@ test("after a crash between moving a domain's files and writing its records, the
   await writeFile(path, "what it wrote");
   const vbd: VbdRecord = { domain: "d", name: "root", path, sizeBytes: 4096, exportToken: "t" };
   const cut = { commit: () => Promise.reject(new Error("the host lost power")), list: async () => [] };
+  const domains = await domainsWith(metadata, vbd);
   const partsWith = (journal: object) => ({
     self: "A",
     paths: hostPaths(folder),
     clock: systemClock,
     metadata: Object.assign(Object.create(metadata), { journal }) as MemoryMetadata,
-    domains: domainsWith(metadata, vbd),
+    domains,
   });
   const facts = { migration: "fenced-3", domain: "d", from: "A", to: "B", generation: 2, outcome: "fenced" };
   const changes = {

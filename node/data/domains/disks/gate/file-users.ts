@@ -84,7 +84,7 @@ export async function definedUses(
       for (const use of await untilAborted(manager.overlays.filesInUse(), AbortSignal.timeout(ANSWER_MS)))
         found.push({ ...use, isOwn: use.uuid === ownUuid });
     } catch (cause) {
-      if (!isInItsFolder && (ownUuid === undefined || isInDataFolder(paths, path))) continue;
+      if (!isInItsFolder && (ownUuid === undefined || isInDataFolder(paths, { domain, path }))) continue;
       const holder = `one of ${kind}'s VMs, perhaps: it does not answer (${messageOf(cause)})`;
       throw new NodeError(
         "VBD_BUSY",

@@ -73,7 +73,7 @@ export class Gate {
   readonly #notes: FileNotes;
   readonly #turns = new KeyedLock();
   /** By path: the files outside the data folder that this process or its guests write to, each with its `fileIdOf`. */
-  readonly #inUse = new Map<string, { domain: string; id: string | undefined }>();
+  readonly #inUse = new Map<string, { domain: string; id: string }>();
   #renewing: NodeJS.Timeout | undefined;
 
   constructor(deps: GateDeps) {
@@ -242,7 +242,8 @@ export class Gate {
 
   /** Notes that a record names a file that this host has yet to create. */
   async expect({ domain, path }: Copy): Promise<void> {
-    if (!isInDataFolder(this.#deps.paths, path)) await this.#store(domain, path, { kind: "expected" });
+    if (!isInDataFolder(this.#deps.paths, { domain, path }))
+      await this.#store(domain, path, { kind: "expected" });
   }
 
   /** Call this when the disk's record no longer names the path, because that leads to other data. */
@@ -266,7 +267,8 @@ export class Gate {
     { isRoutine, isMend, source }: OpenOptions,
   ): Promise<void> {
     const { domain, path } = disk;
-    if (isInDataFolder(this.#deps.paths, path)) return isRoutine ? undefined : this.refuseUsed(disk);
+    if (isInDataFolder(this.#deps.paths, { domain, path }))
+      return isRoutine ? undefined : this.refuseUsed(disk);
     const { foreign, isWritten } = await this.#examine(disk, held.link, source);
     if (foreign !== undefined) throw await this.#refusal(disk, foreign);
     if (isMend && isWritten) throw await this.#refusal(disk, "another program has written to it");
@@ -286,12 +288,15 @@ export class Gate {
   /** `way`: a path that leads to the disk's file. */
   async #examine(disk: StoredDisk, way: string, source?: string): Promise<Verdict> {
     const { domain, name, path } = disk;
-    if (isInDataFolder(this.#deps.paths, path)) return {};
+    if (isInDataFolder(this.#deps.paths, { domain, path })) return {};
+    // While this host writes to the file, its note is behind.
+    if (this.#inUse.has(path) && this.#inUse.get(path)?.id === fileIdOf(way)) return {};
     const verdict = await this.#turns
       .run(path, async (): Promise<Verdict> => (isPresent(way) ? this.#compare(disk, way, source) : {}))
       .catch((cause: unknown) => {
         const reason = `it cannot be examined (${messageOf(cause)}), so Sojourn leaves it alone`;
-        throw new NodeError("FILE_UNUSABLE", { path, reason }, { cause });
+        const remedy = `make it readable; if it is a replica on a failed drive, ${toType`sojourn destroy ${domain} --purge`} on ${this.#deps.hostName} forgets it`;
+        throw new NodeError("FILE_UNUSABLE", { path, reason, remedy }, { cause });
       });
     const { foreign: reason } = verdict;
     const known = this.#notes.of(domain).lost[path];
@@ -373,7 +378,7 @@ export class Gate {
   /** Throws if another program has written to a closed replica. In a shared folder, that may be another host's guest. */
   async #refuseWrittenCopy(disk: StoredDisk): Promise<void> {
     const { metadata, paths, self } = this.#deps;
-    if (isInDataFolder(paths, disk.path) || !isPresent(disk.path)) return;
+    if (isInDataFolder(paths, disk) || !isPresent(disk.path)) return;
     const { identity } = await this.#historyOf(disk);
     const info = await stat(disk.path, { bigint: true });
     if (identity === undefined || !info.isFile() || String(info.mtimeNs) === identity.mtimeNs) return;
@@ -393,8 +398,10 @@ export class Gate {
   }
 
   #markUsed({ domain, path }: Copy, way: string): void {
-    if (isInDataFolder(this.#deps.paths, path)) return;
-    this.#inUse.set(path, { domain, id: fileIdOf(way) });
+    if (isInDataFolder(this.#deps.paths, { domain, path })) return;
+    const id = fileIdOf(way);
+    if (id === undefined) return;
+    this.#inUse.set(path, { domain, id });
     this.#renewing ??= setInterval(async () => {
       for (const used of [...this.#inUse.keys()]) await this.#renew(used);
     }, RENEW_EVERY_MS).unref();
@@ -404,7 +411,7 @@ export class Gate {
   #renew(path: string): Promise<void> {
     return this.#turns.run(path, async () => {
       const used = this.#inUse.get(path);
-      if (used?.id === undefined || used.id !== fileIdOf(path)) return;
+      if (used === undefined || used.id !== fileIdOf(path)) return;
       const { domain } = used;
       try {
         const before = this.#notes.of(domain).files[path];

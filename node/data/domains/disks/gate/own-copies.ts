@@ -1,6 +1,8 @@
 /** Tells by their paths which files and volumes Sojourn has created. It never deletes any other. */
 
-import { dirname, sep } from "node:path";
+import { lstatSync } from "node:fs";
+import { dirname, join, relative, sep } from "node:path";
+import { quietly } from "../../../../../protocol/errors.ts";
 import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../../config/host-paths.ts";
 import type { Hypervisor } from "../../../../hypervisors/hypervisor.ts";
@@ -9,9 +11,17 @@ import type { VolumeStore } from "../../../../hypervisors/volume-stores.ts";
 export type Managed = Pick<Hypervisor, "manager" | "volumes">;
 export type Copy = Pick<VbdRecord, "domain" | "name" | "path">;
 
-/** True for a file in this host's data folder. No other host or program puts files there. */
-export function isInDataFolder({ vbds }: Pick<HostPaths, "vbds">, path: string): boolean {
-  return path.startsWith(vbds + sep);
+/**
+ * True for a file in one of the VM's folders in this host's data folder. No other host or program puts files there. A
+ * disk that a user has replaced by a link lies wherever that leads.
+ */
+export function isInDataFolder(
+  { vbds }: Pick<HostPaths, "vbds">,
+  { domain, path }: Omit<Copy, "name">,
+): boolean {
+  if (!path.startsWith(vbds + sep) || !relative(vbds, path).split(sep).includes(domain)) return false;
+  // A file that cannot be examined fails the caller's next step.
+  return dirname(path) !== join(vbds, domain) || !quietly(() => lstatSync(path).isSymbolicLink());
 }
 
 /**
