@@ -2,7 +2,8 @@
 
 import { execFileSync, spawnSync } from "node:child_process";
 import { createHash } from "node:crypto";
-import { existsSync, renameSync, rmSync } from "node:fs";
+import { renameSync, rmSync } from "node:fs";
+import { isPresent } from "../../storage/files/missing.ts";
 import { RECORD_FILE } from "./record.ts";
 
 export type Commit = {
@@ -26,7 +27,7 @@ export function uncommitted(root: string): string[] {
 
 /** Makes `clone` a clean checkout of the commit. Only the downloads and images in its `.cache` stay. */
 export function checkOut(root: string, clone: string, { id }: Commit): void {
-  if (!existsSync(clone)) {
+  if (!isPresent(clone)) {
     const partial = `${clone}.partial`;
     rmSync(partial, { recursive: true, force: true });
     git(root, "clone", "--quiet", "--no-checkout", root, partial);

@@ -1,8 +1,9 @@
 /** `testnet/gate.jsonl`: one line for each run of a step. Lines are only appended. */
 
-import { appendFileSync, existsSync, readFileSync } from "node:fs";
+import { appendFileSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { z } from "zod";
+import { isPresent } from "../../storage/files/missing.ts";
 
 export const RECORD_FILE = "testnet/gate.jsonl";
 
@@ -27,14 +28,14 @@ export class GateRecord {
   /** Throws if a line cannot be read, because that line might be a failure. */
   constructor(root: string) {
     this.#file = join(root, RECORD_FILE);
-    const lines = existsSync(this.#file) ? readFileSync(this.#file, "utf8").split("\n") : [];
+    const lines = isPresent(this.#file) ? readFileSync(this.#file, "utf8").split("\n") : [];
     const entries = lines.flatMap((line, index) => (line.trim() === "" ? [] : [parse(line, index + 1)]));
     // A merge of two machines' records leaves the lines in any order.
     this.#entries = entries.toSorted((a, b) => Date.parse(a.at) - Date.parse(b.at));
   }
 
   append(entry: Entry): void {
-    const isCut = existsSync(this.#file) && /[^\n]$/.test(readFileSync(this.#file, "utf8"));
+    const isCut = isPresent(this.#file) && /[^\n]$/.test(readFileSync(this.#file, "utf8"));
     appendFileSync(this.#file, `${isCut ? "\n" : ""}${JSON.stringify(entry)}\n`, { flush: true });
     this.#entries.push(entry);
   }

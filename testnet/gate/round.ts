@@ -1,9 +1,10 @@
 /** One round of the release gate: runs steps in the clone, one at a time, and records their results. */
 
-import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
+import { mkdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { formatDuration } from "../../node/cli/format.ts";
 import { replaceFile } from "../../node/system/replace-file.ts";
+import { isPresent } from "../../storage/files/missing.ts";
 import { processesOf } from "../processes.ts";
 import { type Commit, checkOut, versionsIn } from "./commit.ts";
 import { expectedMs, type Series } from "./order.ts";
@@ -64,7 +65,7 @@ export class Round {
     for (const series of queue) {
       const isOver = await this.#runSeries(series, { isBegun: series === begun });
       // Kept hosts need their memory, so nothing else runs beside them.
-      if (!isOver && existsSync(this.#keptFile)) return say("Nested hosts stay paused for the next round.");
+      if (!isOver && isPresent(this.#keptFile)) return say("Nested hosts stay paused for the next round.");
       await this.#endKept();
       if (signal.aborted) return;
     }
@@ -161,7 +162,7 @@ export class Round {
   }
 
   #kept(): KeptNote | undefined {
-    return existsSync(this.#keptFile) ? JSON.parse(readFileSync(this.#keptFile, "utf8")) : undefined;
+    return isPresent(this.#keptFile) ? JSON.parse(readFileSync(this.#keptFile, "utf8")) : undefined;
   }
 
   async #noteKept({ hosts }: Step, after?: string): Promise<void> {

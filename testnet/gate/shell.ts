@@ -5,9 +5,10 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, existsSync, openSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { closeSync, openSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { killQuietly, startTimeOf } from "../../node/system/process-start.ts";
+import { isPresent } from "../../storage/files/missing.ts";
 import { groupOf, withDescendants } from "../processes.ts";
 import { until } from "../waiting.ts";
 
@@ -44,7 +45,7 @@ export class Shell {
 
   /** Ends the processes that a killed gate has left. */
   async endLeftovers(): Promise<void> {
-    if (!existsSync(this.#notes)) return;
+    if (!isPresent(this.#notes)) return;
     const [boot, ...lines] = readFileSync(this.#notes, "utf8").split("\n");
     if (boot !== bootId()) return;
     const pairs = lines.map((line) => line.split(" "));
