@@ -4,15 +4,14 @@
  * test/e2e/make-released-folders.ts`.
  */
 
-import { execFileSync } from "node:child_process";
-import { copyFileSync, writeFileSync } from "node:fs";
-import { rm } from "node:fs/promises";
+import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { guestIsFilled } from "../../testnet/guest.ts";
 import { killProcessesOf } from "../../testnet/processes.ts";
 import { bootSector, QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { releasedProgram, releasedSources } from "./released-program.ts";
+import { storeCluster } from "./stored-cluster.ts";
 
 const VBD_BYTES = 4 << 20;
 const FILL_BYTES = 16 << 10;
@@ -25,7 +24,7 @@ const cluster = await Cluster.start({
 });
 try {
   await fill(cluster.host("alpha"), cluster.host("beta"));
-  pack(cluster);
+  storeCluster(cluster, join(import.meta.dirname, "released-folders.tar.gz"));
 } finally {
   await cluster.stop();
 }
@@ -94,18 +93,4 @@ async function addXenDomain({ dataDir, hostId }: ClusterHost): Promise<void> {
     ],
   });
   await metadata.close();
-}
-
-function pack({ folder, hosts }: Cluster): void {
-  writeFileSync(
-    join(folder, "hosts.json"),
-    JSON.stringify(Object.fromEntries(hosts.map(({ name, hostId }) => [name, hostId]))),
-  );
-  const archive = join(import.meta.dirname, "released-folders.tar.gz");
-  const what = ["hosts.json", ...hosts.map(({ name }) => name)];
-  const options = ["--sparse", "--sort=name", "--owner=0", "--group=0", "--exclude=run", "--exclude=*.sock"];
-  execFileSync("tar", ["-C", folder, ...options, "-cf", `${archive}.tmp`, ...what]);
-  execFileSync("gzip", ["-9n", `${archive}.tmp`]);
-  copyFileSync(`${archive}.tmp.gz`, archive);
-  void rm(`${archive}.tmp.gz`);
 }

@@ -21,7 +21,7 @@ import { releasedProgram, whyMissing } from "./released-program.ts";
 
 type Written = { point: string; since?: string; readBytes: number };
 
-const VERSIONS = ["5344a258", "b772e3d4"] as const;
+const VERSIONS = ["5344a258", "b772e3d4", "e5120dfa"] as const;
 
 describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made", (version) => {
   let released: Build;
@@ -131,8 +131,8 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
     await beta.call("purge", { domain: "db-old", onlyCopy: true });
     const next = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(next.since).toBe(first.backup.point);
-    // The image gets its checksums once, by a comparison that finds no untracked write.
-    expect(JSON.stringify(next)).toContain("had no checksums yet");
+    // An image from before 0.5.0 gets its checksums once, by a comparison that finds no untracked write.
+    expect(JSON.stringify(next).includes("had no checksums yet")).toBe(version !== "e5120dfa");
     expect(JSON.stringify(next)).not.toContain("differed from the VM");
     const later = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(later.readBytes).toBeLessThan(first.backup.readBytes / 2);

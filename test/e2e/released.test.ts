@@ -29,7 +29,7 @@ import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-pr
 const VM_BYTES = 4 << 20;
 const NO_QEMU = QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER;
 
-const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945", "5344a258", "b772e3d4"];
+const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945", "5344a258", "b772e3d4", "e5120dfa"];
 
 describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
   "when %s is upgraded",
@@ -126,9 +126,8 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       await expectUnharmed(alpha, "home");
     });
 
-    test.runIf(isEarly)(
-      "a domain that is off is not sent to a released host: the refusal names the cause, and nothing is copied",
-      async () => {
+    if (isEarly)
+      test("a domain that is off is not sent to a released host: the refusal names the cause, and nothing is copied", async () => {
         const { id } = await createDomain(alpha, "resting");
         await alpha.call("stop", { domain: "resting" });
         const why = "it runs an earlier version of Sojourn, which takes only domains that run";
@@ -137,34 +136,33 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         expect(message).toContain(`beta refuses resting: ${why}`);
         expect(existsSync(join(beta.dataDir, "vbds", id))).toBe(false);
         await alpha.call("purge", { domain: "resting", onlyCopy: true });
-      },
-    );
+      });
 
-    test.runIf(isEarly && !NO_QEMU && isInstalled("qemu-img"))(
-      "a qcow2 image is not sent to a released host: the refusal names the cause, and nothing is copied",
-      async () => {
-        const path = join(folder, "vm.qcow2");
-        await makeImage(path);
-        const { domain } = await alpha.call("create", {
-          name: "image",
-          hypervisor: "qemu",
-          memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-          config: "{}",
-          vbds: [{ name: "root", path }],
-        });
-        const why = "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
-        expect(await alpha.call("plan", { domain })).toMatchObject([{ refusal: why }]);
-        const { message } = await refusal(alpha, ["migrate", "image", "beta"], "MIGRATION_REFUSED");
-        expect(message).toContain(`beta refuses image: ${why}`);
-        expect(existsSync(join(beta.dataDir, "vbds", domain))).toBe(false);
-        await alpha.call("destroy", { domain });
-        await alpha.call("purge", { domain, onlyCopy: true });
-      },
-    );
+    if (isEarly)
+      test.skipIf(NO_QEMU || !isInstalled("qemu-img"))(
+        "a qcow2 image is not sent to a released host: the refusal names the cause, and nothing is copied",
+        async () => {
+          const path = join(folder, "vm.qcow2");
+          await makeImage(path);
+          const { domain } = await alpha.call("create", {
+            name: "image",
+            hypervisor: "qemu",
+            memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+            config: "{}",
+            vbds: [{ name: "root", path }],
+          });
+          const why = "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
+          expect(await alpha.call("plan", { domain })).toMatchObject([{ refusal: why }]);
+          const { message } = await refusal(alpha, ["migrate", "image", "beta"], "MIGRATION_REFUSED");
+          expect(message).toContain(`beta refuses image: ${why}`);
+          expect(existsSync(join(beta.dataDir, "vbds", domain))).toBe(false);
+          await alpha.call("destroy", { domain });
+          await alpha.call("purge", { domain, onlyCopy: true });
+        },
+      );
 
-    test.runIf(isFirst)(
-      "an upgraded host can follow an operator's key, and reports that the released host does not know it",
-      async () => {
+    if (isFirst)
+      test("an upgraded host can follow an operator's key, and reports that the released host does not know it", async () => {
         const { cluster: id } = await alpha.call("operator", {});
         const file = join(folder, "operator.pem");
         createOperatorKey(file, "");
@@ -172,12 +170,10 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         const statements = key.sign("allow", id, [alpha.hostId, beta.hostId]);
         const report = await alpha.call("operate", { key: key.id, statements });
         expect(report).toMatchObject({ key: key.id, waiting: [], unaware: ["beta"] });
-      },
-    );
+      });
 
-    test.runIf(isFirst)(
-      "a command for a domain on a released host is refused, and the error says where to type it",
-      async () => {
+    if (isFirst)
+      test("a command for a domain on a released host is refused, and the error says where to type it", async () => {
         const error = await refusal(alpha, ["migrate", "visitor", "alpha"], "DOMAIN_ELSEWHERE");
         expect(error.message).toBe("visitor is on beta, whose version takes no commands from other hosts");
         expect(error.remedy).toBe("run `sojourn migrate visitor alpha` on beta");
@@ -185,8 +181,7 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         // `allow` creates a file in alpha's data folder. Create it now, because a later test runs the released version in
         // this folder again, and the file must not disturb that version.
         await alpha.call("allow", { host: "beta" });
-      },
-    );
+      });
 
     test("the released commands work with an upgraded host, and with each other's hosts", async () => {
       const ask = (...args: string[]) =>
@@ -223,9 +218,8 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       await machineWorks(alpha);
     });
 
-    test.runIf(version === "b772e3d4")(
-      "a guest with more memory than a released host's page cache moves there and back over a slow link",
-      async () => {
+    if (version === "b772e3d4" || version === "e5120dfa")
+      test("a guest with more memory than a released host's page cache moves there and back over a slow link", async () => {
         const config = JSON.stringify({ workload: "web", fillBytes: 1 << 20, touchedMemoryBytes: 2 << 20 });
         const vbds = [{ name: "root", sizeBytes: 16 << 20 }];
         await alpha.call("create", {
@@ -240,8 +234,33 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         await beta.call("migrate", { domain: "large", to: "alpha", options });
         await expectUnharmed(alpha, "large");
         await alpha.call("destroy", { domain: "large" });
-      },
-    );
+      });
+
+    if (version === "e5120dfa")
+      test("labels and rules hold between a released and an upgraded host, and each checks the other's copy", async () => {
+        await beta.call("label", { domain: "home", labels: { tier: "front" }, requires: { site: "a" } });
+        await expect(beta.call("migrate", { domain: "home", to: "alpha" })).rejects.toThrow("site=a");
+        for (const host of [alpha, beta]) await host.call("label-host", { labels: { site: "a" } });
+        for (const [from, to] of [
+          [beta, alpha],
+          [alpha, beta],
+        ] as const) {
+          await until(`${from.name} hears the label`, async () => {
+            const [row] = await from.call("plan", { domain: "home" });
+            return row?.refusal === undefined || undefined;
+          });
+          await from.call("migrate", { domain: "home", to: to.name });
+          expect(await to.call("show", { domain: "home" })).toMatchObject({
+            labels: { tier: "front" },
+            requires: { site: "a" },
+          });
+          await until(`the copy on ${from.name} is compared with the VM`, async () => {
+            const { copies } = await to.call("check", { domain: "home" });
+            expect(copies.flatMap(({ findings }) => findings)).toEqual([]);
+            return copies.find(({ kind, comparedBytes }) => kind === "old-copy" && comparedBytes);
+          });
+        }
+      });
 
     test("the last host is upgraded while a domain arrives there, and the domain runs", async () => {
       await beta.call("arm-fault", { point: "destination-owner-persisted", action: "kill" });
@@ -255,9 +274,8 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       await expectUnharmed(alpha, "cut");
     });
 
-    test.runIf(isFirst && !NO_QEMU)(
-      "a machine that the released version has moved survives its reboot",
-      async () => {
+    if (isFirst)
+      test.skipIf(NO_QEMU)("a machine that the released version has moved survives its reboot", async () => {
         const faulty = async (host: ClusterHost): Promise<unknown> => {
           const { wants } = await host.call("status", {});
           return wants.find(({ code }) => code === "DOMAIN_ENDS_AT_REBOOT")?.domains;
@@ -280,8 +298,7 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
         });
         await machineWorks(alpha, carded);
         await alpha.call("stop", { domain: carded });
-      },
-    );
+      });
 
     test("an upgraded host can go back to the released version", async () => {
       await alpha.call("invite", {});
@@ -298,5 +315,5 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
 
 for (const version of VERSIONS) {
   const reason = whyMissing(version);
-  test.runIf(reason !== undefined)(`a cluster can be upgraded from ${version}`, ({ skip }) => skip(reason!));
+  if (reason !== undefined) test(`a cluster can be upgraded from ${version}`, ({ skip }) => skip(reason!));
 }
