@@ -20,19 +20,8 @@ export class HashDescent {
   /** Requests for digests that were sent and not answered yet, by `level:start`. */
   readonly #open = new Map<string, HashRequest>();
 
-  /** With `only`, the caller knows that all other blocks are equal, so only the blocks in `only` need comparing. */
-  constructor(blockCount: number, only?: BlockBitmap) {
+  constructor(blockCount: number) {
     this.differing = new BlockBitmap(blockCount);
-    if (only !== undefined) {
-      let block = only.next();
-      while (block !== undefined) {
-        const question = this.#blocksOf(Math.floor(block / HASH_REGION_BLOCKS));
-        this.#questions.push(question);
-        const end = question.start + question.count;
-        block = end < blockCount ? only.next(end) : undefined;
-      }
-      return;
-    }
     const regionCount = Math.ceil(blockCount / HASH_REGION_BLOCKS);
     for (let start = 0; start < regionCount; start += DIGESTS_PER_MESSAGE_MAX) {
       const count = Math.min(DIGESTS_PER_MESSAGE_MAX, regionCount - start);

@@ -51,7 +51,7 @@ export type SyncMethod = "bitmaps" | "hashes" | "allocated" | "everything";
  */
 export type SyncChoice = { rung: SyncMethod; reason: string };
 
-export type HashLevel = "region" | "block";
+export type HashLevel = "region" | "block" | "sparse-region";
 
 /**
  * Says that another host has a replica (a complete older copy) of the VM's disks. The replica has everything written up
@@ -261,6 +261,7 @@ export type Ability =
   | `page-banks-${number}`
   | "long-chunks"
   | "sparse-sums"
+  | "sparse-regions"
   | "off-domains"
   | "guest-state"
   | "schedules"

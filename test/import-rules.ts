@@ -233,7 +233,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/migration/destination/incoming-domain",
     "data/quiesce/freezer",
     "data/recovery/ownership",
-    "data/replication/stored-lacks",
+    "data/replication/sets-at-stop",
     "data/restore/switch-disks",
   ],
   "undo logs and kept blocks in the data folder, which no VM can use": [

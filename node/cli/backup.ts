@@ -132,7 +132,7 @@ async function reading(client: ControlClient, { domain, point, since }: Wish, wo
   const backup = await served.promise;
   if (since !== undefined && backup.since === undefined)
     process.stderr.write(
-      `sojourn: it is not known here what has changed since ${printable(since.split("@")[0]!)}, so every block counts as changed\n`,
+      `sojourn: it is not known here what has changed since ${printable(since.split("@")[0]!)}, so every block counts as changed${backup.whyWhole === undefined ? "" : `: ${printable(backup.whyWhole)}`}\n`,
     );
   const [done] = await Promise.allSettled([work(backup, over.signal)]);
   const wasEnded = over.signal.aborted;
@@ -164,9 +164,19 @@ async function toFolder(
       readBytes = await folder.read(served);
     });
     const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
-    const { domain, name, point, takenAt, since } = backup;
+    const { domain, name, point, takenAt, since, whyWhole } = backup;
     const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
-    const result = { domain, name, point, takenAt, since, folder: folder.path, readBytes, checkedBytes };
+    const result = {
+      domain,
+      name,
+      point,
+      takenAt,
+      since,
+      whyWhole,
+      folder: folder.path,
+      readBytes,
+      checkedBytes,
+    };
     if (!options.json) warn(notes);
     printResult(
       options,

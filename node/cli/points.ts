@@ -45,6 +45,7 @@ function notesOf({ copy, point, isFirst }: Line): string {
   const ofHost = [
     isLast && "the VM is off",
     late !== undefined && `late, because ${late}`,
+    ...comparisonTexts(copy),
     notFrozen !== undefined && `not frozen: ${notFrozen}`,
     kept === undefined && keep !== undefined && `${hostName} does not say which older points it has`,
   ];
@@ -57,6 +58,14 @@ function notesOf({ copy, point, isFirst }: Line): string {
       `later than the VM's own state, kept until ${point.laterStateUntil.slice(0, 10)}`,
   ];
   return [...ofPoint, ...(isFirst ? ofHost : [])].filter(Boolean).join("; ");
+}
+
+function comparisonTexts({ comparison }: Protection): string[] {
+  if (comparison === undefined) return [];
+  const { reason, leftBytes, totalBytes } = comparison;
+  return [
+    `compared ${formatSize(totalBytes - leftBytes)} of ${formatSize(totalBytes)}, because ${printable(reason)}`,
+  ];
 }
 
 function linesOf(copy: Protection): Line[] {
@@ -95,11 +104,15 @@ export function formatProtection(copy: Protection): string {
   const { hostName, point, late, everySeconds = 0, keep, quiesce, notFrozen, behindBytes, isLast } = copy;
   const more = `${keep === undefined ? "" : `, keeps ${keep}`}${quiesce ? ", quiesced" : ""}`;
   const head = `${hostName} every ${formatSeconds(everySeconds)}${more}`;
-  if (point === undefined) return `${head}: no point yet${late === undefined ? "" : `, ${late}`}`;
+  if (point === undefined)
+    return [`${head}: no point yet${late === undefined ? "" : `, ${late}`}`, ...comparisonTexts(copy)].join(
+      "; ",
+    );
   const behind = behindBytes === undefined ? "" : `, ${formatSize(behindBytes)} behind`;
   return [
     `${head}: point ${point.name} of ${ageOf(point)} ago${isLast ? ", which lacks nothing" : behind}`,
     ...(late === undefined ? [] : [`late, because ${late}`]),
+    ...comparisonTexts(copy),
     ...(notFrozen === undefined ? [] : [`not frozen, because ${notFrozen}`]),
   ].join("; ");
 }

@@ -118,6 +118,8 @@ export type ReplicaStatus = {
   /** The other host refuses the points again and again, so waiting does not help. */
   isRefused?: true;
   leftBytes?: number;
+  /** Set while the replica is compared with the disks. */
+  comparison?: { reason: string; leftBytes: number; totalBytes: number };
   keep?: number;
   quiesce?: true;
   /** Why the guest's file systems were not frozen for the last point. */

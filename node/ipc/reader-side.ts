@@ -39,6 +39,8 @@ export type ServedPoint = ReadPoint & {
    * The base point of an incremental backup. Absent for a full one: no base was asked for, or the changes are unknown.
    */
   since?: string;
+  /** Why the changes since the requested base are unknown. */
+  whyWhole?: string;
   /** The generation in which the point was taken. */
   generation: number;
   /** The space that a backup has to leave free on this host's file systems. */

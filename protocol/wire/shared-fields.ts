@@ -14,7 +14,10 @@ export const CODE_LENGTH_MAX = 64;
 /** The values that a generation (the VM's time on one host) may have. The first one is 1. */
 export const GENERATION: Range = { min: 1, max: Number.MAX_SAFE_INTEGER - 1 };
 
-export const HASH_LEVEL = { region: 1, block: 2 } as const satisfies Record<HashLevel, number>;
+export const HASH_LEVEL = { region: 1, block: 2, "sparse-region": 3 } as const satisfies Record<
+  HashLevel,
+  number
+>;
 
 /**
  * Reads the protocol's version, and throws if it is not ours. The version comes first in the first message of each

@@ -152,9 +152,11 @@ export function attachmentContract(
 
       test("the blocks written between two points are known, whichever way the guest uses its disks", async () => {
         const points = attachment.points!;
+        const writtenSince = () =>
+          points.since!.take(attachment.written().map(({ blockCount }) => blockCount));
         await guest.write(0, 0, BLOCK_SIZE_BYTES, 0x53);
         await points.begin();
-        expect(points.writtenSince()).toBeUndefined();
+        expect(writtenSince()).toBeUndefined();
         await guest.write(0, BLOCK_SIZE_BYTES, BLOCK_SIZE_BYTES, 0x54);
         await points.end();
         await guest.write(0, 2 * BLOCK_SIZE_BYTES, BLOCK_SIZE_BYTES, 0x55);
@@ -162,11 +164,11 @@ export function attachmentContract(
         await guest.write(1, 3 * BLOCK_SIZE_BYTES, BLOCK_SIZE_BYTES, 0x56);
         await points.begin();
         await guest.write(1, 4 * BLOCK_SIZE_BYTES, BLOCK_SIZE_BYTES, 0x57);
-        expect(points.writtenSince()!.map((bitmap) => [...bitmap])).toEqual([
+        expect(writtenSince()!.map((bitmap) => [...bitmap])).toEqual([
           [1, 2],
           [3, 4],
         ]);
-        expect(points.writtenSince()!.map(({ population }) => population)).toEqual([0, 0]);
+        expect(writtenSince()!.map(({ population }) => population)).toEqual([0, 0]);
         await points.end();
         expect([...attachment.written()[0]!]).toEqual([0, 1, 2]);
       });

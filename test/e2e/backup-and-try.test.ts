@@ -3,7 +3,15 @@
 import { execFileSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { existsSync, readdirSync, readFileSync, statSync, truncateSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  readdirSync,
+  readFileSync,
+  statSync,
+  truncateSync,
+  utimesSync,
+  writeFileSync,
+} from "node:fs";
 import { dirname, join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
@@ -174,8 +182,13 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
     await alpha.call("destroy", { domain: "web" });
     expect((await sojourn(alpha, "backup", "web", "--to", folder)).code).toBe(0);
     const off = await sojourn(alpha, "backup", "web", "--to", folder);
-    expect(off).toMatchObject({ code: 0, stderr: expect.stringContaining("every block counts as changed") });
+    expect(off).toMatchObject({ code: 0, stdout: expect.stringContaining("read what has changed since") });
     expect(sha256(join(folder, "root.raw"))).toBe(sha256(disk));
+    utimesSync(disk, new Date(), new Date());
+    expect(await sojourn(alpha, "backup", "web", "--to", folder)).toMatchObject({
+      code: 0,
+      stderr: expect.stringContaining("every block counts as changed: the disk root may have changed"),
+    });
     await refusal(alpha, ["backup", "web", "--to", dirname(disk)], "BACKUP_FOLDER");
     expect(existsSync(join(dirname(disk), "backup.json"))).toBe(false);
     await refusal(alpha, ["backup", "web", "--run", "false | cat"], "BACKUP_CUT_SHORT");

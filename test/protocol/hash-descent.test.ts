@@ -1,5 +1,4 @@
 import { describe, expect, it } from "vitest";
-import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { HashDescent } from "../../protocol/hash-descent.ts";
 import { DIGESTS_PER_MESSAGE_MAX, HASH_REGION_BLOCKS } from "../../protocol/limits.ts";
 
@@ -30,17 +29,6 @@ describe("hash descent: finding differing blocks by digests", () => {
     descent.compared("block", HASH_REGION_BLOCKS, [HASH_REGION_BLOCKS + 3]);
     expect([...descent.differing]).toEqual([HASH_REGION_BLOCKS + 3]);
     expect(descent.isDone).toBe(true);
-  });
-
-  it("if only some blocks may differ, the hash descent asks for their regions alone", () => {
-    const blockCount = 3 * HASH_REGION_BLOCKS + 5;
-    const only = BlockBitmap.of(blockCount, [1, 2, 3 * HASH_REGION_BLOCKS + 1]);
-    const descent = new HashDescent(blockCount, only);
-    expect(descent.ask(9)).toEqual([
-      { level: "block", start: 0, count: HASH_REGION_BLOCKS },
-      { level: "block", start: 3 * HASH_REGION_BLOCKS, count: 5 },
-    ]);
-    expect(new HashDescent(blockCount, new BlockBitmap(blockCount)).isDone).toBe(true);
   });
 
   it("the hash descent has at most the given number of open requests", () => {

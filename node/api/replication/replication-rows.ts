@@ -70,6 +70,7 @@ function lateText(look: ReplicaStatus): string | undefined {
   const patienceMs = problem === undefined ? everyMs : Math.min(everyMs, FAILING_PATIENCE_MS);
   if (isLast || (point !== undefined && ageMs <= everyMs + patienceMs)) return undefined;
   if (problem !== undefined) return problem;
+  if (look.comparison !== undefined) return "the replica is being compared";
   const left = leftBytes === undefined ? "" : `, with ${formatSize(leftBytes)} left`;
   if (point === undefined) return `the first replica is being made${left}`;
   const writtenBytesPerSecond = ((behindBytes ?? 0) * 1000) / ageMs;

@@ -48,6 +48,14 @@ export const Protection = z.strictObject({
     .describe("true if the replica is late because the last attempt has failed")
     .exactOptional(),
   leftBytes: Bytes.describe("how much the replica lacks of the point that is being sent").exactOptional(),
+  comparison: z
+    .strictObject({
+      reason: z.string(),
+      leftBytes: Bytes.describe("how much of the disks is still to be compared, holes included"),
+      totalBytes: Bytes,
+    })
+    .describe("only while the replica is compared with the VM's disks, to find what it lacks")
+    .exactOptional(),
   late: z
     .string()
     .describe("why there is no newer point; absent if there is one when it is due")

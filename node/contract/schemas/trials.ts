@@ -14,6 +14,7 @@ export const Backup = z.strictObject({
   ...ReadPoint.shape,
   source: z.enum(["copy", "running", "off"]).describe("this host's replica, or its own VM"),
   since: z.string().describe("the earlier point; if absent, every block counts as changed").exactOptional(),
+  whyWhole: z.string().describe("why the changes since the earlier point are not known").exactOptional(),
   generation: Count.describe("the generation in which the point was taken").exactOptional(),
   isCurrent: z
     .boolean()

@@ -14,21 +14,15 @@ import type { WritesSince } from "./writes-since.ts";
 /** The part of an attachment that takes snapshots of all its disks at one moment, such as those for recovery points. */
 export type PointAccess = {
   /**
-   * Moves all I/O of the guest to our exports, until each `begin` has had its `end`. Call it before `writtenSince` and
-   * `cut`.
+   * Moves all I/O of the guest to our exports, until each `begin` has had its `end`. Call it before `cut`.
    */
   begin(): Promise<void>;
   end(): Promise<void>;
   /**
-   * Returns the blocks written since the last call, per disk. Undefined if that is not known: any block in
-   * `Attachment.written` may have been written since.
+   * Collects the guest's writes; undefined if the disks were opened without it. Before `begin`, it lacks the blocks that
+   * the guest has written directly to its disks since the last `harvest`.
    */
-  writtenSince(): readonly BlockBitmap[] | undefined;
-  /**
-   * Like `writtenSince`, but does not reset the sets. Before `begin`, the result lacks the blocks that the guest has
-   * written directly to its disks since the last `harvest`.
-   */
-  uncollected(): readonly BlockBitmap[] | undefined;
+  readonly since: WritesSince | undefined;
   /** Counts these blocks as written, durably. Call `begin` first. */
   addWritten(blocks: readonly BlockBitmap[]): Promise<void>;
   /** See `TrackedBlockStore.writeIfUnwritten`. Call `begin` first. */
@@ -81,10 +75,9 @@ export function pointsInWindow({
       }
     },
     end,
-    writtenSince: () => window().points.writtenSince(),
+    since,
     addWritten: (blocks) => window().points.addWritten(blocks),
     writeIfUnwritten: (...write) => window().points.writeIfUnwritten(...write),
-    uncollected: () => since?.untaken,
     cut: async (...taken) => {
       const cut = await window().points.cut(...taken);
       try {

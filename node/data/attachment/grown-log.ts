@@ -11,7 +11,7 @@ import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
-import type { WritesSince } from "./writes-since.ts";
+import { RESIZED, type WritesSince } from "./writes-since.ts";
 
 type Vbd = NamedFile & { sizeBytes: number; isQcow2?: true; dirtyLogPath: string };
 
@@ -28,7 +28,7 @@ export function growWritesSince(
   const start = Math.floor(vbd.sizeBytes / BLOCK_SIZE_BYTES);
   const end = blockCountOf(Math.min(sizeOfPath(usedPath(vbd)), sizeBytes));
   if (vbd.isQcow2) since.grow(index, blockCountOf(sizeBytes), { start, count: Math.max(0, end - start) });
-  else since.lose();
+  else since.lose(RESIZED);
 }
 
 /**

@@ -30,6 +30,7 @@ import { DirtyLog } from "../../../storage/logs/dirty-log.ts";
 import { MissingBlockStore } from "../../../storage/logs/missing-block-store.ts";
 import { PresenceLog } from "../../../storage/logs/presence-log.ts";
 import { TrackedBlockStore } from "../../../storage/logs/tracked-block-store.ts";
+import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import type { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import type { MetadataContext } from "../../../storage/nbd/metadata-contexts.ts";
 import { type Clock, systemClock } from "../../system/clock.ts";
@@ -64,6 +65,8 @@ export type NbdVbd = {
   isQcow2?: true;
   /** The name of the image's backing file. */
   layer?: string;
+  /** The file as it was when it was last closed, if it was closed cleanly. */
+  identity?: VbdRecord["identity"];
   exportName: string;
   dirtyLogPath: string;
   presenceLogPath: string;
@@ -170,7 +173,7 @@ export class NbdAttachment implements Attachment {
     this.#since = since;
     this.#incoming = incoming;
     this.#isStaged = held;
-    if (stacks.some(({ untrusted }) => untrusted !== undefined)) since?.lose();
+    for (const { untrusted } of stacks) if (untrusted !== undefined) since?.lose(untrusted);
   }
 
   /** Opens and exports all disks. If one fails, the others are closed again. */
@@ -231,10 +234,9 @@ export class NbdAttachment implements Attachment {
     return {
       begin: async () => undefined,
       end: async () => undefined,
-      writtenSince: () => this.#since?.take(this.#stacks.map(({ log }) => log.blockCount)),
+      since: this.#since,
       addWritten: (blocks) => this.addWritten(blocks),
       writeIfUnwritten: (vbd, offset, data) => this.#stacks[vbd]!.tracked.writeIfUnwritten(offset, data),
-      uncollected: () => this.#since?.untaken,
       cut: (blocks, asideOf) => this.#cut(blocks, asideOf),
     };
   }
@@ -330,7 +332,7 @@ export class NbdAttachment implements Attachment {
     }
     await dropDeviceCaches([...changed].map(({ vbd }) => usedPath(vbd)));
     // Do this even if the disk is already untrusted: a recovery point or backup may have compared it since.
-    if (changed.size > 0) this.#since?.lose();
+    if (changed.size > 0) this.#since?.lose(reason);
     await this.distrust(reason, (stack) => stack.untrusted === undefined && changed.has(stack));
   }
 
@@ -390,7 +392,7 @@ export class NbdAttachment implements Attachment {
    */
   async distrust(reason: string, which: (stack: Stack) => boolean = () => true): Promise<void> {
     const stacks = this.#stacks.filter(which);
-    if (stacks.length > 0) this.#since?.lose();
+    if (stacks.length > 0) this.#since?.lose(reason);
     // Set the reason on all disks before the first log is written: if that fails, none of the disks can be trusted.
     for (const stack of stacks) stack.untrusted = reason;
     for (const { log } of stacks) await log.add(BlockBitmap.full(log.blockCount));

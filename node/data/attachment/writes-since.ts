@@ -18,31 +18,32 @@ export function fits(sets: readonly BlockBitmap[], { vbds }: Pick<DomainDescript
   );
 }
 
+export const RESIZED = "a disk was resized";
+export const NOT_FOLLOWED = "the VM has moved, or the daemon was killed";
+
 export class WritesSince {
+  /** Why writes were last missed, or why those from before this collector are not known. A text for users. */
+  lostBecause: string;
   /** Undefined until the first `take`, and while some writes may not be known. */
   #written: readonly BlockBitmap[] | undefined;
-  readonly #follower: () => WritesSince | undefined;
 
-  /** `follower` returns another collector that gets the same writes, and that `take` does not reset. */
-  constructor(follower: () => WritesSince | undefined = () => undefined) {
-    this.#follower = follower;
+  constructor(lostBecause = NOT_FOLLOWED) {
+    this.lostBecause = lostBecause;
   }
 
   add(vbd: VbdIndex, start: number, count: number): void {
-    this.#follower()?.add(vbd, start, count);
     const blocks = this.#written?.[vbd];
     if (blocks === undefined || count === 0) return;
-    if (start + count > blocks.blockCount) this.lose();
+    if (start + count > blocks.blockCount) this.lose(RESIZED);
     else blocks.addRange(start, count);
   }
 
   /** Adds blocks that the guest wrote directly to its disks, one set for each disk. */
   union(written: readonly BlockBitmap[]): void {
-    this.#follower()?.union(written);
     for (const [vbd, blocks] of written.entries()) {
       const known = this.#written?.[vbd];
       if (known === undefined) return;
-      if (blocks.blockCount > known.blockCount) this.lose();
+      if (blocks.blockCount > known.blockCount) this.lose(RESIZED);
       else known.union(blocks);
     }
   }
@@ -51,7 +52,6 @@ export class WritesSince {
    * Enlarges a disk's set to `blockCount`. The new blocks in `used` count as written; all other new blocks are zero.
    */
   grow(vbd: VbdIndex, blockCount: number, used: BlockRun): void {
-    this.#follower()?.lose();
     const blocks = this.#written?.[vbd];
     if (blocks === undefined) return;
     if (blockCount > blocks.blockCount) blocks.grow(blockCount, { isSet: false });
@@ -59,8 +59,8 @@ export class WritesSince {
   }
 
   /** Marks the writes since the last `take` as unknown. Call this if writes were missed, or a raw disk is resized. */
-  lose(): void {
-    this.#follower()?.lose();
+  lose(reason: string): void {
+    this.lostBecause = reason;
     this.#written = undefined;
   }
 

@@ -40,13 +40,22 @@ export type BackupsDeps = ReplicaSnapshotDeps &
     metadata: Metadata;
     domains: Pick<
       HostDomains,
-      "hypervisor" | "promptly" | "mine" | "surveyToSave" | "saveWarnings" | "disks" | "fit" | "layers"
+      | "hypervisor"
+      | "promptly"
+      | "mine"
+      | "surveyToSave"
+      | "saveWarnings"
+      | "disks"
+      | "fit"
+      | "layers"
+      | "closeLeft"
     >;
     marks: BackupMarks;
     points: Pick<IncomingPoints, "held">;
     room: Pick<ReceptionRoom, "reserves">;
   };
 
+const NO_MARK = "this replica has no record of the changes since then";
 const SOCKET = /^backup-[0-9a-f]{8}$/;
 
 export class Backups implements BackupSide {
@@ -98,6 +107,7 @@ export class Backups implements BackupSide {
         socketPath,
         ...(warning !== undefined && { warning }),
         ...(instant.changed && { since: request.since! }),
+        ...(request.since !== undefined && !instant.changed && { whyWhole: instant.whyWhole ?? NO_MARK }),
         // The name of a replica's recovery point begins with its generation.
         generation: source === "copy" ? Number.parseInt(instant.name, 10) : instant.domain.generation,
         reserves: await this.#deps.room.reserves(await this.#deps.metadata.vbds.list()),
@@ -166,9 +176,13 @@ export class Backups implements BackupSide {
       if (!(error instanceof HypervisorError) || error.detail.code !== "HYPERVISOR_IMMOVABLE") throw error;
       return refuse(error.detail.reason, error.detail.remedy);
     });
-    const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
-    if (isOff(state) && !isSilent)
-      return { instant: await snapshotStopped(this.#deps, present), source: "off" };
+    const stopped = await domains.promptly(present, async () => {
+      const { state, isSilent } = await domains.hypervisor(domain.hypervisor).status(id);
+      if (!isOff(state) || isSilent) return undefined;
+      await domains.closeLeft(present);
+      return snapshotStopped(this.#deps, present, { since });
+    });
+    if (stopped !== undefined) return { instant: stopped, source: "off" };
     const instant = await snapshotRunning(this.#deps, present, { since, onEnd }).catch((error: unknown) =>
       refuse(messageOf(error), "try again when that operation has finished"),
     );

@@ -16,6 +16,8 @@ export type DiskSnapshot = {
    * known.
    */
   changed?: readonly BlockBitmap[];
+  /** Why `changed` is absent although `since` was given. */
+  whyWhole?: string;
   /** A warning for the user: another program has, or may have, changed the disks. */
   warning?: string | undefined;
   /** Call this when all is read. Rejects if another program has written to a replica meanwhile. */

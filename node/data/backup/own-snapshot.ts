@@ -2,18 +2,18 @@
 
 import { randomBytes } from "node:crypto";
 import { messageOf } from "../../../protocol/errors.ts";
+import { blockCountOf } from "../../../protocol/units.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { type Disks, runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
+import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
 import { type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
-import type { WriteTracker } from "../snapshot/write-tracking.ts";
+import { WriteTracking } from "../snapshot/write-tracking.ts";
 import { MARKS_MAX } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
 export type OwnSnapshotDeps = SnapshotDeps & { domains: StoppedDeps & Pick<HostDomains, "jobs"> };
 
-/** Per running VM: the writes since each of its last `MARKS_MAX` backups, by the backup's name, the oldest first. */
-const marks = new WeakMap<Disks, Map<string, WriteTracker>>();
+type Marked = Pick<DiskSnapshot, "name" | "changed" | "whyWhole">;
 
 /** Takes a snapshot of the running VM. Its recovery points and other backups go on meanwhile. */
 export function snapshotRunning(
@@ -32,10 +32,10 @@ export function snapshotRunning(
     if (attachment?.points === undefined) throw new Error("the VM's disks are not open");
     const disks = runningDisks(attachment);
     return disks.hold(async () => {
-      const marked: Pick<DiskSnapshot, "name" | "changed"> = { name: "" };
+      const marked: Marked = { name: "" };
       const snapshot = await takeSnapshot(deps, disks, {
         domain,
-        atInstant: (atMs) => void Object.assign(marked, mark(disks, nameAt(atMs), request.since)),
+        atInstant: (atMs) => void Object.assign(marked, mark(disks.writes, nameAt(atMs), request.since)),
       });
       try {
         signal.throwIfAborted();
@@ -56,24 +56,47 @@ export function snapshotRunning(
   return taken.promise;
 }
 
-/** Opens the files of a stopped VM. Reads fail once the VM or another program has written to them. */
-export async function snapshotStopped(deps: OwnSnapshotDeps, domain: DomainRecord): Promise<DiskSnapshot> {
+/**
+ * Opens the files of a stopped VM. Reads fail once the VM or another program has written to them. The caller holds the VM's
+ * lock, and has closed the disks that its guest has left.
+ */
+export async function snapshotStopped(
+  deps: OwnSnapshotDeps,
+  domain: DomainRecord,
+  { since }: Pick<SnapshotRequest, "since"> = {},
+): Promise<DiskSnapshot> {
+  const { vbds } = deps.domains;
   const disks = await stoppedDisks(deps.domains, domain, { checksEachRead: true });
-  const snapshot = await takeSnapshot(deps, disks, { domain });
-  return { ...contentsOf(snapshot, domain), name: nameAt(snapshot.atMs), close: () => disks.close() };
+  try {
+    // Judge the files only now, so that each write either voids the marks or fails the reads.
+    const closed = await vbds.closedWrites.atRest(domain, await vbds.vbdsOf(domain));
+    const writes = WriteTracking.of(closed, () =>
+      domain.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes)),
+    );
+    const snapshot = await takeSnapshot(deps, disks, { domain });
+    const marked = mark(writes, nameAt(snapshot.atMs), since);
+    return { ...contentsOf(snapshot, domain), ...marked, close: () => disks.close() };
+  } catch (error) {
+    await disks.close();
+    throw error;
+  }
 }
 
 /** Tracks the writes from this snapshot on. Returns those since the backup called `since`, if they are known. */
-function mark(disks: Disks, name: string, since: string | undefined): Pick<DiskSnapshot, "name" | "changed"> {
-  const known = marks.get(disks) ?? new Map<string, WriteTracker>();
-  marks.set(disks, known);
-  known.set(name, disks.writes.track());
-  const changed = since === undefined ? undefined : known.get(since)?.peek();
-  for (const [old, writes] of [...known].slice(0, -MARKS_MAX)) {
-    writes.stop();
-    known.delete(old);
+function mark(writes: WriteTracking, name: string, since: string | undefined): Marked {
+  const { marks } = writes;
+  const wasFull = marks.size >= MARKS_MAX;
+  marks.set(name, writes.track());
+  const base = since === undefined ? undefined : marks.get(since);
+  const changed = base?.peek();
+  for (const [old, tracker] of [...marks].slice(0, -MARKS_MAX)) {
+    tracker.stop();
+    marks.delete(old);
   }
-  return { name, ...(changed && { changed }) };
+  if (since === undefined || changed !== undefined) return { name, ...(changed && { changed }) };
+  if (!NAME.test(since)) return { name, whyWhole: "that backup was made from a replica" };
+  const isTooOld = base === undefined && wasFull;
+  return { name, whyWhole: isTooOld ? `only the last ${MARKS_MAX} backups are tracked` : writes.lostBecause };
 }
 
 function contentsOf(
@@ -82,6 +105,8 @@ function contentsOf(
 ): Pick<DiskSnapshot, "atMs" | "domain" | "vbds"> {
   return { atMs, domain, vbds: domain.vbds.map(({ name }, vbd) => ({ name, store: stores[vbd]! })) };
 }
+
+const NAME = /^\d{8}T\d{6}-/;
 
 /** The name has a random part, so that `since` can never match a different snapshot of the same second. */
 function nameAt(atMs: number): string {

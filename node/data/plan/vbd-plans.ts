@@ -16,7 +16,7 @@ import type { Replication } from "../replication/replication.ts";
 export type VbdPlansDeps = {
   domains: HostDomains;
   metadata: Metadata;
-  replication: Pick<Replication, "since">;
+  replication: Pick<Replication, "since" | "lacking">;
 };
 
 export async function planVbds(
@@ -63,10 +63,22 @@ export async function planVbds(
     if ("copies" in probe) {
       const { exact } = probe;
       const since = exact && (await replication.since(record, exact.host, exact.point, written));
-      for (const [vbd, copy] of probe.copies.entries())
-        rows.push(
-          await planVbd(copy, vbd, exact && since && { name: nameOfPoint(exact.point), since: since[vbd]! }),
+      const name = exact && nameOfPoint(exact.point);
+      for (const [vbd, copy] of probe.copies.entries()) {
+        const row = await planVbd(
+          copy,
+          vbd,
+          name !== undefined && since ? { name, since: since[vbd]! } : undefined,
         );
+        if (name === undefined || row.rung !== "hashes") rows.push(row);
+        else {
+          const why = untrusted[vbd] ?? (await replication.lacking.whyUnknown(record));
+          rows.push({
+            ...row,
+            reason: `replica of point ${name}, but the writes since are not known: ${why}`,
+          });
+        }
+      }
     }
     plans.push(rows);
   }

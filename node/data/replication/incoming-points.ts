@@ -68,9 +68,11 @@ export class IncomingPoints {
 
   /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
-    await network.handle(POINTS_PROTOCOL, (channel, connection) =>
-      this.#accept(this.#deps.lanes?.receiving(channel, connection) ?? channel),
-    );
+    await network.handle(POINTS_PROTOCOL, (channel, connection) => {
+      const lost = new AbortController();
+      connection.onClose(() => lost.abort(new Error("the connection was closed")));
+      return this.#accept(this.#deps.lanes?.receiving(channel, connection) ?? channel, { lost: lost.signal });
+    });
     const sweep = (): Promise<void> =>
       this.#aside
         .sweep()
@@ -86,7 +88,7 @@ export class IncomingPoints {
    * part.
    */
   receiveFromFile(channel: Channel): Promise<void> {
-    return this.#accept(channel, true);
+    return this.#accept(channel, { isFromFile: true });
   }
 
   async stop(): Promise<void> {
@@ -288,7 +290,10 @@ export class IncomingPoints {
     return going;
   }
 
-  async #accept(channel: Channel, isFromFile = false): Promise<void> {
+  async #accept(
+    channel: Channel,
+    { isFromFile = false, lost }: { isFromFile?: boolean; lost?: AbortSignal },
+  ): Promise<void> {
     const decoder = pointCodec.decodeSender();
     const messages = senderMessages(channel, decoder);
     const patience = setTimeout(
@@ -314,11 +319,12 @@ export class IncomingPoints {
       decoder.setVbds(domain.vbds.map(({ sizeBytes }) => sizeBytes));
       await say(channel, {
         type: "abilities",
-        names: ["kept-points", "holes", ...(HAS_ZSTD ? ["zstd"] : [])],
+        names: ["kept-points", "holes", "sparse-regions", ...(HAS_ZSTD ? ["zstd"] : [])],
       });
       if (reception.ownBlocks !== undefined) await say(channel, reception.ownBlocks);
       await say(channel, { type: "accept", version: PROTOCOL_VERSION, ...accepted, memoryTaken: 0 });
-      for await (const message of messages) await reception.received(message);
+      const signal = lost ? AbortSignal.any([job.signal, lost]) : job.signal;
+      for await (const message of messages) await reception.received(message, signal);
       await channel.close();
     } catch (error) {
       // The other host may close the connection as soon as it has its answer.

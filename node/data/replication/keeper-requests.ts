@@ -7,7 +7,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
-import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
+import { OutgoingPoint, type OutgoingPointDeps, type PointRequest } from "./outgoing-point.ts";
 import { say } from "./point-link.ts";
 import { asHostTakesIt } from "./replica-layers.ts";
 
@@ -20,7 +20,12 @@ const ANSWER_MS = 60_000;
 export async function greet(
   deps: OutgoingPointDeps,
   domain: DomainRecord,
-  { host, keep = 1, name }: Schedule & { name: string },
+  {
+    host,
+    keep = 1,
+    name,
+    ...request
+  }: Pick<Schedule, "host" | "keep"> & Pick<PointRequest, "firstAnswers"> & { name: string },
 ): Promise<void> {
   const protection = { domain: domain.id, host };
   const late = new AbortController();
@@ -28,7 +33,7 @@ export async function greet(
   const ask = async ({ signal }: AbortController): Promise<readonly string[]> => {
     const taken = await asHostTakesIt(deps, domain, { host, signal });
     const limiter = new RateLimiter(deps.clock, []);
-    const point = new OutgoingPoint(deps, { domain: taken, protection, limiter });
+    const point = new OutgoingPoint(deps, { ...request, domain: taken, protection, limiter });
     signal.throwIfAborted();
     signal.addEventListener("abort", () => point.end(signal.reason as Error));
     return point.greet();

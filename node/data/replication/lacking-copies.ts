@@ -1,6 +1,6 @@
 /**
- * Tracks which blocks of one VM each of its replicas lacks. This is kept in memory, while the VM's disks stay open, and
- * after the guest has ended as long as its files are unchanged.
+ * Tracks which blocks of one VM each of its replicas lacks. This is kept in memory, for as long as the tracking of the
+ * VM's writes.
  */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
@@ -9,36 +9,55 @@ import { isSamePoint } from "../../../protocol/points/kept.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { type Disks, runningDisks } from "../snapshot/disks.ts";
 import type { Lacking } from "../snapshot/take.ts";
-import type { WriteTracker } from "../snapshot/write-tracking.ts";
+import type { WriteTracker, WriteTracking } from "../snapshot/write-tracking.ts";
+
+/** The blocks of each disk that still have to be compared, why, and how many bytes that were at first. */
+export type Unsure = { blocks: readonly BlockBitmap[]; reason: string; totalBytes: number };
 
 /** `state` names the state of the replica, as its host has reported it. */
-export type LackingCopy = Lacking & { state: string };
+export type LackingCopy = Lacking & { state: string; unsure?: Unsure | undefined };
 
 /** The blocks that the VM has written in its present generation. */
 export type GenerationWrites = Pick<Attachment, "written" | "untrusted">;
 
 type SincePoint = { point: Point; writes: WriteTracker };
 
+/** A VM's disks, opened for recovery points. */
 export class LackingCopies {
   readonly disks: Disks;
   readonly generation: GenerationWrites;
-  readonly #copies: Map<string, LackingCopy>;
-  /**
-   * Per host: the writes since its last complete recovery point (`whole`), and since the snapshot that is being sent
-   * (`sent`). A replica that is exactly at one of these points lacks just those blocks.
-   */
-  readonly #since: Map<string, { whole?: SincePoint; sent?: SincePoint }>;
+  readonly lacks: ReplicaLacks;
 
-  /** `before`: the instance from the VM's last run, whose state is kept. `disks` must use the same write tracking. */
-  constructor(disks: Disks, generation: GenerationWrites, before?: LackingCopies) {
+  constructor(disks: Disks, generation: GenerationWrites) {
     this.disks = disks;
     this.generation = generation;
-    this.#copies = before === undefined ? new Map() : before.#copies;
-    this.#since = before === undefined ? new Map() : before.#since;
+    this.lacks = ReplicaLacks.trackedBy(disks.writes);
   }
 
   static ofRunning(attachment: Attachment): LackingCopies {
     return new LackingCopies(runningDisks(attachment), attachment);
+  }
+}
+
+const known = new WeakMap<WriteTracking, ReplicaLacks>();
+
+export class ReplicaLacks {
+  readonly #writes: WriteTracking;
+  readonly #copies = new Map<string, LackingCopy>();
+  /**
+   * Per host: the writes since its last complete recovery point, and since the snapshot that is being sent, in this order.
+   * A replica that is exactly at one of these points lacks just those blocks.
+   */
+  readonly #since = new Map<string, SincePoint[]>();
+
+  private constructor(writes: WriteTracking) {
+    this.#writes = writes;
+  }
+
+  static trackedBy(writes: WriteTracking): ReplicaLacks {
+    const lacks = known.get(writes) ?? new ReplicaLacks(writes);
+    known.set(writes, lacks);
+    return lacks;
   }
 
   /** Returns what the host's replica lacks; undefined if that is not known of a replica in this state. */
@@ -53,18 +72,20 @@ export class LackingCopies {
     this.#copies.set(host, copy);
   }
 
-  /** Call this at the moment of a snapshot for the host. */
-  noteSnapshot(host: string, point: Point): void {
-    const known = this.#since.get(host);
-    known?.sent?.writes.stop();
-    this.#since.set(host, { ...known, sent: { point, writes: this.disks.writes.track() } });
+  /** Takes over a set that an earlier daemon has stored. */
+  resume({ host, point, blocks }: Lack): void {
+    this.#since.set(host, [...(this.#since.get(host) ?? []), { point, writes: this.#writes.track(blocks) }]);
   }
 
-  /** Call this when the host has confirmed the point that `noteSnapshot` recorded last. */
-  noteWhole(host: string): void {
-    const { whole, sent } = this.#since.get(host) ?? {};
-    whole?.writes.stop();
-    this.#since.set(host, sent === undefined ? {} : { whole: sent });
+  /** Call this at the moment of a snapshot for the host. `held`: the point that its replica is at, if that is known. */
+  noteSnapshot(host: string, point: Point, held: Point | undefined): void {
+    this.#keepOnly(host, held);
+    this.#since.get(host)!.push({ point, writes: this.#writes.track() });
+  }
+
+  /** Call this when the host has confirmed the point. */
+  noteWhole(host: string, point: Point): void {
+    this.#keepOnly(host, point);
   }
 
   /**
@@ -72,18 +93,27 @@ export class LackingCopies {
    * `WriteTracker.peek`.
    */
   since(host: string, point: Point | undefined): BlockBitmap[] | undefined {
-    const { whole, sent } = this.#since.get(host) ?? {};
-    const written = [whole, sent].find((each) => isSamePoint(each?.point, point))?.writes.peek();
+    const written = this.#since
+      .get(host)
+      ?.find((each) => isSamePoint(each.point, point))
+      ?.writes.peek();
     return written && [...written];
   }
 
   /** Returns `since` for all hosts and points for which it is known. */
-  lacks(): Lack[] {
-    return [...this.#since].flatMap(([host, { whole, sent }]) =>
-      [whole, sent].flatMap((since) => {
-        const blocks = since?.writes.peek();
-        return since && blocks ? [{ host, point: since.point, blocks }] : [];
+  all(): Lack[] {
+    return [...this.#since].flatMap(([host, points]) =>
+      points.flatMap(({ point, writes }) => {
+        const blocks = writes.peek();
+        return blocks ? [{ host, point, blocks }] : [];
       }),
     );
+  }
+
+  #keepOnly(host: string, point: Point | undefined): void {
+    const all = this.#since.get(host) ?? [];
+    const kept = all.filter((each) => isSamePoint(each.point, point));
+    for (const each of all) if (!kept.includes(each)) each.writes.stop();
+    this.#since.set(host, kept);
   }
 }

@@ -1,49 +1,46 @@
 /**
  * Sends one recovery point to a replica on another host:
  *
- *    connect ──▶ find what the replica lacks ──▶ copy a snapshot (`snapshot/take.ts`) ──▶ `point` ──▶ `whole`
+ *    connect ──▶ find what the replica lacks, or compare ──▶ copy a snapshot (`snapshot/take.ts`) ──▶ `point` ──▶ `whole`
  *
  * The other host keeps its last complete recovery point until the new one is durable (`point-reception.ts`).
  */
 
 import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { HashDescent, type HashRequest } from "../../../protocol/hash-descent.ts";
-import { chooseSyncMethod, isSuspicious } from "../../../protocol/ladder.ts";
 import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import type { Choice, CopyAtDestination, Schedule, VbdIndex } from "../../../protocol/messages.ts";
-import { isSamePoint } from "../../../protocol/points/kept.ts";
+import type { Choice, Schedule } from "../../../protocol/messages.ts";
 import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { allocatedNonZeroBlocks, digestsOf } from "../../../storage/blocks/digests.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
+import type { ReplicaStatus } from "../../ipc/data-side.ts";
+import type { Log } from "../../system/log.ts";
+import { overridden } from "../../system/overridden.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
-import { fits } from "../attachment/writes-since.ts";
-import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { copySnapshot, type SnapshotDeps } from "../snapshot/take.ts";
-import { type ComparisonGuard, differingDigests, type GuardDeps } from "../transfer/block-reader.ts";
+import type { GuardDeps } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
 import { BulkConnection, type BulkDeps } from "../transfer/connection.ts";
 import type { CopyTarget } from "../transfer/copy.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
-import { Several } from "../transfer/several.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
+import { compareDisk } from "./point-comparison.ts";
 import { PointTalk } from "./point-talk.ts";
+import { type Accepted, type DifferencesRequest, differencesOf } from "./replica-differences.ts";
 
 export type OutgoingPointDeps = SnapshotDeps &
   GuardDeps &
   BulkDeps & {
     domains: Pick<HostDomains, "describe" | "vbds">;
     metadata: Metadata;
+    log: Log;
     cores: SpareCores;
     faults: FaultPoints;
     freezer: Pick<Freezer, "refuseWithout">;
@@ -52,20 +49,19 @@ export type OutgoingPointDeps = SnapshotDeps &
   };
 
 /** The recovery point to send, and its receiver. */
-export type PointRequest = {
-  domain: DomainRecord;
-  protection: ReplicationRecord;
+export type PointRequest = DifferencesRequest & {
   limiter: RateLimiter;
   /** All schedules of the VM, for the other host to know. */
   schedules?: readonly Schedule[];
   choices?: readonly Choice[];
-  /** Returns the blocks that were written since a point of the other host: see `PointSources.since`. */
-  since?(point: Point, written: readonly BlockBitmap[]): Promise<readonly BlockBitmap[] | undefined>;
+  /**
+   * By host: its first answer about a replica to which nothing was sent since. Each session marks the replica as receiving,
+   * so only the first answer says that it is empty, or at the end of a generation.
+   */
+  firstAnswers?: Map<string, Accepted>;
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean;
 };
-
-type Accepted = { session: string; copies: readonly CopyAtDestination[] };
 
 /**
  * If the replica lacks more than this, blocks are sent before the snapshot, so that the snapshot has to preserve only a
@@ -73,7 +69,6 @@ type Accepted = { session: string; copies: readonly CopyAtDestination[] };
  */
 const SNAPSHOT_BYTES_MAX = 2 * 2 ** 30;
 const SHIPMENTS_MAX = 16;
-const REQUESTS_MAX = 4;
 
 /** `bytesPerSecond` is undefined until this many bytes were sent. */
 const MEASURED_BYTES_MIN = 256 << 10;
@@ -86,7 +81,6 @@ export class OutgoingPoint {
   readonly #ended = new AbortController();
   #lacking: LackingCopy | undefined;
   #talk: PointTalk | undefined;
-  #guard: ComparisonGuard | undefined;
   #ticket = 0;
   #sent: { bytes: number; fromMs: number; untilMs: number } | undefined;
 
@@ -97,7 +91,20 @@ export class OutgoingPoint {
 
   /** How much the replica lacks; undefined as long as that is not known. */
   get leftBytes(): number | undefined {
-    return this.#lacking && bytesOf(this.#lacking.blocks);
+    return this.#lacking && !this.#lacking.unsure ? bytesOf(this.#lacking.blocks) : undefined;
+  }
+
+  /** Undefined unless the replica is being compared. */
+  get comparison(): ReplicaStatus["comparison"] {
+    const { unsure } = this.#lacking ?? {};
+    return (
+      unsure && { reason: unsure.reason, leftBytes: bytesOf(unsure.blocks), totalBytes: unsure.totalBytes }
+    );
+  }
+
+  /** How much data of blocks the other host has stored. */
+  get sentBytes(): number {
+    return this.#sent?.bytes ?? 0;
   }
 
   /** How fast the other host gets the blocks; undefined if too little was sent to tell. */
@@ -137,9 +144,11 @@ export class OutgoingPoint {
       if (choices) await talk.tell({ type: "choices", choices });
       return copies.disks.hold(async () => {
         this.#ended.signal.throwIfAborted();
-        const lacking =
-          copies.of(host, accepted.session) ?? (await this.#findLacking(talk, copies, accepted));
+        const { lacks } = copies;
+        const lacking = lacks.of(host, accepted.session) ?? (await this.#findLacking(talk, copies, accepted));
         this.#lacking = lacking;
+        await this.#compare(talk, copies, lacking);
+        this.#request.firstAnswers?.delete(host);
         const point = { generation, number: 0, atMs: 0 };
         const { isFrozen, notFrozen } = await copySnapshot(this.#deps, copies.disks, {
           domain,
@@ -152,7 +161,7 @@ export class OutgoingPoint {
           },
           atInstant: (atMs) => {
             point.atMs = atMs;
-            copies.noteSnapshot(host, point);
+            lacks.noteSnapshot(host, point, talk.ownBlocks?.since ?? protection.point);
             return undefined;
           },
         });
@@ -160,8 +169,8 @@ export class OutgoingPoint {
         if (isFrozen) await talk.tell({ type: "frozen" });
         await talk.point({ type: "point", ...point });
         const state = stateAt(accepted.session, point);
-        copies.note(host, { ...lacking, state });
-        copies.noteWhole(host);
+        lacks.note(host, { ...lacking, state });
+        lacks.noteWhole(host, point);
         return { point, state };
       });
     });
@@ -171,7 +180,7 @@ export class OutgoingPoint {
     work: (talk: PointTalk, accepted: Accepted, bulk: BulkConnection) => Promise<T>,
   ): Promise<T> {
     const { domains, addressOf, clock, cores } = this.#deps;
-    const { domain, protection, limiter } = this.#request;
+    const { domain, protection, limiter, firstAnswers } = this.#request;
     const { signal } = this.#ended;
     const bulk = await BulkConnection.dial(this.#deps, await addressOf(protection.host), signal);
     try {
@@ -187,7 +196,7 @@ export class OutgoingPoint {
       this.#talk = talk;
       bulk.onStall = (error) => talk.end(error);
       const files = await domains.vbds.filesOf(domain);
-      const accepted = await talk.begin({
+      const answer = await talk.begin({
         type: "begin",
         version: PROTOCOL_VERSION,
         migration: randomUUID(),
@@ -195,134 +204,64 @@ export class OutgoingPoint {
         domain: domains.describe(domain),
         dataBytes: await dataBytesOf(files),
       });
+      const first = firstAnswers?.get(protection.host);
+      const accepted = first?.session === answer.session ? first : answer;
+      firstAnswers?.set(protection.host, accepted);
       return await work(talk, accepted, bulk);
     } finally {
       await bulk.close();
     }
   }
 
-  /** Finds out what the replica lacks, if that is not known from the last point. */
+  /** Finds out what the replica lacks or may lack, if that is not known from the last attempt. */
   async #findLacking(talk: PointTalk, copies: LackingCopies, accepted: Accepted): Promise<LackingCopy> {
     const { domain, protection } = this.#request;
-    const written = () => copies.generation.written();
-    this.#guard = this.#deps.guardComparison?.({ domain, host: protection.host, written });
+    const facts = {
+      metadata: this.#deps.metadata,
+      copies,
+      accepted,
+      held: talk.ownBlocks,
+      signal: this.#ended.signal,
+    };
     const writes = copies.disks.writes.track();
-    try {
-      const lacking = {
-        state: accepted.session,
-        writes,
-        blocks: await this.#differences(talk, copies, accepted),
-      };
-      copies.note(protection.host, lacking);
-      return lacking;
-    } catch (error) {
+    const differences = await differencesOf(this.#request, facts).catch((error: unknown) => {
       writes.stop();
       throw error;
+    });
+    const none = (vbd: number): BlockBitmap => new BlockBitmap(blockCountOf(domain.vbds[vbd]!.sizeBytes));
+    const unsure = differences.map((each, vbd) => each.unsure?.blocks ?? none(vbd));
+    const reason = differences.find((each) => each.unsure?.blocks.population)?.unsure?.reason;
+    const lacking: LackingCopy = {
+      state: accepted.session,
+      writes,
+      blocks: differences.map((each, vbd) => each.lacking ?? none(vbd)),
+      unsure: reason === undefined ? undefined : { blocks: unsure, reason, totalBytes: bytesOf(unsure) },
+    };
+    copies.lacks.note(protection.host, lacking);
+    return lacking;
+  }
+
+  /** Compares the blocks that the replica may lack. The guest's writes meanwhile are in `lacking.writes`. */
+  async #compare(talk: PointTalk, { disks, generation }: LackingCopies, lacking: LackingCopy): Promise<void> {
+    if (lacking.unsure === undefined) return;
+    const {
+      domain,
+      protection: { host },
+      limiter,
+    } = this.#request;
+    this.#deps.log.info("a replica is compared", { domain: domain.id, peer: host, ...this.comparison });
+    const guard = this.#deps.guardComparison?.({ domain, host, written: () => generation.written() });
+    const deps = { talk, limiter, guard, signal: this.#ended.signal };
+    try {
+      for (const [vbd, unsure] of lacking.unsure.blocks.entries()) {
+        // The disk may have grown since the other host was told its size.
+        const store = overridden(disks.store(vbd), { sizeBytes: domain.vbds[vbd]!.sizeBytes });
+        await compareDisk(deps, { vbd, store, unsure, lacking: lacking.blocks[vbd]! });
+      }
     } finally {
-      await this.#guard?.close();
+      await guard?.close();
     }
-  }
-
-  /** Returns the blocks in which the replica may differ from the disks, apart from writes after this call began. */
-  async #differences(
-    talk: PointTalk,
-    { disks, generation: writes }: LackingCopies,
-    { session: state, copies: found }: Accepted,
-  ): Promise<BlockBitmap[]> {
-    const { domain, protection } = this.#request;
-    const { point } = protection;
-    const written = writes.written();
-    const untrusted = writes.untrusted();
-    const log = await readGenerationLog(this.#deps.metadata, domain);
-    const isOfThisStay = protection.state === state && point?.generation === domain.generation;
-    const own = await this.#ownBlocksOf(talk);
-    const held = talk.ownBlocks;
-    const sinceHeld = held && (await this.#request.since?.(held.since, written));
-    const blocks: BlockBitmap[] = [];
-    for (const [vbd, copy] of found.entries()) {
-      const store = disks.store(vbd);
-      const later = sinceHeld && fits(sinceHeld, domain) ? sinceHeld[vbd] : undefined;
-      if (later !== undefined && copy.kind !== "none" && !isSuspicious(later)) {
-        // An interrupted point has overwritten these blocks, so most of them need not be sent again.
-        const overwritten = held!.blocks[vbd]!;
-        later.subtract(overwritten);
-        later.union(await this.#compare(talk, vbd, store, overwritten));
-        blocks.push(later);
-        continue;
-      }
-      // Ignore `own` if the replica's file is gone: hosts of earlier versions report their own writes even then.
-      if (own !== undefined && copy.kind !== "none" && untrusted[vbd] === undefined) {
-        const either = own.blocks[vbd]!;
-        either.union(written[vbd]!);
-        blocks.push(own.isTight ? either : await this.#compare(talk, vbd, store, either));
-        continue;
-      }
-      if (isOfThisStay && untrusted[vbd] === undefined) {
-        // The replica is at a point of this generation, so only blocks written in this generation can differ. Compare
-        // those.
-        blocks.push(await this.#compare(talk, vbd, store, written[vbd]!));
-        continue;
-      }
-      const since = copy.kind === "replica" ? log.since(copy.generation)?.[vbd] : undefined;
-      since?.union(written[vbd]!);
-      const { generation } = domain;
-      const { rung } = chooseSyncMethod({ copy, generation, since, untrusted: untrusted[vbd] });
-      if (rung === "bitmaps") blocks.push(since!);
-      else if (rung === "hashes") blocks.push(await this.#compare(talk, vbd, store));
-      else {
-        const allocated = await allocatedNonZeroBlocks(store);
-        blocks.push(allocated ?? BlockBitmap.full(blockCountOf(store.sizeBytes)));
-      }
-    }
-    return blocks;
-  }
-
-  /**
-   * Returns the blocks that the other host wrote after some point, while it still owned the VM. Undefined unless this
-   * host adopted the VM from that same point.
-   */
-  async #ownBlocksOf({ ownBlocks }: PointTalk): Promise<PointTalk["ownBlocks"]> {
-    const { domain, protection } = this.#request;
-    const origin = ownBlocks && (await this.#deps.metadata.terms.get(domain.id))?.origin;
-    const isOfBoth = origin?.generation === domain.generation && origin.source === protection.host;
-    return isOfBoth && isSamePoint(origin.point, ownBlocks?.since) ? ownBlocks : undefined;
-  }
-
-  /** Returns the blocks that differ. `only`: the blocks that may differ, if that is known. */
-  async #compare(
-    talk: PointTalk,
-    vbd: VbdIndex,
-    store: BlockStore,
-    only?: BlockBitmap,
-  ): Promise<BlockBitmap> {
-    const descent = new HashDescent(blockCountOf(store.sizeBytes), only);
-    const comparing = new Several();
-    while (!descent.isDone) {
-      for (const question of descent.ask(REQUESTS_MAX)) {
-        const { level, start } = question;
-        const found = this.#differing(talk, vbd, store, question);
-        comparing.add(found.then((differing) => descent.compared(level, start, differing)));
-      }
-      // Each answer may lead to new requests.
-      await comparing.next();
-    }
-    if (only !== undefined) descent.differing.intersect(only);
-    return descent.differing;
-  }
-
-  async #differing(
-    talk: PointTalk,
-    vbd: VbdIndex,
-    store: BlockStore,
-    question: HashRequest,
-  ): Promise<number[]> {
-    const [theirs, ours] = await Promise.all([
-      talk.hashes({ type: "ask-hashes", vbd, ...question }),
-      digestsOf(store, question),
-    ]);
-    const differing = differingDigests(ours, theirs, question.start);
-    const guarded = this.#guard?.toSend(store, { ...question, vbd, digests: theirs, differing });
-    return guarded === undefined ? differing : untilAborted(guarded, this.#ended.signal);
+    lacking.unsure = undefined;
   }
 
   /** Returns the other host as the target of a copy. */

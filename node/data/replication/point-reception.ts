@@ -18,7 +18,7 @@ import {
   stateAt,
 } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import { digestsOf } from "../../../storage/blocks/digests.ts";
+import { digestsOf } from "../../../storage/blocks/range-digests.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
@@ -195,7 +195,8 @@ export class PointReception {
     this.ownBlocks = { type: "own-blocks", since, isTight: true, blocks: this.#writer.changed };
   }
 
-  async received(message: PointSenderMessage): Promise<void> {
+  /** `signal` ends a comparison's reading. */
+  async received(message: PointSenderMessage, signal: AbortSignal): Promise<void> {
     this.#writer.refuseFailed();
     switch (message.type) {
       case "blocks":
@@ -208,7 +209,7 @@ export class PointReception {
       case "ask-hashes": {
         await this.#writer.idle();
         const { vbd, level, start, count } = message;
-        const digests = await digestsOf(this.#writer.store(vbd), { level, start, count });
+        const digests = await digestsOf(this.#writer.store(vbd), { level, start, count }, { signal });
         return say(this.#channel, { type: "hashes", vbd, level, start, digests });
       }
       case "schedules": {

@@ -1,36 +1,38 @@
 /**
  * Opens the disks of this host's VMs for recovery points, whether they run or are off, and says what was written since
- * a point. The record of what each replica lacks survives the guest's end, as long as nothing writes to the closed
- * files.
+ * a point. The record of what each replica lacks survives a stop of the VM or of the daemon, as long as nothing writes to
+ * the closed files.
  */
 
 import { createHash } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { Lack, Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
+import { isOffState } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { Attachment } from "../attachment/attachment.ts";
-import { fits } from "../attachment/writes-since.ts";
+import { fits, NOT_FOLLOWED } from "../attachment/writes-since.ts";
+import { disksOf } from "../domains/disks/closed-writes.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { stoppedDisks } from "../snapshot/disks.ts";
-import { LackingCopies } from "./lacking-copies.ts";
+import { WriteTracking } from "../snapshot/write-tracking.ts";
+import { LackingCopies, ReplicaLacks } from "./lacking-copies.ts";
+import type { Accepted } from "./replica-differences.ts";
+import { resumeSets, saveSets, trackFrom } from "./sets-at-stop.ts";
 import { type KeepLacks, StoredLacks, type StoredLacksDeps } from "./stored-lacks.ts";
 import { changeTerms, schedulesOf } from "./terms.ts";
 
 export type PointSourcesDeps = StoredLacksDeps & { self: string; domains: HostDomains };
-
-type Known = { attachment: Attachment; copies: LackingCopies; generation: number };
 
 type Rest = NonNullable<TermsRecord["rest"]>;
 
 export class PointSources {
   readonly #deps: PointSourcesDeps;
   readonly #stored: StoredLacks;
-  readonly #known = new Map<string, Known>();
+  readonly #firstAnswers = new Map<string, Map<string, Accepted>>();
   /** Several hosts may get their last point at the same time, and each adds itself to the list. */
   readonly #noting = new Turns();
 
@@ -42,23 +44,20 @@ export class PointSources {
   /** Returns what is known of the replicas of a VM whose disks are open; undefined if they are not. */
   running(id: string): LackingCopies | undefined {
     const attachment = this.#deps.domains.vbds.attachment(id);
-    if (attachment?.points === undefined) return undefined;
-    const known = this.#known.get(id);
-    if (known?.attachment === attachment) return known.copies;
-    const copies = LackingCopies.ofRunning(attachment);
-    this.#known.set(id, { attachment, copies, generation: attachment.generation });
-    return copies;
+    return attachment?.points && LackingCopies.ofRunning(attachment);
   }
 
-  /** Call this at once when the VM has started or ended. */
-  changed(id: string): void {
-    const attachment = this.#deps.domains.vbds.attachment(id);
-    if (attachment !== undefined && attachment !== this.#known.get(id)?.attachment) this.#known.delete(id);
+  /** See `PointRequest.firstAnswers`. */
+  firstAnswers(id: string): Map<string, Accepted> {
+    const answers = this.#firstAnswers.get(id) ?? new Map<string, Accepted>();
+    this.#firstAnswers.set(id, answers);
+    return answers;
   }
 
+  /** Call this when the VM has left, or blocks were added to its closed logs. */
   forget(id: string): void {
-    this.#known.delete(id);
-    this.#stored.forgetResumed(id);
+    this.#firstAnswers.delete(id);
+    this.#deps.domains.vbds.closedWrites.forget(id);
   }
 
   /** See `StoredLacks.expect`. */
@@ -68,39 +67,36 @@ export class PointSources {
 
   /** Takes over what the last daemon knew. Call this before any disk is opened. Never rejects. */
   async resume(): Promise<void> {
-    await this.#stored.resume().catch((error: unknown) => {
+    try {
+      await resumeSets(this.#deps);
+      await this.#resumeResting();
+    } catch (error) {
       this.#deps.log.warn("what the replicas lack could not be read, so they are compared", { error });
-    });
+    }
   }
 
-  /** Closes the disks of all VMs, because the daemon stops. Then stores what their replicas lack. */
+  /** The last point of a VM that is off lacks nothing, however the last daemon has ended. */
+  async #resumeResting(): Promise<void> {
+    const { metadata, domains, self } = this.#deps;
+    const resumed = new Set(domains.vbds.closedWrites.domains);
+    for (const { domain, owner, rest } of await metadata.terms.list()) {
+      if (rest === undefined || owner !== self || resumed.has(domain)) continue;
+      const record = await metadata.domains.get(domain);
+      if (record?.owner !== self || !isOffState(record.state) || rest.described !== this.#described(record))
+        continue;
+      const disks = disksOf(record, await domains.vbds.vbdsOf(record));
+      const lacks = rest.points.map((got) => ({ ...got, blocks: noBlocks(record) }));
+      trackFrom(this.#deps, record, { disks, identities: rest.identities, lacks });
+    }
+  }
+
+  /** Closes the disks of all VMs, because the daemon stops. Then stores what their replicas and backups lack. */
   async closeAll(): Promise<void> {
     const { domains, log } = this.#deps;
-    const open = [...this.#known].filter(
-      ([id, { attachment }]) => domains.vbds.attachment(id) === attachment,
-    );
     await domains.vbds.stopAll();
-    await this.#save(new Map(open)).catch((error: unknown) => {
+    await saveSets(this.#deps, (record, lacks) => this.#useful(record, lacks)).catch((error: unknown) => {
       log.warn("what the replicas lack could not be saved, so they will be compared", { error });
     });
-  }
-
-  /** `justClosed`: the VMs whose disks were open until now. */
-  async #save(justClosed: ReadonlyMap<string, Known>): Promise<void> {
-    const { metadata, self } = this.#deps;
-    const all: { record: DomainRecord; lacks: Lack[] }[] = [];
-    for (const id of new Set([...this.#known.keys(), ...this.#stored.resumedDomains])) {
-      const record = await metadata.domains.get(id);
-      if (record?.owner !== self) continue;
-      const known = justClosed.get(id);
-      const copies = known?.generation === record.generation ? known.copies : await this.#closed(record);
-      const lacks = await this.#useful(record, [
-        ...(copies?.lacks() ?? []),
-        ...(await this.#stored.resumed(record)),
-      ]);
-      if (lacks.length > 0) all.push({ record, lacks });
-    }
-    await this.#stored.save(all);
   }
 
   /**
@@ -111,13 +107,13 @@ export class PointSources {
     const { domains } = this.#deps;
     await domains.closeLeft(record);
     const { written, untrusted } = await domains.writesNow(record);
-    const before = await this.#closed(record);
-    before?.disks.writes.finish();
-    const identities = (await domains.vbds.vbdsOf(record)).map(({ identity }) => identity ?? {});
-    const disks = await stoppedDisks(domains, record, { isSinceClosed: true, writes: before?.disks.writes });
+    const vbds = await domains.vbds.vbdsOf(record);
+    const identities = vbds.map(({ identity }) => identity ?? {});
+    const since = await domains.vbds.closedWrites.atRest(record, vbds);
+    const disks = await stoppedDisks(domains, record, { isSinceClosed: true, since });
     const generation = { written: () => written.map((blocks) => blocks.clone()), untrusted: () => untrusted };
     return {
-      copies: new LackingCopies(disks, generation, before),
+      copies: new LackingCopies(disks, generation),
       rest: { identities, described: this.#described(record) },
     };
   }
@@ -145,7 +141,7 @@ export class PointSources {
 
   /**
    * Returns the blocks that were written since the host's point; undefined if that is not known. With `written`, the
-   * blocks of the present generation, it also knows points from before the VM's arrival or the daemon's start.
+   * blocks of the present generation, it also knows points from before the VM's arrival.
    */
   async since(
     record: DomainRecord,
@@ -158,14 +154,23 @@ export class PointSources {
     return (await this.#stored.of(record, written)).find((lack) => isSameBase(lack, { host, point }))?.blocks;
   }
 
+  /** Says why `since` does not know a point. */
+  async whyUnknown(record: DomainRecord): Promise<string> {
+    const { vbds } = this.#deps.domains;
+    const since =
+      vbds.attachment(record.id)?.points?.since ??
+      (await vbds.closedWrites.unchanged(record, await vbds.vbdsOf(record)))?.since;
+    return since?.lostBecause ?? NOT_FOLLOWED;
+  }
+
   /** Returns `since` for each point that a replica may have now. The scheduled replicas come first. */
   async lacks(record: DomainRecord, written: readonly BlockBitmap[]): Promise<Lack[]> {
     const isOpen = this.#deps.domains.vbds.attachment(record.id) !== undefined;
     const last = isOpen ? [] : ((await this.#rest(record))?.points ?? []);
-    const copies = isOpen ? this.running(record.id) : await this.#closed(record);
+    const tracked = isOpen ? this.running(record.id)?.lacks : await this.#closed(record);
     return this.#useful(record, [
       ...last.map((got) => ({ ...got, blocks: noBlocks(record) })),
-      ...(copies?.lacks() ?? []),
+      ...(tracked?.all() ?? []),
       ...(await this.#stored.of(record, written)),
     ]);
   }
@@ -181,23 +186,20 @@ export class PointSources {
       .filter((lack, index, all) => all.findIndex((each) => isSameBase(each, lack)) === index);
   }
 
-  /** As `LackingCopies.since`, also for a VM that is off. */
+  /** As `ReplicaLacks.since`, also for a VM that is off. */
   async #trackedSince(record: DomainRecord, host: string, point: Point): Promise<BlockBitmap[] | undefined> {
     if (this.#deps.domains.vbds.attachment(record.id) !== undefined)
-      return this.running(record.id)?.since(host, point);
+      return this.running(record.id)?.lacks.since(host, point);
     if (await this.isLast(record, host, point)) return noBlocks(record);
     return (await this.#closed(record))?.since(host, point);
   }
 
   /** Returns what the replicas lacked when the guest ended; undefined if the VM's files have changed since. */
-  async #closed(record: DomainRecord): Promise<LackingCopies | undefined> {
-    const known = this.#known.get(record.id);
-    const vbds = known && this.#deps.domains.vbds.closedAs(known.attachment);
-    if (vbds === undefined || known?.generation !== record.generation) return undefined;
-    const sizes = known.copies.disks.writes.blockCounts;
-    if (`${sizes}` !== `${record.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes))}`) return undefined;
-    const identities = record.vbds.map(({ name }) => vbds.find((vbd) => vbd.name === name)?.identity);
-    return (await this.#areUnchanged(record, identities)) ? known.copies : undefined;
+  async #closed(record: DomainRecord): Promise<ReplicaLacks | undefined> {
+    const { vbds } = this.#deps.domains;
+    const closed = await vbds.closedWrites.unchanged(record, await vbds.vbdsOf(record));
+    const writes = closed?.identities && WriteTracking.known(closed.since);
+    return writes && ReplicaLacks.trackedBy(writes);
   }
 
   async #rest(record: DomainRecord): Promise<Rest | undefined> {

@@ -101,7 +101,6 @@ export class Replication {
 
   /** Call this at once when a VM has started, ended, come or gone. Never rejects. */
   async changed(domain: string): Promise<void> {
-    this.#sources.changed(domain);
     if (!this.#isStarted || this.#isStopped) return;
     await this.#load(domain).catch((error: unknown) =>
       this.#deps.log.warn("a VM's replication settings could not be read", {
@@ -137,7 +136,12 @@ export class Replication {
     if (request.quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
     if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
       await domains.jobs.run({ id, host }, "protect", async () =>
-        greet(this.#deps, await this.#described(id), { host, keep, name }),
+        greet(this.#deps, await this.#described(id), {
+          host,
+          keep,
+          name,
+          firstAnswers: this.#sources.firstAnswers(id),
+        }),
       );
     const more = { ...(keep > 1 && { keep }), ...(quiesce && { quiesce }) };
     await changeTerms(this.#deps, domain, (terms) => {
@@ -240,7 +244,8 @@ export class Replication {
       if (job.host === host) await (ended ? untilAborted(job.finished, ended) : job.finished);
     const reason = await domains.jobs.run({ id, name: domain.name, host }, "point", async ({ signal }) => {
       const schedule = this.#schedules.get(id)?.get(host) ?? (await this.#once(id, host));
-      copy.leftBytes = () => schedule.sending?.leftBytes ?? schedule.layerBytesLeft;
+      copy.leftBytes = () =>
+        schedule.sending?.leftBytes ?? schedule.sending?.comparison?.leftBytes ?? schedule.layerBytesLeft;
       await this.#attempt(schedule, ended ? AbortSignal.any([signal, ended]) : signal);
       return schedule.problem;
     });
@@ -309,7 +314,7 @@ export class Replication {
   }
 
   /** Carries what the replicas lack across migrations and restarts of the daemon. */
-  get lacking(): Pick<PointSources, "lacks" | "expect" | "resume" | "closeAll"> {
+  get lacking(): Pick<PointSources, "lacks" | "whyUnknown" | "expect" | "resume" | "closeAll"> {
     return this.#sources;
   }
 
@@ -579,6 +584,7 @@ export class Replication {
       limiter,
       ...(await this.terms(domain)),
       quiesce: more.quiesce === true,
+      firstAnswers: this.#sources.firstAnswers(domain.id),
       since: (held, written) => this.#sources.since(domain, protection.host, held, written),
     });
     schedule.sending = point;

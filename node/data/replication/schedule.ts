@@ -69,9 +69,11 @@ export function lookOf(
   const { record, more, isLast, notFrozen, refusals = 0 } = schedule;
   const { host, everyMs, point } = record;
   const leftBytes = sending?.leftBytes ?? schedule.layerBytesLeft;
-  const problem = schedule.isProblemPassing && leftBytes !== undefined ? undefined : schedule.problem;
+  const comparison = sending?.comparison;
+  const problem =
+    schedule.isProblemPassing && (leftBytes ?? comparison) !== undefined ? undefined : schedule.problem;
   const sentBytesPerSecond = sending?.bytesPerSecond ?? schedule.sentBytesPerSecond;
-  const since = copies?.since(host, point);
+  const since = copies?.lacks.since(host, point);
   const behindBytes = since?.reduce((sum, { population }) => sum + population * BLOCK_SIZE_BYTES, 0);
   return {
     host,
@@ -83,6 +85,7 @@ export function lookOf(
     ...(isLast && { isLast }),
     ...(notFrozen !== undefined && { notFrozen }),
     ...(leftBytes !== undefined && { leftBytes }),
+    ...(comparison && { comparison }),
     ...(behindBytes !== undefined && { behindBytes }),
     ...(sentBytesPerSecond !== undefined && { sentBytesPerSecond }),
   };

@@ -1,6 +1,7 @@
 /** Opens the disks of one of this host's VMs for snapshots, whether the VM runs or is stopped. */
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { assert } from "../../../protocol/errors.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
@@ -12,6 +13,7 @@ import { Turns } from "../../../storage/turns.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import { WritesSince } from "../attachment/writes-since.ts";
 import { changeOf, identified } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { WriteTracking } from "./write-tracking.ts";
@@ -47,8 +49,8 @@ export type StoppedOptions = {
   checksEachRead?: boolean;
   /** Count changes since the daemon last closed the files, instead of since now. */
   isSinceClosed?: boolean;
-  /** The tracking from when the VM last ran, if its files are unchanged since. */
-  writes?: WriteTracking | undefined;
+  /** The VM's earlier writes: see `ClosedWrites.atRest`. */
+  since?: WritesSince;
 };
 
 const running = new WeakMap<Attachment, Disks>();
@@ -58,9 +60,13 @@ export function runningDisks(attachment: Attachment): Disks {
   const known = running.get(attachment);
   if (known !== undefined) return known;
   const points = attachment.points!;
+  assert(points.since !== undefined, "disks that are read in snapshots collect their writes");
+  const vbds = [...attachment.untrusted().keys()];
   const disks: Disks = {
     isRunning: true,
-    writes: new WriteTracking(points),
+    writes: WriteTracking.of(points.since, () =>
+      vbds.map((vbd) => blockCountOf(attachment.store(vbd).sizeBytes)),
+    ),
     turns: new Turns(),
     store: (vbd) => attachment.store(vbd),
     hold: async (work) => {
@@ -84,7 +90,7 @@ export function runningDisks(attachment: Attachment): Disks {
 export async function stoppedDisks(
   domains: StoppedDeps,
   domain: DomainRecord,
-  { checksEachRead = false, isSinceClosed = false, writes }: StoppedOptions = {},
+  { checksEachRead = false, isSinceClosed = false, since = new WritesSince() }: StoppedOptions = {},
 ): Promise<Disks> {
   const files = await domains.vbds.filesOf(domain);
   await dropDeviceCaches(files.map(({ path }) => path));
@@ -114,7 +120,7 @@ export async function stoppedDisks(
   };
   return {
     isRunning: false,
-    writes: writes ?? WriteTracking.ofStopped(files.map(({ sizeBytes }) => blockCountOf(sizeBytes))),
+    writes: WriteTracking.of(since, () => files.map(({ sizeBytes }) => blockCountOf(sizeBytes))),
     turns: new Turns(),
     store: (vbd) => stores[vbd]!,
     hold: (work) => work(),

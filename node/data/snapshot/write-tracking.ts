@@ -1,12 +1,12 @@
 /**
  * Tells each of several readers which blocks a VM has written since that reader last asked. The attachment has only one
- * set of written blocks, so it is collected here and added to every reader's tracker. All of this is in memory.
+ * set of written blocks, so it is collected here and added to every reader's tracker. All of this is in memory, and lasts
+ * as long as that set: also across a stop and a start of the VM (`closed-writes.ts`).
  */
 
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import type { PointAccess } from "../attachment/domain-cut.ts";
+import type { WritesSince } from "../attachment/writes-since.ts";
 
-type WriteSource = Pick<PointAccess, "writtenSince" | "uncollected">;
 /** One set of blocks for each disk; undefined if some writes were missed. */
 type Written = readonly BlockBitmap[] | undefined;
 
@@ -22,54 +22,66 @@ export type WriteTracker = {
   stop(): void;
 };
 
+const trackings = new WeakMap<WritesSince, WriteTracking>();
+
 export class WriteTracking {
-  #source: WriteSource;
+  /** The writes since each of the VM's last backups, by the backup's name, the oldest first. */
+  readonly marks = new Map<string, WriteTracker>();
+  readonly #since: WritesSince;
   readonly #tracked = new Map<WriteTracker, readonly BlockBitmap[]>();
+  #blockCounts: () => readonly number[];
 
-  constructor(source: WriteSource) {
-    this.#source = source;
+  private constructor(since: WritesSince, blockCounts: () => readonly number[]) {
+    this.#since = since;
+    this.#blockCounts = blockCounts;
   }
 
-  /** Returns the tracking of a stopped VM, which writes nothing. */
-  static ofStopped(blockCounts: readonly number[]): WriteTracking {
-    return new WriteTracking(silent(blockCounts.map((count) => new BlockBitmap(count))));
+  /** Returns the one tracking of these writes. `blockCounts` returns the disks' present sizes. */
+  static of(since: WritesSince, blockCounts: () => readonly number[]): WriteTracking {
+    const tracking = trackings.get(since) ?? new WriteTracking(since, blockCounts);
+    tracking.#blockCounts = blockCounts;
+    trackings.set(since, tracking);
+    return tracking;
   }
 
-  /** The size of each disk in blocks; undefined while writes are not known. */
-  get blockCounts(): readonly number[] | undefined {
-    return this.#source.uncollected()?.map(({ blockCount }) => blockCount);
+  /** Returns the tracking of these writes if they have had a reader. */
+  static known(since: WritesSince | undefined): WriteTracking | undefined {
+    return since && trackings.get(since);
   }
 
-  /** Tracks the writes from now on, until the tracker is stopped. Call this only within `Disks.hold`. */
-  track(): WriteTracker {
-    this.#add(this.#source.writtenSince());
+  /** Why earlier trackers have missed writes, or why there are none. */
+  get lostBecause(): string {
+    return this.#since.lostBecause;
+  }
+
+  /**
+   * Tracks the writes from now on, until the tracker is stopped. It begins with the blocks of `earlier`. Call this only
+   * within `Disks.hold`, or while the disks are closed.
+   */
+  track(earlier: readonly BlockBitmap[] = []): WriteTracker {
+    this.#collect();
     const tracker: WriteTracker = {
       take: () => {
-        this.#add(this.#source.writtenSince());
+        this.#collect();
         const blocks = this.#tracked.get(tracker);
         if (blocks !== undefined) this.#tracked.set(tracker, emptied(blocks));
         return blocks;
       },
       peek: () => {
         const blocks = this.#tracked.get(tracker)?.map((bitmap) => bitmap.clone());
-        const uncollected = this.#source.uncollected();
+        const uncollected = this.#since.untaken;
         return blocks && uncollected && addTo(blocks, uncollected);
       },
       stop: () => void this.#tracked.delete(tracker),
     };
-    const uncollected = this.#source.uncollected();
-    if (uncollected !== undefined) this.#tracked.set(tracker, emptied(uncollected));
+    const blocks = emptied(this.#since.untaken!);
+    for (const [vbd, more] of earlier.entries()) blocks[vbd]!.union(more);
+    this.#tracked.set(tracker, blocks);
     return tracker;
   }
 
-  /** Collects the last writes of a guest that has ended. The trackers stay valid while its files are unchanged. */
-  finish(): void {
-    const last = this.#source.uncollected();
-    this.#add(last);
-    this.#source = silent(last);
-  }
-
-  #add(written: Written): void {
+  #collect(): void {
+    const written = this.#since.take(this.#blockCounts());
     if (written === undefined) this.#tracked.clear();
     else for (const blocks of this.#tracked.values()) addTo(blocks, written);
   }
@@ -87,10 +99,4 @@ export function addTo(sets: readonly BlockBitmap[], written: readonly BlockBitma
 
 function emptied(sets: readonly BlockBitmap[]): BlockBitmap[] {
   return sets.map(({ blockCount }) => new BlockBitmap(blockCount));
-}
-
-/** Returns a source without writes, for disks of the sizes of `like`. */
-function silent(like: Written): WriteSource {
-  const none = (): Written => like && emptied(like);
-  return { writtenSince: none, uncollected: none };
 }

@@ -2,11 +2,16 @@
 
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";
-import type { BlocksPurpose, SourceMessage, VbdIndex } from "../../../protocol/messages.ts";
+import type {
+  BlocksPurpose,
+  DestinationMessage,
+  SourceMessage,
+  VbdIndex,
+} from "../../../protocol/messages.ts";
 import type { SourceEffect, SourceEvent } from "../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { digestsOf } from "../../../storage/blocks/digests.ts";
+import { type DigestOptions, type DigestRange, digestsOf } from "../../../storage/blocks/range-digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
@@ -101,7 +106,21 @@ function append(runs: BlockRun[], run: BlockRun): void {
   }
 }
 
-/** Digests this host's blocks and returns which of the peer's digests differ. */
+/** Asks for sparse digests in place of those of regions. A migration's state machine knows only one kind. */
+export function asSparse<Message extends SourceMessage>(message: Message): Message {
+  return message.type === "ask-hashes" && message.level === "region"
+    ? { ...message, level: "sparse-region" }
+    : message;
+}
+
+/** Undoes `asSparse` for the answer. */
+export function asRegions(message: DestinationMessage): DestinationMessage {
+  return message.type === "hashes" && message.level === "sparse-region"
+    ? { ...message, level: "region" }
+    : message;
+}
+
+/** Digests this host's blocks and returns which of the peer's digests differ. `isSparse`: its regions are `sparse-region`. */
 export async function compareDigests(
   store: BlockStore,
   {
@@ -112,10 +131,17 @@ export async function compareDigests(
     count,
     digests,
     onRead,
-  }: Extract<SourceEffect, { type: "compare-digests" }> & { onRead?(bytes: number): void },
+    signal,
+    isSparse = false,
+  }: Extract<SourceEffect, { type: "compare-digests" }> & DigestOptions & { isSparse?: boolean },
   guard?: ComparisonGuard,
 ): Promise<SourceEvent> {
-  const all = differingDigests(await digestsOf(store, { level, start, count }, onRead), digests, start);
+  const range: DigestRange = {
+    level: isSparse && level === "region" ? "sparse-region" : level,
+    start,
+    count,
+  };
+  const all = differingDigests(await digestsOf(store, range, { onRead, signal }), digests, start);
   const differing = (await guard?.toSend(store, { vbd, level, start, digests, differing: all })) ?? all;
   return { type: "compared", attempt, vbd, level, start, count, differing };
 }
@@ -125,6 +151,7 @@ export async function compareDigests(
  * different.
  */
 export function differingDigests(ours: Uint8Array, peers: Uint8Array, start: number): number[] {
+  if (Buffer.compare(ours, peers) === 0) return [];
   const differing: number[] = [];
   for (let index = 0; index * DIGEST_SIZE_BYTES < ours.length; index++) {
     const from = index * DIGEST_SIZE_BYTES;

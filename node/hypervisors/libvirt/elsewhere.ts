@@ -17,6 +17,7 @@ import { makeHookFolder } from "../hook-folder.ts";
 import { guardedLines } from "../libvirt-starts.ts";
 import { marksFolder } from "../marks.ts";
 import { parseLibvirtConfig } from "./config.ts";
+import { NOTING_LINES } from "./start-notes.ts";
 
 export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
 
@@ -189,6 +190,7 @@ export function hookText(dataDir: string, mark: string): string {
 ${folderLine(dataDir)}
 case $2 in prepare | migrate) ;; *) exit 0 ;; esac
 xml=$(cat)
+${NOTING_LINES}
 ${readableLines(dataDir)}
 ${USES_DISK}
 arrives=

@@ -228,6 +228,7 @@ export class RunningHost {
     const { backups } = this.service;
     const request = { id: randomUUID(), domain: id };
     try {
+      await folder.scrub({ isWhole: false, nowMs: Date.now() });
       const { base } = folder;
       const since = base && { since: base.point, sinceAtMs: Date.parse(base.takenAt) };
       const doubted = (await this.service.checks.doubted(id))?.blocks;

@@ -56,8 +56,8 @@ test("a replica is checked, backed up and adopted", async () => {
   const first = await beta.backUp(id);
   await alpha.write(id, { block: 2, byte: 6 });
   await alpha.point(id);
-  const { folder, since } = await beta.backUp(id);
-  expect(since).toBe(first.point);
+  const { folder, since, readBytes } = await beta.backUp(id);
+  expect([since, readBytes]).toEqual([first.point, BLOCK_SIZE_BYTES]);
   expect(readFileSync(join(folder, "root.raw")).equals(await alpha.disk(id))).toBe(true);
 
   await alpha.kill();

@@ -55,13 +55,13 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   },
   {
     name: "a former owner does not get what the new one has written",
-    file: `${FOLDER}/outgoing-point.ts`,
+    file: `${FOLDER}/replica-differences.ts`,
     find: "either.union(written[vbd]!);",
     replace: "",
   },
   {
     name: "a former owner's blocks are believed whichever point was adopted",
-    file: `${FOLDER}/outgoing-point.ts`,
+    file: `${FOLDER}/replica-differences.ts`,
     find: "isOfBoth && isSamePoint(origin.point, ownBlocks?.since) ? ownBlocks : undefined",
     replace: "ownBlocks",
   },
@@ -80,8 +80,8 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   {
     name: "one reader takes the guest's writes away from the others",
     file: "node/data/snapshot/write-tracking.ts",
-    find: "track(): WriteTracker {\n    this.#add(this.#source.writtenSince());",
-    replace: "track(): WriteTracker {\n    this.#source.writtenSince();",
+    find: "= []): WriteTracker {\n    this.#collect();",
+    replace: "= []): WriteTracker {\n    this.#since.take(this.#blockCounts());",
   },
   {
     name: "only one of several snapshots keeps what the guest overwrites",

@@ -3,7 +3,8 @@ import { describe, expect, it } from "vitest";
 import { DIGEST_SIZE_BYTES, VBD_SIZE_BYTES_MAX } from "../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { Extent } from "../../../storage/blocks/block-store.ts";
-import { allocatedNonZeroBlocks, digestCountOf, digestsOf, isZero } from "../../../storage/blocks/digests.ts";
+import { allocatedNonZeroBlocks, isZero } from "../../../storage/blocks/digests.ts";
+import { digestCountOf, digestsOf } from "../../../storage/blocks/range-digests.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
 import { MemoryBlockStore } from "./memory-block-store.ts";
 
@@ -115,15 +116,44 @@ describe.each([
 });
 
 describe("digests", () => {
-  it("digesting a vbd reads no region that is known to be zero", async () => {
+  it("sparse digests depend on the contents alone, and on where in the region these are", async () => {
+    const sparse = async (store: MemoryBlockStore): Promise<string[]> =>
+      split(await digestsOf(store, { level: "sparse-region", start: 0, count: 3 }));
+    const [holey, thick] = [
+      new CountingStore({ sizeBytes: SIZE_BYTES }),
+      new OpaqueStore({ sizeBytes: SIZE_BYTES }),
+    ];
+    const bytes = sample(holey);
+    thick.write(0, bytes);
+    const bits = Buffer.alloc(128);
+    const expected = sha(
+      Buffer.concat([bytes.subarray(0, 2 * BLOCK_SIZE_BYTES), Buffer.from(bits).fill(3, 0, 1)]),
+    );
+    expect((await sparse(holey)).slice(0, 2)).toEqual([expected, sha(bits)]);
+    expect(await sparse(thick)).toEqual(await sparse(holey));
+    thick.write(REGION_BYTES + BLOCK_SIZE_BYTES, bytes.subarray(0, 2 * BLOCK_SIZE_BYTES));
+    expect((await sparse(thick))[1]).not.toBe(expected);
+  });
+
+  it("an aborted digest reads no further", async () => {
+    const store = new CountingStore({ sizeBytes: 2 * REGION_BYTES });
+    store.write(0, new Uint8Array(store.sizeBytes).fill(1));
+    const ended = new AbortController();
+    const options = { signal: ended.signal, onRead: () => ended.abort(new Error("ended")) };
+    await expect(digestsOf(store, { level: "region", start: 0, count: 2 }, options)).rejects.toThrow("ended");
+    expect(store.bytesRead).toBe(1 << 20);
+  });
+
+  it("digesting a vbd reads no block that is known to be zero", async () => {
     const store = new CountingStore({ sizeBytes: 100 * REGION_BYTES });
     store.write(50 * REGION_BYTES, pattern(1, 1));
     await digestsOf(store, { level: "region", start: 0, count: 100 });
-    expect(store.bytesRead).toBe(REGION_BYTES);
+    expect(store.bytesRead).toBe(BLOCK_SIZE_BYTES);
   });
 
   it("digesting a vbd regularly gives other work its turn", async () => {
     const store = new MemoryBlockStore({ sizeBytes: 10 * REGION_BYTES });
+    for (let region = 0; region < 10; region++) store.write(region * REGION_BYTES, pattern(1, 1));
     let turns = 0;
     let running = true;
     const other = (async () => {

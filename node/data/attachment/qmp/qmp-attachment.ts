@@ -30,6 +30,8 @@ export type QmpAttachmentOptions = WindowedOptions & {
   socketFolder: string;
   /** Controls the disks in a QEMU whose block nodes another program manages. If absent, a `QmpHolder` does that. */
   holding?: Holding;
+  /** True if no disk was written since it was last closed. Asked if another program has started the guest. */
+  areUnwritten?(): Promise<boolean>;
 };
 
 export type Holding = {
@@ -148,6 +150,7 @@ export class QmpAttachment extends WindowedAttachment {
     const children = nodes.map(({ file }) => file);
     const isOnExports = children.every((file, vbd) => file.includes(this.#options.vbds[vbd]!.exportName));
     const isPlaceholder = children.every((file) => file.includes('"null-co"'));
+    if (!isOnExports && !isPlaceholder) await this.#trackIfUnwritten(holder);
     const owners = new Set(window.trackers());
     if (!isOnExports && !isPlaceholder) {
       // No tracker has recorded the guest's writes, so count every block as written. Do this before the guest is
@@ -164,6 +167,21 @@ export class QmpAttachment extends WindowedAttachment {
     // added to the logs.
     for (const id of trackersOf(nodes)) if (!owners.has(id)) await holder.forget(id).catch(() => undefined);
     return !isPlaceholder && this.#options.held !== true;
+  }
+
+  /**
+   * Begins to track a guest that another program has started, if it has not written yet. The tracker comes first: each write
+   * then either shows in the file's identity, or is recorded.
+   */
+  async #trackIfUnwritten(holder: VbdHolder): Promise<void> {
+    const { areUnwritten } = this.#options;
+    const window = this.window();
+    if (areUnwritten === undefined || window.trackers().some((owner) => owner !== "")) return;
+    // Ignore the errors: without a tracker, every block counts as written.
+    const tracker = await holder.track().catch(() => undefined);
+    if (tracker === undefined) return;
+    if (await areUnwritten().catch(() => false)) await window.setTracker(tracker);
+    else await holder.forget(tracker).catch(() => undefined);
   }
 
   #watch(lease: QmpLease): void {

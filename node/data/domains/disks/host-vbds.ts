@@ -32,8 +32,8 @@ import {
   readersNameOf,
   reserveExports,
 } from "../../attachment/nbd-attachment.ts";
-import { fits, WritesSince } from "../../attachment/writes-since.ts";
 import type { DataDeps } from "../../deps.ts";
+import { type Closed, ClosedWrites, disksOf } from "./closed-writes.ts";
 import { Gate } from "./gate/gate.ts";
 import { generationContexts } from "./generation-contexts.ts";
 import {
@@ -61,14 +61,12 @@ export class HostVbds {
   readonly #deps: HostVbdsDeps;
   readonly #attachments = new Map<string, Attachment>();
   readonly #late = new WeakMap<Attachment, LateContexts>();
-  readonly #closedAs = new WeakMap<Attachment, readonly VbdRecord[]>();
   readonly #files = new WeakMap<Attachment, GuestFiles>();
   /** By VM: the error from opening a running guest's disks after a file was moved, replaced or deleted. */
   readonly #refusals = new Map<string, NodeError>();
   /** By VM: why its disks were abandoned, until they are opened again. */
   readonly #abandoned = new Map<string, string>();
-  /** By VM: a collector that gets its writes, however often its disks are closed and opened. */
-  readonly followers = new Map<string, WritesSince>();
+  readonly closedWrites = new ClosedWrites();
   readonly bootId = currentBootId();
   readonly undoLogs = new OpenUndoLogs();
   readonly sums: HostSums;
@@ -162,7 +160,7 @@ export class HostVbds {
   async abandon(record: DomainRecord, reason: string): Promise<void> {
     const { id, generation } = record;
     this.#abandoned.set(id, reason);
-    this.followers.get(id)?.lose();
+    this.closedWrites.forget(id);
     await this.close(id);
     for (const { name, sizeBytes } of record.vbds) {
       const options = { generation, bootId: this.bootId, blockCount: blockCountOf(sizeBytes) };
@@ -277,9 +275,10 @@ export class HostVbds {
     const late: LateContexts = {};
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
     const domain = this.#filesOfDomain(record, vbds);
+    const since = await this.closedWrites.reopen(record, vbds, {
+      isManaged: domain.hypervisor.manager !== undefined,
+    });
     const files = new GuestFiles(domain, ways === undefined ? await locate(domain, detached) : { ways });
-    const followed = this.followers.get(record.id);
-    if (!fits(followed?.untaken ?? [], record)) followed?.lose();
     const attaching = this.#deps.attach(record, {
       vbds: withFormats(record, vbds).map((vbd, index) => ({
         ...this.#nbdVbd(record, vbd),
@@ -291,7 +290,7 @@ export class HostVbds {
       exports,
       clock: this.#deps.clock,
       ...options,
-      since: new WritesSince(() => this.followers.get(record.id)),
+      since,
       contexts: (vbd, written) => late.contexts?.(vbd, written) ?? [],
       onFullDisk: ({ name, path }, isFull) => {
         const about = { domain: record.id, vbd: name, path };
@@ -300,8 +299,6 @@ export class HostVbds {
       },
     });
     const attachment = await attaching.catch((error: unknown) => {
-      // An untrusted log may have been made anew, and the next attempt would trust it.
-      followed?.lose();
       files.close();
       throw error;
     });
@@ -433,19 +430,29 @@ export class HostVbds {
       for (const vbd of vbds)
         if (held.length === 0 && differsFromNote(notePath, vbd.path)) delete vbd.identity;
       removeNote(notePath);
-      if (attachment !== undefined) this.#closedAs.set(attachment, vbds);
+      // A guest that used its disks directly until the end may have written blocks that only its tracker knew.
+      if (attachment?.isNative !== true)
+        this.#keepWrites(
+          record.id,
+          attachment,
+          vbds,
+          vbds.map(({ identity }) => identity),
+        );
       return vbds;
     } finally {
       files?.close();
     }
   }
 
-  /**
-   * Returns the vbds with the identities that they had when `identify` closed this attachment; undefined if it has not.
-   * The stored records cannot tell that: a restore or a resize stores the identities of the files that it has changed.
-   */
-  closedAs(attachment: Attachment): readonly VbdRecord[] | undefined {
-    return this.#closedAs.get(attachment);
+  #keepWrites(
+    id: string,
+    attachment: Attachment | undefined,
+    vbds: readonly VbdRecord[],
+    identities?: Closed["identities"],
+  ): void {
+    const since = attachment?.points?.since;
+    if (since !== undefined)
+      this.closedWrites.keep(id, { since, disks: disksOf(attachment!, vbds), identities });
   }
 
   /** By disk name: the URI of its read-only export, for backup tools. Leaves out disks that are not exported now. */
@@ -491,6 +498,7 @@ export class HostVbds {
       name: vbd.name,
       path: vbd.path,
       sizeBytes: vbd.sizeBytes,
+      identity: vbd.identity,
       exportName: exportNameOf(vbd, record.guestGeneration ?? record.generation),
       dirtyLogPath: paths.dirtyLog(record.id, vbd.name),
       presenceLogPath: paths.presenceLog(record.id, vbd.name),
@@ -500,9 +508,14 @@ export class HostVbds {
   /** Closes all disks, and keeps the notes for the next daemon. */
   async stopAll(): Promise<void> {
     for (const domain of this.attached) {
-      const files = this.guestFiles(domain);
+      const [attachment, files] = [this.attachment(domain), this.guestFiles(domain)];
       await this.#closeAttachment(domain).finally(() => files?.close());
       await this.gate.settle(domain);
+      // Ignore the error: without its writes, the VM's copies are compared, and the other VMs still have to be closed.
+      await this.#deps.metadata.domains
+        .get(domain)
+        .then(async (record) => record && this.#keepWrites(domain, attachment, await this.vbdsOf(record)))
+        .catch(() => undefined);
     }
   }
 }

@@ -12,7 +12,7 @@ import {
   fingerprint,
   isUncountedAndAlike,
 } from "../../../../storage/files/file-identity.ts";
-import type { HeldFile } from "../../../../storage/files/held-file.ts";
+import { type HeldFile, type NamedFile, usedPath } from "../../../../storage/files/held-file.ts";
 import { unlessMissing } from "../../../../storage/files/missing.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 
@@ -82,6 +82,24 @@ export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean
   const { ctimeNs, inode, device } = before;
   const after = { ...(await asFarAs(before, path)), ctimeNs, inode, device };
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
+}
+
+/**
+ * True if the files are as they were closed, apart from what libvirt does at a guest's start. `ctimes`: by inode, the ctimes
+ * from just before that start.
+ */
+export async function areUnwrittenAtStart(
+  vbds: readonly (NamedFile & { identity?: VbdRecord["identity"] })[],
+  ctimes: ReadonlyMap<string, string>,
+): Promise<boolean> {
+  for (const vbd of vbds) {
+    const before = vbd.identity as unknown as FileIdentity | undefined;
+    if (before === undefined) return false;
+    const now = await fingerprint(usedPath(vbd), { seed: before.seed });
+    const ctimeNs = ctimes.get(now.inode) === before.ctimeNs ? before.ctimeNs : now.ctimeNs;
+    if (compareIdentity(before, { ...now, ctimeNs }) !== undefined) return false;
+  }
+  return true;
 }
 
 /** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */

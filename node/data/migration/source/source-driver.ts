@@ -18,7 +18,7 @@ import type {
 import { hasEnded, isBeforeHandover, step } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../protocol/units.ts";
 import { allocatedNonZeroBlocks } from "../../../../storage/blocks/digests.ts";
-import { compareDigests, readBlocks } from "../../transfer/block-reader.ts";
+import { asRegions, asSparse, compareDigests, readBlocks } from "../../transfer/block-reader.ts";
 import { splitRuns } from "../../transfer/block-runs.ts";
 import { codec } from "../../transfer/codec.ts";
 import { Packer } from "../../transfer/packing/packer.ts";
@@ -61,6 +61,8 @@ export class SourceDriver {
   readonly #lastWrites = new LastWrites();
   readonly #damaged: DamagedBlocks;
   readonly #stopping = new AbortController();
+  /** Aborted when the migration has ended, to stop a comparison's reading. */
+  readonly #left = new AbortController();
   #readsOpen = 0;
   #planAgainAtMs = 0;
   /** How much of its write rate the guest may lose because of the deadline. */
@@ -224,7 +226,7 @@ export class SourceDriver {
     if (message.type === "synchronised") this.protection.synchronised(session);
     // The last writes must be durable before the handover. If their flush failed, a `failed` event was posted.
     if (message.type === "prepared" && !(await this.#lastWrites.areDurable())) return;
-    if (this.#link.session === session) this.#machine.post({ type: "received", message });
+    if (this.#link.session === session) this.#machine.post({ type: "received", message: asRegions(message) });
   }
 
   async #perform(effect: SourceEffect): Promise<void> {
@@ -233,7 +235,9 @@ export class SourceDriver {
     const memory = this.#memory;
     switch (effect.type) {
       case "send":
-        return this.#send(effect);
+        return this.#send(
+          this.#link.has("sparse-regions") ? { ...effect, message: asSparse(effect.message) } : effect,
+        );
       case "send-blocks":
         return this.#sendBlocks(effect);
       case "persist":
@@ -256,7 +260,10 @@ export class SourceDriver {
           return { type: "allocated", attempt: effect.attempt, vbd: effect.vbd, blocks };
         });
       case "compare-digests":
-        return machine.later(() => this.#compare(effect));
+        return machine.later(
+          () => this.#compare(effect),
+          () => !this.#left.signal.aborted,
+        );
       case "begin-memory":
         return machine.later(() => memory.begin(effect.attempt));
       case "resume-memory":
@@ -420,9 +427,16 @@ export class SourceDriver {
   }
 
   async #compare(effect: Extract<SourceEffect, { type: "compare-digests" }>): Promise<SourceEvent> {
+    const isSparse = this.#link.has("sparse-regions");
     await this.#deps.faults.point("source-reconciling");
     const onRead = (bytes: number): void => this.meter.compared(bytes);
-    return compareDigests(this.#deps.attachment.store(effect.vbd), { ...effect, onRead }, this.#deps.guard);
+    const request = {
+      ...effect,
+      onRead,
+      isSparse,
+      signal: AbortSignal.any([this.#stopping.signal, this.#left.signal]),
+    };
+    return compareDigests(this.#deps.attachment.store(effect.vbd), request, this.#deps.guard);
   }
 
   async #fence(attempt: number): Promise<void> {
@@ -450,6 +464,7 @@ export class SourceDriver {
 
   /** The migration has ended: sends the queued messages, then ends the session. */
   async #leave(): Promise<void> {
+    this.#left.abort();
     this.meter.bottleneck.stop();
     const { session } = this.#link;
     await session?.finish();

@@ -27,6 +27,7 @@ export function presentAbilities(freeBytes: number): readonly Ability[] {
     "known-blocks",
     "known-pages",
     "sparse-sums",
+    "sparse-regions",
     "long-chunks",
     "off-domains",
     "guest-state",

@@ -204,7 +204,7 @@ test("a migration may rely on a copy that went back after a lost link, but not a
   let killed: Snapshot | undefined;
   expect(await hosts.points.settle(ID)).toEqual(point);
   expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.1"));
-  expect([...hosts.copies.since("beta", point)![0]!.runs()]).toEqual([{ start: 9, count: 1 }]);
+  expect([...hosts.copies.lacks.since("beta", point)![0]!.runs()]).toEqual([{ start: 9, count: 1 }]);
   hosts.beta.steps.on = (step) => {
     if (step === "destination-point-before-whole") killed = hosts.snapshot(step);
     return undefined;

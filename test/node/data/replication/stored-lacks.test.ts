@@ -23,7 +23,7 @@ afterEach(async () => {
 });
 
 function newDaemon(): void {
-  hosts.alpha.domains.vbds.followers.clear();
+  hosts.alpha.domains.vbds.closedWrites.forget(ID);
   replication = new Replication({
     ...hosts.alpha.parts,
     changed: () => {},

@@ -126,8 +126,10 @@ export class TwoHosts {
   async openDisks(): Promise<void> {
     const { domains, metadata } = this.alpha;
     const record = (await metadata.domains.get(ID))!;
-    if (domains.vbds.attachment(ID) !== undefined)
+    if (domains.vbds.attachment(ID) !== undefined) {
       await metadata.journal.commit({ vbds: await domains.vbds.identify(record) });
+      domains.vbds.closedWrites.forget(ID);
+    }
     const attachment = await domains.vbds.open(record);
     this.copies = LackingCopies.ofRunning(attachment);
   }
@@ -165,12 +167,12 @@ export class TwoHosts {
   async send({ bytesPerSecond, keep }: { bytesPerSecond?: number; keep?: number } = {}): Promise<number> {
     const { alpha, protection } = this;
     const domain = (await alpha.metadata.domains.get(ID))!;
-    const limiter = new CountingLimiter(systemClock, bytesPerSecond ? [{ bytesPerSecond }] : []);
+    const limiter = new RateLimiter(systemClock, bytesPerSecond ? [{ bytesPerSecond }] : []);
     const schedules = [{ host: "beta", everyMs: 60_000, ...(keep && { keep }) }];
     const point = new OutgoingPoint(alpha.parts, { domain, protection, limiter, schedules });
     this.#number += 1;
     this.protection = { ...protection, ...(await point.send(this.copies, async () => this.#number)) };
-    return limiter.bytes / BLOCK_SIZE_BYTES;
+    return point.sentBytes / BLOCK_SIZE_BYTES;
   }
 
   /** Copies all that beta has on disk now. */
@@ -179,14 +181,5 @@ export class TwoHosts {
     const folder = join(this.folder, `snapshot-${this.#snapshots}`);
     cpSync(join(this.folder, "beta"), folder, { recursive: true });
     return { at, folder, contents: this.beta.store.durable() };
-  }
-}
-
-class CountingLimiter extends RateLimiter {
-  bytes = 0;
-
-  override take(bytes: number): Promise<void> | undefined {
-    this.bytes += bytes;
-    return super.take(bytes);
   }
 }

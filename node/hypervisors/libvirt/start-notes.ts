@@ -1,0 +1,30 @@
+/**
+ * libvirt gives a guest's files another owner when it starts the guest. That changes their ctime, which otherwise shows
+ * every write, also one that has restored the mtime. So libvirt's hook notes each file's ctime just before.
+ *
+ *     /run/libvirt/sojourn-starts/<the VM's UUID>
+ *       <inode> <ctime in seconds, with nine decimals>
+ */
+
+import { readFile } from "node:fs/promises";
+import { join } from "node:path";
+
+const FOLDER = "sojourn-starts";
+
+/** The hook's lines, which need the VM's XML in `xml`. They never fail: without a note, the disks are compared. */
+export const NOTING_LINES = `[ "$2" != prepare ] || (
+  uuid=\${xml#*<uuid>}
+  [ -d /run/libvirt/${FOLDER} ] || mkdir -m 700 /run/libvirt/${FOLDER} || exit
+  printf '%s\\n' "$xml" | sed -n "s/.*<source file='\\([^']*\\)'.*/\\1/p" | while read -r disk; do
+    stat -L -c '%i %.9Z' -- "$disk"
+  done >"/run/libvirt/${FOLDER}/\${uuid%%</uuid>*}"
+) >/dev/null 2>&1`;
+
+/** Returns the ctimes in nanoseconds, by inode, that the VM's files had before its last start. */
+export async function ctimesBeforeStart(socketFolder: string, uuid: string): Promise<Map<string, string>> {
+  // Without a note, a file with another ctime counts as written.
+  const text = await readFile(join(socketFolder, FOLDER, uuid), "utf8").catch(() => "");
+  return new Map(
+    [...text.matchAll(/^(\d+) (\d+)\.(\d{9})$/gm)].map(([, inode, s, ns]) => [inode!, `${s}${ns}`]),
+  );
+}
