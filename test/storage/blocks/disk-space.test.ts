@@ -14,7 +14,7 @@ import {
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
-import { openCopy } from "../../../node/data/attachment/copy-attachment.ts";
+import { openUngated } from "../../../node/data/attachment/copy-attachment.ts";
 import { enlarge } from "../../../node/data/domains/changes/resize-vbd.ts";
 import { reserveAsBefore } from "../../../node/data/restore/fetch-disks.ts";
 import type { PlannedDisk } from "../../../node/data/restore/restore-plan.ts";
@@ -42,7 +42,7 @@ function fileWith(name: string, dataBytes: number): string {
 
 /** Writes zeroes as a migration or a recovery point does: a short run, and a long one. */
 async function zeroAll(path: string): Promise<void> {
-  const store = openCopy({ path, sizeBytes: SIZE });
+  const store = openUngated({ path, sizeBytes: SIZE });
   const zeroes = [
     { start: 0, count: 16 },
     { start: 16, count: SIZE / 4096 - 16 },
@@ -108,7 +108,7 @@ describe.skipIf(!hasLoopDevices())("devices", () => {
 
   it("zeroes for a thin volume replace unflushed writes, at any alignment, and a trim loses none", async () => {
     using device = loopDeviceOn(fileWith("pool/second", 0));
-    const store = openCopy({ path: device.path, sizeBytes: SIZE });
+    const store = openUngated({ path: device.path, sizeBytes: SIZE });
     const model = pattern(SIZE, 2);
     await store.write(0, model);
     await store.trim(6 * MIB, MIB);
