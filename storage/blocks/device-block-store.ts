@@ -5,7 +5,8 @@
  * changes nothing. The discard `ioctl` frees space on more devices, but some of these read as arbitrary data
  * afterwards, and the copies on two hosts would differ.
  *
- * A device punches holes only if it has a command to write zeroes. Thin volumes have none: see device-zeroes.ts.
+ * A device punches holes only if it can discard, and has a command to write zeroes. Thin volumes lack that command:
+ * see device-zeroes.ts.
  */
 
 import { closeSync, fstatSync } from "node:fs";
@@ -32,7 +33,9 @@ export class DeviceBlockStore extends FdBlockStore {
     super({ ...options, allocationUnitBytes: ALLOCATION_UNIT_BYTES });
     this.path = path;
     const sysfs = sysfsOfNumber(deviceNumberOf(fstatSync(options.fd).rdev));
-    this.#punchesHoles = queueSettingOf(sysfs, "write_zeroes_max_bytes") !== "0";
+    this.#punchesHoles = ["write_zeroes_max_bytes", "discard_max_bytes"].every(
+      (limit) => queueSettingOf(sysfs, limit) !== "0",
+    );
     // The mapper's name is GROUP-VOLUME, with each hyphen of the two names doubled.
     this.#isOwnThinVolume = isThinVolume(sysfs) && /[^-]-sojourn--/.test(readSysfs(`${sysfs}/dm/name`) ?? "");
   }

@@ -13,13 +13,19 @@ import {
 } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { afterAll, beforeAll, describe, expect, it } from "vitest";
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from "vitest";
 import { openUngated } from "../../../node/data/attachment/copy-attachment.ts";
 import { enlarge } from "../../../node/data/domains/changes/resize-vbd.ts";
 import { reserveAsBefore } from "../../../node/data/restore/fetch-disks.ts";
 import type { PlannedDisk } from "../../../node/data/restore/restore-plan.ts";
 import { writeBlocks } from "../../../node/data/transfer/copy.ts";
 import { dataBytesOf, mappedBytesIn } from "../../../node/hypervisors/kernel/data-bytes.ts";
+import {
+  attachLoop,
+  detachLoop,
+  forgetLoop,
+  refusesDiscards,
+} from "../../../node/hypervisors/kernel/loop-device.ts";
 import { DeviceZeroes } from "../../../storage/blocks/device-zeroes.ts";
 import { sectorsTaken, sysfsOf } from "../../../storage/files/device-number.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
@@ -106,6 +112,14 @@ describe.skipIf(!hasLoopDevices())("devices", () => {
     expect((sectorsTaken(sysfsOf(device.path))! - before) * 512).toBe(MIB);
   });
 
+  it("zeroes take no space on a device that can write zeroes, but not discard", async () => {
+    const file = fileWith("undiscarding", MIB);
+    const device = await attachLoop(file);
+    onTestFinished(() => detachLoop(device).then(() => forgetLoop(device)));
+    await zeroAll(device);
+    expect(occupiedBytes(file)).toBeLessThan(2 * MIB);
+  });
+
   it("zeroes for a thin volume replace unflushed writes, at any alignment, and a trim loses none", async () => {
     using device = loopDeviceOn(fileWith("pool/second", 0));
     const store = openUngated({ path: device.path, sizeBytes: SIZE });
@@ -136,7 +150,8 @@ describe.skipIf(!hasLoopDevices())("devices", () => {
       zeroes.close();
       closeSync(fd);
       expectSameBytes(readFileSync(device.path), pattern(SIZE, 1).fill(0, MIB));
-      if (name === "discarding") expect(occupiedBytes(file)).toBeLessThan(2 * MIB);
+      // A loop device on which an earlier user has turned discards off stays so.
+      if (!refusesDiscards(device.path)) expect(occupiedBytes(file)).toBeLessThan(2 * MIB);
     },
   );
 
@@ -145,6 +160,7 @@ describe.skipIf(!hasLoopDevices())("devices", () => {
     using device = loopDeviceOn(file);
     expect(await dataBytesOf([device])).toBe(dataBytes);
     await zeroAll(device.path);
-    expect(Math.floor(occupiedBytes(file) / MIB)).toBe(dataBytes === SIZE ? 8 : 0);
+    const isKept = dataBytes === SIZE || refusesDiscards(device.path);
+    expect(Math.floor(occupiedBytes(file) / MIB) * MIB).toBe(isKept ? dataBytes : 0);
   });
 });
