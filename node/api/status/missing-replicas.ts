@@ -1,29 +1,39 @@
-/** Finds VMs without a replica, which would be lost with their host. Replicas on revoked hosts do not count. */
+/**
+ * Finds VMs without a replica, which would be lost with their host. A copy does not count if it gets no more writes, or
+ * if its host was revoked.
+ */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, ReplicaSummary, Want } from "../../contract/api.ts";
 import { lostAmong, NAMED_MAX } from "../failover/lost-hosts.ts";
+import type { ToldHealth } from "../health/cluster-health.ts";
 import { protectAdvice } from "../health/late-replicas.ts";
 import { named } from "../words.ts";
 
 type Facts = {
   members: readonly MemberRow[];
   domains: readonly DomainRow[];
+  told?: Pick<ToldHealth, "replicated">;
   isSingleCopy(domain: string): boolean;
 };
 
-export function missingReplicas({ members, domains, isSingleCopy }: Facts): Want[] {
+export function missingReplicas({ members, domains, told, isSingleCopy }: Facts): Want[] {
   const lost = lostAmong(members);
   const former = formerNames(members);
   const watched = domains.filter(({ host, state }) => state !== "gone" && !lost.has(host));
   const alone = watched.filter(
-    ({ id, replicas, protection = [], restart }) =>
+    ({ id, generation, replicas, protection = told?.replicated.get(id)?.protection ?? [], restart }) =>
       restart?.takesOver === undefined &&
-      replicas.every(({ hostName }) => former.has(hostName)) &&
+      replicas.every((copy) => former.has(copy.hostName) || !getsWrites(copy, generation)) &&
       protection.length === 0 &&
       !isSingleCopy(id),
   );
   return withoutCopy(alone);
+}
+
+/** If the kind is not known: only a recovery point can be of the VM's `present` generation. */
+function getsWrites({ kind, generation }: ReplicaSummary, present: number): boolean {
+  return kind === undefined ? generation >= present : kind === "replica";
 }
 
 /** Returns the names of revoked and departed hosts, unless a member has the same name. */

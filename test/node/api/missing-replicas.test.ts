@@ -28,6 +28,21 @@ test.each(["dead", "revoked"] as const)(
 );
 
 test("a copy on a revoked host is no second copy", () => {
-  expect(wantsOf("alive", domainRow)).toEqual([]);
-  expect(wantsOf("revoked", domainRow)).toMatchObject([{ code: "COPY_MISSING", remedy: PROTECT }]);
+  const row = { ...domainRow, replicas: [{ hostName: "beta", generation: domainRow.generation }] };
+  expect(wantsOf("alive", row)).toEqual([]);
+  expect(wantsOf("revoked", row)).toMatchObject([{ code: "COPY_MISSING", remedy: PROTECT }]);
+});
+
+test.for([
+  { hostName: "beta", generation: domainRow.generation - 1 },
+  { hostName: "beta", generation: domainRow.generation, kind: "left-over" as const },
+])("a copy that gets no more writes is no replica: %o", (copy) => {
+  const row = { ...domainRow, replicas: [copy] };
+  expect(wantsOf("alive", row)).toMatchObject([{ code: "COPY_MISSING", domain: "web" }]);
+  // The VM has just moved, and its new host says that it replicates there.
+  const replicated = new Map([
+    [row.id, { domain: row.id, generation: row.generation, protection: [toBeta] }],
+  ]);
+  const facts = { members: [alpha, beta], domains: [row], isSingleCopy: () => false };
+  expect(missingReplicas({ ...facts, told: { replicated } })).toEqual([]);
 });

@@ -10,11 +10,15 @@ import { ApiError } from "../../../node/errors/control-errors.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../storage/metadata/memory-metadata.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
-import { domainRow, hopReport, hostRows, progress } from "./samples.ts";
+import { hopReport, hostRows, progress, domainRow as unreplicatedRow } from "./samples.ts";
 import { startTestDaemon } from "./test-daemon.ts";
 
 const [alpha, beta] = hostRows as readonly [HostRow, HostRow];
 const members: readonly MemberRow[] = [alpha, { ...beta, state: "alive" }];
+const domainRow: DomainRow = {
+  ...unreplicatedRow,
+  replicas: [{ hostName: "beta", kind: "replica", generation: unreplicatedRow.generation }],
+};
 const shutoff: DomainRow = { ...domainRow, id: "db-1", name: "db", state: "shutoff" };
 
 const fine: StatusFacts = {
