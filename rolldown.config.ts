@@ -16,14 +16,15 @@ const COMMANDS =
 /** The tests build into a folder of their own. */
 const DIST = process.env.SOJOURN_DIST ?? "dist";
 
+/** Names stay: they are in stack traces, which operators send. */
+const MINIFY = { compress: true, mangle: false, codegen: true };
+
 export const program = defineConfig({
   plugins: [builtinModules],
   input: {
     // They lie beside one another, and find each other by these names.
     bin: "node/bin.ts",
     main: "node/data/main.ts",
-    "lane-thread": "node/data/transfer/lanes/lane-thread.ts",
-    "hash-thread": "storage/blocks/hash-thread.ts",
     fuse: "node/fencing/fuse.ts",
     switch: "node/switch/switch.ts",
     "guest-process": "node/test-guest/guest-process.ts",
@@ -47,10 +48,18 @@ export const program = defineConfig({
         { name: "commands", test: COMMANDS, priority: 1 },
       ],
     },
-    // Names stay: they are in stack traces, which operators send.
-    minify: { compress: true, mangle: false, codegen: true },
+    minify: MINIFY,
   },
 });
 
-// The page comes second: the program's build cleans the folder of both.
-export default [program, pageBuild(`${DIST}/page`)];
+/** A worker thread shares no file with the program, so that `threadProgram` can keep all of its code in memory. */
+const threads = ["node/data/transfer/lanes/lane-thread.ts", "storage/blocks/hash-thread.ts"].map((input) =>
+  defineConfig({
+    ...program,
+    input,
+    output: { dir: DIST, format: "esm", entryFileNames: "node/[name].js", sourcemap: true, minify: MINIFY },
+  }),
+);
+
+// The program comes first: its build cleans the folder of all.
+export default [program, ...threads, pageBuild(`${DIST}/page`)];

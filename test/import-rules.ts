@@ -321,3 +321,28 @@ export function waysAroundGate(
   ];
   return ways.map((way) => `${path} uses ${way} without the gate`);
 }
+
+/** Files that may call `import()`. Each does so when its process begins, or in a command that is over in a moment. */
+const MAY_IMPORT_LATER: readonly RegExp[] = [
+  // They load the command, or the daemon.
+  /^node\/(?:bin|cli\/(?:main|commands|up)|api\/http\/http-interface)\.ts$/,
+  // Long commands, before they begin their work.
+  /^node\/cli\/(?:backup|restore|check-folder|nbd-serve)\.ts$/,
+  // Short commands.
+  /^node\/cli\/(?:create|doctor|down|history|init|join|operator-key|repair|setup)(?:\.ts$|\/)/,
+  // It is not installed.
+  /^node\/test-guest\/guest\/build\.ts$/,
+];
+
+/** A process that may outlive an update loads its code first, because the update renames the files of the build. */
+export function lateLoads({ path, text }: SourceFile): string[] {
+  if (!/^(?:node|storage)\/(?!page\/)/.test(path)) return [];
+  const code = codeOf(text);
+  const imports = /(?<!typeof |[\w.#])import\(\s*(?:""|``|\w+\))/.test(code);
+  const isAllowed = MAY_IMPORT_LATER.some((pattern) => pattern.test(path));
+  const startsThread = /\bnew Worker\(/.test(code) && path !== "storage/blocks/thread-program.ts";
+  return [
+    ...(imports && !isAllowed ? [`${path} calls import(); import the file at the top`] : []),
+    ...(startsThread ? [`${path} starts a thread from its file; use threadProgram`] : []),
+  ];
+}

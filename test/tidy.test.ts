@@ -23,6 +23,7 @@ import {
   importsOfDaemon,
   importsOfOtherRooms,
   importsOfStrangers,
+  lateLoads,
   namedAdapters,
   UNGATED,
   waysAroundGate,
@@ -174,6 +175,12 @@ describe("imports between files", () => {
     ).toHaveLength(1);
     expect(breaches(importsOfDaemon)).toEqual([]);
     for (const path of CLI_MAY_IMPORT) expect(existsSync(join(ROOT, path)), path).toBe(true);
+  });
+
+  it("a process that may outlive an update loads its code first", () => {
+    for (const text of ['await import("./a.ts");\n', "new Worker(file);\n"])
+      expect(lateLoads({ path: "node/cli/maintain.ts", text })).toHaveLength(1);
+    expect(breaches(lateLoads)).toEqual([]);
   });
 
   it("classes of adapters are used only by the files that start the daemon", () => {

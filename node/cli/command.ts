@@ -7,6 +7,7 @@ import { type Command, Help, type Option } from "commander";
 import { findSocketPath } from "../config/socket-path.ts";
 import type { Api, FarMethod } from "../contract/api.ts";
 import { type CallOptions, ControlClient } from "../contract/client.ts";
+import { withOwner } from "./other-user.ts";
 import { printJson } from "./output.ts";
 
 /** The options of every command that connects to a daemon. */
@@ -53,7 +54,6 @@ export async function withClient<T>(
   const client = await ControlClient.connect({ socketPath }).catch(async (error: unknown) => {
     const { SOJOURN_ADDR, SOJOURN_DATA } = process.env;
     const isNamed = Boolean(options.address || SOJOURN_ADDR || SOJOURN_DATA);
-    const { withOwner } = await import("./other-user.ts");
     throw await withOwner(error, { socketPath, isNamed, words: process.argv.slice(2) });
   });
   // Load the schemas only after a refusal: they would slow the start of every command.

@@ -16,6 +16,7 @@ import { chosenHost } from "./chosen-host.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { formatCount, formatDuration, formatExpected, formatOrdinal, formatPercent } from "./format.ts";
 import { EXIT_INTERRUPTED } from "./interrupted.ts";
+import { checkBeforeMigration } from "./migrate-check.ts";
 import { formatFields, printable, UsageError } from "./output.ts";
 import { differenceLines } from "./plan.ts";
 import { type ProgressPrinter, progressPrinter } from "./progress.ts";
@@ -189,8 +190,7 @@ async function migrateAmongOthers(client: ControlClient, { name }: Selected, wis
 }
 
 async function checkIfAsked(client: ControlClient, { domain, to, options }: Wish): Promise<void> {
-  if (options.check)
-    await (await import("./migrate-check.ts")).checkBeforeMigration(client, { domain, to }, options);
+  if (options.check) await checkBeforeMigration(client, { domain, to }, options);
 }
 
 async function warningsOf(

@@ -4,15 +4,34 @@ import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 
 type Koffi = typeof import("koffi");
+type Library = ReturnType<Koffi["load"]>;
+type Call = ReturnType<Library["func"]>;
 
-const koffi = createRequire(import.meta.url)("koffi") as Koffi;
-const libc = koffi.load("libc.so.6");
+let libc: Library | undefined;
 
-export const flock = libc.func("int flock(int fd, int operation)");
-export const ioctl = libc.func("int ioctl(int fd, unsigned long request, void *argument)");
-export const mlock = libc.func("int mlock(uintptr_t address, size_t bytes)");
-export const setScheduler = libc.func("int sched_setscheduler(int pid, int policy, void *priority)");
-export const syscall = libc.func("long syscall(long number, long a, long b, long c, long d)");
+function load(library: string): Library {
+  return (createRequire(import.meta.url)("koffi") as Koffi).load(library);
+}
+
+/** The data process imports this file too, and must start on a system without glibc. Such a system makes this throw. */
+export function loadLibc(): Library {
+  libc ??= load("libc.so.6");
+  return libc;
+}
+
+function ofLibc(signature: string): (...args: Parameters<Call>) => ReturnType<Call> {
+  let call: Call | undefined;
+  return (...args) => {
+    call ??= loadLibc().func(signature);
+    return call(...args);
+  };
+}
+
+export const flock = ofLibc("int flock(int fd, int operation)");
+export const ioctl = ofLibc("int ioctl(int fd, unsigned long request, void *argument)");
+export const mlock = ofLibc("int mlock(uintptr_t address, size_t bytes)");
+export const setScheduler = ofLibc("int sched_setscheduler(int pid, int policy, void *priority)");
+export const syscall = ofLibc("long syscall(long number, long a, long b, long c, long d)");
 
 export type Xen = {
   /**
@@ -31,7 +50,7 @@ let opened: Xen | undefined;
 export function xen(): Xen {
   if (opened !== undefined) return opened;
   const part = (name: string): string => readFileSync(`/sys/hypervisor/version/${name}`, "utf8").trim();
-  const library = koffi.load(`libxenctrl.so.${part("major")}.${part("minor")}`);
+  const library = load(`libxenctrl.so.${part("major")}.${part("minor")}`);
   const handle: unknown = library.func("void *xc_interface_open(void *, void *, unsigned int)")(
     null,
     null,

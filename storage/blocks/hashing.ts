@@ -4,21 +4,20 @@
  */
 
 import { createHash } from "node:crypto";
-import { Worker } from "node:worker_threads";
 import { unitDigestsOf } from "./digests.ts";
 import type { HashAnswer, HashRequest } from "./hash-thread.ts";
+import { threadProgram } from "./thread-program.ts";
 
 /** Starting a thread takes about as long as hashing this much. */
 export const THREAD_BYTES_MIN = 64 << 20;
 /** A running hash accepts this many pieces before it makes its caller wait. */
 const PIECES_AHEAD = 4;
 const IDLE_MS = 5_000;
-/** In the build, the thread's file lies beside this one, too. */
-const THREAD = new URL(`./hash-thread.${import.meta.url.endsWith(".ts") ? "ts" : "js"}`, import.meta.url);
+const startThread = threadProgram("hash-thread", import.meta.url);
 
 /** Keeps the process alive only while it has work. */
 class HashThread {
-  readonly #worker = new Worker(THREAD, { name: "hash", execArgv: [] });
+  readonly #worker = startThread({ name: "hash" });
   readonly #waiting: PromiseWithResolvers<Uint8Array>[] = [];
   readonly #spares: ArrayBuffer[] = [];
   #failure: unknown;

@@ -11,6 +11,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { guestAt } from "../../fencing/guests.ts";
 import type { Deadline } from "../../fencing/orders.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import type { Lease, LeaseStatus } from "../../ipc/lease-side.ts";
@@ -244,7 +245,6 @@ export class LeasedGuest {
   }
 
   async #end(): Promise<void> {
-    const { guestAt } = await import("../../fencing/guests.ts");
     const guest = guestAt(this.#deadline.guest);
     await guest.find();
     if (!this.mayRun && this.#quiet === undefined && guest.end(false)) this.#endedAtMs = uptimeMs();

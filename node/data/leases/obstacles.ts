@@ -6,6 +6,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { NodeConfig } from "../../config/config.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import { loadLibc, xen } from "../../fencing/calls.ts";
 import type { GuestPlace } from "../../fencing/orders.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
 import { parseLibvirtConfig } from "../../hypervisors/libvirt/config.ts";
@@ -57,8 +58,8 @@ export async function obstacleOf(
   if (watchdog !== undefined && watchdog !== "xen" && !existsSync(watchdog))
     return `restart.watchdog is set, and there is no ${watchdog}; \`modprobe softdog\` makes one on a machine without a watchdog`;
   try {
-    const calls = await import("../../fencing/calls.ts");
-    if (fencing === "xen") calls.xen();
+    loadLibc();
+    if (fencing === "xen") xen();
     return undefined;
   } catch (error) {
     const needs = fencing === "xen" ? "glibc and Xen's library libxenctrl" : "a system with glibc";

@@ -3,8 +3,9 @@
 import { closeSync } from "node:fs";
 import type { Socket } from "node:net";
 import type { EventLoopUtilization } from "node:perf_hooks";
-import { Worker } from "node:worker_threads";
+import type { Worker } from "node:worker_threads";
 import { messageOf } from "../../../../protocol/errors.ts";
+import { threadProgram } from "../../../../storage/blocks/thread-program.ts";
 import { renewed } from "../../../network/meeting/sockets.ts";
 import type { Pace } from "../../../network/network.ts";
 import { PaceMeter } from "../../../network/pace.ts";
@@ -13,8 +14,7 @@ import { sendSteadily } from "../../../network/steady-sending.ts";
 import { descriptorCalls, descriptorOf } from "../../../system/descriptors.ts";
 import type { FromThread, ThreadStart, ToThread } from "./wire.ts";
 
-/** In the build, the thread's file lies beside this one, too. */
-const THREAD = new URL(`./lane-thread.${import.meta.url.endsWith(".ts") ? "ts" : "js"}`, import.meta.url);
+const startThread = threadProgram("lane-thread", import.meta.url);
 
 export class Lane {
   /** Resolves after the handshake. Rejects if the lane ends before. */
@@ -37,7 +37,7 @@ export class Lane {
       fd = descriptorCalls()!.duplicate(descriptorOf(this.#socket));
       // Copy the key: passing a view to the worker would clone its whole underlying buffer.
       const workerData: ThreadStart = { ...start, key: Uint8Array.from(start.key), fd };
-      this.#thread = new Worker(THREAD, { workerData, name: "lane", execArgv: [] });
+      this.#thread = startThread({ workerData, name: "lane" });
     } catch (error) {
       if (fd !== undefined) closeSync(fd);
       this.#socket.destroy();
