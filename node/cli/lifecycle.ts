@@ -68,12 +68,17 @@ async function perform(client: ControlClient, { verb, past }: Verb, domain: stri
   return { result, text: `${past} ${printable(result.name)}${risk(result)}\n` };
 }
 
+const OFF_ALREADY: Readonly<Record<string, string>> = {
+  shutoff: "is off already",
+  crashed: "is off already: it has crashed",
+};
+
 /** A VM that is off counts as stopped, so the command can be repeated after a failure. */
 function performAmongOthers(client: ControlClient, verb: Verb, { id, name }: Selected): Promise<Done> {
   return perform(client, verb, id).catch((error: Partial<ApiErrorBody>) => {
-    const isOff = error.code === "DOMAIN_STATE" && error.detail?.state === "shutoff";
-    if (verb.verb !== "stop" || !isOff) throw error;
-    return { text: `${printable(name)} is off already\n` };
+    const off = error.code === "DOMAIN_STATE" ? OFF_ALREADY[String(error.detail?.state)] : undefined;
+    if (verb.verb !== "stop" || off === undefined) throw error;
+    return { text: `${printable(name)} ${off}\n` };
   });
 }
 
@@ -102,6 +107,8 @@ export function addLifecycle(program: Command): void {
           past: verb.past,
           atOnce: AT_ONCE,
           run: (client, vm) => performAmongOthers(client, verb, vm),
+          isDone: ({ state }) =>
+            verb === stop ? OFF_ALREADY[state] : state === "running" ? "runs already" : undefined,
         });
       });
     // `xl` and `virsh` call this command `shutdown`.

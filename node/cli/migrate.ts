@@ -153,7 +153,7 @@ async function migrateSeveral(
   const last = names.at(-1);
   if (options.to !== undefined && members.some(({ host, hostName }) => last === host || last === hostName))
     throw new UsageError(`two destinations were given, ${last} and ${to}: name one host`);
-  namedHost(
+  const destination = namedHost(
     members.filter(({ state }) => state !== "revoked"),
     to,
   );
@@ -161,6 +161,12 @@ async function migrateSeveral(
     past: options.detach ? "on the way or arrived" : "arrived",
     atOnce: options.check ? 1 : REQUESTED_MAX,
     run: (client, vm) => migrateAmongOthers(client, vm, { domain: vm.id, to, options }),
+    isDone: ({ host, state, migration }) =>
+      host === destination.host &&
+      migration === undefined &&
+      !["undecided", "incoming", "unknown"].includes(state)
+        ? `is on ${to} already`
+        : undefined,
   });
 }
 

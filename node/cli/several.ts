@@ -4,7 +4,7 @@
  */
 
 import { Lanes } from "../../storage/turns.ts";
-import type { ApiErrorBody } from "../contract/api.ts";
+import type { ApiErrorBody, DomainRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, printResult, withClient } from "./command.ts";
 import { formatCount } from "./format.ts";
@@ -20,7 +20,12 @@ type Work = {
   past: string;
   atOnce: number;
   run(client: ControlClient, vm: Selected): Promise<Done>;
+  /** Returns the end of a sentence about the VM if it is as the command wants it, such as "is off already". */
+  isDone?(row: DomainRow): string | undefined;
 };
+
+/** Refusals that say nothing against the VM being as the command wants it. */
+const UNTRIED = new Set(["COMMANDS_NOT_TAKEN", "DOMAIN_ELSEWHERE", "HOST_SERVICED"]);
 
 type Outcome = { domain: string; name: string; ok: boolean; result?: unknown; error?: ApiErrorBody };
 
@@ -58,13 +63,29 @@ async function outcomeOf(vm: Selected, options: ApiOptions, work: Work): Promise
   const { id: domain, name } = vm;
   try {
     // Each VM gets a connection of its own: the daemon limits the open calls of one, and detached calls stay open.
-    const { result, text, ok = true } = await withClient(options, (client) => work.run(client, vm));
+    const {
+      result,
+      text,
+      ok = true,
+    } = await withClient(options, (client) => runUnlessDone(client, vm, work));
     if (!options.json) process.stdout.write(text);
     return { domain, name, ok, result };
   } catch (cause) {
     const error = describeFailure(cause, "see `sojourn --help`");
     if (!options.json) printFailure({ ...error, message: `${name}: ${error.message}` }, { json: false });
     return { domain, name, ok: false, error };
+  }
+}
+
+/** A VM that is as the command wants it counts as a success, so that the command can be repeated. */
+async function runUnlessDone(client: ControlClient, vm: Selected, work: Work): Promise<Done> {
+  try {
+    return await work.run(client, vm);
+  } catch (error) {
+    if (work.isDone === undefined || !UNTRIED.has((error as Partial<ApiErrorBody>).code ?? "")) throw error;
+    const state = await client.call("show", { domain: vm.id }).then(work.isDone, () => undefined);
+    if (state === undefined) throw error;
+    return { text: `${printable(`${vm.name} ${state}`)}\n` };
   }
 }
 

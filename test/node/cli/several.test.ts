@@ -102,6 +102,19 @@ test("`migrate` counts a VM that is there already as arrived, and exits with the
   expect([code, stdout.split("\n").at(-2)]).toEqual([4, "2 of 3 VMs arrived; failed: db"]);
 });
 
+test("a repeated command succeeds for a VM that is as wanted, also on a host that takes no commands", async () => {
+  const refuse = (): never => {
+    throw new NodeError("COMMANDS_NOT_TAKEN", { host: "beta", from: "alpha", command: "migrate" });
+  };
+  await using daemon = await daemonWith({ migrate: refuse, stop: refuse, start: refuse });
+  for (const [line, failed] of [
+    ["migrate web mail beta", "web"],
+    ["stop web db mail", "web"],
+    ["start web mail", "mail"],
+  ] as const)
+    expect((await type(daemon, line)).stdout, line).toMatch(new RegExp(`; failed: ${failed}\\n$`));
+});
+
 test("`migrate --detach` queues more migrations than one connection may have open", async () => {
   const many = Array.from({ length: 70 }, (_, number) => vm(`vm${number}`));
   await using daemon = await daemonWith({
