@@ -18,14 +18,29 @@ export type Maintenance = { sinceMs: number; by: string; run?: string };
 
 export type HostLabels = { labels: Labels; maintenance?: Maintenance };
 
+/** The host that a VM has left for maintenance, and that may fetch it back. Version 0.5.0 keeps only the first two fields. */
+export type Home = {
+  host: string;
+  untilMs: number;
+  /** The keys of the required labels that the home lacked already. They do not keep the VM from returning. */
+  lacked?: readonly string[];
+  /** The guest ran when it left. */
+  wasRunning?: true;
+  /** A drain of its present host has shut it down since. */
+  wasDrained?: true;
+  /** An operator moves the VM elsewhere, after the home's maintenance. The right ends when the VM arrives. */
+  endsAtArrival?: true;
+};
+
 export type DomainLabels = {
   labels: Labels;
   /** The labels that the VM's host must have. */
   requires: Labels;
   /** VMs of one group run on different hosts if they can. */
   group?: string;
-  /** The host that the VM has left for maintenance, and that may fetch it back. */
-  home?: { host: string; untilMs: number };
+  home?: Home;
+  /** The home that the VM had when a rolling maintenance moved it. It is the home again when the VM is back. */
+  earlierHome?: Home;
 };
 
 /** Dates a change of a VM's labels: the VM's generation, and the time by the clock of its host. */
@@ -59,6 +74,30 @@ export function hasLabels(labels: Labels, wanted: Labels): boolean {
 export function labelObstacle(labels: Labels, requires: Labels): string | undefined {
   if (hasLabels(labels, requires)) return undefined;
   return `it lacks the label ${lackedLabels(labels, requires).join(" and ")}, which the VM requires`;
+}
+
+export function homesOf({ home, earlierHome }: DomainLabels): Home[] {
+  return [home, earlierHome].filter((each) => each !== undefined);
+}
+
+export function withHomes(
+  { home: _, earlierHome: __, ...labels }: DomainLabels,
+  homes: readonly Home[],
+): DomainLabels {
+  const [home, earlierHome] = homes;
+  return { ...labels, ...(home && { home }), ...(earlierHome && { earlierHome }) };
+}
+
+export function homeAt(labels: DomainLabels, host: string): Home | undefined {
+  return homesOf(labels).find((home) => home.host === host);
+}
+
+/** Returns the labels that a migration's destination must have. The way home is exempt from a rule that was broken there. */
+export function requiredAt(labels: DomainLabels, host: string): Labels {
+  const home = homeAt(labels, host);
+  if (home === undefined) return labels.requires;
+  const { lacked = Object.keys(labels.requires) } = home;
+  return Object.fromEntries(Object.entries(labels.requires).filter(([key]) => !lacked.includes(key)));
 }
 
 export function compareRevisions(a: Revision, b: Revision): number {

@@ -334,11 +334,14 @@ const MAY_IMPORT_LATER: readonly RegExp[] = [
   /^node\/test-guest\/guest\/build\.ts$/,
 ];
 
-/** A process that may outlive an update loads its code first, because the update renames the files of the build. */
+/**
+ * A process that may outlive an update loads its code first, because the update renames the files of the build
+ * (architecture.md rule 12). Code that it can do without may come later, with `import().catch()`.
+ */
 export function lateLoads({ path, text }: SourceFile): string[] {
   if (!/^(?:node|storage)\/(?!page\/)/.test(path)) return [];
   const code = codeOf(text);
-  const imports = /(?<!typeof |[\w.#])import\(\s*(?:""|``|\w+\))/.test(code);
+  const imports = /(?<!typeof |[\w.#])import\(\s*(?:""|``|\w+)\s*\)(?!\.catch)/.test(code);
   const isAllowed = MAY_IMPORT_LATER.some((pattern) => pattern.test(path));
   const startsThread = /\bnew Worker\(/.test(code) && path !== "storage/blocks/thread-program.ts";
   return [

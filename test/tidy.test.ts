@@ -338,14 +338,14 @@ describe("docs/internals/architecture.md", () => {
   it("comments cite only rules that exist in architecture.md", () => {
     const text = readFileSync(join(ROOT, "docs/internals/architecture.md"), "utf8");
     const rules = new Set([...text.matchAll(/^(\d+)\. \*\*/gm)].map((match) => match[1]));
-    expect(rules.size).toBe(11);
+    expect(rules.size).toBe(12);
     const cited = (file: SourceFile): string[] => [
       ...[...file.text.matchAll(/architecture\.md rule (\d+)/g)]
         .filter((match) => !rules.has(match[1]))
         .map((match) => `${file.path} cites rule ${match[1]}`),
       ...(/\bDESIGN\b/.test(file.text) ? [`${file.path} cites a page that is not here`] : []),
     ];
-    expect(cited({ path: "a.ts", text: "architecture.md rule 5, architecture.md rule 12" })).toHaveLength(1);
+    expect(cited({ path: "a.ts", text: "architecture.md rule 5, architecture.md rule 99" })).toHaveLength(1);
     expect(cited({ path: "a.ts", text: "see DESIGN §4" })).toHaveLength(1);
     expect(breaches(cited)).toEqual([]);
   });

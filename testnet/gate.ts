@@ -393,7 +393,8 @@ const XEN_HOSTS: GateStep[] = lab(
 
 const WITH_APPARMOR: readonly Row[] = [
   ["boot", 15, "boot cluster create-small", "the package on two new hosts with KVM and AppArmor; a cluster"],
-  ["maintain", 15, "maintain thin purge", "`maintain` with real reboots; a thin pool; a purge"],
+  ["maintain", 15, "maintain", "`maintain` with real reboots"],
+  ["night", 30, "night thin purge", "the guide's hook updates Sojourn on both hosts; a thin pool; a purge"],
   ["create", 12, "create-web create-db create-plain", "guests with UEFI and a TPM, and one without libvirt"],
   ["move", 20, "move-web move-db move-plain", "each moves there and back, reboots, and moves again"],
   ["busy", 15, "network busy", "a move with an open connection; a busy guest"],

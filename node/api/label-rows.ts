@@ -1,5 +1,6 @@
 /** Returns labels, rules and maintenance as fields of the control API's rows. Empty ones are left out. */
 
+import type { Home } from "../../protocol/labels.ts";
 import type { DomainLabelFields, HostLabelFields } from "../contract/api.ts";
 import type { ApiDeps } from "./deps.ts";
 import { hostNameOf } from "./names.ts";
@@ -18,12 +19,17 @@ export function domainLabelFields(deps: ApiDeps, domain: string, owner: string):
     ...(Object.keys(labels).length > 0 && { labels }),
     ...(Object.keys(requires).length > 0 && { requires }),
     ...(group !== undefined && { group }),
-    ...(home && {
-      home: {
-        host: home.host,
-        hostName: hostNameOf(deps, home.host),
-        until: new Date(home.untilMs).toISOString(),
-      },
-    }),
+    ...(home && { home: homeField(deps, home) }),
+  };
+}
+
+export function homeField(deps: ApiDeps, home: Home): NonNullable<DomainLabelFields["home"]> {
+  const { host, untilMs, wasRunning, wasDrained } = home;
+  return {
+    host,
+    hostName: hostNameOf(deps, host),
+    until: new Date(untilMs).toISOString(),
+    ...(wasRunning && { wasRunning }),
+    ...(wasDrained && { wasDrained }),
   };
 }

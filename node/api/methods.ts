@@ -25,7 +25,7 @@ import { failoverHandlers } from "./failover/failover-methods.ts";
 import { ClusterHealth } from "./health/cluster-health.ts";
 import { knownCheckHandlers, OwnChecks } from "./health/known-checks.ts";
 import { labelHandlers } from "./labels/label-methods.ts";
-import { withRules } from "./labels/ruled-migrations.ts";
+import { withDrainNotices, withRules } from "./labels/ruled-migrations.ts";
 import { maintainHandlers, sparingServicedHosts } from "./maintain/maintain-methods.ts";
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { withCards } from "./networks/domain-cards.ts";
@@ -39,7 +39,7 @@ import { withTypedNames } from "./typed-names.ts";
 
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const own = sparingServicedHosts(deps, {
-    ...withCards(deps, domainHandlers(deps)),
+    ...withDrainNotices(deps, withCards(deps, domainHandlers(deps))),
     ...withRules(deps, migrationHandlers(deps)),
   });
   const travelling = travellingHandlers(deps, own);

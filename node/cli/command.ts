@@ -56,9 +56,10 @@ export async function withClient<T>(
     const isNamed = Boolean(options.address || SOJOURN_ADDR || SOJOURN_DATA);
     throw await withOwner(error, { socketPath, isNamed, words: process.argv.slice(2) });
   });
-  // Load the schemas only after a refusal: they would slow the start of every command.
+  // Load the schemas only after a refusal: they would slow the start of every command. If an update has removed
+  // their file by then, the daemon's own words must do.
   client.explainRefusal = async (method, params) =>
-    (await import("./refused-input.ts")).usageErrorOf(method, params);
+    (await import("./refused-input.ts").catch(() => undefined))?.usageErrorOf(method, params);
   try {
     return await work(client);
   } finally {

@@ -147,13 +147,20 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
   const unmarked = failure
     ? [`${from.hostName} is not in maintenance, and may get VMs again: ${failure.message}`]
     : [];
+  const inTurn = !isHostStopping && from.self && (await isInTurn(client));
+  const undone = inTurn
+    ? [`a rolling maintenance is at ${from.hostName}: it ends this drain, and fetches the VMs`]
+    : [];
   await tellingWhatGoesOn(
     () =>
       "the daemon goes on with the VMs that it was asked to move or to shut down, and the others stay as they are: " +
       "`sojourn list` shows them all, and the same `sojourn drain` continues with the rest",
     () => work.run(),
   );
-  printRows(options, work.vms, { none: from.none, notes: [...unmarked, ...(await networkNotes(plan))] });
+  printRows(options, work.vms, {
+    none: from.none,
+    notes: [...unmarked, ...undone, ...(await networkNotes(plan))],
+  });
 }
 
 /** Whether `sojourn maintain` reboots this host. It will be back soon, so the VMs that are off need not move. */

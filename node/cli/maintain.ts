@@ -20,7 +20,7 @@ type MaintainOptions = ApiOptions &
   Partial<Record<Flag, boolean>> & { without?: string[]; timeout?: number };
 
 const POLL_MS = 500;
-/** How long the command waits for this host's daemon, which the run may restart. */
+/** How long the command waits for this host's daemon, which the run may restart, unless --timeout is longer. */
 const DAEMON_AWAY_MS = 30 * 60_000;
 const DAEMON_IS_AWAY = new Set(["CONTROL_NO_DAEMON", "CONTROL_STOPPING", "CONTROL_CONNECTION_LOST"]);
 const GOES_ON =
@@ -84,6 +84,11 @@ function requestOf(hosts: string[], options: MaintainOptions): Api["maintain-pla
 
 async function start(hosts: string[], options: MaintainOptions): Promise<void> {
   const request = requestOf(hosts, options);
+  if (options.resume && !options.dryRun && hosts.length === 0) {
+    const runs = await withClient(options, (client) => client.call("maintenance-runs", {}));
+    // A late host, or another operator's resume, has finished the run meanwhile.
+    if (runs[0]?.state === "done") return followAll(runs, options);
+  }
   const plan = await withClient(options, (client) => client.call("maintain-plan", request));
   if (options.dryRun || !plan.canStart || !options.json) printResult(options, plan, formatPlan);
   if (!plan.canStart) process.exitCode = 1;
@@ -151,8 +156,8 @@ function follow(first: MaintenanceRun, options: MaintainOptions): Promise<Mainte
   );
 }
 
-async function lookAgain(last: MaintenanceRun, options: ApiOptions): Promise<MaintenanceRun> {
-  const deadline = performance.now() + DAEMON_AWAY_MS;
+async function lookAgain(last: MaintenanceRun, options: MaintainOptions): Promise<MaintenanceRun> {
+  const deadline = performance.now() + Math.max(DAEMON_AWAY_MS, options.timeout ?? 0);
   for (;;) {
     await pause(POLL_MS);
     try {

@@ -68,9 +68,11 @@ async function undrain(
   if (isFetching)
     await tellingWhatGoesOn(
       () => "the migrations that have begun go on; the same `sojourn undrain --back` fetches the other VMs",
-      async () => void rows.push(...(await fetchBack({ call, home }))),
+      async () =>
+        void rows.push(...(await fetchBack({ call, home }, { startsCrashed: options.crashed === true }))),
     );
   const away = home.listed.filter((row) => row.home?.host === home.host && row.state !== "gone").length;
+  if (options.back && !isFetching && away > 0) process.exitCode = 1;
   const hint = `\`sojourn undrain --back\` on ${home.hostName} fetches the ${formatCount(away, "VM")} that left it`;
   printRows(options, rows, {
     none: `no VM is to be started${isFetching ? " or fetched" : ""}\n`,

@@ -44,7 +44,7 @@ export type DrainPlan = {
   busy?: BusyOptions;
   /** A VM that cannot move to `to` or to the nearest host is shut down. Otherwise it runs on. */
   stopsUnmovable: boolean;
-  /** Suspended VMs are moved or shut down, too. Otherwise they are reported as failed. */
+  /** Suspended VMs are shut down, too. Otherwise they only move, if the caller has asked for migrations. */
   includesSuspended: boolean;
   /** The host is shutting down, so any VM left running would lose power. */
   isHostStopping: boolean;
@@ -80,7 +80,7 @@ const ROUNDS_MAX = 3;
 /** Error codes that mean the VM has already moved to another host. */
 const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", "MIGRATION_TO_SELF"]);
 /** Error codes that mean the destination cannot accept any VM. */
-const HOST_IS_OUT = new Set(["HOST_DEAD", "HOST_TWICE", "PEER_UNREACHABLE"]);
+const HOST_IS_OUT = new Set(["HOST_DEAD", "HOST_SERVICED", "HOST_TWICE", "PEER_UNREACHABLE"]);
 /** Error codes that mean the host name is unknown or ambiguous. */
 const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
 /**
@@ -179,7 +179,7 @@ export class HostDrain {
   /** Returns why the drain can neither move the VM nor shut it down; undefined if it can try. */
   #obstacleOf(row: DomainRow): string | undefined {
     const { from, includesSuspended, isHostStopping } = this.#plan;
-    if (row.state === "suspended" && !includesSuspended) return "it is suspended";
+    if (row.state === "suspended" && !includesSuspended && !this.#isMoveAskedFor) return "it is suspended";
     if (row.state === "undecided") return "it is not yet decided which host has it";
     if (row.state === "incoming") return "it is still arriving";
     // A host that shuts down tries to stop its VMs, even if it could not find out their states.

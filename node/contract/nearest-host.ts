@@ -14,6 +14,7 @@ const OF_ONE_HOST: ReadonlySet<string> = new Set([
   "DESTINATION_FULL",
   "DESTINATION_MEMORY",
   "HOST_DEAD",
+  "HOST_SERVICED",
   "HOST_TWICE",
   "MIGRATION_FAILED",
   "HOST_UNFIT",

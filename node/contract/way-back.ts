@@ -1,13 +1,15 @@
 /**
- * Fetches the VMs that have left a host for maintenance, from wherever they are. It only calls RPC methods, and keeps no
- * state, so it can be repeated after any interruption.
+ * Puts back the VMs that have left a host for maintenance: fetches them from wherever they are, and starts those that
+ * should run. It only calls RPC methods, and keeps no state, so it can be repeated after any interruption.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
+import { toType } from "../../protocol/command-text.ts";
 import { Lanes } from "../../storage/turns.ts";
 import type { ApiError } from "../errors/control-errors.ts";
+import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
-import type { DomainRow, MigrationSummary } from "./api.ts";
+import type { DomainRow, HopReport, MigrationSummary } from "./api.ts";
 import type { Call, DrainedHost } from "./drain.ts";
 import type { BusyOptions } from "./fields.ts";
 import { replicationNotes } from "./replication-notes.ts";
@@ -19,7 +21,12 @@ export type WayBack = {
   /** How long to go on after errors that may pass, counted from the last sign of progress. */
   patienceMs?: number;
   onProgress?(progress: MigrationSummary): void;
+  /** `remark` follows the VM's name, and says why it was started. */
+  onStart?(vm: Absence, remark: string): Promise<void>;
 };
+
+/** A VM to put back. It is started if it `wasRunning` and has crashed, or if it `wasDrained` and is off. */
+export type Absence = { id: string; name: string; isAway: boolean; wasRunning: boolean; wasDrained: boolean };
 
 export type ReturnedVm = { domain: string; name: string; outcome: "returned" | "failed"; reason?: string };
 
@@ -27,62 +34,112 @@ const MOVES_AT_ONCE = 4;
 const PATIENCE_MS = 30_000;
 const RETRY_MS = 500;
 const RETRY_MS_MAX = 15_000;
-/** Errors that may pass: the hosts have not met since a boot, or the VM is on its way. */
+/** Errors that may pass: the hosts have not met since a boot, or a daemon has restarted. */
 const PASSING = new Set([
-  ...["HOST_DEAD", "PEER_UNREACHABLE", "COMMAND_UNANSWERED", "CONTROL_TOO_MANY_REQUESTS"],
-  ...["MIGRATION_BUSY", "MIGRATION_WAITS", "MIGRATION_INTERRUPTED"],
+  "HOST_DEAD",
+  "PEER_UNREACHABLE",
+  "COMMAND_UNANSWERED",
+  "CONTROL_TOO_MANY_REQUESTS",
+  "MIGRATION_INTERRUPTED",
 ]);
+const IS_MOVING = new Set(["MIGRATION_BUSY", "MIGRATION_WAITS"]);
+/** How long to wait for a VM's migration that another command has begun. Its progress cannot be seen from here. */
+const OTHER_MIGRATION_MS_MAX = 30 * 60_000;
 
-/** Rejects only if the daemon does not list the VMs. */
-export async function fetchBack(way: WayBack): Promise<ReturnedVm[]> {
-  const { call, home } = way;
-  const lanes = new Lanes(MOVES_AT_ONCE);
-  const away = await call("away-from-home", { host: home.host });
-  const patience = new Patience(way.patienceMs ?? PATIENCE_MS);
-  const results = away
-    .toSorted((a, b) => (a.name < b.name ? -1 : 1))
-    .map(async (row): Promise<ReturnedVm> => {
-      const vm = { domain: row.id, name: row.name };
-      for (let waitMs = RETRY_MS; ; waitMs = Math.min(2 * waitMs, RETRY_MS_MAX)) {
-        const { error, notes = [] } = await lanes.run(() => fetchOne(way, row, patience));
-        if (error === undefined)
-          return { ...vm, outcome: "returned", ...(notes.length > 0 && { reason: notes.join("; ") }) };
-        if (!PASSING.has(error.code) || patience.isOver)
-          return { ...vm, outcome: "failed", reason: reasonOf(error, home) };
-        await pause(waitMs);
-      }
-    });
-  return Promise.all(results);
+/** Fetches all VMs that have `home` as their home. Rejects only if the daemon does not list them. */
+export async function fetchBack(way: WayBack, { startsCrashed = false } = {}): Promise<ReturnedVm[]> {
+  const away = await way.call("away-from-home", { host: way.home.host });
+  return putBack(
+    way,
+    away.map(absenceOf).map((vm) => (startsCrashed ? { ...vm, wasRunning: true } : vm)),
+  );
 }
 
-/** Returns the error if the VM is not at home afterwards. */
-async function fetchOne(
+/** `row`: from `away-from-home`. */
+export function absenceOf({ id, name, home }: DomainRow): Absence {
+  return {
+    id,
+    name,
+    isAway: true,
+    wasRunning: home?.wasRunning ?? false,
+    wasDrained: home?.wasDrained ?? false,
+  };
+}
+
+/** Brings each VM home, and starts it if it should run. Never rejects. */
+export function putBack(way: WayBack, vms: readonly Absence[]): Promise<ReturnedVm[]> {
+  const lanes = new Lanes(MOVES_AT_ONCE);
+  const patience = new Patience(way.patienceMs ?? PATIENCE_MS);
+  const putOne = async (vm: Absence): Promise<ReturnedVm> => {
+    const row = { domain: vm.id, name: vm.name };
+    const { error, report } = vm.isAway ? await fetchPatiently(way, vm, { lanes, patience }) : {};
+    if (error !== undefined) return { ...row, outcome: "failed", reason: reasonOf(error, way.home) };
+    try {
+      const restart = report === undefined || report.wasOff ? await lanes.run(() => startIfDue(way, vm)) : [];
+      const notes = [...restart, ...(report === undefined ? [] : replicationNotes(report))];
+      return { ...row, outcome: "returned", ...(notes.length > 0 && { reason: notes.join("; ") }) };
+    } catch (cause) {
+      const reason = `it is on ${way.home.hostName}, but does not start: ${nodeErrorOf(cause).message}`;
+      return { ...row, outcome: "failed", reason };
+    }
+  };
+  return Promise.all(vms.toSorted((a, b) => (a.name < b.name ? -1 : 1)).map(putOne));
+}
+
+/** Has `error` if the VM is not at home afterwards, and no `report` if an earlier command has brought it there. */
+type Fetched = { error?: ApiError; report?: HopReport };
+
+async function fetchPatiently(
   way: WayBack,
-  { id }: DomainRow,
-  patience: Patience,
-): Promise<{ error?: ApiError; notes?: string[] }> {
-  const { call, home, busy = {}, onProgress } = way;
-  const onEvent = (progress: MigrationSummary): void => onProgress?.(progress);
-  try {
-    const report = await call(
-      "migrate",
-      { domain: id, to: home.host, anywhere: true, options: busy },
-      { onEvent },
-    );
-    patience.renew();
-    return { notes: replicationNotes(report) };
-  } catch (cause) {
-    const error = nodeErrorOf(cause);
-    // An earlier command has brought the VM home.
-    if (error.code === "MIGRATION_TO_SELF") return {};
-    if (error.code === "MIGRATION_BUSY" || error.code === "MIGRATION_WAITS") patience.renew();
-    return { error };
+  { id }: Absence,
+  { lanes, patience }: { lanes: Lanes; patience: Patience },
+): Promise<Fetched> {
+  let busySinceMs: number | undefined;
+  for (let waitMs = RETRY_MS; ; waitMs = Math.min(2 * waitMs, RETRY_MS_MAX)) {
+    const { error, report } = await lanes.run(() => fetchOne(way, id));
+    if (report !== undefined) patience.renew();
+    if (error === undefined) return { ...(report && { report }) };
+    if (IS_MOVING.has(error.code)) {
+      busySinceMs ??= performance.now();
+      if (performance.now() - busySinceMs > OTHER_MIGRATION_MS_MAX) return { error };
+      patience.renew();
+    } else if (!PASSING.has(error.code) || patience.isOver) return { error };
+    await pause(waitMs);
   }
 }
 
+async function fetchOne({ call, home, busy = {}, onProgress }: WayBack, domain: string): Promise<Fetched> {
+  const onEvent = (progress: MigrationSummary): void => onProgress?.(progress);
+  try {
+    return {
+      report: await call("migrate", { domain, to: home.host, anywhere: true, options: busy }, { onEvent }),
+    };
+  } catch (cause) {
+    const error = nodeErrorOf(cause);
+    if (error.code !== "MIGRATION_TO_SELF") return { error };
+    // The migration of an interrupted drain may yet take the VM away.
+    const { name = domain, migration } = (await call("show", { domain }).catch(() => undefined)) ?? {};
+    if (migration?.fromName !== home.hostName) return {};
+    return { error: new NodeError("MIGRATION_BUSY", { domain: name, migration: migration.migration }) };
+  }
+}
+
+/** A VM that an operator or its own guest has shut down stays off. Returns remarks for the user. */
+async function startIfDue({ call, onStart }: WayBack, vm: Absence): Promise<string[]> {
+  const { state } = await call("show", { domain: vm.id });
+  const hasCrashed = state === "crashed";
+  if (!(hasCrashed ? vm.wasRunning : state === "shutoff" && vm.wasDrained))
+    return hasCrashed ? [`it has crashed: ${toType`sojourn start ${vm.name}`} boots it`] : [];
+  await call("start", { domain: vm.id, anywhere: true });
+  const remark = `${hasCrashed ? "had crashed" : "was shut down by a drain"}, and was started again`;
+  await onStart?.(vm, remark);
+  return [`it ${remark}`];
+}
+
 function reasonOf({ code, message, remedy }: ApiError, home: DrainedHost): string {
-  if (code !== "COMMANDS_NOT_TAKEN") return message;
-  return `${message}; ${home.self ? remedy : `\`sojourn undrain --back\` on ${home.hostName} needs no permission`}`;
+  if (code === "COMMANDS_NOT_TAKEN" && !home.self)
+    return `${message}; \`sojourn undrain --back\` on ${home.hostName} needs no permission`;
+  return remedy === undefined ? message : `${message}; ${remedy}`;
 }
 
 class Patience {

@@ -315,6 +315,10 @@ export type MigrationSide = {
    * migration.
    */
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
+  /** Throws the error with which this host would refuse to begin a migration of the VM now, to any host. */
+  refuseImmovable(id: string): Promise<void>;
+  /** Returns the disk space that neither this host nor an arriving VM needs. */
+  spareBytes(): Promise<number>;
   /** Returns the memory that a further VM with these settings can get here; undefined if this host sets no limit. */
   freeMemory(domain: { hypervisor: string; config: string }): Promise<number | undefined>;
   /** Answers another host that asks whether its VM could move here. */

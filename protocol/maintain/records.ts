@@ -55,10 +55,14 @@ export type Turn = {
   bootId?: string | undefined;
   /** The system may have been told to reboot. */
   isRebootAsked?: boolean | undefined;
+  /** How often this order has told it so. A restart of the services alone does not change the boot id. */
+  rebootRequests?: number | undefined;
   /** The host has exceeded the time limit. It finishes its turn, but the next host does not begin. */
   isLate?: boolean | undefined;
   failure?: Failure | undefined;
   waitsFor?: Failure | undefined;
+  /** In a finished turn: what is not as the turn found it, such as a guest that has crashed and was started again. */
+  note?: string | undefined;
   vms?: { done: number; all: number } | undefined;
 };
 

@@ -110,7 +110,7 @@ test("no drain picks a host in maintenance, and no VM is shut down for that", as
 test("`undrain --back` fetches the VMs from where they are by now, but not during a rolling maintenance", async () => {
   await alpha.call("maintenance", { on: true, run: "night" });
   expect(await sojourn(alpha, "undrain", "--back")).toMatchObject({
-    code: 0,
+    code: 1,
     stdout: "no VM is to be started\n",
     stderr: expect.stringContaining("alpha stays in maintenance"),
   });

@@ -2,14 +2,27 @@
 
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
-import { readFileSync, rmSync, writeFileSync } from "node:fs";
-import { join } from "node:path";
+import {
+  closeSync,
+  existsSync,
+  mkdirSync,
+  openSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
+import { dirname, join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import type { ClusterHost } from "../../testnet/cluster.ts";
+import { executableOf } from "../../testnet/executable.ts";
+import { fill } from "../../testnet/night/faults.ts";
 import { startTestGuest, type Vm, verifyAll } from "../../testnet/night/guests.ts";
 import { Lab } from "../../testnet/night/lab.ts";
 import type { Machine } from "../../testnet/night/machine.ts";
 import { until } from "../../testnet/waiting.ts";
 import { maySites } from "../privileges.ts";
+import { createDomain } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const CAN_RUN = maySites() && spawnSync("unshare", ["--time", "true"]).status === 0;
@@ -26,9 +39,21 @@ describe.skipIf(!CAN_RUN)(
     const hookRuns = (): Promise<true> => until("the hook runs", () => alpha.has("down") || undefined);
     const hostOf = async (domain: string): Promise<string> =>
       (await alpha.host.call("show", { domain })).hostName;
+    const waitsFor = (text: string): Promise<true> =>
+      until(
+        text,
+        async () => (await beta.host.call("maintenance-runs", {}))[0]!.says.includes(text) || undefined,
+      );
+    const crash = async (host: ClusterHost, domain: string): Promise<void> => {
+      process.kill((await host.call("show", { domain })).guest!.pid as number, "SIGKILL");
+      await until(
+        "the crash",
+        async () => (await host.call("show", { domain })).state === "crashed" || undefined,
+      );
+    };
 
     beforeAll(async () => {
-      lab = await Lab.start({ hosts: 2, spare: ["old"] });
+      lab = await Lab.start({ hosts: 2, hasSmallDisks: true, spare: ["old", "last"] });
       [alpha, beta] = lab.machines as [Machine, Machine];
       vms = [await startTestGuest("web", alpha)];
       await startTestGuest("off", alpha);
@@ -77,7 +102,10 @@ describe.skipIf(!CAN_RUN)(
       );
       await alpha.host.restart();
       expect(await lab.type("alpha", "status", 1)).toContain("`sojourn maintain --resume` on beta");
-      await lab.type("alpha", "undrain --back");
+      await lab.type("alpha", "undrain --back", 1);
+      expect(await lab.type("beta", "drain --to alpha --dry-run", 1)).toContain("web cannot move: alpha");
+      await lab.type("beta", "drain --to alpha", 1);
+      await lab.type("beta", "undrain");
       await expect(alpha.host.call("start", { domain: "off" })).rejects.toMatchObject({
         code: "HOST_SERVICED",
       });
@@ -88,11 +116,6 @@ describe.skipIf(!CAN_RUN)(
     });
 
     test("a resume repeats the hook; the reboot waits for consent, and the VMs for doctor", async () => {
-      const waitsFor = (text: string): Promise<true> =>
-        until(
-          text,
-          async () => (await beta.host.call("maintenance-runs", {}))[0]!.says.includes(text) || undefined,
-        );
       const misnamed = join(alpha.host.dataDir, "hooks", "pre_migrate");
       alpha.set("fail", false);
       alpha.set("hold", true);
@@ -141,6 +164,110 @@ describe.skipIf(!CAN_RUN)(
       expect(await lab.type("alpha", "undrain")).toBe("no VM is to be started\n");
       expect(await lab.type("alpha", "members")).not.toContain("in maintenance");
     });
+
+    test("the plan has the guards of a migration, and those of the way home", async () => {
+      const disk = openSync((await alpha.host.call("show", { domain: "off" })).vbdFiles![0]!.path, "r+");
+      const plan = await lab
+        .type("alpha", "drain --to beta --all --dry-run", 1)
+        .finally(() => closeSync(disk));
+      expect(plan).toContain("off cannot move");
+      await lab.type("alpha", "protect web --on beta --every 1h --keep 3");
+      const filler = fill(alpha);
+      expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain("it could not return");
+      rmSync(filler);
+      await lab.type("alpha", "maintain alpha --dry-run");
+      await lab.type("alpha", "end replication web");
+    });
+
+    test("a host that is drained after the plan was made stays in maintenance", async () => {
+      const [hooks, go] = [join(beta.host.dataDir, "hooks"), join(lab.cluster.folder, "go")];
+      mkdirSync(hooks, { recursive: true });
+      writeFileSync(join(hooks, "maintain"), `#!/bin/sh\nuntil [ -e '${go}' ]; do sleep 0.1; done\n`, {
+        mode: 0o755,
+      });
+      await lab.type("beta", "maintain beta alpha --yes --detach");
+      await alpha.host.call("maintenance", { on: true });
+      writeFileSync(go, "");
+      await lab.type("beta", "maintain --follow");
+      expect(await lab.type("alpha", "status")).toContain("`sojourn undrain` on alpha ends it");
+      await lab.type("alpha", "undrain");
+      await verifyAll(lab, vms, "home");
+    });
+
+    test("a run waits for a backup both ways, and puts each VM back as it was, unless an operator decides otherwise", async () => {
+      const backUp = async ({ host }: Machine, domain: string): Promise<() => Promise<unknown>> => {
+        const [id, served] = [crypto.randomUUID(), Promise.withResolvers()];
+        const confirmed = host.call("backup", { id, domain }, { onEvent: served.resolve });
+        await Promise.race([served.promise, confirmed]);
+        return () => Promise.all([host.call("end-backup", { id }), confirmed]);
+      };
+      for (const name of ["earlier", "dies", "let", "stopped"])
+        await createDomain(alpha.host, name, { fillBytes: 2 ** 20, workload: "idle" });
+      await alpha.host.call("maintenance", { on: true });
+      await alpha.host.call("migrate", { domain: "earlier", to: "beta" });
+      await alpha.host.call("maintenance", { on: false });
+      // The rule is broken at home already.
+      await beta.host.call("label-host", { labels: { site: "b" } });
+      await alpha.host.call("label", { domain: "web", requires: { site: "b" } });
+      const endFirst = await backUp(alpha, "web");
+      alpha.set("hold", true);
+      expect(await lab.type("alpha", "maintain alpha --yes --detach")).toContain("waits: a backup");
+      await waitsFor("a backup");
+      await endFirst();
+      await hookRuns();
+      await crash(beta.host, "dies");
+      await beta.host.call("label", { domain: "let", home: null });
+      await beta.host.call("stop", { domain: "stopped", drain: true });
+      const endSecond = await backUp(beta, "web");
+      alpha.set("hold", false);
+      await waitsFor("of web on beta is not over");
+      await endSecond();
+      const verdict = /done on alpha; let stays on beta.*; dies had crashed, and was started again/;
+      expect(await lab.type("beta", "maintain --follow")).toMatch(verdict);
+      expect(await lab.type("beta", "maintain --resume")).toMatch(verdict);
+      const rows = await alpha.host.call("list", {});
+      expect(rows.map(({ name, state, hostName }) => `${name} ${state} ${hostName}`).sort()).toEqual([
+        "dies running alpha",
+        "earlier running beta",
+        "let running beta",
+        "off shutoff alpha",
+        "stopped running alpha",
+        "web running alpha",
+      ]);
+      await alpha.host.call("label", { domain: "web", requires: { site: null } });
+      for (const domain of ["dies", "stopped"]) await alpha.host.call("destroy", { domain });
+      for (const domain of ["earlier", "let"]) await beta.host.call("destroy", { domain });
+      await verifyAll(lab, vms, "home");
+    });
+
+    test.skipIf(whyMissing("e5120dfa") !== undefined)(
+      "this version finishes a turn that 0.5.0 began, whose hook has updated it",
+      async () => {
+        const [link, hold] = [join(lab.cluster.folder, "program"), join(lab.cluster.folder, "hold")];
+        symlinkSync(dirname((await releasedProgram("e5120dfa")).executable), link);
+        const { token } = await alpha.host.call("invite", {});
+        const last = await lab.cluster.join("last", token, { build: { executable: join(link, "bin.js") } });
+        await lab.cluster.formed();
+        for (const name of ["lives", "crashes"])
+          await createDomain(last, name, { fillBytes: 2 ** 20, workload: "idle" });
+        const update = `ln -sfn '${dirname(executableOf("sources"))}' '${link}'`;
+        const hook = `#!/bin/sh\n${update}; touch '${hold}'; while [ -e '${hold}' ]; do sleep 0.1; done\n`;
+        mkdirSync(join(last.dataDir, "hooks"), { recursive: true });
+        writeFileSync(join(last.dataDir, "hooks", "maintain"), hook, { mode: 0o755 });
+        await lab.type("last", "maintain last --yes --detach");
+        await until("the update", () => existsSync(hold) || undefined);
+        await crash(lab.cluster.host((await last.call("show", { domain: "crashes" })).hostName), "crashes");
+        await last.restart();
+        rmSync(hold);
+        expect(await lab.type("last", "maintain --follow")).toContain("done on last; crashes had crashed");
+        for (const domain of ["lives", "crashes"]) {
+          expect(await last.call("show", { domain })).toMatchObject({ state: "running", hostName: "last" });
+          await last.call("destroy", { domain });
+        }
+        // It must not stand in during the next test.
+        await last.call("maintenance", { on: true });
+      },
+    );
 
     test.skipIf(whyMissing("b772e3d4") !== undefined)(
       "a host of a released version neither blocks a run, nor gets a VM",

@@ -96,7 +96,7 @@ export async function purgeVolume(lab: Lab): Promise<void> {
 }
 
 /** Waits until the run has rebooted the host, which ends its emulator. Calls `look`, and turns the host on again. */
-async function duringReboot<T>(lab: Lab, host: KvmHost, look: () => Promise<T>): Promise<T> {
+export async function duringReboot<T>(lab: Lab, host: KvmHost, look: () => Promise<T>): Promise<T> {
   let told = "";
   const isOff = async (): Promise<boolean> => {
     if (!host.isOn) return true;

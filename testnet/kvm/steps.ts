@@ -11,6 +11,7 @@ import type { KvmHost } from "./kvm-host.ts";
 import { type Lab, together } from "./lab.ts";
 import { migrate, moveBack, travel, travelBusy, travelOnNetwork } from "./moves.ts";
 import { maintain, moveToThinPool, purgeVolume, VOLUME_STORES } from "./night.ts";
+import { maintainWithUpdate } from "./night-update.ts";
 import { openPorts, undoSetup, visitAppArmor } from "./selinux.ts";
 import { withWitness } from "./witness.ts";
 
@@ -33,6 +34,11 @@ export const STEPS: readonly Step[] = [
   ...FIRST_STEPS,
   { name: "create-small", what: "makes small on beta", run: (lab) => takeOver(lab, SMALL, lab.hosts[1]) },
   { name: "maintain", what: "reboots both hosts with `sojourn maintain`; small runs on", run: maintain },
+  {
+    name: "night",
+    what: "updates Sojourn on both hosts with the guide's hook; small keeps its points",
+    run: maintainWithUpdate,
+  },
   { name: "thin", what: "moves a VM that is off into beta's thin pool", run: moveToThinPool },
   { name: "purge", what: "shuts small down, and deletes its volume on alpha", run: purgeVolume },
   { name: "create-web", what: "makes web with virt-install", run: (lab) => takeOver(lab, WEB) },

@@ -56,7 +56,7 @@ async function fullDestination({ lab, vms, alpha, beta, gamma }: Stage): Promise
 }
 
 /** Leaves too little space for a VM. Returns the file that takes the rest. */
-function fill({ host }: Machine): string {
+export function fill({ host }: Machine): string {
   const folder = join(host.dataDir, "vbds");
   const { bavail, bsize } = statfsSync(folder);
   execFileSync("fallocate", ["--length", `${bavail * bsize - DISK_BYTES / 2}`, "filler"], { cwd: folder });

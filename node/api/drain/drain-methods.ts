@@ -1,5 +1,6 @@
 /** The control API's methods that choose hosts for VMs, and that find the VMs of a drained host. */
 
+import { homeAt } from "../../../protocol/labels.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, DomainRow, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { TellsNothing } from "../../control/commands/far-reading.ts";
@@ -7,6 +8,7 @@ import { HostRefusal } from "../../control/peers/request.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
+import { homeField } from "../label-rows.ts";
 import { groupsOf } from "../labels/ruled-migrations.ts";
 import { domainElsewhere, domainHere, hostCalled, hostNameOf } from "../names.ts";
 import { moveOf, planDrain } from "./drain-plan.ts";
@@ -17,7 +19,7 @@ const PLAN_TIMEOUT_MS = 120_000;
 
 export function drainHandlers(
   deps: ApiDeps,
-): Pick<ApiHandlers, "drain-plan" | "choose-host" | "away-from-home"> {
+): Pick<ApiHandlers, "drain-plan" | "choose-host" | "away-from-home" | "vms-in-use"> {
   const forMembers = new Turns();
   const hostOf = (query: string | undefined): string =>
     query === undefined ? deps.self : hostCalled(deps, query).host;
@@ -37,6 +39,7 @@ export function drainHandlers(
       return { ...move, to, why };
     },
     "away-from-home": ({ host }) => awayFrom(deps, hostOf(host)),
+    "vms-in-use": async () => ({ domains: (await deps.data().status.transfers()).read }),
   };
 }
 
@@ -77,7 +80,7 @@ async function destination(deps: ApiDeps, query: string): Promise<PlannedMove> {
 async function replicaHost(deps: ApiDeps, query: string): Promise<PlannedMove> {
   const { labels, membership, self } = deps;
   const offers = new Offers(deps);
-  const vm = await offers.describe(await domainHere(deps, query));
+  const vm = await offers.describe(await domainHere(deps, query), { isToMove: false });
   const kept = vm.replications.find(
     ({ host, everyMs }) => everyMs !== undefined && membership.isMember(host),
   );
@@ -108,11 +111,16 @@ async function replicaHost(deps: ApiDeps, query: string): Promise<PlannedMove> {
 }
 
 async function awayFrom(deps: ApiDeps, home: string): Promise<DomainRow[]> {
+  const { self, labels } = deps;
   const away = async (): Promise<DomainRow[]> =>
-    (await domainRows(deps)).filter((row) => row.home?.host === home && row.state !== "gone");
+    (await domainRows(deps)).flatMap((row) => {
+      const isLeaving = home === self && row.host === self && row.migration !== undefined;
+      const found = isLeaving ? labels.comingHome(row.id) : homeAt(labels.ofDomain(row.id, row.host), home);
+      return found && row.state !== "gone" ? [{ ...row, home: homeField(deps, found) }] : [];
+    });
   // A host that has just booted has not heard yet what became of its VMs.
   await deps.recovery.knowPlacements();
   const owners = new Set((await away()).map(({ host }) => host));
-  await Promise.all([...owners].map((host) => deps.labels.compareWith(host)));
+  await Promise.all([...owners].map((host) => labels.compareWith(host)));
   return away();
 }

@@ -13,6 +13,8 @@ import { groupsOf } from "../labels/ruled-migrations.ts";
 import { hostCalled } from "../names.ts";
 import { type Choice, chooseHosts, type Destination } from "./host-choice.ts";
 import { type HostOffer, type Offered, Offers } from "./offers.ts";
+import { ReturnRoom } from "./return-room.ts";
+import { VmsInUse } from "./vms-in-use.ts";
 
 type Request = Omit<Api["drain-plan"]["params"], "host">;
 
@@ -35,9 +37,16 @@ export async function planDrain(deps: ApiDeps, request: Request): Promise<Planne
   for (const host of measure ? chosen : []) await deps.data().plans.measureLink(host);
   const lanes = new Lanes(WATCHED_MAX);
   const options = { ...busy, isUnwatched: records.length > WATCHED_MAX };
+  const inUse = new VmsInUse(deps);
   const moves = records.map(async (record) => {
     const choice = choices.get(record.id)!;
-    const move = moveOf(record, choice);
+    const planned = moveOf(record, choice);
+    // A rolling maintenance waits for such work instead.
+    const ended =
+      planned.to && forecast && !isRoundTrip && (await inUse.endedByMove(planned, planned.to.host));
+    const move = ended
+      ? { ...planned, notes: [...planned.notes, `${planned.to?.hostName}: the move would end ${ended}`] }
+      : planned;
     return forecast && "to" in choice
       ? lanes.run(() => withForecast(deps, move, { ...choice, options }))
       : move;
@@ -67,12 +76,17 @@ async function choicesFor(
   const offers = new Offers(deps);
   const stuck = new Map<string, Choice<HostOffer>>();
   const vms: Offered[] = [];
-  const described = records.map(({ id }) =>
-    offers.describe(id).then(
-      (vm) => vms.push(vm),
-      (error: unknown) => stuck.set(id, { obstacle: nodeErrorOf(error).message, obstacleKind: "other" }),
-    ),
-  );
+  const home = isRoundTrip ? new ReturnRoom(deps) : undefined;
+  const describe = async (id: string): Promise<string | undefined> => {
+    const vm = await offers.describe(id);
+    const lack = await home?.lackOfMemory(vm);
+    if (lack === undefined) vms.push(vm);
+    return lack;
+  };
+  const described = records.map(async ({ id }) => {
+    const obstacle = await describe(id).catch((error: unknown) => nodeErrorOf(error).message);
+    if (obstacle !== undefined) stuck.set(id, { obstacle, obstacleKind: "other" });
+  });
   const [hosts] = await Promise.all([offers.destinations(), ...described]);
   const spared = new Map<string, string[]>();
   for (const vm of isRoundTrip ? vms : []) spared.set(vm.id, await reliedOn(deps, vm));
@@ -84,7 +98,10 @@ async function choicesFor(
         host === only ? { labels: deps.labels.ofHost(host).labels } : deps.labels.ofHost(host),
       ask: async (vm, host) => {
         const answer = await offers.ask(vm, host);
-        const refusal = isRoundTrip && "warnings" in answer && answer.warnings.find(isOlderXenText);
+        if (home === undefined || "refusal" in answer) return answer;
+        const refusal =
+          answer.warnings.find(isOlderXenText) ??
+          (await home.lackOfSpace(vm, answer).catch((error: unknown) => nodeErrorOf(error).message));
         return refusal ? { refusal } : answer;
       },
       isPreferred: (host, vm) => !spared.get(vm.id)?.includes(host),
@@ -96,7 +113,23 @@ async function choicesFor(
     choice.why = "it was named";
     if (deps.labels.isInMaintenance(only)) choice.warnings.push("it is in maintenance");
   }
-  return new Map([...stuck, ...choices]);
+  return new Map([...stuck, ...(home === undefined ? choices : await withReturns(home, vms, choices))]);
+}
+
+/** Each VM's return fits alone. This adds them up. */
+async function withReturns(
+  home: ReturnRoom,
+  vms: readonly Offered[],
+  choices: Map<string, Choice<HostOffer>>,
+): Promise<Map<string, Choice<HostOffer>>> {
+  for (const vm of vms.toSorted((a, b) => (a.name < b.name ? -1 : 1))) {
+    const choice = choices.get(vm.id)!;
+    if (!("to" in choice)) continue;
+    const obstacle = await home.lackOfSpace(vm, choice.offer);
+    if (obstacle === undefined) choice.warnings.push(...(await home.book(vm, choice.offer)));
+    else choices.set(vm.id, { obstacle, obstacleKind: "other" });
+  }
+  return choices;
 }
 
 /** Returns the hosts with a replica for failover, or with older points. A move there would reverse the replication. */

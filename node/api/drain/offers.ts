@@ -1,5 +1,6 @@
 /** Asks other hosts whether they would take VMs of this host, and at what cost. Each host gets its requests in batches. */
 
+import type { ScheduleChange } from "../../../protocol/points/moved-schedules.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
@@ -33,7 +34,12 @@ export type Offered = Traveller & {
 };
 
 /** `vbds`: what would be sent of each disk and base image. `notes` do not count against the host. */
-export type HostOffer = Offer & { vbds: readonly PlanVbd[]; notes: readonly string[]; losesPoints: boolean };
+export type HostOffer = Offer & {
+  vbds: readonly PlanVbd[];
+  notes: readonly string[];
+  losesPoints: boolean;
+  replicationChanges: readonly ScheduleChange[];
+};
 
 const EARLIER_VERSION =
   "it runs an earlier version: its room is not added up, and the way back needs `sojourn allow` there";
@@ -50,12 +56,13 @@ export class Offers {
 
   /** Returns the other members. Asks those that seem to be in maintenance whether they still are. */
   async destinations(): Promise<Destination[]> {
-    const { peers, membership, labels } = this.#deps;
+    const { peers, membership, labels, maintain } = this.#deps;
     const views = new Map(membership.views().map((view) => [view.host, view]));
     const hosts = peers.views().map(({ host, hostName }): Destination => {
       const { status, freeBytes = 0 } = views.get(host) ?? {};
       const known = { host, hostName, freeBytes };
       if (membership.isTwice(host)) return { ...known, silence: "two daemons run as this host" };
+      if (maintain.isGoingDown(host)) return { ...known, silence: "it is in maintenance, and may reboot" };
       return status === "dead" || status === "left" ? { ...known, silence: "it is down" } : known;
     });
     const drained = hosts.filter(
@@ -65,14 +72,15 @@ export class Offers {
     return hosts.sort((a, b) => (a.hostName < b.hostName ? -1 : 1));
   }
 
-  /** Looks at a VM of this host as it is now. Throws if it can move to no host. */
-  describe(id: string): Promise<Offered> {
+  /** Looks at a VM of this host as it is now. Throws if it can move to no host. A replica's host needs less. */
+  describe(id: string, { isToMove = true } = {}): Promise<Offered> {
     const { metadata, labels, self, data } = this.#deps;
     return this.#lanes.run(async () => {
       // Ignore the error, as a migration does. This call comes first, because it may add layers to the VM's settings.
       const needs = await data()
         .migrations.needs(id)
         .catch(() => undefined);
+      if (isToMove) await data().migrations.refuseImmovable(id);
       const { candidate, state } = await candidateOf(this.#deps, id);
       const replications = await metadata.replications.list(id);
       const copies = copiesOf(await metadata.replicas.list(id), replications)
@@ -116,6 +124,7 @@ export class Offers {
       bytes: vbds.reduce((sum, { bytes }) => sum + bytes, 0),
       room: probe.room ?? [],
       losesPoints: answer.effects?.pointsLost !== undefined,
+      replicationChanges,
       warnings: [...textsOf(differences), ...replicationNotes({ ...to, ...losses })],
       notes: [
         ...replicationNotes({ ...to, replicationChanges }),

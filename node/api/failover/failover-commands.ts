@@ -2,6 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { majorityOf } from "../../../protocol/guard/claim.ts";
+import { labelObstacle } from "../../../protocol/labels.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -40,7 +41,9 @@ export async function refuseLeaseless(
   const record = deps.failover.look(id) && (await deps.metadata.domains.get(id));
   if (record === undefined || host === deps.self) return;
   const { obstacle } = await deps.failover.fitness(host, record);
-  if (obstacle === undefined) return;
+  const { requires } = deps.labels.ofDomain(id, deps.self);
+  // A lacked label keeps a host from taking over. The migration has its own rule for labels, which lets a VM go home.
+  if (obstacle === undefined || obstacle === labelObstacle(deps.labels.ofHost(host).labels, requires)) return;
   const other = `${toType`sojourn protect ${record.name} --no-failover`} turns failover off, so that it can move there`;
   throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
 }

@@ -1,6 +1,6 @@
 /** The control API's methods that change labels, rules and a host's maintenance state. */
 
-import { LABELS_MAX, type Labels } from "../../../protocol/labels.ts";
+import { homesOf, LABELS_MAX, type Labels, withHomes } from "../../../protocol/labels.ts";
 import { isFinished } from "../../../protocol/maintain/runs.ts";
 import type { Api, ApiHandlers, Caller, HostLabelFields } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
@@ -36,13 +36,13 @@ async function labelDomain(deps: ApiDeps, params: Api["label"]["params"]): Promi
   const domain = await domainHere(deps, params.domain);
   const { name } = (await deps.metadata.domains.get(domain))!;
   const isHere = await deps.labels.changeDomain(domain, (before) => {
-    const { group = before.group, home = before.home } = params;
-    return {
+    const { group = before.group } = params;
+    const next = {
       labels: changed(before.labels, params.labels),
       requires: changed(before.requires, params.requires),
       ...(group && { group }),
-      ...(home && { home }),
     };
+    return withHomes(next, params.home === null ? [] : homesOf(before));
   });
   // The VM has just left. The next attempt names its new host.
   if (!isHere) return labelDomain(deps, params);

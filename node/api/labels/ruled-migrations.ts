@@ -1,7 +1,8 @@
 /** Applies labels, rules and maintenance to a migration whose destination the user has named. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { labelObstacle, lackedLabels } from "../../../protocol/labels.ts";
+import { homeAt, labelObstacle, lackedLabels, requiredAt } from "../../../protocol/labels.ts";
+import { holdsLock } from "../../../protocol/maintain/runs.ts";
 import type { ApiHandlers, HostDifference } from "../../contract/api.ts";
 import { METHODS } from "../../contract/methods.ts";
 import { Groups, togetherText } from "../../control/labels/groups.ts";
@@ -35,13 +36,42 @@ export function withRules<Own extends Handlers>(deps: ApiDeps, own: Own): Own {
       const id = await domainHere(deps, params.domain, params.generation);
       const to = hostCalled(deps, params.to);
       if (to.host !== deps.self) {
-        await deps.labels.sendAhead(id, to.host);
+        const { caller } = call;
+        await deps.labels.sendAhead(id, to.host, {
+          isRunning: (await deps.metadata.domains.get(id))?.state === "running",
+          isFetched: caller.kind === "host" && caller.host === to.host,
+          hasTurn: (host) => holdsLock(deps.maintain.store.of(host).turn),
+        });
         await refuseLackedLabels(deps, id, to);
       }
       return own.migrate(params, call);
     },
   };
   return { ...own, ...ruled };
+}
+
+type Switches = Pick<ApiHandlers, "start" | "stop">;
+
+/** Tells a VM's home that a drain has shut the VM down here: this host's `undrain` cannot start it once it has returned. */
+export function withDrainNotices<Own extends Switches>({ labels, self }: ApiDeps, own: Own): Own {
+  const notice = async (domain: string, wasDrained: boolean): Promise<void> => {
+    const { home } = labels.ofDomain(domain, self);
+    if (home !== undefined && (home.wasDrained ?? false) !== wasDrained)
+      await labels.noteDrained(domain, wasDrained);
+  };
+  const noticing: Switches = {
+    start: async (params, call) => {
+      const started = await own.start(params, call);
+      await notice(started.domain, false);
+      return started;
+    },
+    stop: async (params, call) => {
+      const stopped = await own.stop(params, call);
+      await notice(stopped.domain, params.drain === true);
+      return stopped;
+    },
+  };
+  return { ...own, ...noticing };
 }
 
 /** Whether another host's `migrate` only fetches a VM whose home that host is. Such a command needs no `allow`. */
@@ -51,7 +81,7 @@ export async function isReturn(deps: ApiDeps, peer: string, params: unknown): Pr
   const { domain, to, generation: _, options = {}, ...others } = asked.data;
   const isPlain = Object.keys({ ...others, ...options }).every((option) => RETURN_OPTIONS.has(option));
   if (!isPlain || options.ifBusy?.includes("restart") || hostCalled(deps, to).host !== peer) return false;
-  const isHome = (): boolean => deps.labels.ofDomain(domain, deps.self).home?.host === peer;
+  const isHome = (): boolean => homeAt(deps.labels.ofDomain(domain, deps.self), peer) !== undefined;
   await deps.labels.follow(domain);
   // If the VM has just come from a host of an earlier version, only its ownership history leads to its record.
   if (!isHome()) await deps.recovery.knowCustody(domain);
@@ -73,18 +103,21 @@ export function groupsOf({ placements, labels, migrations, peers }: ApiDeps): Gr
 }
 
 function ruleDifferences(deps: ApiDeps, id: string, owner: string): (host: string) => HostDifference[] {
-  const { requires, group } = deps.labels.ofDomain(id, owner);
+  const rules = deps.labels.ofDomain(id, owner);
+  const { group } = rules;
   const groups = group === undefined ? new Groups() : groupsOf(deps);
   return (host) => {
     if (host === owner) return [];
     const { labels, maintenance } = deps.labels.ofHost(host);
-    const lack = labelObstacle(labels, requires);
+    const lack = labelObstacle(labels, requiredAt(rules, host));
+    const ending = maintenance?.run === undefined ? "`sojourn undrain` there" : "`sojourn maintain` itself";
     const others = groups.beside({ id, group }, host);
     return [
       ...(lack === undefined ? [] : [{ text: lack, isFatal: true }]),
-      ...(maintenance
-        ? [{ text: "it is in maintenance; `sojourn undrain` there ends that", isFatal: false }]
+      ...(deps.maintain.isGoingDown(host)
+        ? [{ text: "it is being serviced, and may reboot", isFatal: true }]
         : []),
+      ...(maintenance ? [{ text: `it is in maintenance; ${ending} ends that`, isFatal: false }] : []),
       ...(others.length > 0 ? [{ text: togetherText(others), isFatal: false }] : []),
     ];
   };
@@ -95,7 +128,7 @@ async function refuseLackedLabels(
   id: string,
   { host, hostName }: { host: string; hostName: string },
 ): Promise<void> {
-  const { requires } = labels.ofDomain(id, self);
+  const requires = requiredAt(labels.ofDomain(id, self), host);
   if (Object.keys(requires).length === 0) return;
   await labels.compareWith(host);
   const present = labels.ofHost(host).labels;

@@ -1,36 +1,41 @@
 /** Carries out the actions of this host's turn with the daemon's own RPC methods, so that the audit log has them. */
 
-import { join } from "node:path";
-import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { type Answer, unaccepted } from "../../../protocol/maintain/lock.ts";
 import type { Objection, Order, Turn } from "../../../protocol/maintain/records.ts";
 import { Lanes } from "../../../storage/turns.ts";
 import type { Answerer } from "../../contract/answerer.ts";
-import type { MigrationSummary, PlannedMove, PlannedMoves } from "../../contract/api.ts";
+import type { Api, MigrationSummary, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { type Call, type DrainedHost, HostDrain } from "../../contract/drain.ts";
-import { fetchBack } from "../../contract/way-back.ts";
+import { type Absence, absenceOf, putBack, type ReturnedVm } from "../../contract/way-back.ts";
 import type { TurnWork, Watch } from "../../control/maintain/turn-work.ts";
 import { ApiError } from "../../errors/control-errors.ts";
-import { JsonFile } from "../../system/json-file.ts";
+import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
+import { VmsInUse } from "../drain/vms-in-use.ts";
 import { named } from "../words.ts";
 import { isOn, memberFacts, ownOutages, ownVms, unfinishedWork } from "./member-facts.ts";
 import { objectionsTo } from "./objections.ts";
-import { lostPoints, neverRestarting, unmovable } from "./outlook.ts";
+import {
+  drainedRisk,
+  lostPoints,
+  neverRestarting,
+  readersOf,
+  unmovable,
+  waitsOfMoves,
+  whyNotServiced,
+} from "./outlook.ts";
+import { differencesFrom } from "./turn-result.ts";
+import { TurnVms } from "./turn-vms.ts";
 
-const Travellers = z.object({ run: z.string(), domains: z.array(z.string()) });
-
-const MOVES_AT_ONCE = 16;
 const PROGRESS_MS = 1000;
 
 export class HostWork implements TurnWork {
   readonly #deps: ApiDeps;
   readonly #dispatcher: Answerer;
   readonly #home: DrainedHost;
-  /** The VMs that the drain sent away. The turn is done when this host owns them again, whatever gossip says. */
-  readonly #travellers: JsonFile<z.infer<typeof Travellers>>;
+  readonly #vms: TurnVms;
   /** The members of an earlier version, by the last poll. They would not give a VM back. */
   #older: string[] = [];
 
@@ -38,12 +43,7 @@ export class HostWork implements TurnWork {
     this.#deps = deps;
     this.#dispatcher = dispatcher;
     this.#home = { host: deps.self, hostName: deps.hostName, self: true };
-    this.#travellers = new JsonFile(join(deps.dataDir, "maintain-vms.json"), {
-      schema: Travellers,
-      empty: { run: "", domains: [] },
-      onDamage: (error) =>
-        deps.log.warn("the list of the VMs that left for maintenance cannot be read", { error }),
-    });
+    this.#vms = new TurnVms(deps);
   }
 
   async objectionsTo(host: string): Promise<Objection[]> {
@@ -68,9 +68,9 @@ export class HostWork implements TurnWork {
   }
 
   async copyAhead(order: Order, { signal, onProgress }: Watch): Promise<Objection[]> {
-    await this.#call("maintenance", { on: true, run: order.run });
+    await this.#enter(order);
     const { domains: moves } = await this.#plan(order);
-    const obstacles = [...unmovable(moves), ...(await this.#newOutages(order))];
+    const obstacles = [...(await this.#obstaclesTo(order, moves)), ...(await unfinishedWork(this.#deps))];
     if (obstacles.length > 0) return obstacles;
     const lanes = new Lanes(this.#deps.migrationsAtOnceMax);
     let done = 0;
@@ -87,22 +87,15 @@ export class HostWork implements TurnWork {
   async drain(order: Order, { signal, onProgress }: Watch): Promise<Objection[]> {
     const { run } = order;
     const { maintain, log } = this.#deps;
-    await this.#call("maintenance", { on: true, run });
+    await this.#enter(order);
     const planned = await this.#plan(order);
     const rows = await this.#call("list", {});
     const moving = new Set(rows.flatMap(({ id, migration }) => (migration === undefined ? [] : [id])));
     // The migrations of an earlier daemon go on, and their destinations refuse a second one.
     const waiting = planned.domains.filter(({ domain }) => !moving.has(domain));
-    const obstacles = [...unmovable(waiting), ...unaccepted(order, lostPoints(waiting))];
+    const obstacles = await this.#obstaclesTo(order, waiting);
     if (obstacles.length > 0) return obstacles;
-    // A VM that another host's drain has brought here keeps its first home.
-    const own = planned.domains
-      .map(({ domain }) => domain)
-      .filter((id) => rows.find((row) => row.id === id)?.home === undefined);
-    await this.#travellers.change(() => ({
-      run,
-      domains: [...new Set([...this.#travellersOf(run), ...own])],
-    }));
+    const waits = new Map<string, Objection>();
     const tell = (): void =>
       onProgress({
         done: work.vms.filter(({ outcome }) => outcome === "moved").length,
@@ -110,7 +103,7 @@ export class HostWork implements TurnWork {
       });
     const work: HostDrain = new HostDrain(
       {
-        call: this.#call,
+        call: this.#sparingReaders(waits),
         from: this.#home,
         to: undefined,
         nearest: true,
@@ -121,7 +114,8 @@ export class HostWork implements TurnWork {
         stopsUnmovable: false,
         includesSuspended: true,
         isHostStopping: false,
-        movesAtOnce: MOVES_AT_ONCE,
+        // A migration in the queue would end a backup that begins while it waits.
+        movesAtOnce: this.#deps.migrationsAtOnceMax,
         onProgress: whenAdvancing(tell),
       },
       rows,
@@ -134,7 +128,21 @@ export class HostWork implements TurnWork {
       if (reason !== undefined)
         log.warn("a remark on a VM's move for maintenance", { name, outcome, reason });
     if (failed.length === 0) await maintain.doctor.remember(run);
-    return unmovable(failed.map(({ name, reason = "" }) => ({ name, obstacle: reason })));
+    return failed.flatMap(
+      ({ domain, name, reason = "" }) => waits.get(domain) ?? unmovable([{ name, obstacle: reason }]),
+    );
+  }
+
+  /** Repeats the checks of the plan, which may be hours old. */
+  async #obstaclesTo(order: Order, moves: readonly PlannedMove[]): Promise<Objection[]> {
+    const refusal = await whyNotServiced(this.#deps, this.#deps.self);
+    return [
+      ...(refusal === undefined ? [] : [refusal]),
+      ...unmovable(moves),
+      ...unaccepted(order, lostPoints(moves)),
+      ...(await this.#newOutages(order)),
+      ...(await waitsOfMoves(this.#deps, moves)),
+    ];
   }
 
   async hasRunningVms(): Promise<boolean> {
@@ -154,8 +162,9 @@ export class HostWork implements TurnWork {
   }
 
   async bringHome({ run }: Turn, order: Order | undefined, { onProgress }: Watch): Promise<Objection[]> {
-    const { self, hostName, placements } = this.#deps;
-    const travellers = this.#travellersOf(run);
+    const { self, hostName, placements, labels } = this.#deps;
+    await this.#begin(run, order);
+    const { domains: travellers } = this.#vms.of(run);
     // A migration that an ended drain could not cancel would take its VM away afterwards.
     const leaving = (await ownVms(this.#deps)).filter(
       ({ id, migration }) => migration?.fromName === hostName && travellers.includes(id),
@@ -164,29 +173,112 @@ export class HostWork implements TurnWork {
       return [
         { verdict: "wait", says: `the migration of ${named(leaving.map(({ name }) => name))} is not over` },
       ];
-    await this.#call("maintenance", { on: false, run });
+    await this.#endMaintenance(run);
     const isHome = (id: string): boolean => placements.view(id)?.claim.host === self;
-    const results = await fetchBack({
-      call: this.#call,
-      home: this.#home,
-      busy: neverRestarting(this.#deps, order?.busy ?? {}),
-      onProgress: whenAdvancing(() =>
-        onProgress({ done: travellers.filter(isHome).length, all: travellers.length }),
-      ),
-    });
+    const waits = new Map<string, Objection>();
+    const results = await putBack(
+      {
+        call: this.#sparingReaders(waits),
+        home: this.#home,
+        busy: neverRestarting(this.#deps, order?.busy ?? {}),
+        onProgress: whenAdvancing(() =>
+          onProgress({ done: travellers.filter(isHome).length, all: travellers.length }),
+        ),
+        onStart: ({ id, name }, remark) =>
+          this.#vms.change(run, ({ drained, notes }) => ({
+            drained: drained.filter((each) => each !== id),
+            notes: [...new Set([...notes, `${name} ${remark}`])],
+          })),
+      },
+      await this.#absences(run),
+    );
     const failed = results.filter(({ outcome }) => outcome === "failed");
-    if (failed.length > 0)
-      return failed.map(({ name, reason }) => ({
-        verdict: "refuse",
-        says: `${name} cannot return: ${reason}`,
-      }));
-    return (await this.#call("list", {}))
-      .filter(({ id, host, state }) => travellers.includes(id) && host !== self && state !== "gone")
-      .map(({ name, hostName: there }) => ({
-        verdict: "refuse",
-        says: `${name} is still on ${there}`,
-        remedy: `type ${toType`sojourn migrate ${name} ${hostName}`} on ${there}`,
-      }));
+    if (failed.length > 0) return failed.map((vm) => waits.get(vm.domain) ?? notBack(vm, isHome(vm.domain)));
+    const found = this.#vms.of(run);
+    const rows = await this.#call("list", {});
+    return [
+      ...differencesFrom(found, {
+        self,
+        hostName,
+        rows,
+        isReleased: ({ id, host }) => labels.isReleased(id, host),
+      }),
+      ...found.notes.map((says): Objection => ({ verdict: "note", says })),
+    ];
+  }
+
+  /** Notes, once in each run, what an earlier drain has left. Call it before the turn enters maintenance. */
+  async #begin(run: string, order: Order | undefined): Promise<void> {
+    if (this.#vms.has(run)) return;
+    const { self, labels } = this.#deps;
+    const { maintenance } = labels.ofHost(self);
+    const isDrained = maintenance !== undefined && maintenance.run === undefined;
+    // If the maintenance is this run's, then version 0.5.0 has begun the turn, or the list was lost.
+    const fetchesAll = isDrained ? order?.accepted.includes(drainedRisk(self)) : maintenance?.run === run;
+    const away = fetchesAll ? [] : await this.#call("away-from-home", {});
+    await this.#vms.change(run, () => ({
+      running: [],
+      staying: away.map(({ id }) => id),
+      staysDrained: isDrained && !fetchesAll,
+    }));
+  }
+
+  /** Enters maintenance, and notes the VMs that are on. */
+  async #enter(order: Order): Promise<void> {
+    const { run } = order;
+    await this.#begin(run, order);
+    await this.#call("maintenance", { on: true, run });
+    await this.#vms.add(run, (await ownVms(this.#deps)).filter(isOn));
+  }
+
+  async #endMaintenance(run: string): Promise<void> {
+    const { self, labels } = this.#deps;
+    if (!this.#vms.of(run).staysDrained) return void (await this.#call("maintenance", { on: false, run }));
+    await labels.changeHost((host) => {
+      if (host.maintenance?.run !== run) return host;
+      const { run: _, ...maintenance } = host.maintenance;
+      return { ...host, maintenance };
+    });
+    void labels.tellAll(self);
+  }
+
+  /** Returns the VMs to fetch, and those that are here but may have to be started. */
+  async #absences(run: string): Promise<Absence[]> {
+    const { domains, running = domains, staying } = this.#vms.of(run);
+    const away = (await this.#call("away-from-home", {}))
+      .filter(({ id }) => !staying.includes(id))
+      .map(absenceOf);
+    // A VM loses its home when it arrives, and the daemon may end before it has started the VM.
+    const stopped = away.filter(({ wasDrained }) => wasDrained).map(({ id }) => id);
+    await this.#vms.change(run, ({ drained }) => ({
+      drained: [...drained.filter((id) => away.every((vm) => vm.id !== id)), ...stopped],
+    }));
+    const off = (await ownVms(this.#deps)).filter((vm) => !isOn(vm) && domains.includes(vm.id));
+    const here = off.map(({ id, name }) => ({ id, name, isAway: false, wasRunning: false }));
+    const { drained } = this.#vms.of(run);
+    return [...away, ...here].map((vm) => ({
+      ...vm,
+      wasRunning: domains.includes(vm.id) ? running.includes(vm.id) : vm.wasRunning,
+      wasDrained: drained.includes(vm.id),
+    }));
+  }
+
+  /** Returns a `call` that begins no migration which would end a backup. It notes in `waits` why the VM stays. */
+  #sparingReaders(waits: Map<string, Objection>): Call {
+    const { self, placements } = this.#deps;
+    const inUse = new VmsInUse(this.#deps);
+    return async (method, params, how) => {
+      if (method === "migrate") {
+        const { domain, to } = params as Api["migrate"]["params"];
+        const { name = domain, host = self } = placements.view(domain)?.claim ?? {};
+        const [wait] = await readersOf(inUse, { domain, name }, to === self ? host : to);
+        if (wait !== undefined) {
+          waits.set(domain, wait);
+          throw new NodeError("USAGE", { reason: wait.says });
+        }
+      }
+      return this.#call(method, params, how);
+    };
   }
 
   /** A failed copy stops nothing: the migration then sends the whole disks, or names the obstacle. */
@@ -226,11 +318,6 @@ export class HostWork implements TurnWork {
     return [...without, ...this.#older];
   }
 
-  #travellersOf(run: string): readonly string[] {
-    const stored = this.#travellers.read();
-    return stored.run === run ? stored.domains : [];
-  }
-
   readonly #call: Call = async (method, given, { onEvent } = {}) => {
     // `HostDrain` makes plans of its own after a failure.
     const params = method === "drain-plan" ? { ...given, isRoundTrip: true } : given;
@@ -246,6 +333,12 @@ export class HostWork implements TurnWork {
     if ("error" in answer) throw new ApiError(answer.error);
     return answer.result as never;
   };
+}
+
+function notBack({ name, reason }: ReturnedVm, isHome: boolean): Objection {
+  if (isHome) return { verdict: "refuse", says: `${name} is not back: ${reason}` };
+  const remedy = `remove the cause, or let it stay: ${toType`sojourn label ${name} --no-home`} on its present host`;
+  return { verdict: "refuse", says: `${name} cannot return: ${reason}`, remedy };
 }
 
 /** A migration also reports while its link is down. This calls `tell` only when it has got further. */

@@ -15,8 +15,9 @@ import type { BusyOptions } from "../../contract/fields.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { planDrain } from "../drain/drain-plan.ts";
+import { VmsInUse } from "../drain/vms-in-use.ts";
 import { hostNameOf } from "../names.ts";
-import { memberFacts, ownOutages } from "./member-facts.ts";
+import { memberFacts, ownOutages, unfinishedWork } from "./member-facts.ts";
 import { noReplica, type OwnVm, objectionsTo } from "./objections.ts";
 
 type Request = Api["maintain-outlook"]["params"];
@@ -55,16 +56,19 @@ async function ownTurn(
     return protection.length === 1 && protection[0]!.host === to?.host;
   });
   const { maintenance } = labels.ofHost(host);
-  const notes = [
-    ...moves.flatMap(({ name, notes: texts }) => texts.map((text) => `${name} to ${text}`)),
-    ...(maintenance && maintenance.run === undefined
-      ? [`${hostName} is drained already; its turn ends that, and fetches its VMs`]
-      : []),
-  ];
+  const notes = moves.flatMap(({ name, notes: texts }) => texts.map((text) => `${name} to ${text}`));
+  const drained: Objection = {
+    verdict: "note",
+    risk: drainedRisk(host),
+    says: `${hostName} is drained already; its turn ends that, and fetches its VMs`,
+  };
+  const waits = await waitsOfMoves(deps, moves);
   const objections = [
     ...unmovable(moves),
     ...lostPoints(moves),
     ...(await ownOutages(deps, vms)),
+    ...(waits.length > 0 ? waits : await unfinishedWork(deps)),
+    ...(maintenance && maintenance.run === undefined ? [drained] : []),
     ...(reversed.length > 0
       ? [
           noReplica(
@@ -79,7 +83,30 @@ async function ownTurn(
   return { host, hostName, action, trips: trips.flat(), objections };
 }
 
-async function whyNotServiced(deps: ApiDeps, asker: string): Promise<Objection | undefined> {
+/** A turn undoes a drain of its host only if the plan has said so. */
+export function drainedRisk(host: string): string {
+  return `drained ${host}`;
+}
+
+export async function waitsOfMoves(deps: ApiDeps, moves: readonly PlannedMove[]): Promise<Objection[]> {
+  const inUse = new VmsInUse(deps);
+  return (
+    await Promise.all(moves.map((move) => (move.to ? readersOf(inUse, move, move.to.host) : [])))
+  ).flat();
+}
+
+/** Returns the work that a VM's move between this host and `other` has to wait for. */
+export async function readersOf(
+  inUse: VmsInUse,
+  vm: { domain: string; name: string },
+  other: string,
+): Promise<Objection[]> {
+  const work = await inUse.endedByMove(vm, other);
+  const remedy = `let it finish, or end it: ${toType`sojourn end test-boots ${vm.name}`} ends a test boot`;
+  return work === undefined ? [] : [{ verdict: "wait", says: `${work} is not over`, remedy }];
+}
+
+export async function whyNotServiced(deps: ApiDeps, asker: string): Promise<Objection | undefined> {
   const {
     self,
     hostName,

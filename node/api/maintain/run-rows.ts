@@ -13,6 +13,7 @@ import {
   stoppedBy,
   turnIn,
 } from "../../../protocol/maintain/runs.ts";
+import { usualWait } from "../../../protocol/maintain/waits.ts";
 import type { MaintenanceRun, Want } from "../../contract/api.ts";
 import { isOver } from "../../contract/maintain-words.ts";
 import { formatDuration } from "../../system/durations.ts";
@@ -112,7 +113,9 @@ function verdictOf(facts: RunFacts, order: GivenOrder): Verdict {
     const missed = [...order.without, ...order.hosts.filter((host) => !records.has(host))];
     const without = missed.length > 0 ? `; the run went without ${named(missed.map(nameOf))}` : "";
     const hosts = named(done.map(nameOf)) || "no host";
-    return { state: "done", says: `Maintenance is done on ${hosts}, whose VMs are home${without}` };
+    const notes = notesOf(records, order);
+    const vms = notes === "" ? ", whose VMs are home" : "";
+    return { state: "done", says: `Maintenance is done on ${hosts}${vms}${without}${notes}` };
   }
   if (isEnded(records, order)) return endOf(facts, order);
   const culprit = stoppedBy(records, order) ?? (isOverdue(records, order, nowMs) ? present : undefined);
@@ -123,6 +126,11 @@ function verdictOf(facts: RunFacts, order: GivenOrder): Verdict {
   return { state: "running", says, ...(remedy !== undefined && { remedy }) };
 }
 
+function notesOf(records: Records, order: GivenOrder): string {
+  const notes = order.hosts.flatMap((host) => turnIn(records, order, host)?.note ?? []);
+  return notes.map((note) => `; ${note}`).join("");
+}
+
 function stopOf({ records, nameOf, isUp }: RunFacts, order: GivenOrder, host: string): Verdict {
   const [name, limit] = [nameOf(host), formatDuration(order.timeoutMs)];
   const { failure, waitsFor, isLate, step = "waiting" } = shownTurn(records, order, host) ?? {};
@@ -130,11 +138,9 @@ function stopOf({ records, nameOf, isUp }: RunFacts, order: GivenOrder, host: st
     says: `it has not come back within ${limit}`,
     remedy: `bring ${name} up, or go on without it: ${toType`sojourn maintain --resume --without ${name}`}`,
   };
-  const delay = {
-    says: isLate
-      ? `it was late, and now ${DOES[step]}`
-      : `it still ${DOES[step]} after ${limit} without progress`,
-  };
+  const delay = isLate
+    ? { says: `it was late, and now ${DOES[step]}` }
+    : (usualWait(step, name) ?? { says: `it ${DOES[step]}, after ${limit} without progress` });
   const reason: NonNullable<Turn["failure"]> = failure ?? (isUp(host) ? (waitsFor ?? delay) : silence);
   const ways = `\`sojourn maintain --resume\` on ${nameOf(order.by)} goes on, and \`sojourn end maintain\` brings the VMs home`;
   return {
@@ -144,13 +150,20 @@ function stopOf({ records, nameOf, isUp }: RunFacts, order: GivenOrder, host: st
   };
 }
 
-function endOf({ records, nameOf, isUp }: RunFacts, order: GivenOrder): Verdict {
+function endOf({ records, nameOf, isUp, nowMs }: RunFacts, order: GivenOrder): Verdict {
   const left = hostsLeft(records, order);
-  const says = `Maintenance was ended before it was done on ${named(left.map(nameOf))}`;
+  const says = `Maintenance was ended before it was done on ${named(left.map(nameOf))}${notesOf(records, order)}`;
   for (const host of left) {
     const [turn, name] = [turnIn(records, order, host), nameOf(host)];
     if (turn !== undefined && holdsLock(turn)) {
-      if (isUp(host)) return { state: "ending", says: `${says}; ${name} ${DOES[turn.step]}` };
+      if (isUp(host)) {
+        const isStuck = turn.failure === undefined && nowMs - turn.progressAtMs > turn.timeoutMs;
+        // A remedy tells `end maintain` to wait no longer.
+        const wait = isStuck ? (turn.waitsFor ?? usualWait(turn.step, name)) : undefined;
+        if (wait === undefined) return { state: "ending", says: `${says}; ${name} ${DOES[turn.step]}` };
+        const remedy = `${wait.remedy ?? "remove the cause"}; ${name} then fetches its VMs`;
+        return { state: "ending", says: `${says}; ${name} waits: ${wait.says}`, remedy };
+      }
       const remedy = `if ${name} is lost for good, ${toType`sojourn revoke ${name}`} removes it`;
       return {
         state: "ending",
@@ -159,7 +172,8 @@ function endOf({ records, nameOf, isUp }: RunFacts, order: GivenOrder): Verdict 
       };
     }
     if (turn?.step === "ended" && turn.failure !== undefined) {
-      const remedy = `\`sojourn undrain --back\` on ${name} tries again`;
+      const again = `\`sojourn undrain --back\` on ${name} tries again`;
+      const remedy = turn.failure.remedy === undefined ? again : `${turn.failure.remedy}; ${again}`;
       return { state: "ended", says: `${says}; ${turn.failure.says}`, remedy };
     }
   }

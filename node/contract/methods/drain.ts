@@ -1,7 +1,7 @@
 /** The RPC methods that choose hosts for VMs, and that set the labels, rules and states on which the choice rests. */
 
 import { z } from "zod";
-import { busyOptions, reference } from "../fields.ts";
+import { busyOptions, noParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
 import { DomainRow } from "../schemas/domains.ts";
 import { PlannedMove, PlannedMoves } from "../schemas/drain.ts";
@@ -28,7 +28,7 @@ export const drainMethods = {
       isRoundTrip: z
         .boolean()
         .describe(
-          "the host will reboot: VMs with failover or older points avoid their replicas' hosts, and none moves to an older Xen",
+          "the host will reboot: VMs with failover or older points avoid their replicas' hosts, and none moves if it could not return",
         )
         .exactOptional(),
       forecast: z.boolean().describe("false leaves out the times, which is faster").exactOptional(),
@@ -45,11 +45,18 @@ export const drainMethods = {
     result: PlannedMove.required({ to: true, why: true }),
     audited: false,
   }),
-  /** Lists the VMs that have left a host for maintenance. Asks their present hosts first. */
+  /** Lists the VMs that have left a host for maintenance, or are leaving the host that is asked. Asks their present hosts first. */
   "away-from-home": method({
     params: z.strictObject({ host }),
     result: z.array(DomainRow).readonly(),
     audited: false,
+  }),
+  /** Lists the ids of the VMs whose disks or recovery points a backup, export or test boot reads on this host. */
+  "vms-in-use": method({
+    params: noParams,
+    result: z.strictObject({ domains: z.array(z.string()).readonly() }),
+    audited: false,
+    isOpenToMembers: true,
   }),
   label: method({
     params: z.strictObject({

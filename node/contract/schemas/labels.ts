@@ -28,7 +28,19 @@ export const DomainLabelFields = z.strictObject({
   requires: LabelSet.describe("the labels that the VM's host must have").exactOptional(),
   group: z.string().describe("VMs of one group run on different hosts if they can").exactOptional(),
   home: z
-    .strictObject({ host: z.string(), hostName: z.string(), until: Time })
+    .strictObject({
+      host: z.string(),
+      hostName: z.string(),
+      until: Time,
+      wasRunning: z
+        .literal(true)
+        .describe("it ran when it left: its return starts it if it has crashed")
+        .exactOptional(),
+      wasDrained: z
+        .literal(true)
+        .describe("a drain has shut it down since: its return starts it")
+        .exactOptional(),
+    })
     .describe("the host that the VM has left for maintenance, and that may fetch it back")
     .exactOptional(),
 });

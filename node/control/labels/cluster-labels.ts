@@ -9,13 +9,17 @@ import {
   compareRevisions,
   type DomainLabelRecord,
   type DomainLabels,
+  type Home,
   type HostLabels,
   hasLabels,
+  homeAt,
+  homesOf,
   inheritedRecord,
   type LabelRecord,
   labelObstacle,
   newestOf,
   RETURN_WITHIN_MS,
+  withHomes,
 } from "../../../protocol/labels.ts";
 import { sourceOfArrival } from "../../../storage/metadata/arrival-source.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -30,6 +34,14 @@ export type ClusterLabelsDeps = Omit<LabelRecordsDeps, "isObsolete" | "onChange"
 };
 
 type Edit<Value> = (value: Value) => Value;
+
+type Departure = {
+  isRunning?: boolean;
+  /** The destination itself has asked for the VM. */
+  isFetched?: boolean;
+  /** Whether it is a host's turn in a rolling maintenance. */
+  hasTurn?(host: string): boolean;
+};
 
 const PLAIN_HOST: HostLabels = { labels: {} };
 const PLAIN_DOMAIN: DomainLabels = { labels: {}, requires: {} };
@@ -136,7 +148,7 @@ export class ClusterLabels {
       const before = last?.ofDomain ?? PLAIN_DOMAIN;
       // The right of return ends on arrival. In the same generation, the VM has yet to leave.
       const hasMoved = last !== undefined && last.revision.generation < generation;
-      const ofDomain = edit(hasMoved && before.home?.host === self ? withoutHome(before) : before);
+      const ofDomain = edit(hasMoved ? withHomes(before, homesAfterArrival(before, self)) : before);
       const seq = this.#nextSeq(domain);
       // After a restore of the data folder, the journal may be older than the record.
       const next = { generation: Math.max(generation, last?.revision.generation ?? 0), atMs: seq };
@@ -153,18 +165,72 @@ export class ClusterLabels {
   }
 
   /**
-   * Sends a VM's record ahead of its migration. If this host is in maintenance, it becomes the home of a VM that has
-   * none. Never rejects: a full disk must not keep a VM from leaving.
+   * Sends a VM's record ahead of its migration, with the homes that it has after the move. Never rejects: a full disk
+   * must not keep a VM from leaving.
    */
-  async sendAhead(domain: string, destination: string): Promise<void> {
-    const { self, wallMs } = this.#deps;
+  async sendAhead(domain: string, destination: string, departure: Departure = {}): Promise<void> {
+    const { self } = this.#deps;
     if (!this.isInMaintenance(self) && this.#about(domain).length === 0) return;
-    const home = { host: self, untilMs: Math.floor(wallMs()) + RETURN_WITHIN_MS };
-    await this.#tryToChange(domain, (labels) => ({
-      ...(this.isInMaintenance(self) && { home }),
-      ...this.#withValidHome(labels, self),
-    }));
+    await this.#tryToChange(domain, (labels) =>
+      withHomes(labels, this.#homesAfter(labels, destination, departure)),
+    );
     await this.#records.tell(destination, domain);
+  }
+
+  #homesAfter(labels: DomainLabels, destination: string, departure: Departure): Home[] {
+    const { self, wallMs } = this.#deps;
+    const { isRunning, isFetched, hasTurn } = departure;
+    const { labels: own, maintenance } = this.ofHost(self);
+    // Undo what an earlier departure has written, because that has failed.
+    const homes = withoutFirstAt(homesOf(labels), self)
+      .filter((home) => this.#isValid(home))
+      .map(({ endsAtArrival: _, ...home }): Home => home);
+    const index = homes.findIndex(({ host }) => host === destination);
+    // A VM that returns to its earlier home does not go back to the later one.
+    if (index >= 0 && (maintenance?.run === undefined || isFetched))
+      return homes.map((home, at) => (at < index ? { ...home, endsAtArrival: true } : home));
+    if (maintenance === undefined) {
+      const isAwaited = homes.some(({ host }) => this.isInMaintenance(host) || hasTurn?.(host));
+      return isAwaited ? homes : homes.map((home) => ({ ...home, endsAtArrival: true }));
+    }
+    // A second drain keeps the first home. Only a rolling maintenance promises to bring every VM back.
+    if (homes.length > 0 && maintenance.run === undefined) return homes;
+    const home: Home = {
+      host: self,
+      untilMs: Math.floor(wallMs()) + RETURN_WITHIN_MS,
+      lacked: Object.keys(labels.requires).filter((key) => own[key] !== labels.requires[key]),
+      ...(isRunning && { wasRunning: true }),
+    };
+    return [home, ...homes.filter(({ host }) => host !== self)];
+  }
+
+  /** Returns this host's right to fetch one of its VMs, if the VM's present migration succeeds. */
+  comingHome(domain: string): Home | undefined {
+    const { self } = this.#deps;
+    const record = this.#trusted(domain, self);
+    return record && homeAt(record.ofDomain, self);
+  }
+
+  /** Notes whether a drain has shut down a VM that has a home. Never rejects. */
+  noteDrained(domain: string, wasDrained: boolean): Promise<void> {
+    const noted = ({ wasDrained: _, ...home }: Home): Home => ({
+      ...home,
+      ...(wasDrained && { wasDrained }),
+    });
+    return this.#tryToChange(domain, (labels) => withHomes(labels, homesOf(labels).map(noted)));
+  }
+
+  /**
+   * Whether the VM's present host has ended this host's right of return. False if it only lacks the record, or has not
+   * continued it yet.
+   */
+  isReleased(domain: string, owner: string): boolean {
+    const { self } = this.#deps;
+    const [own, ofOwner] = [self, owner].map((author) =>
+      this.#about(domain).find(({ host }) => host === author),
+    );
+    if (ofOwner === undefined || homeAt(ofOwner.ofDomain, self) !== undefined) return false;
+    return own === undefined || compareRevisions(ofOwner.revision, own.revision) > 0;
   }
 
   /** Sends this host's record about itself or a VM to all living members, because gossip may be lost. Never rejects. */
@@ -221,11 +287,16 @@ export class ClusterLabels {
   }
 
   #withValidHome(labels: DomainLabels, owner: string): DomainLabels {
-    const { membership, wallMs } = this.#deps;
-    const { home } = labels;
-    if (home === undefined) return labels;
-    const isValid = home.host !== owner && home.untilMs > wallMs() && membership.isMember(home.host);
-    return isValid ? labels : withoutHome(labels);
+    if (labels.home === undefined) return labels;
+    return withHomes(
+      labels,
+      homesOf(labels).filter((home) => home.host !== owner && this.#isValid(home)),
+    );
+  }
+
+  #isValid({ host, untilMs }: Home): boolean {
+    const { self, membership, wallMs } = this.#deps;
+    return untilMs > wallMs() && (host === self || membership.isMember(host));
   }
 
   /** Returns the newer one of the owner's record and this host's own. */
@@ -243,6 +314,14 @@ export class ClusterLabels {
   }
 }
 
-function withoutHome({ home: _, ...labels }: DomainLabels): DomainLabels {
-  return labels;
+function homesAfterArrival(labels: DomainLabels, host: string): Home[] {
+  return withoutFirstAt(
+    homesOf(labels).filter(({ endsAtArrival }) => !endsAtArrival),
+    host,
+  );
+}
+
+/** An earlier home stays while it only stands in for a rolling maintenance. */
+function withoutFirstAt(homes: Home[], host: string): Home[] {
+  return homes[0]?.host === host ? homes.slice(1) : homes;
 }

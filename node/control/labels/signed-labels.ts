@@ -5,7 +5,7 @@
 
 import { z } from "zod";
 import { quietly } from "../../../protocol/errors.ts";
-import type { LabelRecord } from "../../../protocol/labels.ts";
+import { LABELS_MAX, type LabelRecord } from "../../../protocol/labels.ts";
 import { LabelSet, LabelWord } from "../../contract/schemas/labels.ts";
 import { type HostSigner, hostVerifier } from "../../network/host-signer.ts";
 import { verifyByHost } from "../../network/signing.ts";
@@ -21,6 +21,16 @@ const Id = z.string().min(1).max(64);
 /** A later time has no ISO form with a year of four digits. */
 const TimeMs = z.int().min(0).max(Date.UTC(9999, 0));
 const Head = z.object({ host: Id, seq: TimeMs });
+
+const Flag = z.literal(true).exactOptional();
+const Home = z.object({
+  host: Id,
+  untilMs: TimeMs,
+  lacked: z.array(LabelWord).max(LABELS_MAX).exactOptional(),
+  wasRunning: Flag,
+  wasDrained: Flag,
+  endsAtArrival: Flag,
+});
 
 const Record = z.union([
   Head.extend({
@@ -38,7 +48,8 @@ const Record = z.union([
       labels: LabelSet,
       requires: LabelSet,
       group: LabelWord.exactOptional(),
-      home: z.object({ host: Id, untilMs: TimeMs }).exactOptional(),
+      home: Home.exactOptional(),
+      earlierHome: Home.exactOptional(),
     }),
   }),
 ]);

@@ -7,6 +7,7 @@ import { z } from "zod";
 import type { Objection } from "../../../protocol/maintain/records.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import { ProgramFailed, runProgram, SLOW_MS } from "../../system/run.ts";
+import { VERSION } from "../../version.ts";
 
 const Finding = z.object({
   what: z.string(),
@@ -16,7 +17,7 @@ const Finding = z.object({
 });
 type Finding = z.infer<typeof Finding>;
 const Report = z.object({ findings: z.array(Finding) });
-const Stored = Report.extend({ run: z.string() });
+const Stored = Report.extend({ run: z.string(), version: z.string().optional() });
 
 export class DoctorCheck {
   readonly #places: { folder: string; dataDir: string; socketPath: string };
@@ -26,7 +27,7 @@ export class DoctorCheck {
     this.#places = places;
     this.#file = new JsonFile(join(places.folder, "doctor.json"), {
       schema: Stored,
-      empty: { run: "", findings: [] },
+      empty: { run: "", version: VERSION, findings: [] },
       // Without the earlier findings, every problem counts as new.
       onDamage: () => undefined,
     });
@@ -36,16 +37,19 @@ export class DoctorCheck {
   async remember(run: string): Promise<void> {
     await mkdir(this.#places.folder, { recursive: true, mode: 0o700 });
     await this.#file.change(async (stored) =>
-      stored.run === run ? stored : { run, findings: await this.#ask() },
+      stored.run === run ? stored : { run, version: VERSION, findings: await this.#ask() },
     );
   }
 
   async news(): Promise<Objection[]> {
-    return newFindings(this.#file.read().findings, await this.#ask()).map(({ what, found, remedy }) => ({
-      verdict: "refuse",
-      says: `\`sojourn doctor\` finds a new problem with ${what}: ${found}`,
-      ...(remedy !== undefined && { remedy }),
-    }));
+    const { findings, version } = this.#file.read();
+    return newFindings(findings, await this.#ask(), { isUpdated: version !== VERSION }).map(
+      ({ what, found, remedy }) => ({
+        verdict: "refuse",
+        says: `\`sojourn doctor\` finds a new problem with ${what}: ${found}`,
+        ...(remedy !== undefined && { remedy }),
+      }),
+    );
   }
 
   async #ask(): Promise<Finding[]> {
@@ -74,19 +78,27 @@ function isTiming({ what, found }: Finding): boolean {
 
 /**
  * Returns the problems whose subject has more of them than before, or worse ones. Texts do not decide, because they
- * hold versions and sizes.
+ * hold versions and sizes. `isUpdated`: another version of Sojourn made the first report. A warning about a subject that
+ * it did not examine says nothing about the maintenance.
  */
-export function newFindings(before: readonly Finding[], after: readonly Finding[]): Finding[] {
+export function newFindings(
+  before: readonly Finding[],
+  after: readonly Finding[],
+  { isUpdated = false } = {},
+): Finding[] {
   const countIn = (findings: readonly Finding[], { what, state }: Finding): number =>
     findings.filter((each) => each.what === what && (each.state === state || each.state === "missing"))
       .length;
   const isKnown = ({ what, state, found }: Finding): boolean =>
     before.some((each) => each.what === what && each.state === state && each.found === found);
+  const isNewCheck = ({ what, state }: Finding): boolean =>
+    isUpdated && state !== "missing" && before.every((each) => each.what !== what);
   return after.filter(
     (finding) =>
       finding.state !== "ok" &&
       !isTiming(finding) &&
       !isKnown(finding) &&
+      !isNewCheck(finding) &&
       countIn(after, finding) > countIn(before, finding),
   );
 }

@@ -8,7 +8,8 @@ import { existsSync, lstatSync } from "node:fs";
 import { mkdir, readFile, readlink, symlink } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import type { Turn } from "../../../protocol/maintain/records.ts";
+import { toType } from "../../../protocol/command-text.ts";
+import type { Failure, Turn } from "../../../protocol/maintain/records.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { currentBootId } from "../../../storage/files/boot-id.ts";
 import { begun } from "../../system/child-process.ts";
@@ -17,6 +18,7 @@ import { isService } from "../../system/own-unit.ts";
 import { startTimeOf } from "../../system/process-start.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { adminPath, QUICK_MS, runProgram, SLOW_MS } from "../../system/run.ts";
+import { rebootInhibitors } from "./inhibitors.ts";
 import type { HookState, Machine } from "./turn-work.ts";
 
 /** The marker `started` is a symbolic link, because that is created exclusively and with its contents in one step. */
@@ -60,6 +62,10 @@ export class HostMachine implements Machine {
     return this.hasHook("reboot") || isService();
   }
 
+  async inhibitors(): Promise<Failure[]> {
+    return isService() ? rebootInhibitors(this.#options.hostName) : [];
+  }
+
   async reboot(): Promise<void> {
     const options = { timeoutMs: SLOW_MS, closesDescriptors: true, cwd: "/" };
     if (this.hasHook("reboot")) {
@@ -75,15 +81,19 @@ export class HostMachine implements Machine {
     if (marker === undefined) return { kind: "not-begun" };
     const [pid, startTime, bootId] = marker.split(" ");
     const isSameBoot = bootId === this.bootId();
+    const read = `read ${join(folder, "output")} on ${this.#options.hostName}`;
     // Look at the process first: once it has gone, its exit code is there or never will be.
-    if (isSameBoot && startTimeOf(Number(pid)) === startTime) return { kind: "running" };
+    if (isSameBoot && startTimeOf(Number(pid)) === startTime) {
+      const kill = isService() ? toType`systemctl kill ${unitOf(attempt)}` : toType`kill -- -${pid!}`;
+      const remedy = `${read}; if the hook hangs, ${kill} there ends it`;
+      return { kind: "running", wait: { says: "its maintain hook is still running", remedy } };
+    }
     const code = (await readFile(join(folder, "exit"), "utf8").catch(unlessMissing))?.trim();
     if (code === "0")
       return { kind: "succeeded", wantsReboot: isSameBoot && existsSync(join(folder, "reboot")) };
     const cut = isSameBoot ? "was killed" : "was cut short by a reboot";
     const says = `its maintain hook ${code === undefined ? cut : `ended with exit code ${code}`}`;
-    const remedy = `read ${join(folder, "output")} on ${this.#options.hostName}, and remove the cause`;
-    return { kind: "failed", failure: { says, remedy } };
+    return { kind: "failed", failure: { says, remedy: `${read}, and remove the cause` } };
   }
 
   async startHook(attempt: Attempt): Promise<void> {
@@ -114,10 +124,16 @@ export class HostMachine implements Machine {
   }
 }
 
-async function asUnit(args: readonly string[], { attempt }: Attempt): Promise<void> {
+function unitOf({ attempt }: Attempt): string {
+  return `sojourn-maintain-${attempt}`;
+}
+
+async function asUnit(args: readonly string[], attempt: Attempt): Promise<void> {
   const options = [
-    ...["--quiet", "--collect", `--unit=sojourn-maintain-${attempt}`, `--setenv=PATH=${adminPath()}`],
+    ...["--quiet", "--collect", `--unit=${unitOf(attempt)}`, `--setenv=PATH=${adminPath()}`],
     "--description=Sojourn: this host's maintain hook",
+    // needrestart would restart the unit, and so kill the hook, when the hook updates a library.
+    "--property=RefuseManualStop=yes",
   ];
   // systemd would expand variables in the paths.
   const words = args.map((word) => word.replaceAll("$", "$$$$"));

@@ -35,9 +35,11 @@ const Turn = z.object({
   progressAtMs: Ms,
   bootId: Words.optional(),
   isRebootAsked: z.boolean().optional(),
+  rebootRequests: z.int().min(0).optional(),
   isLate: z.boolean().optional(),
   failure: Failure.optional(),
   waitsFor: Failure.optional(),
+  note: Words.optional(),
   vms: z.object({ done: z.int().min(0), all: z.int().min(0) }).optional(),
 });
 

@@ -12,7 +12,10 @@ const XEN_HELPER = /-dm$|^Xenstore$/;
 
 /** Returns the guests' names. `xl` is the path of that program. */
 export async function runningGuests(xl: string): Promise<string[]> {
-  return [...(await qemuGuests()), ...(xenRole() === "dom0" ? await xenGuests(xl) : [])];
+  return [
+    ...(await qemuProcesses()).map(({ name }) => name),
+    ...(xenRole() === "dom0" ? await xenGuests(xl) : []),
+  ];
 }
 
 async function xenGuests(xl: string): Promise<string[]> {
@@ -23,18 +26,18 @@ async function xenGuests(xl: string): Promise<string[]> {
 }
 
 /** A process in another network namespace belongs to a container, or to another host of a test cluster. */
-async function qemuGuests(): Promise<string[]> {
+export async function qemuProcesses(): Promise<{ name: string; pid: string }[]> {
   const network = await readlink("/proc/self/ns/net");
-  const names: string[] = [];
+  const guests: { name: string; pid: string }[] = [];
   for (const pid of (await readdir("/proc")).filter((name) => /^\d+$/.test(name))) {
     // The process may have ended, or belong to another user.
     const words = (await readFile(`/proc/${pid}/cmdline`, "utf8").catch(() => "")).split("\0");
     const name = guestNameIn(words, pid);
     // A guest whose namespace is hidden counts as this host's: the safe answer before a reboot.
     if (name !== undefined && (await readlink(`/proc/${pid}/ns/net`).catch(() => network)) === network)
-      names.push(name);
+      guests.push({ name, pid });
   }
-  return names;
+  return guests;
 }
 
 /** Returns undefined unless the command line is that of a QEMU with a guest of its own. */

@@ -16,6 +16,7 @@ import {
   validOrder,
   withEnded,
 } from "../../../protocol/maintain/runs.ts";
+import { usualWait } from "../../../protocol/maintain/waits.ts";
 import { formatDuration } from "../../system/durations.ts";
 import type { Log } from "../../system/log.ts";
 import type { Orders } from "./orders.ts";
@@ -42,6 +43,12 @@ const RETRY_MS_MAX = 10_000;
 /** How often a long copy publishes that it still makes progress. */
 const HEARTBEAT_MS = 30_000;
 const TEXT_LENGTH_MAX = 1000;
+/** One request may be lost with a daemon that dies. If two bring no new boot, more would not either. */
+const REBOOT_REQUESTS_MAX = 2;
+const SAME_BOOT: Failure = {
+  says: "it was told to reboot, and its daemon has restarted, but not its kernel",
+  remedy: "reboot it by hand, or make its reboot hook start a new kernel, which a soft reboot does not",
+};
 
 export class TurnDriver {
   readonly #deps: TurnDriverDeps;
@@ -135,7 +142,8 @@ export class TurnDriver {
       const terms = { order: id, by: accepted.by, run, timeoutMs, progressAtMs: atMs };
       this.#forgetRetries();
       if (turn?.run !== run) return { accepted: undefined, turn: { ...terms, step: "waiting", attempt: id } };
-      const resumed = { ...turn, ...terms, failure: undefined, waitsFor: undefined, isLate: undefined };
+      const cleared = { failure: undefined, waitsFor: undefined, isLate: undefined, rebootRequests: 0 };
+      const resumed = { ...turn, ...terms, ...cleared };
       return { accepted: undefined, turn: hasHookFailed ? { ...resumed, attempt: id } : resumed };
     });
   }
@@ -157,7 +165,11 @@ export class TurnDriver {
       case "copying":
         return this.#moveAway(turn, "draining", (watch) => work.copyAhead(order, watch));
       case "draining":
-        return this.#moveAway(turn, "servicing", (watch) => work.drain(order, watch));
+        return this.#moveAway(turn, "servicing", async (watch) => {
+          // The copy may have taken hours.
+          const obstacles = await this.#ask(turn, order);
+          return obstacles.length > 0 ? obstacles : work.drain(order, watch);
+        });
       case "servicing":
         return this.#service(turn, order);
       case "rebooting":
@@ -165,12 +177,18 @@ export class TurnDriver {
       case "checking":
         return this.#conclude(turn, "returning", await work.examine());
       default:
-        return this.#conclude(
-          turn,
-          "done",
-          await this.#watch(turn, (watch) => work.bringHome(turn, order, watch)),
-        );
+        return this.#bringHome(turn, order);
     }
+  }
+
+  async #bringHome(turn: Turn, order: Order | undefined): Promise<void> {
+    const outcome = await this.#watch(turn, (watch) => this.#deps.work.bringHome(turn, order, watch));
+    const obstacles = outcome.filter(({ verdict }) => verdict !== "note");
+    if (obstacles.length > 0) return this.#putOff(turn, obstacles);
+    const note = outcome.map(({ says }) => says).join("; ");
+    await this.#advance(turn, order === undefined ? "ended" : "done", {
+      note: note.slice(0, TEXT_LENGTH_MAX) || undefined,
+    });
   }
 
   async #moveAway(
@@ -179,15 +197,15 @@ export class TurnDriver {
     act: (watch: Watch) => Promise<readonly Objection[]>,
   ): Promise<void> {
     const obstacles = this.#isOverdue(turn) ? [] : await this.#watch(turn, act);
-    if (this.#isOverdue(turn)) return this.#timeOut(turn);
+    if (this.#isOverdue(turn)) return this.#fail(turn, turn.waitsFor ?? this.#usualWait(turn));
     if (this.#isInForce(turn)) await this.#conclude(turn, next, obstacles);
   }
 
   async #service(turn: Turn, order: Order): Promise<void> {
-    const { machine, work, sleep } = this.#deps;
+    const { machine, work } = this.#deps;
     const reboot = (): Promise<void> => this.#advance(turn, "rebooting", { bootId: machine.bootId() });
     const hook = await machine.hookState(turn);
-    if (hook.kind === "running") return sleep(LOOK_MS);
+    if (hook.kind === "running") return this.#waitFor(turn, hook.wait);
     if (hook.kind === "failed") return this.#fail(turn, hook.failure);
     if (hook.kind === "succeeded") return hook.wantsReboot ? reboot() : this.#advance(turn, "checking");
     if (await work.hasRunningVms()) return this.#update(turn, { step: "draining" });
@@ -198,50 +216,73 @@ export class TurnDriver {
   }
 
   async #reboot(turn: Turn, order: Order): Promise<void> {
-    const { machine, sleep } = this.#deps;
+    const { machine } = this.#deps;
     if (this.#rebootedFor === order.id) {
-      if (!this.#isOverdue(turn)) return sleep(LOOK_MS);
-      return this.#fail(turn, {
-        says: "it was told to reboot, and has not done so",
-        remedy: "reboot it by hand",
-      });
+      const wait = this.#usualWait(turn);
+      return this.#isOverdue(turn) ? this.#fail(turn, wait) : this.#waitFor(turn, wait);
     }
+    const { isRebootAsked, rebootRequests = isRebootAsked ? 1 : 0 } = turn;
+    if (rebootRequests >= REBOOT_REQUESTS_MAX || (rebootRequests > 0 && this.#isOverdue(turn)))
+      return this.#fail(turn, SAME_BOOT);
     if (!(await this.#isCleared(turn, order))) return;
-    await this.#update(turn, { ...this.#progress(turn), isRebootAsked: true });
+    await this.#update(turn, {
+      // Only the first request renews the time limit.
+      ...(rebootRequests === 0 && this.#progress(turn)),
+      isRebootAsked: true,
+      rebootRequests: rebootRequests + 1,
+    });
     if (this.#isStopped) return;
     this.#rebootedFor = order.id;
     try {
       await machine.reboot();
     } catch (error) {
-      await this.#update(turn, { isRebootAsked: turn.isRebootAsked });
-      await this.#fail(turn, { says: `it cannot reboot: ${messageOf(error)}`, remedy: "reboot it by hand" });
+      await this.#update(turn, { isRebootAsked, rebootRequests });
+      // A program has taken its lock since the check. The next pass waits for it.
+      if ((await machine.inhibitors()).length > 0) this.#rebootedFor = undefined;
+      else
+        await this.#fail(turn, {
+          says: `it cannot reboot: ${messageOf(error)}`,
+          remedy: "reboot it by hand",
+        });
     }
   }
 
   /** Leaves a run that was ended. The lock stays while the hook runs, or a reboot may still come. */
   async #windUp(turn: Turn): Promise<void> {
-    const { machine, work, sleep } = this.#deps;
+    const { machine } = this.#deps;
     if (turn.step === "waiting" || turn.step === "locked") return this.#advance(turn, "ended");
-    if (turn.step !== "returning") {
-      await machine.forbidHook(turn);
-      const isRebootPending = turn.step === "rebooting" && turn.isRebootAsked && !this.#isOverdue(turn);
-      if (isRebootPending || (await machine.hookState(turn)).kind === "running") return sleep(LOOK_MS);
-      return this.#advance(turn, "returning");
-    }
-    await this.#conclude(
-      turn,
-      "ended",
-      await this.#watch(turn, (watch) => work.bringHome(turn, undefined, watch)),
-    );
+    if (turn.step === "returning" && turn.failure === undefined) return this.#bringHome(turn, undefined);
+    await machine.forbidHook(turn);
+    if (turn.step === "rebooting" && turn.isRebootAsked && !this.#isOverdue(turn))
+      return this.#waitFor(turn, this.#usualWait(turn));
+    const hook = await machine.hookState(turn);
+    return hook.kind === "running" ? this.#waitFor(turn, hook.wait) : this.#advance(turn, "returning");
+  }
+
+  /** Waits a moment for the hook or the reboot. Publishes what it waits for, once that has lasted a while. */
+  async #waitFor(turn: Turn, wait: Failure): Promise<void> {
+    const { wallMs, sleep } = this.#deps;
+    // Ignore a failed write: the next pass repeats it.
+    if (wallMs() - turn.progressAtMs >= graceMsOf(turn))
+      await this.#update(turn, { waitsFor: summaryOf([wait]) }).catch(() => undefined);
+    await sleep(LOOK_MS);
+  }
+
+  #usualWait(turn: Turn): Failure {
+    const { self, nameOf } = this.#deps;
+    return usualWait(turn.step, nameOf(self)) ?? noProgress(turn);
   }
 
   /** Asks all members whether this host may go on. If not, waits a while or stops the run. */
   async #isCleared(turn: Turn, order: Order): Promise<boolean> {
+    const { work, machine } = this.#deps;
     const obstacles = await this.#ask(turn, order);
-    if (turn.step !== "waiting") obstacles.push(...(await this.#deps.work.lastCheck(order)));
+    if (turn.step !== "waiting") obstacles.push(...(await work.lastCheck(order)));
+    if (turn.step === "rebooting")
+      for (const inhibitor of await machine.inhibitors()) obstacles.push({ verdict: "wait", ...inhibitor });
     if (!this.#isInForce(turn)) return false;
     if (obstacles.length > 0) await this.#putOff(turn, obstacles);
-    else if (this.#isOverdue(turn)) await this.#timeOut(turn);
+    else if (this.#isOverdue(turn)) await this.#fail(turn, turn.waitsFor ?? noProgress(turn));
     else return true;
     return false;
   }
@@ -286,7 +327,7 @@ export class TurnDriver {
     const refusals = obstacles.filter(({ verdict }) => verdict !== "wait");
     const reason = summaryOf(refusals.length > 0 ? refusals : obstacles);
     this.#refusedSinceMs = refusals.length > 0 ? (this.#refusedSinceMs ?? nowMs) : undefined;
-    const hasLasted = nowMs - (this.#refusedSinceMs ?? nowMs) >= Math.min(GRACE_MS, turn.timeoutMs / 4);
+    const hasLasted = nowMs - (this.#refusedSinceMs ?? nowMs) >= graceMsOf(turn);
     if (hasLasted || this.#isOverdue(turn)) await this.#fail(turn, reason);
     else await this.#update(turn, { waitsFor: reason });
     await this.#backOff();
@@ -302,13 +343,6 @@ export class TurnDriver {
   #forgetRetries(): void {
     this.#retries = 0;
     this.#refusedSinceMs = undefined;
-  }
-
-  #timeOut(turn: Turn): Promise<void> {
-    return this.#fail(
-      turn,
-      turn.waitsFor ?? { says: `it made no progress for ${formatDuration(turn.timeoutMs)}` },
-    );
   }
 
   async #fail(turn: Turn, failure: Failure): Promise<void> {
@@ -369,6 +403,14 @@ export class TurnDriver {
     if (order !== undefined) return isOverdue(store.records, order, wallMs());
     return wallMs() - (store.own.turn ?? turn).progressAtMs > turn.timeoutMs;
   }
+}
+
+function noProgress({ timeoutMs }: Turn): Failure {
+  return { says: `it made no progress for ${formatDuration(timeoutMs)}` };
+}
+
+function graceMsOf({ timeoutMs }: Turn): number {
+  return Math.min(GRACE_MS, timeoutMs / 4);
 }
 
 function failureOf(error: unknown): Failure {

@@ -5,7 +5,7 @@ import type { Failure, Objection, Order, Turn } from "../../../protocol/maintain
 
 export type HookState =
   | { kind: "not-begun" }
-  | { kind: "running" }
+  | { kind: "running"; wait: Failure }
   | { kind: "succeeded"; wantsReboot: boolean }
   | { kind: "failed"; failure: Failure };
 
@@ -18,6 +18,8 @@ export type Machine = {
   startHook(turn: Turn): Promise<void>;
   /** Makes sure that a hook which has not begun never does. */
   forbidHook(turn: Turn): Promise<void>;
+  /** Returns the programs that forbid a reboot for now. */
+  inhibitors(): Promise<readonly Failure[]>;
   /** Resolves when the system has accepted the request. */
   reboot(): Promise<void>;
 };
@@ -44,6 +46,9 @@ export type TurnWork = {
   lastCheck(order: Order): Outcome;
   /** Compares the findings of `doctor` with those after the drain. */
   examine(): Outcome;
-  /** Ends the maintenance state, and fetches the VMs. `order` is undefined if the run was ended. */
+  /**
+   * Ends the maintenance state, and puts the VMs back as the turn found them. `order` is undefined if the run was ended.
+   * An objection with the verdict `note` is no obstacle: it names what has changed.
+   */
   bringHome(turn: Turn, order: Order | undefined, watch: Watch): Outcome;
 };

@@ -8,6 +8,7 @@ import type { Candidate, HostDifference, MigrationSide, Needy, Probe } from "../
 import { type CopiesDeps, examineCopies } from "../domains/copies/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
+import { movable } from "../migration/source/movable-domain.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 
@@ -15,7 +16,7 @@ export type MigrationServiceDeps = CopiesDeps & {
   domains: HostDomains;
   migrations: Migrations;
   points: IncomingPoints;
-  room: Pick<ReceptionRoom, "freeMemoryBytes" | "needsOf">;
+  room: Pick<ReceptionRoom, "freeMemoryBytes" | "needsOf" | "spareBytes">;
   progress(domain: string, progress: MigrationSummary): void;
 };
 
@@ -50,6 +51,18 @@ export class MigrationService implements MigrationSide {
 
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
     return this.#deps.migrations.limitBandwidth(id, rules);
+  }
+
+  async refuseImmovable(id: string): Promise<void> {
+    const { domains } = this.#deps;
+    await domains.promptly(await domains.mine(id), async () => {
+      // A VM whose migration has begun has passed the check, and may be frozen now.
+      if (!domains.jobs.isMoving(id)) await movable(this.#deps, await domains.mine(id));
+    });
+  }
+
+  spareBytes(): Promise<number> {
+    return this.#deps.room.spareBytes();
   }
 
   async freeMemory({

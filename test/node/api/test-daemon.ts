@@ -76,6 +76,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   "drain-plan": true,
   "choose-host": true,
   "away-from-home": true,
+  "vms-in-use": true,
   label: true,
   "label-host": true,
   bandwidth: true,

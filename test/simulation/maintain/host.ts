@@ -47,10 +47,15 @@ export class SimulatedHost {
   readonly serviced = new Set<string>();
   readonly #world: Surroundings;
   readonly #hasHook: boolean;
+  /** Until the faults end, a reboot restarts only the daemon. */
+  readonly #rebootsSoftly: boolean;
+  /** The order of each request. */
+  readonly #rebootRequests: string[] = [];
   readonly #hooks = new Map<string, HookState>();
   readonly #begun = new Set<string>();
   #disk: readonly StoredRecord[] = [];
   #boots = 0;
+  #inhibitedUntil = 0;
   #isOff = false;
   #isRebooting = false;
 
@@ -58,6 +63,7 @@ export class SimulatedHost {
     this.name = name;
     this.#world = world;
     this.#hasHook = world.prng.chance(70);
+    this.#rebootsSoftly = world.prng.chance(15);
   }
 
   /** Whether a run has taken this host down. */
@@ -215,12 +221,13 @@ export class SimulatedHost {
       if (this.#begun.has(attempt) || this.serviced.has(run))
         this.#world.violate(`${this.name} repeats its hook`);
       this.#begun.add(attempt);
-      this.#hooks.set(attempt, { kind: "running" });
+      this.#hooks.set(attempt, { kind: "running", wait: { says: "the hook runs" } });
       this.#world.tell(`the hook of ${this.name} begins`);
       inThisBoot(prng.between(10, this.#world.fails(5) ? 200_000 : 20_000), () => {
         const hasFailed = this.#world.fails(15);
         this.#hooks.set(attempt, hasFailed ? FAILED : { kind: "succeeded", wantsReboot: prng.chance(50) });
         if (!hasFailed) this.serviced.add(run);
+        if (this.#world.fails(20)) this.#inhibitedUntil = clock.now + prng.between(10, 200_000);
       });
     };
     return {
@@ -235,9 +242,16 @@ export class SimulatedHost {
       forbidHook: async ({ attempt }) => {
         if (!this.#hooks.has(attempt) && flaw !== "hook-not-forbidden") this.#hooks.set(attempt, FAILED);
       },
+      inhibitors: async () => (clock.now < this.#inhibitedUntil ? [{ says: "a program inhibits it" }] : []),
       reboot: async () => {
+        const { run, order } = store.own.turn!;
+        if (clock.now < this.#inhibitedUntil) this.#world.violate(`${this.name} reboots over an inhibitor`);
+        if (this.#rebootRequests.push(order) > 2 && this.#rebootRequests.at(-3) === order)
+          this.#world.violate(`${this.name} reboots again and again`);
+        this.serviced.add(run);
+        if (this.#rebootsSoftly && this.#world.fails(100))
+          return void clock.after(1, () => this.killDaemon());
         this.#isRebooting = true;
-        this.serviced.add(store.own.turn!.run);
         this.#world.tell(`${this.name} is told to reboot`);
         inThisBoot(prng.between(1, 20_000), () => this.powerCycle());
       },

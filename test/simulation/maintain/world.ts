@@ -1,7 +1,7 @@
 /**
  * Operators start, resume and end maintenance runs on any host, while daemons die, hosts lose power, writes fail and the
- * network splits. No two hosts may be down at once, none while its VMs are on it, and no hook may run twice. When the
- * faults end, resuming must finish every run.
+ * network splits. No two hosts may be down at once, none while its VMs are on it, and no hook may run twice. No host
+ * may reboot over an inhibitor, or more than twice for one order. When the faults end, resuming must finish every run.
  */
 
 import type { Order } from "../../../protocol/maintain/records.ts";

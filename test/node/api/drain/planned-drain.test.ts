@@ -6,11 +6,15 @@ import { ControlClient } from "../../../../node/contract/client.ts";
 import { type Call, HostDrain } from "../../../../node/contract/drain.ts";
 import { fetchBack } from "../../../../node/contract/way-back.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
-import { domainRow, hopReport, hostRows } from "../samples.ts";
+import { domainRow, hopReport, hostRows, progress } from "../samples.ts";
 import { startTestDaemon } from "../test-daemon.ts";
 
 const ALPHA = { host: domainRow.host, hostName: "alpha", self: true };
-const ROWS = ["db", "web"].map((name) => ({ ...domainRow, id: name, name }));
+/** web is paused. It moves, although these drains would not shut it down. */
+const ROWS = [
+  { ...domainRow, id: "db", name: "db" },
+  { ...domainRow, id: "web", name: "web", state: "suspended" as const },
+];
 
 async function callOf(handlers: Partial<ApiHandlers>): Promise<Call> {
   const daemon = await startTestDaemon(handlers);
@@ -53,6 +57,11 @@ test("a VM for which the plan has no room tries after the others", async () => {
   expect(await migrationsOf([move("db"), move("web", "beta")])).toEqual(["web beta", "db gamma"]);
 });
 
+test("a VM goes to the next host if the planned one has begun its maintenance hook", async () => {
+  const error = new NodeError("HOST_SERVICED", { host: "beta" });
+  expect(await migrationsOf([move("db", "beta")], error)).toEqual(["db beta", "db gamma"]);
+});
+
 test("a planned host that has been drained since gets no VM", async () => {
   expect(await migrationsOf([move("db", "delta")])).toEqual(["db gamma"]);
 });
@@ -89,3 +98,44 @@ test.each([
     ]);
   },
 );
+
+test.for([
+  ["crashed", { wasRunning: true }, false, true],
+  ["crashed", {}, false, false],
+  ["crashed", {}, true, true],
+  ["shutoff", { wasRunning: true }, true, false],
+  ["shutoff", { wasDrained: true }, false, true],
+] as const)(
+  "a VM returns %s, with %o and --crashed %s: it is started: %s",
+  async ([state, facts, startsCrashed, isStarted]) => {
+    const started: string[] = [];
+    const home = { host: ALPHA.host, hostName: "alpha", until: new Date().toISOString(), ...facts };
+    const call = await callOf({
+      "away-from-home": () => [{ ...domainRow, home }],
+      migrate: () => ({ ...hopReport, wasOff: true }),
+      show: () => ({ ...domainRow, state, hypervisor: "wasm", advice: "" }),
+      start: ({ domain }) => {
+        started.push(domain);
+        return { domain, name: "web", state: "running" };
+      },
+    });
+    expect(await fetchBack({ call, home: ALPHA }, { startsCrashed })).toMatchObject([
+      { outcome: "returned" },
+    ]);
+    expect(started).toEqual(isStarted ? [domainRow.id] : []);
+  },
+);
+
+test("the way back fetches a VM that an interrupted drain is still moving away", async () => {
+  let tries = 0;
+  const call = await callOf({
+    "away-from-home": () => [domainRow],
+    show: () => ({ ...domainRow, migration: progress, hypervisor: "wasm", advice: "" }),
+    migrate: () => {
+      if (++tries === 1) throw new NodeError("MIGRATION_TO_SELF", { domain: "web", host: "alpha" });
+      return hopReport;
+    },
+  });
+  expect(await fetchBack({ call, home: ALPHA })).toMatchObject([{ outcome: "returned" }]);
+  expect(tries).toBe(2);
+});

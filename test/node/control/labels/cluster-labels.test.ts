@@ -12,6 +12,7 @@ import {
   LABELS_PROTOCOL,
   type LabelRecord,
   RETURN_WITHIN_MS,
+  requiredAt,
 } from "../../../../protocol/labels.ts";
 import { domainRecord, replicaRecord } from "../../../contract/metadata-records.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
@@ -59,8 +60,13 @@ async function move(from: GossipHost, to: GossipHost): Promise<DomainLabels> {
   return to.labels.ofDomain("web", to.id);
 }
 
-async function drain(host: GossipHost): Promise<void> {
-  await host.labels.changeHost((known) => ({ ...known, maintenance: { sinceMs: 1, by: "anna" } }));
+async function drain(host: GossipHost, turn: { run?: string } = {}): Promise<void> {
+  await host.labels.changeHost((known) => ({ ...known, maintenance: { sinceMs: 1, by: "anna", ...turn } }));
+  await host.labels.tellAll(host.id);
+}
+
+async function undrain(host: GossipHost): Promise<void> {
+  await host.labels.changeHost(({ labels }) => ({ labels }));
   await host.labels.tellAll(host.id);
 }
 
@@ -127,6 +133,44 @@ test("the first drained host stays the home, until the VM is back", async () => 
   await handOver(alpha, gamma);
   await gamma.labels.follow("web");
   expect(gamma.labels.ofDomain("web", gamma.id)).toEqual(PLAIN);
+});
+
+test("a move by hand ends the right of return, but only after the home's maintenance, and only if it succeeds", async () => {
+  await drain(alpha);
+  await move(alpha, beta);
+  expect((await move(beta, gamma)).home?.host).toBe(alpha.id);
+  await undrain(alpha);
+  await gamma.labels.sendAhead("web", beta.id);
+  expect(gamma.labels.ofDomain("web", gamma.id).home?.host).toBe(alpha.id);
+  expect(alpha.labels.isReleased("web", gamma.id)).toBe(false);
+  expect(await move(gamma, beta)).toEqual(PLAIN);
+  expect(alpha.labels.isReleased("web", beta.id)).toBe(true);
+});
+
+test("a rolling maintenance gets a VM back that has an earlier home, and that home stays", async () => {
+  await drain(alpha);
+  await move(alpha, beta);
+  await drain(beta, { run: "night" });
+  expect(await move(beta, gamma)).toMatchObject({ home: { host: beta.id }, earlierHome: { host: alpha.id } });
+  await undrain(beta);
+  expect(await move(gamma, beta)).toEqual({ ...PLAIN, home: expect.objectContaining({ host: alpha.id }) });
+  await undrain(alpha);
+  await drain(beta, { run: "the earlier home stands in" });
+  expect((await move(beta, alpha)).home?.host).toBe(beta.id);
+  await undrain(beta);
+  expect((await move(alpha, beta)).home?.host).toBe(alpha.id);
+  await drain(beta, { run: "next night" });
+  await move(beta, gamma);
+  expect(await move(gamma, alpha)).toEqual(PLAIN);
+  expect(beta.labels.isReleased("web", alpha.id)).toBe(true);
+});
+
+test("the way home is exempt only from the rules that were broken at home already", async () => {
+  await alpha.labels.changeHost(() => ({ labels: { gpu: "yes" } }));
+  await label(alpha, "web", { labels: {}, requires: { site: "berlin", gpu: "yes" } });
+  await drain(alpha);
+  const away = await move(alpha, beta);
+  expect([requiredAt(away, alpha.id), requiredAt(away, gamma.id)]).toEqual([{ gpu: "yes" }, away.requires]);
 });
 
 test("a drain's failed move gives no right of return to a later one", async () => {

@@ -15,7 +15,9 @@ import { join } from "node:path";
 import { describe, expect, onTestFinished, test } from "vitest";
 import { newFindings } from "../../../../node/control/maintain/doctor-check.ts";
 import { HostMachine } from "../../../../node/control/maintain/host-machine.ts";
+import { inhibitorsIn } from "../../../../node/control/maintain/inhibitors.ts";
 import { guestNameIn } from "../../../../node/control/maintain/running-guests.ts";
+import { hookOfGuide } from "../../../../testnet/kvm/night-update.ts";
 import { processesOf } from "../../../../testnet/processes.ts";
 import { until } from "../../../../testnet/waiting.ts";
 
@@ -65,8 +67,10 @@ describe("the maintain hook", () => {
     const { machine, ended, path } = hostWith({ maintain: "sleep 60" });
     await machine.startHook(TURN);
     await machine.forbidHook(TURN);
-    expect(await machine.hookState(TURN)).toEqual({ kind: "running" });
-    process.kill(-Number.parseInt(readlinkSync(path("first/started")), 10), "SIGKILL");
+    const pid = Number.parseInt(readlinkSync(path("first/started")), 10);
+    const wait = { remedy: expect.stringContaining(`\`kill -- -${pid}\``) };
+    expect(await machine.hookState(TURN)).toMatchObject({ kind: "running", wait });
+    process.kill(-pid, "SIGTERM");
     expect(await ended()).toMatchObject({ failure: { says: "its maintain hook was killed" } });
   });
 
@@ -123,4 +127,27 @@ test.for([
   ["qemu-img convert a b", undefined],
 ])("the guest of `%s` is %s", ([line, name]) => {
   expect(guestNameIn(line!.split(" "), "7")).toBe(name);
+});
+
+test("after an update of Sojourn, a warning of a check that is new does not count", () => {
+  const warning = { what: "sectors", state: "limited", found: "a" };
+  const lack = { what: "QEMU", state: "missing", found: "b" };
+  expect(newFindings([], [warning, lack])).toEqual([warning, lack]);
+  expect(newFindings([], [warning, lack], { isUpdated: true })).toEqual([lack]);
+  expect(newFindings([{ ...warning, state: "ok" }], [warning], { isUpdated: true })).toEqual([warning]);
+});
+
+test("only a lock that blocks a shutdown inhibits the reboot", () => {
+  const locks = [
+    ["sleep:shutdown", "backup", "it writes a tape", "block", 0, 41],
+    ["shutdown", "upgrades", "it finishes a package", "delay", 0, 42],
+    ["sleep:idle", "player", "it plays", "block", 1000, 43],
+  ];
+  expect(inhibitorsIn(JSON.stringify({ type: "a(ssssuu)", data: [locks] }), "alpha")).toMatchObject([
+    { says: "backup (process 41) inhibits the reboot: it writes a tape" },
+  ]);
+});
+
+test("the KVM lab finds the guide's hook, which always asks for a reboot", () => {
+  expect(hookOfGuide()).toMatch(/^#!\/bin\/sh -e\n.*--force-confold.*\ntouch "\$SOJOURN_REBOOT"\n$/s);
 });
