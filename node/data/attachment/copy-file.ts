@@ -3,8 +3,9 @@
 import { constants, copyFile, open, stat } from "node:fs/promises";
 import { setImmediate } from "node:timers/promises";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { blockCountOf } from "../../../protocol/units.ts";
+import { type BlockIndex, blockCountOf } from "../../../protocol/units.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { SalvagingStore } from "../../../storage/blocks/unreadable.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
@@ -25,15 +26,18 @@ export type CopyOptions = {
   take?(bytes: number): void;
   /** The undo logs to apply to the copy. */
   segments?(): readonly UndoSegment[];
+  /** Called for each block that cannot be read, and is zero in the copy. Without this, such a block fails the copy. */
+  onUnreadable?(block: BlockIndex): void;
   signal?: AbortSignal | undefined;
 };
 
 /** The copy is durable when this resolves. After a failure, a part of it may exist. */
 export function copyToFile(from: string | CopyFile, path: string, options: CopyOptions = {}): Promise<void> {
-  const { mayClone = true, beforeCopy, take, segments = () => [], signal } = options;
+  const { mayClone = true, beforeCopy, take, segments = () => [], onUnreadable, signal } = options;
   return closing(async (later) => {
     const file = typeof from === "string" ? { path: from, sizeBytes: sizeOfPath(from) } : from;
-    const source = later(new PointView(openCopy(file), { segments, rollBacks: () => 0 }));
+    const disk = onUnreadable ? new SalvagingStore(openCopy(file), onUnreadable) : openCopy(file);
+    const source = later(new PointView(disk, { segments, rollBacks: () => 0 }));
     const stats = await stat(file.path);
     const isClone = mayClone && stats.isFile() && (await isCloned(file.path, path));
     if (!isClone) {

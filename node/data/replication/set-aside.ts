@@ -363,11 +363,18 @@ export class SetAsidePoints {
     const seals: Shelf["seals"] = {};
     try {
       await base.follow(live, undefined);
-      for (const [vbd, file] of files.entries())
-        await copyToFile(file, imageIn(folder, file), { ...copying, segments: base.vbds[vbd]!.segments });
-      if (!held.newest.isChanged)
-        for (const [vbd, file] of files.entries())
-          seals[file.name] = await shelveSums(base.vbds[vbd]!, imageIn(folder, file));
+      for (const [vbd, file] of files.entries()) {
+        const [disk, image] = [base.vbds[vbd]!, imageIn(folder, file)];
+        // Only checksums can show that a block is lost, and a changed state has none.
+        const hasSums = !held.newest.isChanged;
+        const onUnreadable = (block: number): void => void disk.sums.damaged.add(block);
+        await copyToFile(file, image, {
+          ...copying,
+          segments: disk.segments,
+          ...(hasSums && { onUnreadable }),
+        });
+        if (hasSums) seals[file.name] = await shelveSums(disk, image);
+      }
     } finally {
       await base.release();
     }

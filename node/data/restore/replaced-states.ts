@@ -17,7 +17,7 @@ import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { sumsOf } from "../../../storage/sums/block-sum.ts";
@@ -25,8 +25,9 @@ import { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
-import { type BackupList, readList, stampOf, writeList } from "../backup/backup-list.ts";
+import { type BackupList, type FileSums, readList, stampOf, writeList } from "../backup/backup-list.ts";
 import { sumFilesOf } from "../backup/folder-files.ts";
+import type { TakeSpace } from "../backup/image-blocks.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
 import type { Gate } from "../domains/disks/gate/gate.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
@@ -66,13 +67,15 @@ export async function prepareReplaced(
   await mkdir(folder, { recursive: true, mode: 0o700 });
   const renames: Rename[] = [];
   const images: BackupList["vbds"] = [];
+  const files: Record<string, FileSums> = {};
   for (const vbd of withFormats(record, vbds).filter(({ path }) => isPresent(path))) {
     const file = `${vbd.name}.${vbd.isQcow2 ? "qcow2" : "raw"}`;
     const image = join(folder, file);
     const disk = plan.disks.find(({ present }) => present?.name === vbd.name);
     const from = disk?.place ?? vbd.path;
     if (disk?.isFixed) {
-      await copyToFile(from, image, { mayClone: false, take: meterAt(image, reserves) });
+      const seal = await salvage(from, image, meterAt(image, reserves));
+      if (seal !== undefined) files[file] = { seal, fileBytes: statSync(image).size };
     } else if (disk === undefined && !(deps.domains.vbds.gate.isOwn(vbd) && statSync(from).isFile())) {
       // The VM loses this disk. A device, or the user's own file, stays as it is.
       await symlink(from, image);
@@ -87,7 +90,7 @@ export async function prepareReplaced(
     images.push({ name: vbd.name, file, ...(statSync(holder).isFile() && { asWritten: stampOf(holder) }) });
   }
   const taken = { point: `before-restore-${plan.stamp}`, takenAt: new Date(atMs).toISOString(), generation };
-  const sums = { files: {}, checkedAt: taken.takenAt };
+  const sums = { files, checkedAt: taken.takenAt };
   await writeList(folder, {
     domain: id,
     name,
@@ -100,6 +103,24 @@ export async function prepareReplaced(
   });
   for (const path of [folder, dirname(folder), topOf(paths)]) syncDirectoryOf(path);
   return renames;
+}
+
+/**
+ * Copies a disk that the restore overwrites. An unreadable block may be the reason for the restore, so it must not stop
+ * it. Returns a seal that marks such blocks as damaged, if there are any.
+ */
+async function salvage(from: string, image: string, take: TakeSpace): Promise<FileSums["seal"] | undefined> {
+  const sums = SumFile.create(sumFilesOf(image)[0], { sizeBytes: sizeOfPath(from) });
+  try {
+    await copyToFile(from, image, {
+      mayClone: false,
+      take,
+      onUnreadable: (block) => sums.damaged.add(block),
+    });
+    return sums.damaged.population === 0 ? undefined : await sums.seal();
+  } finally {
+    await sums.close();
+  }
 }
 
 /**

@@ -4,9 +4,11 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
+import { differences } from "../../../node/data/restore/differences.ts";
 import { BLOCK_SIZE_BYTES as BLOCK } from "../../../protocol/units.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { digestsOf } from "../../../storage/blocks/range-digests.ts";
+import { SalvagingStore } from "../../../storage/blocks/unreadable.ts";
 import { storageErrorOf } from "../../../storage/errors.ts";
 import { PointView } from "../../../storage/logs/point-view.ts";
 import { UndoLog } from "../../../storage/logs/undo-log.ts";
@@ -48,7 +50,7 @@ async function replica({ hasSums = true, errno = "EIO" } = {}) {
     await point.read(block * BLOCK, contents);
     return contents[0]!;
   };
-  return { store, sums, log, byteAtPoint };
+  return { file, store, sums, log, byteAtPoint };
 }
 
 test.each([true, false])(
@@ -82,6 +84,19 @@ test.each([true, false])(
     expect([[...sums.damaged], sums.unknown.has(BAD), sums.isProof(0)]).toEqual([[BAD], !hasSums, hasSums]);
   },
 );
+
+test("a restore in place keeps the other blocks, and writes that one also if it gets zeroes", async () => {
+  const { file } = await replica();
+  const lost: number[] = [];
+  const salvaged = new SalvagingStore(file, (block) => lost.push(block));
+  const kept = Buffer.alloc(SIZE_BYTES, 1);
+  await salvaged.read(0, kept);
+  expect(lost).toEqual([BAD]);
+  expect(kept.equals(Buffer.alloc(SIZE_BYTES, 7).fill(0, BAD * BLOCK, (BAD + 1) * BLOCK))).toBe(true);
+  expect(await Array.fromAsync(differences(file, salvaged))).toEqual([
+    { offset: BAD * BLOCK, contents: Buffer.alloc(BLOCK) },
+  ]);
+});
 
 test("another error of a read is no damage, and stops the write", async () => {
   const { store, log } = await replica({ errno: "ENOMEM" });
