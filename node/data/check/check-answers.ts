@@ -5,6 +5,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { sumOf } from "../../../storage/sums/block-sum.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
+import type { AcceptedBlocks } from "./accepted-blocks.ts";
 import type { CheckResults } from "./check-results.ts";
 import { rowsAfter } from "./check-rows.ts";
 import { type CheckRuns, FOLLOWED_MS } from "./check-runs.ts";
@@ -24,6 +25,7 @@ export type AnswersDeps = HostCopiesDeps &
 type Deps = AnswersDeps & {
   runs: CheckRuns;
   sharing: DoubtSharing;
+  accepted: AcceptedBlocks;
   results: CheckResults;
   copiesOf(domain: string): Promise<StoredCopy[]>;
 };
@@ -113,8 +115,9 @@ export function checkAnswers(deps: Deps): Answers {
         domain,
         ({ disk, block }) => how === "accept" || (disk === ended?.disk && ended.blocks.includes(block)),
       );
+      if (how === "accept" && ended?.kind === "unverified") await deps.accepted.begin(domain, ended);
       const name = await nextConflict(paths, domain, resolved, { stays });
-      if (name === undefined) return {};
+      if (name === undefined) return deps.accepted.settle().then(() => ({}));
       return {
         next: {
           name,

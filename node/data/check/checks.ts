@@ -18,6 +18,7 @@ import type { CheckSide, DoubtedBlocks, Holders } from "../../ipc/check-side.ts"
 import type { Network } from "../../network/network.ts";
 import type { DataDeps } from "../deps.ts";
 import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
+import { AcceptedBlocks } from "./accepted-blocks.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
 import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
 import { CheckResults, emptyTally, isSameCopy } from "./check-results.ts";
@@ -49,6 +50,7 @@ export class Checks implements CheckSide {
     runs: CheckRuns;
     doubts: Doubts;
     sharing: DoubtSharing;
+    accepted: AcceptedBlocks;
     copiesOf(domain: string): Promise<StoredCopy[]>;
   };
   readonly #answers: Answers;
@@ -64,7 +66,20 @@ export class Checks implements CheckSide {
     const links = (): CheckLinks =>
       new CheckLinks(deps, this.#answers, this.#stopping.signal, DOUBTS_PROTOCOL);
     const sharing = new DoubtSharing({ ...deps, doubts, links }, this.#stopping.signal);
-    this.#deps = { ...deps, results, runs, doubts, sharing, copiesOf: (domain) => this.#copiesOf(domain) };
+    const { signal: stopping } = this.#stopping;
+    const accepted = new AcceptedBlocks(
+      { ...deps, reach: (domain) => this.#reach(domain, stopping) },
+      stopping,
+    );
+    this.#deps = {
+      ...deps,
+      results,
+      runs,
+      doubts,
+      sharing,
+      accepted,
+      copiesOf: (domain) => this.#copiesOf(domain),
+    };
     this.#answers = checkAnswers(this.#deps);
     const reach = (domain: string, signal: AbortSignal): Reach =>
       this.#reach(domain, signal, { asksOwner: false });
@@ -89,7 +104,7 @@ export class Checks implements CheckSide {
   async stop(): Promise<void> {
     this.#stopping.abort(new Error("the daemon was stopped"));
     await Promise.all([this.#deps.runs.stop(), this.#takeovers.idle(), this.#scheduling]);
-    await this.#deps.sharing.idle();
+    await Promise.all([this.#deps.sharing.idle(), this.#deps.accepted.idle()]);
   }
 
   /** Call this when a VM's record has changed. Forgets the results of copies that are gone. Never rejects. */

@@ -11,6 +11,7 @@ import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
 import type { DataDeps } from "../deps.ts";
 import { isInDataFolder } from "../domains/disks/gate/own-copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -20,7 +21,7 @@ import type { PinnedPoint } from "../replication/point-pins.ts";
 import { wait } from "../transfer/stall-watch.ts";
 import { addNote } from "./check-results.ts";
 import { findingOf } from "./findings.ts";
-import type { KeepingDeps } from "./kept-blocks.ts";
+import type { KeepingDeps, KeptBlock } from "./kept-blocks.ts";
 import { ReplicaEdits } from "./replica-edits.ts";
 import { REGION_BLOCKS, SLICE_BLOCKS_MAX } from "./slice.ts";
 import { type CheckedDisk, SliceCheck, type SliceOutcome } from "./slice-check.ts";
@@ -82,6 +83,22 @@ export class ReplicaCheck {
         marked.deleteRange(start, count);
       }
     }
+  }
+
+  /** Mends the unproven blocks that still have these contents, with the bytes that the live disk had at the check. */
+  async takeAccepted(disk: string, blocks: readonly KeptBlock[]): Promise<void> {
+    await this.#pinning(disk, ({ edits }) =>
+      edits.editSums((all, vbd) => {
+        const sums = all.of(vbd);
+        for (const { block, contents, liveSum = SUM_UNKNOWN } of blocks) {
+          if (block >= sums.blockCount || sums.isProof(block)) continue;
+          if (sums.get({ start: block, count: 1 })[0] !== sumOf(contents)) continue;
+          sums.set(block, Uint32Array.of(liveSum));
+          sums.damaged.add(block);
+        }
+      }),
+    );
+    await this.mendMarked();
   }
 
   async #checkDisk(disk: string, run: BlockRun): Promise<void> {

@@ -3,8 +3,10 @@
 import type { BlockIndex } from "../../../protocol/units.ts";
 import type { Holders } from "../../ipc/check-side.ts";
 import type { CheckLinks } from "./check-links.ts";
-import type { CopyName, Position, Tally } from "./check-results.ts";
+import { type CopyName, emptyTally, type Position, type Tally } from "./check-results.ts";
 import type { Doubt } from "./requests.ts";
+
+const SHORT_SLICE_REGIONS = 32;
 
 export type StoredCopy = CopyName & {
   /** An estimate of the bytes that a check reads. */
@@ -37,3 +39,20 @@ export type Pass = {
   /** Records that everything before `position` is checked. `isUrgent`: store the findings at once. */
   reached(position: Omit<Position, "tally">, options?: { isUrgent: boolean }): Promise<void>;
 };
+
+/** Returns a pass without a rate limit, whose result is not stored. Its slices are short, because nothing interrupts one. */
+export function unrecordedPass(
+  reach: Pick<Pass, "links" | "holders" | "fetch" | "raise">,
+  signal: AbortSignal,
+): Pass {
+  return {
+    ...reach,
+    signal,
+    tally: emptyTally(),
+    from: undefined,
+    isAsked: false,
+    regionsMax: () => SHORT_SLICE_REGIONS,
+    onRead: async () => undefined,
+    reached: async () => undefined,
+  };
+}

@@ -6,10 +6,9 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { Turns, untilAborted } from "../../../storage/turns.ts";
 import type { DataDeps } from "../deps.ts";
-import { emptyTally } from "./check-results.ts";
 import type { Reach } from "./check-runs.ts";
 import { ReplicaCheck, type ReplicaCheckDeps } from "./replica-check.ts";
-import type { Pass } from "./stored-copy.ts";
+import { type Pass, unrecordedPass } from "./stored-copy.ts";
 
 type Deps = ReplicaCheckDeps & DataDeps<"log"> & { reach(domain: string, signal: AbortSignal): Reach };
 type Begun = { generation: number; idle: NodeJS.Timeout; knownDamage: Promise<void>; ended: Promise<void> };
@@ -18,8 +17,6 @@ type Begun = { generation: number; idle: NodeJS.Timeout; knownDamage: Promise<vo
 const IDLE_MS = 15_000;
 /** The timeout for fetching blocks from another host. Short, because the VM is down. */
 const FETCH_MS = 4_000;
-/** Short slices, because an adoption does not stop the one in progress. */
-const SLICE_REGIONS = 32;
 
 export class TakeoverChecks {
   readonly #deps: Deps;
@@ -69,16 +66,9 @@ export class TakeoverChecks {
   #passOf(domain: string, signal: AbortSignal): Pass {
     const reach = this.#deps.reach(domain, signal);
     return {
-      ...reach,
-      signal,
-      tally: emptyTally(),
-      from: undefined,
-      isAsked: false,
+      ...unrecordedPass(reach, signal),
       fetch: (blocks) =>
         untilAborted(reach.fetch(blocks), AbortSignal.timeout(FETCH_MS)).catch(() => new Map()),
-      regionsMax: () => SLICE_REGIONS,
-      onRead: async () => undefined,
-      reached: async () => undefined,
     };
   }
 

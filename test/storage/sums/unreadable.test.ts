@@ -93,9 +93,9 @@ test("a restore in place keeps the other blocks, and writes that one also if it 
   await salvaged.read(0, kept);
   expect(lost).toEqual([BAD]);
   expect(kept.equals(Buffer.alloc(SIZE_BYTES, 7).fill(0, BAD * BLOCK, (BAD + 1) * BLOCK))).toBe(true);
-  expect(await Array.fromAsync(differences(file, salvaged))).toEqual([
-    { offset: BAD * BLOCK, contents: Buffer.alloc(BLOCK) },
-  ]);
+  const written: unknown[] = [];
+  for await (const part of differences(file, salvaged)) written.push(part);
+  expect(written).toEqual([{ offset: BAD * BLOCK, contents: Buffer.alloc(BLOCK) }]);
 });
 
 test("another error of a read is no damage, and stops the write", async () => {

@@ -247,9 +247,9 @@ describe("a check", () => {
     expect(row.notes).toBeUndefined();
     expect(byteOf(beta, 3)).toBe(9);
     await resolve("accept");
-    await hosts.point();
+    // No further point has come, and the present one counts as sound now.
+    await expect.poll(() => hosts.checkBeta(), { timeout: 20_000 }).toMatchObject({ verdict: "sound" });
     expect(byteOf(beta, 3)).toBe(byteOf(alpha, 3));
-    expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
     await hosts.rot(beta, 4, 900);
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "mended" });
   });
