@@ -131,8 +131,6 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
     expect(await gamma.call("differences", { domain, to: "beta" })).toMatchObject([
       { text: expect.stringContaining("found a conflict"), isFatal: false },
     ]);
-    await sojournJson(alpha, "stop", domain);
-    await expectDoubtNamed(alpha, "start", domain);
     await refusal(alpha, ["check", domain, "--put-back"], "DOMAIN_STATE");
     await refusal(beta, ["check", domain, "--accept"], "DOMAIN_ELSEWHERE");
     await sojournJson(alpha, "stop", domain);
@@ -150,6 +148,14 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
       verdict: "mended",
     });
     await moveBesideChecks(gamma, alpha);
+
+    // This comes last, because the guest fills its disk anew at each boot.
+    flipBit(await vbdPath(alpha, domain), 7 << 20);
+    await expect
+      .poll(async () => (await alpha.call("check", { domain })).ok, { timeout: 40_000 })
+      .toBe(false);
+    await sojournJson(alpha, "stop", domain);
+    await expectDoubtNamed(alpha, "start", domain);
   },
   PATIENCE_MS,
 );

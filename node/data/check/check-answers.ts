@@ -18,6 +18,7 @@ import type { LiveDeps } from "./live-writes.ts";
 import { readBlocks } from "./matching-blocks.ts";
 import { openDoubts } from "./open-doubts.ts";
 import type { Answers, Params } from "./requests.ts";
+import { Slice } from "./slice.ts";
 import type { StoredCopy } from "./stored-copy.ts";
 
 export type AnswersDeps = HostCopiesDeps &
@@ -39,6 +40,8 @@ const NO_RECORD = "the VM's host has no record of this copy";
 
 export function checkAnswers(deps: Deps): Answers {
   const { metadata, domains, runs, results, clock, paths, doubts, sharing } = deps;
+  /** By VM and host: the copy's sums of the blocks that differed in its last slice. `resend` does not repeat them. */
+  const lastDiffering = new Map<string, Map<BlockIndex, number>>();
   return {
     holders: ({ domain }) => deps.control.holdersOf(domain),
     begin: async ({ domain }) => {
@@ -68,14 +71,26 @@ export function checkAnswers(deps: Deps): Answers {
     compare: async (params, host) => {
       const known = await owned(deps, params.domain);
       if (!(await hasCopy(deps, known, host))) return { reason: NO_RECORD, isPassing: false };
-      return domains.jobs.run(known, "check", async ({ signal }) =>
+      const answer = await domains.jobs.run(known, "check", async ({ signal }) =>
         compareWithLive(deps, { ...params, host, signal, record: await domains.mine(params.domain) }),
       );
+      const key = `${params.domain} ${host}`;
+      lastDiffering.delete(key);
+      if ("count" in answer && answer.differing.length > 0) {
+        const copy = Slice.decode(params.slice);
+        lastDiffering.set(key, new Map(answer.differing.map(({ block }) => [block, copy.sumOf(block)])));
+      }
+      return answer;
     },
     resend: async ({ domain, disk, blocks }, host) => {
       const record = await owned(deps, domain);
       if (!(await hasCopy(deps, record, host))) throw new Error(NO_RECORD);
-      await sharing.raise(domain, await resendProven(deps, record, disk, blocks));
+      const copySums = lastDiffering.get(`${domain} ${host}`);
+      const found = await resendProven(deps, record, disk, blocks);
+      await sharing.raise(
+        domain,
+        found.map((doubt) => ({ ...doubt, otherSum: copySums?.get(doubt.block) ?? doubt.otherSum })),
+      );
       return {};
     },
     doubt: async ({ domain, doubts: found }, host) => {
