@@ -103,6 +103,7 @@ export type DataParts = HostDeps &
     freezer: Freezer;
     managedDisks: HostDomains["disks"];
     guardComparison(comparison: Comparison): ComparisonGuard;
+    tellDoubts(domain: string, host: string): Promise<void>;
     marks: BackupMarks;
     exports: ExportRegistry;
     exported: NbdServer;
@@ -228,6 +229,7 @@ function buildDomains(host: HostDeps): DataParts {
     freezer,
     domains,
     guardComparison: (comparison: Comparison): ComparisonGuard => checks.guardComparison(comparison),
+    tellDoubts: (domain: string, host: string): Promise<void> => checks.tellDoubts(domain, host),
     managedDisks: domains.disks,
     link: config.migration,
   };

@@ -243,11 +243,16 @@ export class Checks implements CheckSide {
   }
 
   guardComparison(comparison: Comparison): ComparisonGuard {
-    const { domain, host } = comparison;
-    return new SoundBlocksGuard(this.#deps, comparison, {
-      ...this.#reach(domain.id, this.#stopping.signal),
-      told: this.#deps.sharing.introduce(domain.id, host),
-    });
+    return new SoundBlocksGuard(
+      this.#deps,
+      comparison,
+      this.#reach(comparison.domain.id, this.#stopping.signal),
+    );
+  }
+
+  /** See `DoubtSharing.introduce`. */
+  tellDoubts(domain: string, host: string): Promise<void> {
+    return this.#deps.sharing.introduce(domain, host);
   }
 
   /** Begins a check of these copies, unless one of the VM is running. Never rejects. */

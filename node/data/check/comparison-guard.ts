@@ -20,19 +20,17 @@ import { type KeepingDeps, keepBlocks } from "./kept-blocks.ts";
 import { fetchMatching } from "./matching-blocks.ts";
 
 type Deps = KeepingDeps & DataDeps<"log"> & { domains: HostDomains; doubts: Doubts };
-/** `told` resolves when the other host has heard of the doubts. A point waits for that, because it may bring their blocks. */
-type GuardReach = Reach & { told: Promise<void> };
 type Damage = { block: BlockIndex; sum: number; liveSum: number };
 
 export class SoundBlocksGuard implements ComparisonGuard {
   readonly #deps: Deps;
   readonly #comparison: Comparison;
-  readonly #reach: GuardReach;
+  readonly #reach: Reach;
   readonly #sums = new Map<VbdIndex, Promise<SumFile>>();
   #written: readonly BlockBitmap[] | undefined;
   #isClosed = false;
 
-  constructor(deps: Deps, comparison: Comparison, reach: GuardReach) {
+  constructor(deps: Deps, comparison: Comparison, reach: Reach) {
     this.#deps = deps;
     this.#comparison = comparison;
     this.#reach = reach;
@@ -123,7 +121,7 @@ export class SoundBlocksGuard implements ComparisonGuard {
   async close(): Promise<void> {
     this.#isClosed = true;
     const files = [...this.#sums.values()].map(async (sums) => (await sums).close());
-    await Promise.allSettled([...files, this.#reach.told, this.#reach.links.close()]);
+    await Promise.allSettled([...files, this.#reach.links.close()]);
   }
 
   /** Returns the blocks that the guest has not written here, and that differ from their sums. */

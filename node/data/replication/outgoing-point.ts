@@ -142,6 +142,7 @@ export class OutgoingPoint {
     return this.#connected(async (talk, accepted, { allocate }) => {
       if (schedules) await talk.tell({ type: "schedules", domain: domain.id, generation, schedules });
       if (choices) await talk.tell({ type: "choices", choices });
+      await this.#deps.tellDoubts?.(domain.id, host);
       return copies.disks.hold(async () => {
         this.#ended.signal.throwIfAborted();
         const { lacks } = copies;

@@ -182,4 +182,8 @@ export type ComparisonGuard = {
   close(): Promise<void>;
 };
 
-export type GuardDeps = { guardComparison?(comparison: Comparison): ComparisonGuard };
+export type GuardDeps = {
+  guardComparison?(comparison: Comparison): ComparisonGuard;
+  /** Tells a replica's host which of the VM's blocks are in doubt. Never rejects. */
+  tellDoubts?(domain: string, host: string): Promise<void>;
+};

@@ -41,6 +41,7 @@ export class CheckedHosts extends TwoHosts {
       changed: () => {},
       guardComparison: (comparison) =>
         (this.checks.get(this.alpha) ?? this.newChecks(this.alpha)).guardComparison(comparison),
+      tellDoubts: async (domain, host) => this.checks.get(this.alpha)?.tellDoubts(domain, host),
       pointsOf: (host) => (host === "beta" ? this.points : points).held(ID),
     });
     for (const host of this.#points.keys())
