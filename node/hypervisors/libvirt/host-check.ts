@@ -6,7 +6,7 @@ import { z } from "zod";
 import { toType } from "../../../protocol/command-text.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import { badSpec } from "../errors.ts";
-import { BootRoms, romDifferences } from "../qemu/boot-roms.ts";
+import { BootRoms, romDifferences, withFixedSizes } from "../qemu/boot-roms.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { checkedCpu, type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { removal } from "./drives.ts";
@@ -185,7 +185,7 @@ export async function needsOf(
     cpu: exact ?? cpuXml,
     isHostsCpu,
     isCpuExact: exact !== undefined,
-    roms,
+    roms: await withFixedSizes(roms, emulator),
     ...(firmware.loader !== "" &&
       sizeBytes !== undefined && { loader: { path: firmware.loader, sizeBytes } }),
     hasGenid: elementsAt(element, "genid").length > 0,

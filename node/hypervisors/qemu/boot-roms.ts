@@ -11,10 +11,17 @@ import { QUICK_MS, runProgram } from "../../system/run.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import { allDevices, readDevices } from "./machine.ts";
 
-/** `file` is a path, or a name in QEMU's firmware folders. `isPadded`: QEMU rounds its size up to a power of two. */
-export const BootRoms = z
-  .array(z.object({ file: z.string().max(4096), sizeBytes: z.int(), isPadded: z.boolean() }))
-  .max(256);
+const BootRom = z.object({
+  /** A path, or a name in QEMU's firmware folders. */
+  file: z.string().max(4096),
+  sizeBytes: z.int(),
+  /** True for a card's ROM, whose size QEMU rounds up to a power of two. */
+  isPadded: z.boolean(),
+  /** The file on the guest's own host is smaller. So the machine type may fix the size, which allows smaller files. */
+  mayBeFixed: z.boolean().optional(),
+});
+type BootRom = z.infer<typeof BootRom>;
+export const BootRoms = z.array(BootRom).max(256);
 export type BootRoms = z.infer<typeof BootRoms>;
 
 /** The `romsize` of a card whose ROM is not in its own memory. */
@@ -40,32 +47,46 @@ export async function bootRomsOf(client: QmpClient): Promise<BootRoms> {
   return [...new Map([...bios, ...cards].map((rom) => [`${rom.file} ${rom.sizeBytes}`, rom])).values()];
 }
 
-/** Returns the ROMs for which this host's QEMU has no file of the right size. */
-export async function romDifferences(roms: BootRoms, executable: string): Promise<HostDifference[]> {
-  if (roms.length === 0 || executable === "") return [];
-  // Ignore the error: `tryOut` reports a QEMU that does not work.
-  const listed = await runProgram(executable, ["-L", "help"], { cwd: "/", timeoutMs: QUICK_MS }).catch(
-    () => "",
-  );
-  const folders = listed.split("\n").filter(isAbsolute);
-  if (folders.length === 0) return [];
-  return roms.flatMap((rom) => {
-    const lack = lackOf(rom, folders);
-    const remedy = "install the source's version of that file there, or migrate the VM while it is off";
-    return lack === undefined ? [] : [{ text: `${lack}; ${remedy}`, isFatal: true }];
+/** Adds what the files of the guest's own host say about its ROMs. */
+export async function withFixedSizes(roms: BootRoms, executable: string): Promise<BootRoms> {
+  const folders = roms.some(({ isPadded }) => isPadded) ? await firmwareFolders(executable) : [];
+  return roms.map((rom) => {
+    const isSmaller = rom.isPadded && (fileOf(rom, folders)?.sizeBytes ?? Infinity) < rom.sizeBytes;
+    return isSmaller ? { ...rom, mayBeFixed: true } : rom;
   });
 }
 
-function lackOf(
-  { file, sizeBytes, isPadded }: BootRoms[number],
+/** Returns the ROMs for which this host's QEMU has no file of the right size. */
+export async function romDifferences(roms: BootRoms, executable: string): Promise<HostDifference[]> {
+  const folders = roms.length === 0 ? [] : await firmwareFolders(executable);
+  if (folders.length === 0) return [];
+  const remedy = "install the version with which the guest was started, or migrate the VM while it is off";
+  return roms.flatMap((rom) => {
+    const here = fileOf(rom, folders);
+    if (here === undefined) return [{ text: `it lacks the boot ROM ${rom.file}; ${remedy}`, isFatal: true }];
+    if (here.sizeBytes === rom.sizeBytes) return [];
+    const text = `its boot ROM ${here.path} takes ${here.sizeBytes} bytes of memory, and the guest's takes ${rom.sizeBytes}; ${remedy}`;
+    return [{ text, isFatal: here.sizeBytes > rom.sizeBytes || rom.mayBeFixed !== true }];
+  });
+}
+
+/** Returns the folders in the order in which QEMU searches them; none if it does not work, which `tryOut` reports. */
+async function firmwareFolders(executable: string): Promise<string[]> {
+  if (executable === "") return [];
+  const listed = await runProgram(executable, ["-L", "help"], { cwd: "/", timeoutMs: QUICK_MS }).catch(
+    () => "",
+  );
+  return listed.split("\n").filter(isAbsolute);
+}
+
+/** Returns the ROM's file on this host, and the memory that QEMU would give it. */
+function fileOf(
+  { file, isPadded }: BootRom,
   folders: readonly string[],
-): string | undefined {
+): { path: string; sizeBytes: number } | undefined {
   for (const path of isAbsolute(file) ? [file] : folders.map((folder) => join(folder, file))) {
     const size = statSync(path, { throwIfNoEntry: false })?.size;
-    if (size === undefined) continue;
-    const hereBytes = isPadded ? 2 ** Math.ceil(Math.log2(size)) : size;
-    if (hereBytes === sizeBytes) return undefined;
-    return `its boot ROM ${path} takes ${hereBytes} bytes of memory, and the guest's takes ${sizeBytes}`;
+    if (size !== undefined) return { path, sizeBytes: isPadded ? 2 ** Math.ceil(Math.log2(size)) : size };
   }
-  return `it lacks the boot ROM ${file}`;
+  return undefined;
 }

@@ -32,7 +32,7 @@ import { leavePlaceholders } from "../vbd-switch.ts";
 import { checkAdoptable, namedNodes, quitAdopted, withUpperNodes } from "./adoption.ts";
 import { announce } from "./announcement.ts";
 import { refuseBlockedNow } from "./blockers.ts";
-import { BootRoms, bootRomsOf, romDifferences } from "./boot-roms.ts";
+import { BootRoms, bootRomsOf, romDifferences, withFixedSizes } from "./boot-roms.ts";
 import { changedQemuSettings } from "./changed-settings.ts";
 import { type LaunchMode, qemuArguments } from "./command-line.ts";
 import { parseQemuConfig, type QemuHostOptions, withProcessor } from "./config.ts";
@@ -145,10 +145,11 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
 
   /** Names only the guest's boot ROMs: the settings specify the machine type and CPU, and `tryOut` tests them. */
   async needs({ id, config }: Pick<DomainSpec, "id" | "config">): Promise<string | undefined> {
-    // With these arguments, the sizes do not follow from the files in QEMU's own folders.
-    const choosesRoms = parseQemuConfig(config).arguments.some((word) => /^--?L$|romsize/.test(word));
+    // With this argument, the files are not those in QEMU's own folders.
+    const choosesRoms = parseQemuConfig(config).arguments.some((word) => /^--?L$/.test(word));
     if (choosesRoms || isOff((await this.status(id)).state)) return undefined;
-    return JSON.stringify({ roms: await bootRomsOf(await this.#client(id)) });
+    const roms = await bootRomsOf(await this.#client(id));
+    return JSON.stringify({ roms: await withFixedSizes(roms, this.#host.executable) });
   }
 
   differences(_domain: unknown, needs: string): Promise<HostDifference[]> {

@@ -221,6 +221,18 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)(
       expect(await moves(spec)).toBe(false);
     });
 
+    it("a boot ROM whose size is fixed may have a smaller file", async () => {
+      const rom = join(folder, "card.rom");
+      await writeFile(rom, Buffer.alloc(40_000));
+      const card = `virtio-net-pci,romfile=${rom},romsize=262144`;
+      const spec = await takeOver({ devices: [card] }, { arguments: ["-device", card] });
+      await source.adopt(spec);
+      const needs = (await source.needs(spec))!;
+      await source.disown(ID);
+      expect(await target.differences(spec, needs)).toMatchObject([{ isFatal: false }]);
+      expect(await moves(spec)).toBe(true);
+    });
+
     it("a QEMU with a better CPU is refused, because its guest would crash after the migration", async () => {
       const spec = await takeOver({ cpu: "qemu64,+sse4.2" });
       await expect(source.survey(spec)).rejects.toMatchObject({
