@@ -20,6 +20,7 @@ import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } fro
 import { diskIdOf } from "./disk-id.ts";
 import { linuxCalls } from "./linux.ts";
 import { stateBelow } from "./lower-layers.ts";
+import { dropPageCache } from "./page-cache.ts";
 
 /** Number of blocks sampled besides the first and last. Detects a change of 1 % of the blocks half of the time. */
 const SPOTS = 64;
@@ -77,6 +78,7 @@ export async function fingerprint(
     const info = await file.stat({ bigint: true });
     const isDevice = info.isBlockDevice();
     const sizeBytes = options.sizeBytes ?? (isDevice ? deviceSizeOf(file.fd) : Number(info.size));
+    if (isDevice) await dropPageCache(`/proc/self/fd/${file.fd}`);
     const spotHashes = await hashSpots(file, sizeBytes, options.seed);
     return {
       seed: options.seed,

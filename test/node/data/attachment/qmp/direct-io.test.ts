@@ -12,6 +12,7 @@ import { readBlocks } from "../../../../../node/data/check/matching-blocks.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
 import { readBlock } from "../../../../contract/attachment.contract.ts";
 import { hasQemu } from "../../../hypervisors/qmp/qemu.ts";
+import { startHosts } from "../../data-hosts.ts";
 import { QemuStage } from "./qemu-stage.ts";
 
 const hasLoopDevices = process.getuid?.() === 0 && spawnSync("losetup", ["--find"]).status === 0;
@@ -107,5 +108,19 @@ describe.skipIf(!hasQemu || !hasLoopDevices)("a device with old pages in the hos
     // The first attempts may still reach the socket of the dying QEMU.
     await expect.poll(() => attachment.beginWindow().then(() => attachment.isNative)).toBe(false);
     expect(await readBlock(attachment, 0, 0)).toEqual(filled(3));
+  });
+
+  test("is current for a point and a migration of a VM that is off", async () => {
+    const { stage, writePastCache } = await startGuest("adopted");
+    await stage.qemu!.kill();
+    const { alpha, beta, gamma } = await startHosts();
+    const id = await alpha.create({ vbds: [{ name: "root", path: stage.folder.vbds[0]!.path }] });
+    await alpha.service.domains.halt(id);
+    writePastCache(0, 1);
+    await alpha.protect(id, beta);
+    expect((await beta.disk(id)).subarray(0, BLOCK_SIZE_BYTES)).toEqual(filled(1));
+    writePastCache(0, 2);
+    await alpha.migrate(id, gamma);
+    expect((await gamma.disk(id)).subarray(0, BLOCK_SIZE_BYTES)).toEqual(filled(2));
   });
 });
