@@ -9,6 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { createOperatorKey, OperatorKey } from "../../node/control/cluster/operator-signing.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { type Build, sojournJson } from "../../testnet/executable.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
@@ -22,7 +23,7 @@ import {
   saidBy,
   tellToReset,
 } from "../node/hypervisors/qemu/sector-guest.ts";
-import { createDomain, expectUnharmed, refusal } from "./hosts.ts";
+import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
 import { makeImage } from "./qcow2-images.ts";
 import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-program.ts";
 
@@ -208,6 +209,22 @@ describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
       await expectUnharmed(alpha, "home");
       expect(await alpha.call("migrate", { domain: "home", to: "beta" })).toMatchObject({ rung: "bitmaps" });
       await expectUnharmed(beta, "home");
+    });
+
+    test("a guest that is paused during the copy stays here, because a released host would resume it", async () => {
+      const { id } = await createDomain(alpha, "late", { fillBytes: 1 << 20, vbdBytes: VM_BYTES });
+      const guests = new WasmHypervisor({ runDir: alpha.runDir });
+      const options = { bandwidthMaxBytesPerSecond: 64 << 10 };
+      const moved = alpha.call("migrate", { domain: "late", to: "beta", options });
+      const failed = expect(moved).rejects.toThrow("its guest was paused meanwhile");
+      const phase = async (): Promise<unknown> =>
+        (await alpha.call("show", { domain: "late" })).migration?.phase;
+      await expect.poll(phase).toBe("pre-copy");
+      await guests.suspend(id);
+      await sojourn(alpha, "bandwidth", "late", "unlimited");
+      await failed;
+      expect(await guests.status(id)).toEqual({ state: "suspended" });
+      await alpha.call("destroy", { domain: "late" });
     });
 
     test.skipIf(NO_QEMU)("a released and an upgraded host migrate a QEMU domain to each other", async () => {
