@@ -24,7 +24,8 @@ export function unsavedWarning(what: string, settings: { config: string }): stri
   return names.length === 0 ? undefined : `${what} lacks what the guest wrote to ${names.join(", ")}`;
 }
 
-function xmlIn(config: string): string | undefined {
+/** Returns the XML in the settings of a libvirt VM; undefined for other settings. */
+export function xmlIn(config: string): string | undefined {
   try {
     const { xml } = JSON.parse(config) as { xml?: unknown };
     return typeof xml === "string" && xml !== "" ? xml : undefined;

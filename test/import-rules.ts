@@ -232,6 +232,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/domains/disks/host-sums",
     "data/migration/destination/incoming-domain",
     "data/quiesce/freezer",
+    "data/domains/copies/renamed-copies",
     "data/recovery/ownership",
     "data/replication/sets-at-stop",
     "data/restore/switch-disks",

@@ -223,6 +223,42 @@ describe.skipIf(LACK !== undefined)(
       expect(await move()).toBeLessThan(DISK_BYTES / 4);
     });
 
+    it("keeps each disk in its file when disks are renamed away from home", async () => {
+      await create("names");
+      await virsh(`attach-disk ${vm} ${await makeDisk("sdb", "qcow2")} sdb --subdriver qcow2 --persistent`);
+      /** Exchanges the names of two disks, of which one need not exist. */
+      const exchange = async (one: string, two: string): Promise<void> => {
+        const named = (name: string): string => (name === one ? two : name === two ? one : name);
+        await virsh(`destroy ${vm}`);
+        const xml = (await virsh(`dumpxml ${vm}`)).replaceAll(/<address type='drive'.*/g, "");
+        await define(xml.replaceAll(/(?<=dev=')sd\w/g, named));
+        await virsh(`start ${vm}`);
+        contents = Object.fromEntries(Object.entries(contents).map(([name, bytes]) => [named(name), bytes]));
+      };
+      const files = async (): Promise<string> =>
+        (await virsh(`domblklist ${vm}`)).replaceAll(/\s+/g, " ").trim();
+      const [raw, image] = ["sda", "sdb"].map((disk) => `${IMAGES}/names-${disk}-${DISK_BYTES}`);
+
+      await move();
+      await exchange("sda", "sdb");
+      expect(await move()).toBeLessThan(DISK_BYTES / 4);
+      expect(await files()).toBe(`sda ${image}.qcow2 sdb ${raw}.raw`);
+
+      // This time, recovery points bring the new names home.
+      expect(await move()).toBeLessThan(DISK_BYTES / 4);
+      await exchange("sda", "sdb");
+      await exchange("sdb", "sdc");
+      await point();
+      await expectBackup(alpha);
+      await beta.call("unprotect", { domain: vm });
+      expect(await move()).toBeLessThan(DISK_BYTES / 4);
+      expect(await files()).toBe(`sda ${raw}.raw sdc ${image}.qcow2`);
+
+      const { id } = await alpha.call("show", { domain: vm });
+      await sojourn(beta, `destroy ${vm} --purge`);
+      expect(readdirSync(libvirt.path("beta", IMAGES)).filter((file) => file.includes(id))).toEqual([]);
+    });
+
     it("needs no warning after it has lost a disk while a killed daemon had the guest on its exports", async () => {
       await create("killed");
       await virsh(`attach-disk ${vm} ${await makeDisk("sdb")} sdb --persistent`);

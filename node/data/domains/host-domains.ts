@@ -12,6 +12,7 @@ import { diskLayersOf, withLayers } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
+import { withFirstNames } from "../../../protocol/renamed-disks.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -333,7 +334,7 @@ export class HostDomains {
 
   /** Like `#withSettings`, but first checks the VM's layers, and adds them to `config`. */
   async #withLayers(record: DomainRecord, config: string, { isToSave = false } = {}): Promise<DomainRecord> {
-    const surveyed = { ...record, config };
+    const surveyed = { ...record, config: withFirstNames({ ...record, config }, record) };
     const disks = diskLayersOf({ config: await this.layers.checked(record, { isToSave }) });
     const layers = [...disks, ...(await this.layers.fileLayers(surveyed))];
     return this.#withSettings(record, withLayers(surveyed.config, layers));

@@ -4,6 +4,7 @@
  */
 
 import { z } from "zod";
+import { withFirstNames } from "../../../protocol/renamed-disks.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { JsonFile } from "../../system/json-file.ts";
@@ -40,7 +41,8 @@ export function asLastAccepted(
   if (earlier === undefined) return undefined;
   return (record) => {
     const manager = domains.hypervisor(record.hypervisor).manager!;
-    const config = manager.machines.withPresentDisks(earlier, record.config);
+    const accepted = manager.machines.withPresentDisks(earlier, record.config);
+    const config = withFirstNames({ ...record, config: accepted }, record);
     return { ...record, config, memoryBytes: manager.memoryBytesOf(config) ?? record.memoryBytes };
   };
 }

@@ -158,11 +158,13 @@ export class PointReception {
     const { vbds, created } = rearranged ?? (await prepareFiles(this.#deps, domain, beforeGrowth));
     const files = rearranged?.files ?? vbds;
     this.#files = await this.#deps.domains.vbds.gate.open(files, { isRoutine: true });
+    // The file of a renamed disk still has the former name.
+    const named = files.map((vbd, index) => ({ ...vbd, name: domain.vbds[index]!.name }));
     this.#writer.open(
-      withFormats(domain, files).map((vbd, index) => ({
+      withFormats(domain, named).map((vbd, index) => ({
         ...vbd,
         held: this.#files[index]!,
-        sums: sums.of(vbd, { isNew: created.includes(vbd.name) }),
+        sums: sums.of(files[index]!, { isNew: created.includes(files[index]!.name) }),
       })),
     );
     const logs = files.map(({ name }) =>

@@ -4,13 +4,14 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainDescription } from "../../../protocol/messages.ts";
+import type { DomainDescription, VbdDescription } from "../../../protocol/messages.ts";
 import type { HeldFile } from "../../../storage/files/held-file.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import { disksOfOtherForm, nextCopy, replaceCopies } from "../domains/copies/other-forms.ts";
+import { forgetFormerNames, type Renames, renamesOf } from "../domains/copies/renamed-copies.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { identifiedAsHeld } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -30,6 +31,13 @@ export type RearrangementDeps = CopyStateDeps & {
 
 type Host = RearrangementDeps & { hypervisor: Hypervisor };
 
+type Change = {
+  known: DomainRecord;
+  domain: DomainDescription;
+  replaced: string[];
+  renamed: Renames["copies"];
+};
+
 export class Rearrangement {
   /** The VM's old record, which stays valid for the replica until the point is complete. */
   readonly former: DomainRecord;
@@ -37,6 +45,8 @@ export class Rearrangement {
   readonly #domain: DomainDescription;
   /** The names of the disks that get a new file in place of their copy. */
   readonly #replaced: readonly string[];
+  /** The copies of renamed disks. Their records, undo logs and checksums have the former names until `complete`. */
+  readonly #renamed: Renames["copies"];
   #files: readonly VbdRecord[] = [];
 
   /** Returns undefined if the replica's files fit the VM's disks. */
@@ -47,25 +57,37 @@ export class Rearrangement {
   ): Promise<Rearrangement | undefined> {
     const host = { ...deps, hypervisor: deps.domains.hypervisorFor(domain) };
     if (known === undefined || host.hypervisor.manager === undefined) return undefined;
-    const replaced = (await disksOfOtherForm(host, domain)).map(({ name }) => name);
+    const { copies, namesakes } = await renamesOf(host, domain);
+    // Two files cannot be written under one name. If a former name is in use again, all these disks get new files.
+    const renamed = namesakes.length === 0 ? copies : new Map<string, VbdRecord>();
+    const otherForms = (await disksOfOtherForm(host, domain)).map(({ name }) => name);
+    const replaced = [...otherForms, ...namesakes, ...copies.keys()].filter((name) => !renamed.has(name));
     const namesOf = ({ vbds }: DomainDescription): string => `${vbds.map(({ name }) => name).sort()}`;
-    const fits = replaced.length === 0 && namesOf(known) === namesOf(domain);
-    return fits ? undefined : new Rearrangement(host, { known, domain, replaced });
+    const fits = replaced.length + renamed.size === 0 && namesOf(known) === namesOf(domain);
+    return fits ? undefined : new Rearrangement(host, { known, domain, replaced, renamed });
   }
 
-  private constructor(
-    host: Host,
-    { known, domain, replaced }: { known: DomainRecord; domain: DomainDescription; replaced: string[] },
-  ) {
+  private constructor(host: Host, { known, domain, replaced, renamed }: Change) {
     this.#host = host;
     this.#domain = domain;
     this.#replaced = replaced;
+    this.#renamed = renamed;
     // Use the new description of each disk that stays, because it may have grown.
-    const staying = domain.vbds.filter(({ name }) => !replaced.includes(name));
+    const staying = this.#staying();
     this.former = {
       ...known,
       vbds: known.vbds.map((vbd) => staying.find(({ name }) => name === vbd.name) ?? vbd),
     };
+  }
+
+  /** The disks that keep their files, under the names that their records have until `complete`. */
+  #staying(): VbdDescription[] {
+    const staying = this.#domain.vbds.filter(({ name }) => !this.#replaced.includes(name));
+    return staying.map((vbd) => ({ ...vbd, name: this.#recordedName(vbd.name) }));
+  }
+
+  #recordedName(disk: string): string {
+    return this.#renamed.get(disk)?.name ?? disk;
   }
 
   /** True if the disk's file belongs to the replica's last complete point, and so needs an undo log. */
@@ -82,9 +104,14 @@ export class Rearrangement {
     const next: VbdRecord[] = [];
     for (const vbd of domain.vbds)
       if (this.#replaced.includes(vbd.name)) next.push(await nextCopy(this.#host, domain, vbd));
-    const others = domain.vbds.filter(({ name }) => !this.#replaced.includes(name));
-    const { vbds, created } = await prepareFiles(this.#host, { ...domain, vbds: others }, beforeGrowth);
-    this.#files = domain.vbds.map(({ name }) => [...next, ...vbds].find((vbd) => vbd.name === name)!);
+    const { vbds, created } = await prepareFiles(
+      this.#host,
+      { ...domain, vbds: this.#staying() },
+      beforeGrowth,
+    );
+    this.#files = domain.vbds.map(
+      ({ name }) => [...next, ...vbds].find((vbd) => vbd.name === this.#recordedName(name))!,
+    );
     return { files: this.#files, vbds, created };
   }
 
@@ -96,15 +123,17 @@ export class Rearrangement {
   ): Promise<void> {
     const { kept, aside, domains, log } = this.#host;
     const { id } = this.#domain;
-    await domains.layers.place(this.#domain, this.#files);
-    const files = await Promise.all(this.#files.map((vbd) => identifiedAsHeld(vbd, held)));
-    const sums = await diskSums.atRest(files);
+    const named = this.#files.map((vbd, index) => ({ ...vbd, name: this.#domain.vbds[index]!.name }));
+    await domains.layers.place(this.#domain, named);
+    const files = await Promise.all(named.map((vbd) => identifiedAsHeld(vbd, held)));
+    const sums = await diskSums.atRest(files.filter(({ name }) => !this.#renamed.has(name)));
     await replaceCopies(
       this.#host,
-      files.filter(({ name }) => this.#replaced.includes(name)),
+      files.filter(({ name }) => this.#replaced.includes(name) || this.#renamed.has(name)),
       ({ vbds, vbdsRemoved }) =>
         kept.commit(id, { ...changes, sums, vbds: [...files, ...vbds], vbdsRemoved }),
     );
+    await forgetFormerNames(this.#host.paths, this.#renamed);
     const shelved = (await aside.shelves(id)).map(({ domain }) => domain);
     await domains.layers
       .keepOnly(id, [changes.domain, ...shelved])

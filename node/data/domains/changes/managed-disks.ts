@@ -3,7 +3,8 @@
  * detached or moved, or has got or lost an external snapshot. The VM keeps its id and its generation.
  *
  * Every block of a new or changed disk counts as written, so a copy of that name on another host is compared. The file
- * below an external snapshot becomes a layer, and the overlay becomes the disk.
+ * below an external snapshot becomes a layer, and the overlay becomes the disk. A file that has another name now keeps
+ * its first name (renamed-disks.ts).
  */
 
 import { existsSync } from "node:fs";
@@ -12,6 +13,7 @@ import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { baseNameOf, diskLayersOf, layersOf, withLayers } from "../../../../protocol/layers.ts";
 import { VBDS_MAX } from "../../../../protocol/limits.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
+import { withFirstNames } from "../../../../protocol/renamed-disks.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
 import { unsavedDisks } from "../../../../protocol/unsaved-disks.ts";
 import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
@@ -46,7 +48,8 @@ type Difference = { other: ManagedDisk[]; former: VbdRecord[] };
 
 const NO_DIFFERENCE: Difference = { other: [], former: [] };
 
-type NewDisk = { vbd: VbdRecord; isQcow2: boolean; overlays: NewOverlay[] };
+/** `formerName`: set if the VM had this file under another name. */
+type NewDisk = { vbd: VbdRecord; isQcow2: boolean; overlays: NewOverlay[]; formerName: string | undefined };
 
 export class ManagedDisks {
   readonly #host: Host;
@@ -76,10 +79,11 @@ export class ManagedDisks {
     const disks: NewDisk[] = [];
     for (const disk of other) {
       const before = former.find(({ name }) => name === disk.name);
+      const renamed = former.find(({ name, path }) => name !== disk.name && path === disk.path);
       try {
         if (known.vbds.length - former.length + disks.length === VBDS_MAX)
           throw new NodeError("USAGE", { reason: `a VM has at most ${VBDS_MAX} disks` });
-        disks.push(await this.#examine(known, disk, before));
+        disks.push(await this.#examine(known, disk, { before, renamed }));
       } catch (error) {
         if (before !== undefined) throw error;
         this.#leftOut.set(known.id, error);
@@ -94,7 +98,7 @@ export class ManagedDisks {
    */
   async prepare(record: DomainRecord): Promise<boolean> {
     const { other, former } = await this.#difference(record).catch(() => NO_DIFFERENCE);
-    for (const disk of other) await this.#examine(record, disk, undefined).catch(() => undefined);
+    for (const disk of other) await this.#examine(record, disk, {}).catch(() => undefined);
     return changedDisk(record, { other, former }) !== undefined;
   }
 
@@ -146,8 +150,12 @@ export class ManagedDisks {
     };
   }
 
-  /** Makes the disk's new record. Changes nothing. */
-  async #examine(record: DomainRecord, disk: ManagedDisk, before: VbdRecord | undefined): Promise<NewDisk> {
+  /** Makes the disk's new record. Changes nothing. `before` had the disk's name, and `renamed` its file. */
+  async #examine(
+    record: DomainRecord,
+    disk: ManagedDisk,
+    { before, renamed }: { before?: VbdRecord | undefined; renamed?: VbdRecord | undefined },
+  ): Promise<NewDisk> {
     const { metadata, paths } = this.#deps;
     const { name, path, isQcow2 } = disk;
     await disk.check();
@@ -156,9 +164,11 @@ export class ManagedDisks {
     const made = await newVbds([{ name, path }], { domain: record.id, paths, ...facts });
     await refuseOtherDomains(metadata, made);
     // Never shrink an image's recorded size, so that its copies on other hosts still match.
-    const roomBytes = isQcow2 && qcow2Names(record).includes(name) ? (before?.sizeBytes ?? 0) : 0;
+    const was = renamed ?? before;
+    const roomBytes = isQcow2 && was && qcow2Names(record).includes(was.name) ? was.sizeBytes : 0;
     const sizeBytes = Math.max(made[0]!.sizeBytes, roomBytes);
-    return { vbd: { ...made[0]!, sizeBytes, ...(before?.kept && { kept: before.kept }) }, isQcow2, overlays };
+    const vbd = { ...made[0]!, sizeBytes, ...(before?.kept && { kept: before.kept }) };
+    return { vbd, isQcow2, overlays, formerName: renamed?.name };
   }
 
   /** Each step can be repeated after a crash. */
@@ -218,9 +228,13 @@ export class ManagedDisks {
     const vbds = all.toSorted((one, other) => order.indexOf(one.name) - order.indexOf(other.name));
     const settings = await manager.machines.settingsToSave({ ...known, vbds });
     const kept = layersOf(known).filter((layer) => "file" in layer || stays(layer.disk));
+    const config = withLayers(settings, [...kept, ...disks.flatMap(({ overlays }) => layersIn(overlays))]);
+    const renamed = disks.flatMap(({ vbd, formerName }) =>
+      formerName ? [[vbd.name, formerName] as const] : [],
+    );
     return {
       ...known,
-      config: withLayers(settings, [...kept, ...disks.flatMap(({ overlays }) => layersIn(overlays))]),
+      config: withFirstNames({ config, vbds }, known, new Map(renamed)),
       memoryBytes: manager.memoryBytesOf(settings) ?? known.memoryBytes,
       vbds: vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes })),
     };

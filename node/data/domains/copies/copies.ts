@@ -27,6 +27,7 @@ import { type ArrivingNetworksDeps, refuseNetworks } from "./arriving-networks.t
 import { placeOf, refuseFullStore } from "./arriving-places.ts";
 import { KEPT_MAX } from "./kept-copies.ts";
 import { disksOfOtherForm } from "./other-forms.ts";
+import { renamesOf } from "./renamed-copies.ts";
 
 export type CopiesDeps = ArrivingNetworksDeps &
   WithGate & {
@@ -104,9 +105,10 @@ async function examineFiles(
 ): Promise<ExaminedCopies> {
   const replica = await metadata.replicas.get(domain.id, self);
   const { gate } = domains.vbds;
+  const renames = await renamesOf({ metadata, hypervisor }, domain);
   const places: Place[] = [];
   for (const vbd of domain.vbds) {
-    const found = await metadata.vbds.get(domain.id, vbd.name);
+    const found = renames.copies.get(vbd.name) ?? (await metadata.vbds.get(domain.id, vbd.name));
     // A path that leads to other data is forgotten before anything is written: see `forgetForeignPaths`.
     const record = found && (await gate.examine(found)).foreign === undefined ? found : undefined;
     const path = await placeOf({ hypervisor, paths }, domain, { ...vbd, known: record?.path });
@@ -136,6 +138,12 @@ async function examineFiles(
   const written = present.filter(({ vbd }) => !replaced.includes(vbd));
   await allDone(written.map(({ vbd: { name }, path }) => gate.refuseUsed({ domain: domain.id, name, path })));
   for (const place of places) {
+    const { name } = place.vbd;
+    if (renames.copies.has(name) || renames.namesakes.includes(name)) {
+      await gate.refuseUsed({ domain: domain.id, name, path: place.path });
+      copies.push({ kind: "unknown", reason: "the VM's disks have other names now" });
+      continue;
+    }
     if (replaced.includes(place.vbd)) {
       copies.push({ kind: "unknown", reason: "the disk has another format, base image or size now" });
       continue;

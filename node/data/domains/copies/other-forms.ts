@@ -114,11 +114,14 @@ export async function replaceCopies(
 ): Promise<void> {
   const { metadata } = host;
   const former: VbdRecord[] = [];
-  for (const { domain, name, path } of next) {
-    const copy = await metadata.vbds.get(domain, name);
-    if (copy !== undefined && copy.path !== path) former.push(copy);
-  }
   const vbdsRemoved = next.map((copy) => ({ ...copy, name: `${copy.name}~next` }));
+  for (const copy of next.length === 0 ? [] : await metadata.vbds.list(next[0]!.domain)) {
+    const isReplaced = next.some(({ name }) => name === copy.name);
+    // A renamed disk keeps its file, and only the record of its former name goes.
+    const staysInUse = next.some(({ path }) => path === copy.path);
+    if (isReplaced && !staysInUse) former.push(copy);
+    if (!isReplaced && staysInUse && !copy.name.endsWith("~next")) vbdsRemoved.push(copy);
+  }
   await removeFormer(host, former, (vbds) => commit({ vbds, vbdsRemoved }));
 }
 

@@ -40,6 +40,7 @@ import {
 } from "../../domains/copies/former-copies.ts";
 import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/copies/kept-copies.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
+import { renameCopies, renamesOf } from "../../domains/copies/renamed-copies.ts";
 import { setAsideFolders } from "../../domains/copies/undo-files.ts";
 import type { DiskSums } from "../../domains/disks/disk-sums.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks/qcow2-vbds.ts";
@@ -147,6 +148,7 @@ export class DomainReception {
     makeDomainFolder(paths, domain.id);
     const { gate } = domains.vbds;
     await forgetForeignPaths(this.#deps, domain.id);
+    if (this.doubt === undefined) await this.#followRenames();
     const replaced =
       this.doubt === undefined ? await beginOtherForms({ ...this.#deps, hypervisor }, domain) : [];
     const sums = await domains.vbds.sums.editCopy(domain.id);
@@ -197,6 +199,15 @@ export class DomainReception {
       undo: this.undo,
     });
     return this.#copies;
+  }
+
+  async #followRenames(): Promise<void> {
+    const { domain } = this.#incoming;
+    const host = { ...this.#deps, hypervisor: this.#deps.domains.hypervisor(domain.hypervisor) };
+    const renames = await renamesOf(host, domain);
+    if (renames.copies.size === 0) return;
+    await this.undo?.giveUp("a disk has another name now");
+    await renameCopies(host, domain.id, renames);
   }
 
   /** Called before blocks are written. Throws DESTINATION_FULL, unless the space of the undo logs makes them fit. */

@@ -1,7 +1,7 @@
 /** Tells by their paths which files and volumes Sojourn has created. It never deletes any other. */
 
 import { lstatSync } from "node:fs";
-import { dirname, join, relative, sep } from "node:path";
+import { basename, dirname, join, relative, sep } from "node:path";
 import { quietly } from "../../../../../protocol/errors.ts";
 import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../../config/host-paths.ts";
@@ -54,11 +54,16 @@ export function storeOf(hypervisors: Iterable<Managed>, copy: Copy): VolumeStore
   return stores.find((store) => store?.pathOf(volumeNameOf(copy)) === copy.path);
 }
 
-export function volumeNameOf(copy: Omit<Copy, "path">): string {
+export function volumeNameOf(copy: Omit<Copy, "path"> & { path?: string }): string {
   return `sojourn-${copy.domain}-${diskOf(copy)}`;
 }
 
-/** A disk's next or former file has a record of its own, whose name has a suffix: see `copies/other-forms.ts`. */
-function diskOf({ name }: Pick<Copy, "name">): string {
-  return name.replace(/~.*/, "");
+/**
+ * Returns the disk's name at the time when its copy was created. A renamed disk keeps its file. A disk's next or former
+ * file has a record of its own, whose name has a suffix: see `copies/other-forms.ts`.
+ */
+function diskOf({ domain, name, path = "" }: Omit<Copy, "path"> & { path?: string }): string {
+  const present = name.replace(/~.*/, "");
+  const [, named = ""] = basename(path).split(`sojourn-${domain}-`);
+  return /^(?:xvd|[hsv]d)[a-z]+(?=$|\.img)/.exec(named)?.[0] ?? present;
 }
