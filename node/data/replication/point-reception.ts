@@ -30,6 +30,7 @@ import { refusalOf } from "../../errors/peer-words.ts";
 import type { Channel } from "../../network/network.ts";
 import { type CopiesDeps, describedFields, examineCopies, ownedHere } from "../domains/copies/copies.ts";
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
+import { restoreFormerCopies } from "../domains/copies/former-copies.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
@@ -123,6 +124,7 @@ export class PointReception {
     const known = await metadata.domains.get(domain.id);
     // Do not leave this to `#examined`: if this host is fenced until then, its last state would get no undo log.
     if (known?.owner === this.#deps.self) throw ownedHere(known, this.#deps.hostName);
+    await restoreFormerCopies(this.#deps, domain.id);
     await forgetForeignPaths(this.#deps, domain.id);
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);

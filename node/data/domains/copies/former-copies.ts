@@ -19,10 +19,12 @@ const BEFORE = "~before";
 
 /** Gives each disk of another form a new file, and returns the names of those whose former copy is kept. */
 export async function beginOtherForms(
-  host: Parameters<typeof nextCopy>[0],
+  host: Parameters<typeof nextCopy>[0] & { self: string },
   domain: DomainDescription,
 ): Promise<string[]> {
   const { metadata } = host;
+  // A handover that was taken back has left the successors in place.
+  await restoreFormerCopies(host, domain.id);
   const known = await metadata.domains.get(domain.id);
   const kept: string[] = [];
   for (const vbd of await disksOfOtherForm(host, domain)) {

@@ -463,7 +463,8 @@ test("a copy of another form is the replica again after a failed migration, and 
   const next = await beginOtherForm();
   expect(await restoreFormerCopies(deps(), ID)).toEqual(["vda"]);
   expect([await metadata.vbds.get(ID, "vda"), existsSync(disk)]).toEqual([before, true]);
-  expect(await beginOtherForm()).toBe(next);
+  // The second attempt is not cleaned up, as when its handover is taken back.
+  for (const _attempt of [2, 3]) expect(await beginOtherForm()).toBe(next);
   await removeFormerCopies({ ...deps(), hypervisor }, ID);
   expect((await metadata.vbds.list(ID)).map(({ path }) => path)).toEqual([next]);
   expect(existsSync(disk)).toBe(false);
