@@ -99,6 +99,11 @@ export type SourceMessage =
   /** Follows `schedules`. No state machine gets this message, and an older host skips it. */
   | { type: "choices"; choices: readonly Choice[] }
   /**
+   * Follows `schedules` if the VM was ever exported to a file, from which any member may adopt it. No state machine gets
+   * this message, and an older host skips it.
+   */
+  | { type: "exported" }
+  /**
    * Says what the other replicas lacked when the VM was handed over. Answers `synchronised`. No state machine gets this
    * message, and an older host skips it.
    */

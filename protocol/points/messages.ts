@@ -15,7 +15,10 @@ export const HOLE_BLOCKS_MAX = 1 << 18;
 
 export type PointSenderMessage =
   /** Messages shared with migrations. In `begin`, the field `migration` is only the id of this session. */
-  | Extract<SourceMessage, { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" | "choices" }>
+  | Extract<
+      SourceMessage,
+      { type: "begin" | "ask-hashes" | "blocks" | "packed" | "schedules" | "choices" | "exported" }
+    >
   /** These blocks are all zero. Like `blocks`, but for a long run; only for a host with the ability `holes`. */
   | { type: "hole"; ticket: number; vbd: VbdIndex; run: BlockRun }
   /** Says that the guest's file systems were frozen when the snapshot was taken. Sent before the message `point`. */

@@ -16,6 +16,7 @@ const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
   packed: SOURCE_BODIES.packed,
   schedules: SOURCE_BODIES.schedules,
   choices: SOURCE_BODIES.choices,
+  exported: SOURCE_BODIES.exported,
   point: { number: 0x0201, write: writePoint, read: (from) => ({ type: "point", ...readPoint(from) }) },
   frozen: { number: 0x8202, write: () => undefined, read: () => ({ type: "frozen" }) },
   hole: {

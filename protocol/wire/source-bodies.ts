@@ -242,6 +242,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     }),
   },
   choices: CHOICES_BODY,
+  exported: plainBody("exported", 0x8022, {}),
   lacks: LACKS_BODY,
   "guest-state": plainBody("guest-state", 0x8028, { isPaused: FIELD.flag }),
   "drop-points": plainBody("drop-points", 0x8014, {}),

@@ -1,6 +1,6 @@
 /**
- * Lists the VMs that this host has exported to a file. This host never learns who imports the file, so any member may
- * have a copy, and may adopt the VM (OWNERSHIP.md §15.7).
+ * Lists the VMs that this host, or another of their owners, has exported to a file. No host learns who imports the file,
+ * so any member may have a copy, and may adopt the VM (OWNERSHIP.md §15.7).
  */
 import { z } from "zod";
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
@@ -9,7 +9,7 @@ import { Repository } from "./record-space.ts";
 export const ExportRecord = z.strictObject({
   domain: z.string().min(1).max(256),
   generation: z.int().min(1),
-  /** The number of the recovery point that this host exported last in this generation. */
+  /** The number of the recovery point that this host exported last in this generation; 1 for another host's export. */
   number: z.int().min(1),
 });
 export type ExportRecord = z.infer<typeof ExportRecord>;

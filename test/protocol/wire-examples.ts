@@ -139,6 +139,7 @@ export const EXAMPLES = {
     { type: "guest-state", isPaused: true },
     { type: "guest-state", isPaused: false },
   ],
+  exported: [{ type: "exported" }],
   "drop-points": [{ type: "drop-points" }],
   damaged: [{ type: "damaged", vbd: 0, runs: [{ start: 3, count: 2 }] }],
   "copy-point": [{ type: "copy-point", generation: 7, number: 412, atMs: 1_800_000_000_000 }],

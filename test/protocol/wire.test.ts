@@ -83,6 +83,7 @@ describe("messages of the migration protocol", () => {
       SOURCE_BODIES["drop-points"].number,
       SOURCE_BODIES.choices.number,
       SOURCE_BODIES.lacks.number,
+      SOURCE_BODIES.exported.number,
       SOURCE_BODIES["guest-state"].number,
       DESTINATION_BODIES["held-up"].number,
       DESTINATION_BODIES.abilities.number,

@@ -16,9 +16,10 @@ import type { CustodyKeeper, ShownChain } from "./custody-keeper.ts";
 import { type VouchersDeps, vouchersOf } from "./vouchers.ts";
 
 export type ArrivalDeps = VouchersDeps & {
-  metadata: Pick<Metadata, "domains" | "terms">;
+  metadata: Pick<Metadata, "domains" | "terms" | "exports">;
   custody: Pick<CustodyKeeper, "chain" | "shownBy">;
   clock: Pick<Clock, "nowMs">;
+  members(): readonly string[];
 };
 
 /** The source of a migration to this host. `generation` is the VM's generation there. */
@@ -48,6 +49,8 @@ export async function doubtOfArrival(
   // the recorded owner, and this host's own.
   const isTrusted = terms !== undefined && [record?.owner, self].includes(terms.owner);
   const keepers = isTrusted ? terms.schedules.map(({ host }) => host) : [];
+  // Any member may have imported an exported file.
+  if ((await metadata.exports.list(domain)).length > 0) keepers.push(...deps.members());
   const facts = { domain, source, self, recorded, keepers, known: await custody.chain(domain) };
   // First judge without any proof from the source. If this host's own records name the source as the VM's owner, that
   // is enough.

@@ -37,7 +37,7 @@ export type SeedingDeps = ExportDeps &
         "closeLeft" | "describe" | "fit" | "jobs" | "mine" | "promptly" | "surveyToSave" | "saveWarnings"
       >;
     points: Pick<IncomingPoints, "receiveFromFile">;
-    replication: Pick<Replication, "nextNumber">;
+    replication: Pick<Replication, "nextNumber" | "exported">;
     freezer: Pick<Freezer, "refuseWithout">;
     room: Pick<ReceptionRoom, "reserves" | "meter" | "demand">;
   };
@@ -129,6 +129,7 @@ export class Seeding implements SeedingSide {
         .finally(() => disks.close());
       // Record the export before the file is complete: any host may then import it and adopt the VM.
       await metadata.exports.put({ domain: id, generation, number }, { sync: true });
+      await this.#deps.replication.exported(domain);
       await file.finish(contents, { number, atMs, ...snapshot });
       const at = new Date(atMs).toISOString();
       const leftOut = domains.saveWarnings.get(id);

@@ -5,6 +5,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import type { DomainDescription, Point, PointsLost, SourceMessage } from "../../../protocol/messages.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
+import type { PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
@@ -27,9 +28,9 @@ import { discardReplica, type LeftOverDeps, leftOverPoints, unwantedOf } from ".
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
-import { PrecopyUndo } from "./precopy-undo.ts";
+import { isWorthContinuing, PrecopyUndo } from "./precopy-undo.ts";
 import { SetAsidePoints, type Shelf } from "./set-aside.ts";
-import { keepTerms } from "./terms.ts";
+import { keepExport, keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
   Pick<LeftOverDeps, "findingsOf"> &
@@ -268,12 +269,19 @@ export class IncomingPoints {
 
   /**
    * Rolls the replica back to its last complete state, before a migration of the VM to this host. Returns the point
-   * that the replica then equals, if that is certain. Never rejects.
+   * that the replica then equals, if that is certain. Leaves the blocks of a failed migration if the next one is faster
+   * with them. Never rejects.
    */
   async settle(domain: string): Promise<Point | undefined> {
     try {
       await this.#jobs.run({ id: domain }, "rollback", () => forgetForeignPaths(this.#deps, domain));
-      return await this.fromWhole(domain, () => exactPoint(this.#deps, domain));
+      return await this.#jobs.run({ id: domain }, "rollback", async () => {
+        // Points can only be set aside from a complete replica.
+        if ((await isWorthContinuing(this.#deps, domain)) && !(await this.#aside.isNeeded(domain)))
+          return undefined;
+        await this.#goBack(domain);
+        return exactPoint(this.#deps, domain);
+      });
     } catch (error) {
       // The replica counts as unknown, and the migration compares it.
       this.#deps.log.warn("a replica could not be rolled back to its last recovery point", { domain, error });
@@ -301,7 +309,7 @@ export class IncomingPoints {
       FIRST_MESSAGE_TIMEOUT_MS,
     );
     const first = await messages.next().finally(() => clearTimeout(patience));
-    if (!first.done && first.value.type === "schedules") return this.#told(channel, first.value);
+    if (!first.done && first.value.type === "schedules") return this.#told(channel, first.value, messages);
     if (first.done || first.value.type !== "begin")
       throw new Error("the first replication message must be `begin`");
     const begin = first.value;
@@ -345,18 +353,16 @@ export class IncomingPoints {
   async #told(
     channel: Channel,
     { domain, generation, schedules }: Extract<SourceMessage, { type: "schedules" }>,
+    rest: AsyncIterator<PointSenderMessage, unknown>,
   ): Promise<void> {
     const known = await this.#deps.metadata.domains.get(domain);
-    if (known?.owner === channel.peer && known.generation === generation)
-      await (this.#jobs.list(["rollback", "purge"], domain).length > 0 ? keepTerms : takeSchedules)(
-        this.#deps,
-        {
-          domain,
-          owner: channel.peer,
-          generation,
-          schedules,
-        },
-      );
+    if (known?.owner === channel.peer && known.generation === generation) {
+      const told = { domain, owner: channel.peer, generation, schedules };
+      const isBusy = this.#jobs.list(["rollback", "purge"], domain).length > 0;
+      await (isBusy ? keepTerms : takeSchedules)(this.#deps, told);
+      const next = await rest.next();
+      if (!next.done && next.value.type === "exported") await keepExport(this.#deps, told);
+    }
     await channel.close();
   }
 

@@ -58,7 +58,10 @@ export async function greet(
 export async function tellSchedules(
   { network, addressOf }: Pick<OutgoingPointDeps, "network" | "addressOf">,
   host: string,
-  told: { domain: string; generation: number; schedules: readonly Schedule[] },
+  {
+    isExported,
+    ...told
+  }: { domain: string; generation: number; schedules: readonly Schedule[]; isExported?: boolean },
 ): Promise<void> {
   const signal = AbortSignal.timeout(ANSWER_MS);
   try {
@@ -67,6 +70,7 @@ export async function tellSchedules(
       const channel = await connection.open(POINTS_PROTOCOL, signal);
       signal.addEventListener("abort", () => channel.abort(new Error("that host does not answer")));
       await say(channel, { type: "schedules", ...told });
+      if (isExported) await say(channel, { type: "exported" });
       await channel.close();
       // The other host ends the session when it has stored them.
       for await (const _frame of channel.frames()) break;

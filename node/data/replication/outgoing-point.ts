@@ -54,6 +54,7 @@ export type PointRequest = DifferencesRequest & {
   /** All schedules of the VM, for the other host to know. */
   schedules?: readonly Schedule[];
   choices?: readonly Choice[];
+  isExported?: boolean;
   /**
    * By host: its first answer about a replica to which nothing was sent since. Each session marks the replica as receiving,
    * so only the first answer says that it is empty, or at the end of a generation.
@@ -142,6 +143,7 @@ export class OutgoingPoint {
     return this.#connected(async (talk, accepted, { allocate }) => {
       if (schedules) await talk.tell({ type: "schedules", domain: domain.id, generation, schedules });
       if (choices) await talk.tell({ type: "choices", choices });
+      if (this.#request.isExported) await talk.tell({ type: "exported" });
       await this.#deps.tellDoubts?.(domain.id, host);
       return copies.disks.hold(async () => {
         this.#ended.signal.throwIfAborted();

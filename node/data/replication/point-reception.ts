@@ -52,7 +52,7 @@ import type { KeptPoints } from "./kept-points.ts";
 import { say } from "./point-link.ts";
 import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
-import { keepTerms, type Told } from "./terms.ts";
+import { keepExport, keepTerms, type Told } from "./terms.ts";
 
 export type ReceptionDeps = CopiesDeps &
   CopyStateDeps & {
@@ -231,6 +231,8 @@ export class PointReception {
         const { domain, generation } = this.#begin;
         return changeChoices(this.#deps, { id: domain.id, generation }, () => message.choices);
       }
+      case "exported":
+        return keepExport(this.#deps, { domain: this.#begin.domain.id, generation: this.#begin.generation });
       case "frozen":
         this.#isFrozen = true;
         return;

@@ -65,7 +65,7 @@ export class PointTalk {
 
   /** Sends a message that has no answer. */
   async tell(
-    message: Extract<PointSenderMessage, { type: "schedules" | "choices" | "frozen" }>,
+    message: Extract<PointSenderMessage, { type: "schedules" | "choices" | "exported" | "frozen" }>,
   ): Promise<void> {
     await say(this.#channel, message);
   }

@@ -37,16 +37,48 @@ export type PrecopyUndoDeps = CopyStateDeps & { kept: KeptPoints; room: Pick<Rec
 /** The replica as the migration has found it. `point` is the record for the time in which the migration writes. */
 type Replica = {
   known: DomainRecord;
+  /** The name of the undo logs that lead back to its point, if it is not complete. */
+  undo: string | undefined;
   files: readonly VbdRecord[];
   point: Pick<PointRecord, "domain" | "source" | "state"> & { whole: WholeState };
 };
+
+/** The reason in the label of a replica that a migration writes to. */
+const CUT_SHORT = "a migration to this host was cut short";
+/** A comparison reads the whole disks. That counts as faster than sending this share of their data again. */
+const RESENT_SHARE_MAX = 0.1;
+const RESENT_BYTES_MIN = 1 << 20;
+
+/**
+ * Whether the next migration should compare the replica as a failed one has left it. A rollback would save the comparison,
+ * if the replica's point is certain, but the blocks that had arrived would be sent again.
+ */
+export async function isWorthContinuing(deps: PrecopyUndoDeps, domain: string): Promise<boolean> {
+  const { metadata, self, paths, kept } = deps;
+  const { whole, arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
+  if (whole === undefined || arriving === undefined) return false;
+  if ((await metadata.replicas.get(domain, self))?.reason !== CUT_SHORT) return false;
+  let [arrivedBytes, dataBytes] = [0, 0];
+  for (const { name, path, sizeBytes } of await metadata.vbds.list(domain)) {
+    const log = paths.undoLog(domain, name, arriving.undo);
+    if (!isPresent(log) || !isPresent(path)) continue;
+    arrivedBytes += await kept.logs.with(
+      log,
+      sizeBytes,
+      async ({ savedBlocks }) => savedBlocks * BLOCK_SIZE_BYTES,
+    );
+    dataBytes += occupiedBytes(path);
+  }
+  if (arrivedBytes < RESENT_BYTES_MIN) return false;
+  return arrivedBytes > dataBytes * RESENT_SHARE_MAX || (await exactState(deps, domain)) === undefined;
+}
 
 export class PrecopyUndo {
   /** Called when the point is given up. */
   onLost: (lost: PointsLost) => void = () => {};
   readonly #deps: PrecopyUndoDeps;
   readonly #replica: Replica;
-  readonly #name = randomUUID();
+  readonly #name: string;
   readonly #meter: SpaceMeter;
   /** Per disk of the migration: its undo log. A disk that the point lacks has none. */
   #logs: (SharedLog | undefined)[] = [];
@@ -57,25 +89,27 @@ export class PrecopyUndo {
   private constructor(deps: PrecopyUndoDeps, replica: Replica) {
     this.#deps = deps;
     this.#replica = replica;
+    this.#name = replica.undo ?? randomUUID();
     // Name no arrival, so that the logs leave the space alone that is reserved for the migration's own blocks.
     this.#meter = deps.room.meter({ folder: deps.paths.domainFolder(replica.known.id) });
   }
 
-  /** Returns undefined if the replica is not complete at a usable point. Call this after it was rolled back. */
+  /** Returns undefined if the replica has no usable point. Continues the undo logs of one that is not complete. */
   static async of(deps: PrecopyUndoDeps, domain: DomainDescription): Promise<PrecopyUndo | undefined> {
     const { metadata, self, kept, domains } = deps;
     const { id } = domain;
     const known = await metadata.domains.get(id);
     const record = await presentPoint(metadata, { domain: id, self });
-    if (known === undefined || record?.whole === undefined || record.arriving !== undefined) return undefined;
+    if (known === undefined || record?.whole === undefined) return undefined;
     if (!(await isUntouched(metadata, known, "unknown"))) return undefined;
     if ((await kept.held(id))?.newest.isChanged || (await foreignWriteOf(deps, id))?.isWritten)
       return undefined;
-    const exact = haveSameVbds(known, domain) ? await exactState(deps, id) : undefined;
+    const undo = record.arriving?.undo;
+    const exact = undo === undefined && haveSameVbds(known, domain) ? await exactState(deps, id) : undefined;
     // The VM's host does not count the migration's blocks as sent to the replica, so the replica gets a new state.
     const state = exact === undefined ? randomUUID() : stateFrom(randomUUID(), exact);
     const point = { domain: id, source: record.source, state, whole: record.whole };
-    return new PrecopyUndo(deps, { known, files: await domains.vbds.vbdsOf(known), point });
+    return new PrecopyUndo(deps, { known, undo, files: await domains.vbds.vbdsOf(known), point });
   }
 
   /** False once the point was given up. */
@@ -90,7 +124,8 @@ export class PrecopyUndo {
     const { point } = this.#replica;
     const arriving = { bootId: domains.vbds.bootId, undo: this.#name };
     const marks = receivingCommit(this.#deps, { ...point, arriving });
-    const changes = { ...marks, sums: await sums.arriving(marks.point) };
+    const replicas = marks.replicas!.map((label) => ({ ...label, reason: CUT_SHORT }));
+    const changes = { ...marks, replicas, sums: await sums.arriving(marks.point) };
     // The first write makes `ownBlocks` wrong.
     await kept.commit(point.domain, changes, ({ ownBlocks: _own, ...held }) => held);
     this.#record = marks.point;
@@ -174,7 +209,7 @@ export class PrecopyUndo {
     const updatedAt = Math.max(clock.wallMs(), ((await metadata.points.get(domain))?.labelledAt ?? 0) + 1);
     const label = { domain, host: self, generation: whole.generation, updatedAt, dirtySince: updatedAt };
     await kept.commit(domain, {
-      replicas: [{ ...label, state: "receiving", reason: "a migration to this host was cut short" }],
+      replicas: [{ ...label, state: "receiving", reason: CUT_SHORT }],
     });
     const point = nameOfState(whole);
     log.warn("a migration overwrites a recovery point, which is lost if the migration fails", {

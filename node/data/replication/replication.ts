@@ -293,9 +293,19 @@ export class Replication {
   }
 
   /** Returns the settings that go with the VM to another host. */
-  async terms(record: DomainRecord): Promise<Terms> {
+  async terms(record: DomainRecord): Promise<Terms & { isExported: boolean }> {
     await this.#takeOver(record);
-    return { schedules: await schedulesOf(this.#deps, record.id), choices: choicesOf(this.#deps, record) };
+    const schedules = await schedulesOf(this.#deps, record.id);
+    const isExported = (await this.#deps.metadata.exports.list(record.id)).length > 0;
+    return { schedules, choices: choicesOf(this.#deps, record), isExported };
+  }
+
+  /** Call this when the VM was exported. Tells the hosts with replicas, without waiting for them. */
+  async exported(record: DomainRecord): Promise<void> {
+    const { schedules, isExported } = await this.terms(record);
+    const told = { domain: record.id, generation: record.generation, schedules, isExported };
+    for (const { host, point } of schedules)
+      if (point !== undefined) void tellSchedules(this.#deps, host, told);
   }
 
   async changesOfMove(record: DomainRecord, move: PlannedMove): Promise<ScheduleChange[]> {

@@ -163,6 +163,11 @@ export class SetAsidePoints {
     });
   }
 
+  /** Whether a guest on the replica would destroy points that are not set aside yet. */
+  async isNeeded(domain: string): Promise<boolean> {
+    return (await this.#plan(domain, {})) !== undefined;
+  }
+
   /** Returns the points that `add` would delete now. */
   async wouldLose(domain: string): Promise<PointsLost | undefined> {
     const plan = await this.#plan(domain, {});

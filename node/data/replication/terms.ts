@@ -66,6 +66,18 @@ export async function keepTerms({ metadata, self }: TermsDeps, told: Told): Prom
 }
 
 /**
+ * Stores that the VM was exported in `generation` or before. So this host, if it comes to own the VM, believes an adoption
+ * from that file (OWNERSHIP.md §15.4). The caller has checked that the host which says so owns the VM.
+ */
+export async function keepExport(
+  { metadata }: { metadata: Pick<Metadata, "exports"> },
+  { domain, generation }: Pick<Told, "domain" | "generation">,
+): Promise<void> {
+  if ((await metadata.exports.list(domain)).length === 0)
+    await metadata.exports.put({ domain, generation, number: 1 }, { sync: true });
+}
+
+/**
  * Returns a text by which terms are compared. It leaves out the hosts' last recovery points, which change all the time.
  */
 function gistOf({ owner, generation, schedules }: Told): string {

@@ -57,6 +57,8 @@ export type DestinationDeps = {
   /** Stores the VM's replication schedules, so that this host continues them. */
   keepSchedules?(schedules: readonly Schedule[]): Promise<void>;
   keepChoices?(choices: readonly Choice[]): Promise<void>;
+  /** Called if the source says that the VM was ever exported. */
+  noteExport?(): void;
   /** Stores what the VM's other replicas lack. Does nothing unless all blocks of the VM have just arrived. */
   keepLacks?(lacks: readonly Lack[]): Promise<void>;
   /** Opens this host's copies of the disks for the arriving blocks. No VM uses them yet. */

@@ -158,6 +158,7 @@ export class DestinationDriver {
     }
     if (message.type === "guest-state")
       return this.state.phase === "receiving" ? this.#deps.keepPause?.(message.isPaused) : undefined;
+    if (message.type === "exported") return this.#deps.noteExport?.();
     if (message.type === "lacks") return this.#deps.keepLacks?.(message.lacks);
     if (message.type === "offer" || message.type === "ask-pages") {
       // Do not answer after the migration has ended: that would open files that are never closed.

@@ -19,7 +19,7 @@ import { changeChoices } from "../../replication/choices.ts";
 import type { IncomingPoints } from "../../replication/incoming-points.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { KeepLacks } from "../../replication/stored-lacks.ts";
-import { keepTerms } from "../../replication/terms.ts";
+import { keepExport, keepTerms } from "../../replication/terms.ts";
 import { codec } from "../../transfer/codec.ts";
 import { PhaseNews } from "../phase-news.ts";
 import { Records } from "../records.ts";
@@ -295,6 +295,7 @@ export class IncomingMigrations {
     let before: DestinationFacts["before"] | undefined;
     let prepared: PreparedState | undefined;
     let keepLacks: KeepLacks | undefined;
+    let isExported = false;
     const records = new Records<destination.DestinationRecord>(deps, async (record) => {
       // Read this host's older metadata only once: a frozen guest waits while the later records are written.
       before ??= await knownBefore(deps, domain.id);
@@ -331,6 +332,9 @@ export class IncomingMigrations {
           // A migration that was restored as completed is too late: the disks may have been changed since.
           if (record.phase === "synchronised" && initial.phase !== "completed")
             keepLacks ??= deps.replication.lacking.expect({ ...domain, generation: generation + 1 });
+          // Believe the export only of a source that has handed the VM over: it lets every member adopt the VM.
+          if (record.phase === "synchronised" && isExported)
+            await keepExport(deps, { domain: domain.id, generation });
           await records.persist(asFrozen(record));
           if (record.phase === "prepared") records.expect(asFrozen(owner));
           if (record.phase === "synchronised") await reception.forgetMissing();
@@ -340,6 +344,9 @@ export class IncomingMigrations {
         keepChoices: (choices) => changeChoices(deps, { id: domain.id, generation }, () => choices),
         keepPause: (isPaused) => {
           reception.isPaused = isPaused;
+        },
+        noteExport: () => {
+          isExported = true;
         },
         keepLacks: async (lacks) => keepLacks?.(lacks),
         rehearse: () => records.rehearse(owner),

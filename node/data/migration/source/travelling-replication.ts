@@ -15,7 +15,7 @@ import { addTo } from "../../snapshot/write-tracking.ts";
 export type ReplicationAccess = {
   /** True if the operator allows the destination to delete its older recovery points. */
   mayDropPoints: boolean;
-  terms(): Promise<Terms>;
+  terms(): Promise<Terms & { isExported: boolean }>;
   changes(destination: { knowsChoices: boolean }): Promise<ScheduleChange[]>;
   /** The blocks that were written since this point of the destination; undefined if that is not known. */
   since(point: Point, written: readonly BlockBitmap[]): Promise<readonly BlockBitmap[] | undefined>;
@@ -67,11 +67,12 @@ export class TravellingReplication {
    */
   async tell(peer: Peer, has: (ability: Ability) => boolean): Promise<void> {
     if (this.#access === undefined) return;
-    const { schedules, choices } = await this.#access.terms();
+    const { schedules, choices, isExported } = await this.#access.terms();
     const { domain, generation } = this.#context;
     this.#isLost = !has("schedules") && schedules.some(({ everyMs }) => everyMs !== undefined);
     if (!has("schedules")) return;
     peer.send({ type: "schedules", domain: domain.id, generation, schedules });
+    if (isExported) peer.send({ type: "exported" });
     if (schedules.length === 0) return;
     peer.send({ type: "choices", choices });
     this.#changes = await this.#access.changes({ knowsChoices: has("choices") });

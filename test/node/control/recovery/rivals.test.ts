@@ -6,6 +6,7 @@
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
 import { beforeEach, expect, test } from "vitest";
+import { type ArrivalDeps, doubtOfArrival } from "../../../../node/control/recovery/custody-arrival.ts";
 import type { Custody } from "../../../../node/control/recovery/requests.ts";
 import { type Claim, Rivals } from "../../../../node/control/recovery/rivals.ts";
 import { signVote } from "../../../../node/control/recovery/votes.ts";
@@ -36,6 +37,7 @@ let isTwice: boolean;
 /** This host's own record of a later generation than its journal has. */
 let later: Placement | undefined;
 let rivals: Rivals;
+let arrivalDeps: ArrivalDeps;
 
 /**
  * Every test begins like this: host A has the domain in generation 2 (its second stay on a host), and host B has a
@@ -80,6 +82,7 @@ beforeEach(async () => {
     },
   };
   rivals = new Rivals(parts, { answerWithinMs: 1 });
+  arrivalDeps = parts;
 });
 
 function record(owner: string, generation: number): DomainRecord {
@@ -230,6 +233,15 @@ test("after an export any member may have a copy: all are asked, and an adoption
   expect(given).toEqual([C]);
   await metadata.domains.remove("d", SYNC);
   expect(await metadata.exports.list()).toEqual([]);
+});
+
+test("after an export, a host with a replica takes points from any member that has adopted the domain", async () => {
+  await metadata.domains.put(record(B, 3), SYNC);
+  adoptedBy(C, 4);
+  const doubt = () => doubtOfArrival(arrivalDeps, { domain: "d", source: { owner: C, generation: 4 } });
+  expect(await doubt()).toContain("never had the VM");
+  await metadata.exports.put({ domain: "d", generation: 1, number: 1 }, SYNC);
+  expect(await doubt()).toBeUndefined();
 });
 
 test("a domain never starts while another host names an owner that does not answer", async () => {

@@ -39,7 +39,15 @@ async function hostWith(path: string): Promise<CopiesDeps> {
   const asker = { chain: async () => [], signed: async () => undefined, claims: async () => [] };
   const sign = () => new Uint8Array(64);
   const custody = new CustodyKeeper({ self: "A", metadata, asker, sign, log: NO_LOG });
-  const deps = { self: "A", metadata, asker, custody, clock: systemClock, isMember: () => false };
+  const deps = {
+    self: "A",
+    metadata,
+    asker,
+    custody,
+    clock: systemClock,
+    isMember: () => false,
+    members: () => [],
+  };
   const limits = { freeBytesMin: 1, checkMemory: true };
   return {
     ...withGate({ metadata, paths, self: "A" }),

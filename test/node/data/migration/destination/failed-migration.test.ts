@@ -39,7 +39,7 @@ function undoLogsOn({ parts }: RunningHost, id: string): string[] {
 async function failMigration({ alpha, beta, id }: Stage): Promise<void> {
   const { hypervisor } = beta;
   const { migrateIn } = hypervisor;
-  const hasArrived = async (): Promise<boolean> => (await firstBytes(beta, id))[2] === LATER[2];
+  const hasArrived = async (): Promise<boolean> => (await beta.disk(id)).equals(await alpha.disk(id));
   hypervisor.migrateIn = async () => {
     await expect.poll(hasArrived, { interval: 5 }).toBe(true);
     throw new Error("no such device");
@@ -86,6 +86,23 @@ test("a point and a migration after a failed migration build on the replica's po
   await alpha.write(id, { block: 3, byte: 3 });
   expect(await alpha.migrate(id, beta)).toMatchObject({ rung: "bitmaps" });
   expect(await firstBytes(beta, id)).toEqual([1, 1, 2, 3]);
+});
+
+test("a second migration does not send again what a long one has brought, and still keeps the point", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await alpha.service.domains.resize(id, { vbd: "root", sizeBytes: 2 << 20 });
+  await alpha.write(id, { block: 4, byte: 4, count: 300 });
+  await failMigration(stage);
+  await beta.parts.points.settle(id);
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+  await alpha.write(id, { block: 0, byte: 5 });
+  await failMigration(stage);
+  expect(await firstBytes(beta, id)).toEqual([5, ...LATER.slice(1)]);
+  await alpha.kill();
+  await beta.adopt(id);
+  const atPoint = Buffer.alloc(2 << 20).fill(1, 0, 2 * BLOCK_SIZE_BYTES);
+  expect((await beta.disk(id)).equals(atPoint)).toBe(true);
 });
 
 test("the undo logs end with the handover", async () => {
