@@ -199,6 +199,12 @@ export class DomainRecovery {
         reason: `${because}; it cannot be adopted: ${adoption.refused}`,
       });
     }
+    // A migration may have changed its phase since `#endArrival`, so that the replica was not rolled back.
+    if (adoption.from === "replica" && (await presentPoint(metadata, { domain: id, self }))?.arriving)
+      throw new NodeError("OWNERSHIP_UNCERTAIN", {
+        domain: found.name,
+        reason: "a migration has written to its replica meanwhile; try again",
+      });
     const choice = { point: named, isFailover: votes.election !== undefined };
     const notes = adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : [];
     const chosen = await this.#chosen(id, adoption.from, named, whole);

@@ -85,9 +85,11 @@ async function candidates(operator: Operator, step: Step): Promise<StoredFile[]>
   const { site, model, domain } = operator;
   const place = optionOf(step, "in");
   if (place !== undefined && model.exports.has(place)) return [{ path: site.path(place), kind: "export" }];
-  // A folder that was kept with `cp -al` would share the damage.
+  // A folder that was kept with `cp -al` would share the damage. No backup mends one that was kept aside.
   if (place !== undefined)
-    return storedFiles(site.path(place)).filter(({ path }) => statSync(path).nlink === 1);
+    return storedFiles(site.path(place)).filter(
+      ({ path }) => statSync(path).nlink === 1 && !path.includes("/before-adoption-"),
+    );
   const isOwner = step.host === model.vm.owner;
   const disks = isOwner ? [] : ((await operator.show(step.host)).vbdFiles ?? []).map(({ path }) => path);
   const idOf = (path: string): string => `${statSync(path).dev} ${statSync(path).ino}`;
