@@ -489,8 +489,9 @@ export class DomainReception {
         : domains.vbds.takeOver(record, staged);
     this.#reserved = undefined;
     const hypervisor = domains.hypervisor(domain.hypervisor);
-    // After a restart of the daemon the VM may already be running: guests outlive the daemon.
-    const status = staged === undefined ? await hypervisor.status(domain.id) : SUSPENDED;
+    // After a restart of the daemon the VM may already be running: guests outlive the daemon. Ask for a paused
+    // guest too, because no failed `resume` would show that it has ended.
+    const status = staged === undefined || this.isPaused ? await hypervisor.status(domain.id) : SUSPENDED;
     if (hasEnded(status)) await this.#noteLostGuest(status);
     if (status.state === "suspended" || status.state === "incoming") {
       await (this.isPaused ? hypervisor.manager?.arrivesPaused(domain.id) : hypervisor.resume(domain.id));

@@ -215,6 +215,14 @@ test("a guest that ends after the handover fails the migration, and the VM can b
   expect(await firstBytes(beta, id)).toEqual(LATER);
 });
 
+test("a paused guest that ends after the handover fails the migration too", async () => {
+  const { alpha, beta, id } = await replicated();
+  await alpha.hypervisor.suspend(id);
+  beta.process.steps.on = (step) =>
+    void (step === "destination-owner-persisted" && beta.hypervisor.guests.clear());
+  await expect(alpha.migrate(id, beta)).rejects.toMatchObject({ code: "MIGRATION_NOT_BOOTED" });
+});
+
 test("a destination whose guest has ended takes no handover, and keeps its point when it gives the VM back", async () => {
   const stage = await replicated();
   const { alpha, beta, id } = stage;
