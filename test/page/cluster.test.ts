@@ -71,6 +71,8 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
   });
 
   test("a user can drain a host on the page, and dismiss the reminder of a missing copy", async () => {
+    // The copy that web has left on ams is no replica, so the reminder would name both VMs.
+    await lis!.call("put-away", { domain: "web" });
     const { page, complaints } = await visitors.open(lis!);
     const origin = new URL(page.url()).origin;
     await page.getByRole("button", { name: "Mute the missing replica of db" }).click();
