@@ -83,7 +83,10 @@ const FROZEN: Partial<Testimony> = {
   incoming: { migration: "m-1", peer: "alpha", generation: 3, phase: "prepared", missingBlocks: 0 },
 };
 
+const RECEIVING: Partial<Testimony> = { incoming: { ...FROZEN.incoming!, phase: "receiving" } };
+
 test.each<[string, Facts]>([
+  ["the source of a migration to it is lost", { mine: RECEIVING }],
   ["it has been up for `afterBootMs`, and has no limit of memory", {}],
   ["it has just enough memory", { freeBytes: 2 * GIB }],
   ["the guest is frozen here, and has its memory", { mine: FROZEN, freeBytes: 0 }],
@@ -103,6 +106,7 @@ test.each<[string, Facts]>([
   ],
   ["alpha is up, and may run the VM without a lease", { alpha: { isLeaseless: true } }],
   ["it runs an earlier version of Sojourn", { alpha: "NETWORK_NO_PROTOCOL" }],
+  ["migrating to it from alpha, which is up", { mine: RECEIVING, alpha: { isLeaseless: false } }],
   ["restored from a backup", { state: "gone" }],
   ["delta has the VM", { adopter: "delta" }],
   ["it has recently failed to boot the VM", { isUnable: true }],
