@@ -195,6 +195,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
         },
       },
       data: () => ({
+        checks: { doubted: async () => undefined },
         domains: {
           fitting: async () => ({
             name: "web",
