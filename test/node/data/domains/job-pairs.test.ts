@@ -3,11 +3,10 @@
 import { existsSync, mkdirSync } from "node:fs";
 import { expect, test, vi } from "vitest";
 import { snapshotRunning } from "../../../../node/data/backup/own-snapshot.ts";
-import { Seeding } from "../../../../node/data/export/seeding.ts";
-import type { Migrations } from "../../../../node/data/migration/migrations.ts";
+import type { Seeding } from "../../../../node/data/export/seeding.ts";
 import { DomainRecovery } from "../../../../node/data/recovery/domain-recovery.ts";
 import { PointReception } from "../../../../node/data/replication/point-reception.ts";
-import { Replication } from "../../../../node/data/replication/replication.ts";
+import type { Replication } from "../../../../node/data/replication/replication.ts";
 import { DomainService } from "../../../../node/data/services/domain-service.ts";
 import { ID, type PointHost, TwoHosts } from "../replication/two-hosts.ts";
 
@@ -28,13 +27,11 @@ class Bench {
     this.hosts = hosts;
     this.host = host;
     mkdirSync(host.paths.runDir, { recursive: true });
-    const migrations = {} as Migrations;
-    const parts = { ...host.parts, migrations, points: hosts.points, changed: () => {} };
-    this.replication = new Replication({ ...parts, pointsOf: () => hosts.points.held(ID) });
-    const deps = { ...parts, replication: this.replication };
-    this.seeding = new Seeding(deps);
-    this.service = new DomainService({ ...deps, hypervisors: new Map(), qemuExecutable: "" });
-    this.recovery = new DomainRecovery({ ...deps, sign: () => new Uint8Array(64) });
+    const { parts } = host;
+    this.replication = parts.replication;
+    this.seeding = parts.seeding;
+    this.service = new DomainService({ ...parts, qemuExecutable: "" });
+    this.recovery = new DomainRecovery(parts);
     // There is no guest.
     vi.spyOn(host.domains.hypervisor("wasm"), "status").mockResolvedValue({ state: "running" });
     this.over.promise.catch(() => undefined);

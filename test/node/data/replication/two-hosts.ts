@@ -29,7 +29,7 @@ export type Snapshot = { at: Step; contents: Contents; folder: string };
 
 /** A host whose parts are built but not started, so that a test can take each step itself. */
 export class PointHost extends HostProcess {
-  constructor(name: string, options: Pick<ProcessOptions, "dataDir" | "hub" | "contents">) {
+  constructor(name: string, options: Pick<ProcessOptions, "dataDir" | "hub" | "contents" | "pointsOf">) {
     const settings = { migration: { stallTimeoutMs: 60_000 } };
     super(name, { ...options, settings, guests: "wasm" });
   }
@@ -110,7 +110,12 @@ export class TwoHosts {
   }
 
   #host(name: string, contents?: Contents): PointHost {
-    return new PointHost(name, { dataDir: join(this.folder, name), hub: this.#hub, contents });
+    return new PointHost(name, {
+      dataDir: join(this.folder, name),
+      hub: this.#hub,
+      contents,
+      pointsOf: (_host, domain) => this.points.held(domain),
+    });
   }
 
   /** Starts a third host that keeps replicas. The caller stops its `points`. */

@@ -3,12 +3,12 @@
 import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { Replication } from "../../../../node/data/replication/replication.ts";
+import type { Replication } from "../../../../node/data/replication/replication.ts";
 import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { servePoints } from "../../../../node/data/restore/point-source.ts";
 import { removeReplacedStates } from "../../../../node/data/restore/replaced-states.ts";
 import { planRestore } from "../../../../node/data/restore/restore-plan.ts";
-import { Restores } from "../../../../node/data/restore/restores.ts";
+import type { Restores } from "../../../../node/data/restore/restores.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
 let hosts: TwoHosts;
@@ -19,13 +19,7 @@ beforeEach(async () => {
   hosts = new TwoHosts();
   await hosts.start();
   await servePoints({ ...hosts.beta.parts, points: hosts.points });
-  const { parts } = hosts.alpha;
-  replication = new Replication({ ...parts, changed: () => {}, pointsOf: () => hosts.points.held(ID) });
-  hosts.alpha.onChange = (domain) => void replication.changed(domain);
-  restores = new Restores({
-    ...parts,
-    points: hosts.points,
-  });
+  ({ replication, restores } = hosts.alpha.parts);
 });
 afterEach(async () => {
   await restores.stop();

@@ -1,26 +1,19 @@
-import { mkdirSync, mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { dirname, join } from "node:path";
+import { join } from "node:path";
 import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
-import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
 import { noteEnd } from "../../../../../node/data/domains/guests/guest-end.ts";
-import {
-  type GuestStartDeps,
-  GuestStarts,
-  noteStart,
-} from "../../../../../node/data/domains/guests/guest-start.ts";
-import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
+import { GuestStarts, noteStart } from "../../../../../node/data/domains/guests/guest-start.ts";
+import type { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
+import type { DataParts } from "../../../../../node/data/parts.ts";
 import type { Manager } from "../../../../../node/hypervisors/hypervisor.ts";
-import { systemClock } from "../../../../../node/system/clock.ts";
-import { NO_LOG } from "../../../../../node/system/log.ts";
 import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
 import type { DomainRecord } from "../../../../../storage/metadata/records.ts";
-import { ExportRegistry } from "../../../../../storage/nbd/export-registry.ts";
-import { NbdServer } from "../../../../../storage/nbd/server.ts";
 import { until } from "../../../../../testnet/waiting.ts";
-import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
+import { MemoryHub } from "../../../network/memory-network.ts";
+import { HostProcess } from "../../host-process.ts";
 
 /** Its domains are also started by others, as libvirt's are. Here the test does that. */
 class SharedHypervisor extends WasmHypervisor {
@@ -34,33 +27,17 @@ class SharedHypervisor extends WasmHypervisor {
 }
 
 let folder: string;
-let nbd: NbdServer;
 let domains: HostDomains;
 let hypervisor: SharedHypervisor;
-let deps: GuestStartDeps & { migrations: Migrations };
+let deps: DataParts;
 let web: DomainRecord;
 
 beforeEach(async () => {
   folder = mkdtempSync(join(tmpdir(), "sj-start-"));
-  const paths = hostPaths(folder);
-  mkdirSync(dirname(paths.nbdSocket), { recursive: true });
-  const exports = new ExportRegistry();
-  nbd = new NbdServer({ exports, log: NO_LOG });
-  await nbd.listen({ unixPath: paths.nbdSocket });
-  hypervisor = new SharedHypervisor({ runDir: paths.runDir });
-  const hypervisors = new Map([["wasm", hypervisor]]);
-  const common = { self: "A", metadata: new MemoryMetadata(), log: NO_LOG, changed: () => {} };
-  domains = new HostDomains({
-    ...common,
-    hostName: "a",
-    paths,
-    exports,
-    clock: systemClock,
-    hypervisors,
-    attach: (_domain, options) => NbdAttachment.open(options),
-  });
-  const migrations = { outgoing: () => undefined, incoming: () => undefined, recheck: async () => undefined };
-  deps = { ...common, domains, hypervisors, migrations: migrations as unknown as Migrations };
+  hypervisor = new SharedHypervisor({ runDir: hostPaths(folder).runDir });
+  deps = new HostProcess("a", { dataDir: folder, hub: new MemoryHub(), guests: hypervisor }).parts;
+  ({ domains } = deps);
+  await deps.exported.listen({ unixPath: deps.paths.nbdSocket });
   web = await domains.create({
     name: "web",
     hypervisor: "wasm",
@@ -75,7 +52,7 @@ beforeEach(async () => {
 afterEach(async () => {
   await domains.destroy(web.id);
   await domains.vbds.stopAll();
-  await nbd.stop();
+  await deps.exported.stop();
   rmSync(folder, { recursive: true, force: true });
 });
 
