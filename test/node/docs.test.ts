@@ -41,7 +41,7 @@ test("generated prose breaks between words, keeps a code span whole, and begins 
 
 test("every link leads to a file that exists, and to a heading in it if it names one", () => {
   expect(PAGES.length).toBeGreaterThan(20);
-  expect(deadLinks("README.md", "[a](#the-tour) [b](docs/support.md#versions) [c](LICENSE)")).toEqual([]);
+  expect(deadLinks("README.md", "[a](#the-tour) [b](docs/upgrading.md#versions) [c](LICENSE)")).toEqual([]);
   expect(deadLinks("README.md", "[a](#no-tour) [b](docs/support.md#none) [c](docs/none.md)")).toHaveLength(3);
   expect(PAGES.flatMap((page) => deadLinks(page, read(page)))).toEqual([]);
 });
@@ -69,7 +69,7 @@ test("every figure in README.md is in performance.md, which says how it was meas
 
 test("README.md, the table of versions and the lock file name the version that the program prints", () => {
   expect(read("README.md")).toContain(`**Status: ${VERSION}.**`);
-  expect(read("docs/support.md")).toContain(`\n| ${VERSION} |`);
+  expect(read("docs/upgrading.md")).toContain(`\n| ${VERSION} |`);
   expect(JSON.parse(read("package-lock.json")).version).toBe(VERSION);
 });
 
