@@ -7,4 +7,15 @@ export type AllowedSkip = {
   reason: string;
 };
 
-export const ALLOWED_SKIPS: readonly AllowedSkip[] = [];
+export const ALLOWED_SKIPS: readonly AllowedSkip[] = [
+  {
+    file: "test/e2e/libvirt-allowed.test.ts",
+    name: "a machine with a <varstore>",
+    reason: "it needs the libvirt of Debian's unstable release, which changes from day to day",
+  },
+  {
+    file: "test/node/archive/backup/backup-folder.test.ts",
+    name: "on a small disk with btrfs > the guests' file system keeps its reserve",
+    reason: "the same test runs on ext4",
+  },
+];
