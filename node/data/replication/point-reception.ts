@@ -150,7 +150,9 @@ export class PointReception {
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // The source does not see an import, so the replica gets a new state, and the source compares it next time.
     const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
-    this.#state = isOwn && !wasKilled && !this.#isFromFile ? record.state : newState;
+    // Nothing proves that the new files of a rearrangement are as an earlier session has left them.
+    const keepsState = isOwn && !wasKilled && !this.#isFromFile && rearrangement === undefined;
+    this.#state = keepsState ? record.state : newState;
     const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
     const sums = await this.#deps.domains.vbds.sums.editCopy(domain.id);

@@ -84,6 +84,8 @@ export class PointSources {
       const record = await metadata.domains.get(domain);
       if (record?.owner !== self || !isOffState(record.state) || rest.described !== this.#described(record))
         continue;
+      // libvirt may have started the guest, and the last daemon may have died before it had recorded that.
+      if (!(await this.#areUnchanged(record, rest.identities))) continue;
       const disks = disksOf(record, await domains.vbds.vbdsOf(record));
       const lacks = rest.points.map((got) => ({ ...got, blocks: noBlocks(record) }));
       trackFrom(this.#deps, record, { disks, identities: rest.identities, lacks });
