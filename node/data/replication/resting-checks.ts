@@ -10,6 +10,7 @@ import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { Clock } from "../../system/clock.ts";
+import type { WithGate } from "../domains/disks/gate/gate.ts";
 import type { Schedule } from "./schedule.ts";
 
 export type CheckDeps = {
@@ -47,12 +48,17 @@ export function isAmong(point: Point, { points }: HeldPoints): boolean {
  * the disks are opened, because closing them records their new identities.
  */
 export async function replacedProblem(
-  { metadata, nameOf }: { metadata: Metadata; nameOf(host: string): Promise<string> },
+  { metadata, domains, nameOf }: WithGate & { metadata: Metadata; nameOf(host: string): Promise<string> },
   { id, name, vbds }: DomainRecord,
   host: string,
 ): Promise<string | undefined> {
   for (const vbd of await metadata.vbds.list(id)) {
-    if (!vbds.some((each) => each.name === vbd.name) || !(await isReplaced(vbd).catch(() => false))) continue;
+    if (!vbds.some((each) => each.name === vbd.name)) continue;
+    // A crash leaves no identity, and opening the disks records whatever is there. The gate's note outlasts both.
+    const isOther =
+      (await isReplaced(vbd).catch(() => false)) ||
+      (await domains.vbds.gate.examine(vbd)).foreign !== undefined;
+    if (!isOther) continue;
     const again = toType`sojourn protect ${name} --on ${await nameOf(host)}`;
     return `another program wrote the disk ${vbd.name}, so the replica may be newer; ${again} or a start of the VM overwrites the replica`;
   }

@@ -93,6 +93,7 @@ export async function stoppedDisks(
   { checksEachRead = false, isSinceClosed = false, since = new WritesSince() }: StoppedOptions = {},
 ): Promise<Disks> {
   const files = await domains.vbds.filesOf(domain);
+  await domains.vbds.gate.refuseForeignDevices(files);
   await dropDeviceCaches(files.map(({ path }) => path));
   const asOpened = await Promise.all(
     files.map((file) => (isSinceClosed && file.identity !== undefined ? file : identified(file))),

@@ -1,9 +1,18 @@
 /** A VM leaves a disk that the operator has provided, and comes back to it. */
 
-import { closeSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync, writeSync } from "node:fs";
+import {
+  closeSync,
+  mkdtempSync,
+  openSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+  writeSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, expect, test } from "vitest";
+import { afterAll, describe, expect, test } from "vitest";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { hasLoopDevices, loopDeviceOn } from "../../loop-devices.ts";
 import { startHosts } from "./data-hosts.ts";
@@ -12,8 +21,8 @@ const SIZE = 16 << 20;
 const folder = mkdtempSync(join(tmpdir(), "sojourn-storage-"));
 afterAll(() => rmSync(folder, { recursive: true }));
 
-function fullFile(name: string): string {
-  writeFileSync(join(folder, name), Buffer.alloc(SIZE, 1));
+function fullFile(name: string, byte = 1): string {
+  writeFileSync(join(folder, name), Buffer.alloc(SIZE, byte));
   return join(folder, name);
 }
 
@@ -47,3 +56,45 @@ test.skipIf(!hasLoopDevices()).each([false, true])(
     expect(readFileSync(device.path).equals(Buffer.alloc(SIZE, 1))).toBe(true);
   },
 );
+
+describe.skipIf(!hasLoopDevices())("if a device's name leads to another device", () => {
+  function point(link: string, device: { path: string }): string {
+    rmSync(link, { force: true });
+    symlinkSync(device.path, link);
+    return link;
+  }
+
+  test("a VM that is off copies that to no replica, backup or other host", async () => {
+    const { alpha, beta } = await startHosts();
+    using own = loopDeviceOn(fullFile("own"));
+    using other = loopDeviceOn(fullFile("other", 2));
+    const link = point(join(folder, "sdb"), own);
+    const id = await alpha.create({ vbds: [{ name: "root", path: link }] });
+    await alpha.protect(id, beta);
+    await alpha.service.domains.halt(id);
+    await alpha.point(id);
+    point(link, other);
+    await expect(alpha.backUp(id, join(folder, "backup"))).rejects.toThrow(/holds other data/);
+    await expect(alpha.migrate(id, beta)).rejects.toThrow(/holds other data/);
+    expect(await alpha.tryPoint(id)).not.toEqual([]);
+    expect((await beta.disk(id)).equals(Buffer.alloc(SIZE, 1))).toBe(true);
+
+    point(link, own);
+    await alpha.migrate(id, beta);
+    expect(readFileSync(other.path).equals(Buffer.alloc(SIZE, 2))).toBe(true);
+  });
+
+  test("the way back spares a clone of the old copy", async () => {
+    const { alpha, beta } = await startHosts();
+    using own = loopDeviceOn(fullFile("original"));
+    using clone = loopDeviceOn(fullFile("clone"));
+    const link = point(join(folder, "sdc"), own);
+    const id = await alpha.create({ vbds: [{ name: "root", path: link }] });
+    await alpha.migrate(id, beta);
+    await beta.write(id, { block: 7, byte: 9 });
+    point(link, clone);
+    await beta.migrate(id, alpha);
+    expect(await alpha.pathOf(id)).not.toBe(link);
+    expect(readFileSync(clone.path).equals(Buffer.alloc(SIZE, 1))).toBe(true);
+  });
+});

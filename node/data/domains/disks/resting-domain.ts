@@ -11,6 +11,7 @@ import { changeOf, identified } from "./vbd-identity.ts";
 
 /** Opens the disks of a VM that is off, for reading. The caller holds the VM's lock. */
 export async function openResting(domains: HostDomains, record: DomainRecord): Promise<RestingAttachment> {
+  await domains.vbds.gate.refuseForeignDevices(await domains.vbds.vbdsOf(record));
   const { written, untrusted } = await domains.writesNow(record);
   // The disks were just closed cleanly, so their records normally have the files' identity already.
   const vbds = await Promise.all(

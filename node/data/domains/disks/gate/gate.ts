@@ -95,6 +95,16 @@ export class Gate {
     return verdict;
   }
 
+  /**
+   * Call this before the disks of a VM that is off are copied. A user may replace a file. But a device's name can lead to
+   * other data after any reboot, and that must not replace the VM's replicas and backups.
+   */
+  async refuseForeignDevices(disks: readonly StoredDisk[]): Promise<void> {
+    for (const disk of disks) {
+      if (isPresent(disk.path) && (await stat(disk.path)).isBlockDevice()) await this.refuseForeign(disk);
+    }
+  }
+
   /** Answers the second question: throws VBD_BUSY if anything else uses the file. */
   async refuseUsed(disk: Copy, { isLeftOver = false } = {}): Promise<void> {
     if (isPresent(disk.path))

@@ -37,6 +37,7 @@ type Tally = { data: Count; empty: Count };
 const OUTLASTING_SHARE = 8;
 /** Damage changes at most one in this many samples. */
 const DAMAGED_SHARE = 16;
+const OTHER_NAME = "another file or device has this name now";
 const ZERO_SPOT = hash("sha256", Buffer.alloc(BLOCK_SIZE_BYTES)).slice(0, 32);
 
 /** Returns a note of the file or device as it is now. */
@@ -56,12 +57,14 @@ export async function stampOf(path: string): Promise<string> {
 /** Throws if the file or device cannot be read. */
 export async function compareWithNote(path: string, note: SeenNote, history: History): Promise<Verdict> {
   const { writes, source } = history;
-  const isSameId = lastingIdOf(path) === note.id;
+  const presentId = lastingIdOf(path);
+  const isSameId = presentId === note.id;
+  const isFile = (await stat(path)).isFile();
   // Only a file's time proves that nothing was written. A device's data may change below it.
-  if (isSameId && (await stat(path)).isFile() && (await stampOf(path)) === note.stamp) return {};
+  if (isSameId && isFile && (await stampOf(path)) === note.stamp) return {};
   const samples = note.samples.filter(([block]) => writes === "unknown" || !writes.has(block));
   const head = Array.from({ length: blockCountOf(LABEL_BYTES) }, (_, block) => block);
-  if (writes !== "unknown" && !head.some((block) => writes.has(block))) {
+  if (writes === "unknown" ? note.label !== undefined : !head.some((block) => writes.has(block))) {
     // `mkfs` leaves most blocks as they were. A label that is merely gone may be damaged.
     const label = await SampleReader.with(path, (reader) => reader.label());
     const known = [
@@ -72,11 +75,14 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
     if (!known.includes(label)) return { foreign: "it was formatted anew" };
   }
   const id = !isSameId ? "other" : note.id === undefined ? "none" : "same";
-  return judge(
+  const verdict = await judge(
     path,
     await tallyOf(path, source === undefined ? samples : await asCopied(samples, { path, source })),
     { ...history, id },
   );
+  // Clones of one template have the same samples, and a device has no time that would tell them apart.
+  const isOtherDevice = !isFile && !isSameId && presentId !== undefined && note.id !== undefined;
+  return isOtherDevice && verdict.foreign === undefined ? { foreign: OTHER_NAME, isAlike: true } : verdict;
 }
 
 /** For a copy of an earlier version, which took no notes: compares the identity in its record. */
@@ -152,18 +158,22 @@ async function judge(
   if (!isAlike) return { foreign: `it holds other data now (${differing} of ${all} sampled blocks differ)` };
   const hasProof = data.all > 0 || (writes !== "unknown" && empty.all > 0);
   if (id === "none" && !hasProof) return { foreign: "nothing shows that it still holds this disk", isAlike };
-  if (id === "other" && !(data.all > 0 && differing === 0 && (await hasSameTime(path, identity))))
-    return { foreign: "another file or device has this name now", isAlike };
+  if (id === "other" && !(differing === 0 && (await isExactCopy(path, identity, data.all > 0))))
+    return { foreign: OTHER_NAME, isAlike };
   return { isWritten: writes !== "unknown" && differing > Math.max(2, all / DAMAGED_SHARE) };
 }
 
 /**
  * Whether a file has the modification time of the one that was closed, as after `cp -a`. Samples alone would not tell an
- * exact copy from a clone that has become another VM's disk. A device has no such time.
+ * exact copy from a clone that has become another VM's disk. A device has no such time, so it needs samples with data.
  */
-async function hasSameTime(path: string, identity: FileIdentity | undefined): Promise<boolean> {
+async function isExactCopy(
+  path: string,
+  identity: FileIdentity | undefined,
+  hasData: boolean,
+): Promise<boolean> {
   const info = await stat(path, { bigint: true });
-  if (info.isBlockDevice()) return true;
+  if (info.isBlockDevice()) return hasData;
   const before = BigInt(identity?.mtimeNs ?? -1);
   // Some archives and file systems keep only whole seconds.
   return info.mtimeNs === before || info.mtimeNs === before - (before % 1_000_000_000n);

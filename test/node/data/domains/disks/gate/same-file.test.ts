@@ -112,6 +112,24 @@ test("a disk that was open at a crash is recognised by the blocks that its guest
   expect((await gate.examine(open)).foreign).toMatch(/other data/);
 });
 
+test("a new file system is noticed on a disk that was open at a crash", async () => {
+  const { path, gate, vbd, examine } = await closedDisk();
+  const { identity: _identity, ...open } = vbd;
+  format(path);
+  await examine();
+  expect((await gate.examine(open)).foreign).toMatch(/formatted anew/);
+});
+
+test("an exact copy of a blank disk is the same disk", async () => {
+  const { path, gate, vbd } = await closedDisk();
+  truncateSync(path, 0);
+  truncateSync(path, SIZE_BYTES);
+  const blank = await identified(vbd);
+  await gate.accept([blank]);
+  copyOver(path, "-a");
+  expect((await gate.examine(blank)).foreign).toBeUndefined();
+});
+
 test("a user's file is never deleted", async () => {
   const { gate, vbd } = await closedDisk();
   expect(await gate.remove(vbd)).toBe(false);
