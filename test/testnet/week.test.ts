@@ -1,12 +1,21 @@
 /** Tests the parts of `npm run week` that decide whether it finds a fault, and how it reports one. */
 
-import { linkSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { linkSync, mkdtempSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
-import { bytesOf, type Contents, differenceOf, stampsOf, UNREADABLE } from "../../testnet/week/contents.ts";
+import { Bystanders } from "../../testnet/week/bystanders.ts";
+import {
+  bytesOf,
+  type Contents,
+  differenceOf,
+  soundStampOf,
+  spoiltBytesOf,
+  stampsOf,
+  UNREADABLE,
+} from "../../testnet/week/contents.ts";
 import { type Desk, followRemedies } from "../../testnet/week/follower.ts";
 import { History, includes } from "../../testnet/week/history.ts";
 import { checkBases, checkLayersIn, makeChain } from "../../testnet/week/layers.ts";
@@ -37,6 +46,39 @@ describe("the contents of disks", () => {
     expect(differenceOf(new Map([...root(1, 0), ["data", new Uint32Array(4)]]), root(1))).toBeUndefined();
     expect(differenceOf(root(1), root(1, 2))).toBe("block 1 of root has zeroes, not stamp 2");
     expect(differenceOf(new Map(), root(1))).toBe("block 0 of root has zeroes, not stamp 1");
+  });
+
+  it("tells a spoilt block from the sound one, and accepts it only in that one's place", () => {
+    const [spoilt] = stampsOf(spoiltBytesOf(7));
+    expect([spoilt === 7, soundStampOf(spoilt!)]).toEqual([false, 7]);
+    expect(differenceOf(root(spoilt!), root(7))).toBeUndefined();
+    expect(differenceOf(root(spoilt!), root(8))).toBeDefined();
+    expect(differenceOf(root(...stampsOf(spoiltBytesOf(7).fill(1, 9, 10))), root(7))).toContain("garbage");
+  });
+});
+
+describe("a bystander", () => {
+  const replace = (path: string): void => {
+    writeFileSync(`${path}.new`, "data");
+    renameSync(`${path}.new`, path);
+  };
+
+  it.each([
+    ["is gone", (path: string) => rmSync(path)],
+    ["was replaced", replace],
+    ["was written to", (path: string) => writeFileSync(path, "date")],
+  ])("that %s is noticed, unless its host was lost", (how, harm) => {
+    const folder = mkdtempSync(join(tmpdir(), "sojourn-bystander-"));
+    onTestFinished(() => rmSync(folder, { recursive: true }));
+    const [path, bystanders] = [join(folder, "file"), new Bystanders()];
+    writeFileSync(path, "data");
+    bystanders.add("alpha", path);
+    bystanders.check();
+    harm(path);
+    bystanders.forget("beta");
+    expect(() => bystanders.check()).toThrow(how);
+    bystanders.forget("alpha");
+    bystanders.check();
   });
 });
 

@@ -2,11 +2,13 @@
 
 import type { Action } from "./action.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
-import { CHECK_ACTIONS } from "./actions/checks.ts";
+import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
+import { CHECK_ACTIONS, SCHEDULED_CHECK_ACTIONS } from "./actions/checks.ts";
 import { DAMAGE_ACTIONS } from "./actions/damage.ts";
 import { FAILOVER_ACTIONS } from "./actions/failover.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
 import { LOSS_ACTIONS } from "./actions/losses.ts";
+import { MISHAP_ACTIONS } from "./actions/mishaps.ts";
 import { RELEASE_ACTIONS } from "./actions/release.ts";
 import { REPLICATION_ACTIONS } from "./actions/replication.ts";
 import { RESTORE_ACTIONS } from "./actions/restore.ts";
@@ -23,4 +25,7 @@ export const ACTIONS: readonly Action[] = [
   ...LOSS_ACTIONS,
   ...CHECK_ACTIONS,
   ...DAMAGE_ACTIONS,
+  ...SCHEDULED_CHECK_ACTIONS,
+  ...BYSTANDER_ACTIONS,
+  ...MISHAP_ACTIONS,
 ];

@@ -35,6 +35,15 @@ export async function readPoint(operator: Operator, host: string, point: string)
   return readBackup(folder);
 }
 
+/** Each recovery point that the host lists equals the disks at its time. */
+export async function readAllPoints(operator: Operator, host: string): Promise<void> {
+  const { history } = operator.model;
+  for (const { name } of await operator.keptOn(host)) {
+    const { contents, at } = await readPoint(operator, host, name);
+    history.expect(`point ${name} on ${host}`, contents, history.at(at));
+  }
+}
+
 /**
  * Returns the states that the host's newest whole copy may have. Its recovery point's time decides. Without a point, its
  * files and `leftOn` decide.

@@ -4,7 +4,7 @@ import { readdirSync } from "node:fs";
 import { join } from "node:path";
 import { messageOf } from "../../protocol/errors.ts";
 import { differenceOf, isSame } from "./contents.ts";
-import { filesOf, readPoint } from "./copies.ts";
+import { filesOf, readAllPoints, readPoint } from "./copies.ts";
 import { eventually, Fault } from "./fault.ts";
 import { checkBases, checkLayersIn } from "./layers.ts";
 import { HOSTS, type Rescued, type Saved } from "./model.ts";
@@ -34,9 +34,29 @@ export async function checkData(operator: Operator, reports: Reports): Promise<v
     if (!model.down.has(rescued.host)) await eventually(() => checkRescued(operator, rescued), 5000);
 }
 
-/** Checks the files that no step may change: base images, layers, backups and exports. */
+/** After a failed command, each recovery point that a host lists can be read, and is right. */
+export async function checkListedPoints(operator: Operator): Promise<void> {
+  const { model } = operator;
+  // A host rightly refuses to read a point with a damaged block.
+  if (model.isInDoubt || model.spoilt?.struckCopy !== undefined) return;
+  const keepers = model.up.filter((host) => model.isWell(host) && !model.tampered.has(host));
+  // A newer point may replace one while it is read.
+  for (const host of keepers) await eventually(() => readAllPoints(operator, host), 5000);
+  if (!model.hasOwner || model.wasFolderRestored) return;
+  await eventually(async () => {
+    for (const { hostName, point } of await operator.points(model.vm.owner)) {
+      if (point === undefined || !keepers.includes(hostName)) continue;
+      const isKept = (await operator.keptOn(hostName)).some(({ at }) => at >= point.at);
+      const message = `${model.vm.owner} lists point ${point.name} on ${hostName}, which does not have it`;
+      operator.expect(isKept, "point-lost", message);
+    }
+  });
+}
+
+/** Checks the files that no step may change: bystanders, base images, layers, backups and exports. */
 export async function checkKeptFiles(operator: Operator): Promise<void> {
   const { model, site } = operator;
+  model.bystanders.check();
   if (model.bases !== undefined) {
     checkBases({ bases: model.bases });
     // A daemon may delete files while they are listed.

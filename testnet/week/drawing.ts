@@ -1,8 +1,10 @@
 /** Draws the steps of a week: ordinary days, a bad day, the way out of it, and a few more days. */
 
 import type { Action } from "./action.ts";
+import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
 import { CHECK_ACTIONS } from "./actions/checks.ts";
 import { DAMAGE_ACTIONS } from "./actions/damage.ts";
+import { MISHAP_ACTIONS } from "./actions/mishaps.ts";
 import { ACTIONS } from "./actions.ts";
 import { Dice } from "./dice.ts";
 import { HOSTS, type Model } from "./model.ts";
@@ -32,6 +34,12 @@ const BAD_DAYS = ["none", "owner lost", "two down", "all lost", "one lost", "two
  * so that no earlier check has renewed a wrong checksum.
  */
 const DAMAGED_WEEKS = [0, 4];
+/** With one of these remainders, the week has bystanders, mishaps that stay, and scheduled checks. */
+const CROWDED_WEEKS = [2, 3];
+
+function isCrowded({ seed, without }: Drawing): boolean {
+  return CROWDED_WEEKS.includes(seed % 5) && !without.includes("check") && !without.includes("rot");
+}
 
 /** Draws each step when the last one is done. */
 export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
@@ -40,6 +48,7 @@ export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
   const dice = new Dice(`${seed} bad day`);
   const before = Math.ceil(length * BEFORE_SHARE);
   const kind = BAD_DAYS[seed % BAD_DAYS.length]!;
+  if (isCrowded(drawing)) yield* [step(OWNER, "install on a file"), step(OWNER, "schedule checks")];
   yield* ordinaryDays(drawing, present, [0, before]);
   if (kind !== "none") {
     yield* repairs(model);
@@ -60,16 +69,22 @@ export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
 }
 
 function* ordinaryDays(
-  { seed, without }: Drawing,
+  drawing: Drawing,
   { model, offers, isPossible }: Present,
   [from, to]: [number, number],
 ): Generator<Step> {
+  const { seed, without } = drawing;
   const dice = new Dice(String(seed));
   // Each seed has its own favourites, so that some weeks repeat a few actions often.
   const tastes = new Map(ACTIONS.map((action) => [action, dice.pick([0.2, 1, 1, 3])]));
   const hasDamage =
     DAMAGED_WEEKS.includes(seed % 5) && !without.includes("check") && !without.includes("rot");
-  if (!hasDamage) for (const action of [...CHECK_ACTIONS, ...DAMAGE_ACTIONS]) tastes.set(action, 0);
+  const unwanted = [
+    ...(hasDamage ? [] : DAMAGE_ACTIONS),
+    ...(hasDamage || isCrowded(drawing) ? [] : CHECK_ACTIONS),
+    ...(isCrowded(drawing) ? [] : [...BYSTANDER_ACTIONS, ...MISHAP_ACTIONS]),
+  ];
+  for (const action of unwanted) tastes.set(action, 0);
   const weightOf = (action: Action): number =>
     without.some((name) => action.verb === `sojourn ${name}`)
       ? 0

@@ -4,9 +4,9 @@ import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { pause, within } from "../waiting.ts";
 import type { Dice } from "./dice.ts";
-import type { Model } from "./model.ts";
+import { type Model, ROOT_DISK } from "./model.ts";
 import type { Site } from "./site.ts";
-import { nbdWriter, serialWriter, type Writer } from "./writers.ts";
+import { nbdWriter, type Run, serialWriter, type Writer } from "./writers.ts";
 
 export const IDLE_GUEST: string = JSON.stringify({
   fillBytes: 0,
@@ -64,12 +64,22 @@ export class Guest {
     }
   }
 
+  /** The guest spares a spoilt block, because a write would end the damage. */
+  #draw(disk: string, blocks: number, writer: Writer): Run {
+    const { model, dice } = this.#deps;
+    const spared = disk === ROOT_DISK ? (model.spoilt?.block ?? -1) : -1;
+    for (;;) {
+      const run = writer.draw(disk, blocks, dice);
+      if (spared < run.first || spared >= run.first + run.count) return run;
+    }
+  }
+
   async #writeRun(disk: string, writer: Writer): Promise<void> {
     const { model, dice } = this.#deps;
     const { contents } = model.history.present;
     const stamps = new Uint32Array(model.vm.disks.get(disk)! / BLOCK_SIZE_BYTES);
     stamps.set(contents.get(disk)?.subarray(0, stamps.length) ?? []);
-    const { first, count } = writer.draw(disk, stamps.length, dice);
+    const { first, count } = this.#draw(disk, stamps.length, writer);
     const run = stamps.subarray(first, first + count);
     const isZeroing = dice.chance(0.15) && run.some((stamp) => stamp !== 0);
     for (const block of run.keys()) run[block] = isZeroing ? 0 : ++this.#stamp;

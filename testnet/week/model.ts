@@ -1,5 +1,6 @@
 /** What the operator may believe after each step. The actions keep it up to date; the checks compare the hosts with it. */
 
+import { Bystanders } from "./bystanders.ts";
 import { Choices } from "./choices.ts";
 import { History, type State } from "./history.ts";
 import type { Chain } from "./layers.ts";
@@ -7,6 +8,8 @@ import type { Chain } from "./layers.ts";
 export const HOSTS: readonly string[] = ["alpha", "beta", "gamma"];
 /** The VM has one of these names at a time. */
 export const NAMES: readonly string[] = ["web", "shop"];
+/** The names of the other VMs begin with this. They are always off. */
+export const NEIGHBOUR = "wiki";
 /** The VM's first disk, which is a qcow2 overlay in a VM on layers. */
 export const ROOT_DISK = "root";
 
@@ -47,6 +50,22 @@ export type Rescued = {
   why: string;
   /** The points that the host had when the writes were last read from one of them. */
   foundAmong?: string;
+};
+
+/** A block of the first disk, and what was true of it after the last step. */
+export type SpoiltBlock = {
+  block: number;
+  /** Of the sound block. */
+  stamp: number;
+  /** The host whose copy was struck; undefined if the live disk was. A copy has checksums that show the damage. */
+  struckCopy: string | undefined;
+  /** Whether each host's disk and each backup folder has the sound block. Those with another stamp are left out. */
+  isSoundIn: Map<string, boolean>;
+  owner: string;
+  /** `status` on the VM's host has reported damage. */
+  isKnown: boolean;
+  /** Some file has the sound bytes, if only among the blocks that are kept aside. */
+  hasSoundCopy: boolean;
 };
 
 export class Model {
@@ -90,6 +109,16 @@ export class Model {
   /** The hosts whose replica was ever in `tampered`. Their last check may still say so. */
   readonly onceTampered: Set<string> = new Set();
   rescued: Rescued[] = [];
+  readonly bystanders = new Bystanders();
+  /** The host of each other VM, by the VM's name. */
+  readonly neighbours: Map<string, string> = new Map();
+  /** The hosts that have taken other VMs with them. Reports may still name those. */
+  readonly lostWithVms: Set<string> = new Set();
+  /** The operator's own file or device on which the VM was installed, until he uses it for something else. */
+  ownDisk: { host: string; path: string } | undefined;
+  /** Damage that stays for later steps. A week has at most one such block. */
+  spoilt: SpoiltBlock | undefined;
+  hasScheduledChecks = false;
 
   constructor(vm: Vm, chain?: Chain) {
     this.vm = vm;
@@ -170,6 +199,13 @@ export class Model {
     this.lost.add(host);
     this.full.delete(host);
     this.deletedCopy(host);
+    this.bystanders.forget(host);
+    for (const [name, place] of this.neighbours) {
+      if (place !== host) continue;
+      this.neighbours.delete(name);
+      this.lostWithVms.add(host);
+    }
+    if (host === this.ownDisk?.host) this.ownDisk = undefined;
     // A saved data folder would bring back the cluster's members from before.
     this.savedFolders.clear();
     for (const folder of this.backups.keys()) if (folder.startsWith(`${host}/`)) this.backups.delete(folder);

@@ -64,7 +64,9 @@ export class Operator {
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
     const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);
     // Damage that changes a file's size, or a sampled block of a disk that lacks sums, looks like another program's write.
-    const meetsDamage = this.model.mayMeetDamage && /damaged|another program/i.test(text);
+    const meetsDamage =
+      (this.model.mayMeetDamage && /damaged|another program/i.test(text)) ||
+      (this.model.spoilt !== undefined && /damaged|in doubt/i.test(text));
     if (codes.includes(code) || meetsCopy || meetsDamage || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
     const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);

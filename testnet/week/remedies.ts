@@ -1,6 +1,6 @@
 /** Finds the commands that a message tells the operator to type, and the host on which to type them. */
 
-import { HOSTS } from "./model.ts";
+import { HOSTS, NEIGHBOUR } from "./model.ts";
 import type { Step } from "./steps.ts";
 
 /** `source` is the message. */
@@ -40,7 +40,7 @@ export function remediesIn(text: string, context: RemedyContext): Remedy[] {
   const quoted = [...text.matchAll(/`([^`]+)`/g)].flatMap((match): Remedy[] => {
     const plain = match[1]!.split(" ");
     const words = programs.includes(plain[0]!) ? plain : wordsOf(match[1]!, name);
-    if (words === undefined) return [];
+    if (words === undefined || words.some((word) => word.startsWith(NEIGHBOUR))) return [];
     const [before, after] = [text.slice(0, match.index), text.slice(match.index + match[0].length)];
     const isOnOwner = before.endsWith(`${ON_OWNER}, `) || after.startsWith(` ${ON_OWNER}`);
     const meant = isOnOwner ? owner : hostOf(before, after);

@@ -1,8 +1,15 @@
 /** The checks of every step that look at reports: `list`, `show`, `points`, `status` and the page are true on every host. */
 
-import type { CopyCheck, DomainDetail, DomainRow, Protection, Status } from "../../node/contract/api.ts";
+import type {
+  CopyCheck,
+  DomainDetail,
+  DomainRow,
+  Protection,
+  Status,
+  Want,
+} from "../../node/contract/api.ts";
 import { eventually, Fault } from "./fault.ts";
-import { HOSTS, ROOT_DISK } from "./model.ts";
+import { HOSTS, NEIGHBOUR, ROOT_DISK } from "./model.ts";
 import type { Operator } from "./operator.ts";
 
 /** An age is computed a moment before this process looks at its own clock. */
@@ -19,7 +26,11 @@ export async function checkReports(operator: Operator): Promise<Reports> {
   const reports = new Map<string, { detail: DomainDetail; points: readonly Protection[] }>();
   for (const host of model.up) {
     // Each report has its own wait, so that waiting for news repeats one call only.
-    await eventually(async () => checkList(operator, `list on ${host}`, await site.call(host, "list", {})));
+    await eventually(async () => {
+      const rows = await site.call(host, "list", {});
+      checkList(operator, `list on ${host}`, rows);
+      checkNeighbours(operator, `list on ${host}`, rows);
+    });
     const { wants } = await eventually(async () =>
       checkStatus(operator, `status on ${host}`, await site.call(host, "status", {})),
     );
@@ -34,6 +45,11 @@ export async function checkReports(operator: Operator): Promise<Reports> {
       if (text !== undefined) operator.read(host, text);
   }
   return reports;
+}
+
+/** Returns the problems of `status` that are about damage. */
+export async function damageWants({ site }: Operator, host: string): Promise<Want[]> {
+  return (await site.call(host, "status", {})).wants.filter(({ code }) => DAMAGE_CODES.includes(code));
 }
 
 /** Waits until each host that is up knows which hosts are alive, dead and revoked. */
@@ -64,8 +80,9 @@ async function checkDetail(
   return { detail, points };
 }
 
-/** The step `rot` mends all that it damages. So between steps, only a replica that was tampered with has findings. */
+/** The step `rot` mends all that it damages. So between steps, only `tamper`, `reuse` and `spoil` lead to findings. */
 export function checkNoAlarm(operator: Operator, where: string, copies: readonly CopyCheck[]): void {
+  if (operator.model.spoilt !== undefined) return;
   for (const copy of copies) {
     const isRight = copy.findings.length === 0 || operator.model.onceTampered.has(copy.hostName);
     operator.expect(isRight, "false-alarm", `nothing is damaged, and ${where} says ${JSON.stringify(copy)}`);
@@ -85,7 +102,9 @@ async function checkPage(operator: Operator, host: string): Promise<void> {
 function checkList(operator: Operator, where: string, all: readonly DomainRow[]): void {
   const { vm, hasOwner, isInDoubt, bases } = operator.model;
   // A host may still have a replica of the VM from before a restore gave it a new id.
-  const rows = all.filter(({ id, state }) => id === vm.id || state !== "gone");
+  const rows = all.filter(
+    ({ id, name, state }) => id === vm.id || (state !== "gone" && !name.startsWith(NEIGHBOUR)),
+  );
   const [row] = rows;
   operator.expect(rows.length === 1, "false-place", `${where} has ${rows.length} VMs`);
   if (row === undefined) return;
@@ -108,6 +127,17 @@ function checkList(operator: Operator, where: string, all: readonly DomainRow[])
     " ",
   );
   operator.expect(shown === real, "false-settings", `${where} says "${shown}"; the truth is "${real}"`);
+}
+
+/** The other VMs stay where they are, and off. */
+function checkNeighbours(operator: Operator, where: string, rows: readonly DomainRow[]): void {
+  const { model } = operator;
+  for (const [name, host] of model.neighbours) {
+    if (model.down.has(host)) continue;
+    const row = rows.find((each) => each.name === name);
+    const message = `${name} is off on ${host}, and ${where} says ${row?.state} on ${row?.hostName}`;
+    operator.expect(row?.state === "shutoff" && row.hostName === host, "false-place", message);
+  }
 }
 
 function checkAdvice(operator: Operator, host: string, { advice }: DomainDetail): void {
@@ -162,10 +192,12 @@ function checkStatus(operator: Operator, where: string, status: Status): Status 
     `the VM ${model.isRunning ? "runs" : "does not run"}`,
   );
   const silent = wants.filter(({ code }) => code === "HOST_SILENT").map(({ host }) => host);
-  // A revoked host is missed only while it has the VM, and the operator may have put that reminder away.
+  // A revoked host is missed only while it has a VM, and the operator may have put that reminder away.
   const missed = [...model.down].filter((host) => !model.revoked.has(host));
-  const isOwnerRevoked = model.revoked.has(model.vm.owner);
-  const named = silent.filter((host) => !isOwnerRevoked || host !== model.vm.owner);
+  const isReminder = (host = ""): boolean =>
+    (model.revoked.has(host) && host === model.vm.owner) ||
+    (model.lostWithVms.has(host) && !missed.includes(host));
+  const named = silent.filter((host) => !isReminder(host));
   expect(
     named.toSorted().join() === missed.toSorted().join(),
     `${missed.join(" and ") || "no host"} is down`,

@@ -107,7 +107,7 @@ function blockOf(file: Buffer, block: number): Buffer {
 }
 
 /** On a tmpfs, a write to a mapped page that was read before changes none of the file's times. */
-function writeSilently(path: string, offset: number, bytes: Buffer): void {
+export function writeSilently(path: string, offset: number, bytes: Buffer): void {
   const fd = openSync(path, "r+");
   const { size } = statSync(path);
   const address = Number(mmap(null, size, PROT_READ_WRITE, MAP_SHARED, fd, 0));

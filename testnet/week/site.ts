@@ -5,11 +5,13 @@
 
 import { execFileSync, spawnSync } from "node:child_process";
 import {
+  closeSync,
   cpSync,
   existsSync,
   lstatSync,
   mkdirSync,
   mkdtempSync,
+  openSync,
   readdirSync,
   rmSync,
   statfsSync,
@@ -26,13 +28,14 @@ import { editConfig, type HostPlan, initHost, joinHost } from "../forming.ts";
 import { argumentsOf, isRunning, killQuietly, processesOf } from "../processes.ts";
 import { removeDeadlines, removeFuse } from "../restarts/fuses.ts";
 import { until } from "../waiting.ts";
+import { newBootId, withBootId } from "./boot-ids.ts";
 import { HOSTS } from "./model.ts";
 import { type Output, Terminal } from "./terminal.ts";
 
 export const BACKUP_DISK = "usb";
 /** The folder of a host's own disk in which the operator has forgotten to mount the backup disk. */
 export const UNMOUNTED = "unmounted";
-/** The folder of the first host's disk with the operator's own images. */
+/** The folder of a host's disk with the operator's own images. */
 export const IMAGES = "images";
 
 const DISK_SIZE = "40m";
@@ -43,7 +46,10 @@ const CONFIG = {
   http: { listen: "127.0.0.1:0" },
   restart: { afterBootMs: 0 },
   membership: { placementExchangeMs: 2000 },
+  faults: true,
 };
+/** The shortest interval that a host accepts. */
+export const CHECK_EVERY_MS = 10_000;
 
 /** `executable` is the `bin.js` of a bundle. With `qemu`, the path of a QEMU, each week has a VM on layers. */
 export type Programs = { executable: string; qemu?: string };
@@ -54,6 +60,7 @@ export class Site {
   hasLayers = false;
   readonly #within = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "w"));
   readonly #mounts: string[] = [];
+  readonly #devices: number[] = [];
   readonly #ids = new Map<string, string>();
   readonly #tokens = new Map<string, string>();
   readonly #clients = new Map<string, Promise<ControlClient>>();
@@ -75,8 +82,10 @@ export class Site {
     process.prependOnceListener("exit", this.#unmountAtExit);
     const place = (name: string): Place => {
       this.folder = join(this.#within, readdirSync(this.#within)[0]!);
+      // A daemon sees only the disks that were mounted before its start.
+      if (name === HOSTS[0]) this.#makeDisk(BACKUP_DISK);
       this.#makeDisk(name);
-      return LOOPBACK;
+      return { ...LOOPBACK, within: withBootId(this.path(`${name}.boot`)) };
     };
     const env = environmentOf("sources");
     const starting = Cluster.start({
@@ -90,7 +99,6 @@ export class Site {
     // This handler has to come after the cluster's own one, which needs the folder.
     process.once("exit", this.#removeAtExit);
     this.#cluster = await starting;
-    this.#makeDisk(BACKUP_DISK);
     this.#terminal = new Terminal({ executable, cwd: this.folder, env });
     for (const { name, hostId } of this.#cluster.hosts) await this.#register(name, hostId);
   }
@@ -154,6 +162,7 @@ export class Site {
     for (const pid of guests) killQuietly(pid);
     await removeFuse(fencingFolder(host.dataDir));
     await until("the end of the guests", () => (guests.some(isRunning) ? undefined : true));
+    newBootId(this.path(`${name}.boot`));
   }
 
   /** Ends the daemon in order, then all other processes of the host. */
@@ -166,6 +175,18 @@ export class Site {
     await this.#cluster!.host(host).start();
     this.#pages.delete(host);
     this.#clients.delete(host);
+  }
+
+  /** Makes each host check its copies every few seconds, also one that is installed later. Guests run on. */
+  async scheduleChecks(): Promise<void> {
+    this.#config = { ...this.#config, check: { everyMs: CHECK_EVERY_MS } };
+    await Promise.all(
+      this.#cluster!.hosts.map(async (host) => {
+        await host.stop();
+        await editConfig(host, this.#config);
+        await this.powerOn(host.name);
+      }),
+    );
   }
 
   /** Cuts the host's power, and deletes all that is on its disk. */
@@ -246,10 +267,19 @@ export class Site {
     return folder;
   }
 
+  /** Returns a loop device for the file. The kernel removes the device when the site or this process has ended. */
+  attachDevice(file: string): string {
+    const device = execFileSync("losetup", ["--find", "--show", file], { encoding: "utf8" }).trim();
+    this.#devices.push(openSync(device, "r"));
+    execFileSync("losetup", ["--detach", device]);
+    return device;
+  }
+
   async stop(): Promise<void> {
     this.#terminal?.close();
     if (this.#cluster !== undefined) for (const host of HOSTS) await this.cutPower(host);
     process.off("exit", this.#unmountAtExit).off("exit", this.#removeAtExit);
+    for (const fd of this.#devices.splice(0)) closeSync(fd);
     this.#unmount();
     await this.#cluster?.stop();
     this.#removeAtExit();

@@ -4,7 +4,7 @@ import { messageOf } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { type Action, isUsuallyPossible } from "./action.ts";
 import { ACTIONS } from "./actions.ts";
-import { checkData } from "./data-checks.ts";
+import { checkData, checkListedPoints } from "./data-checks.ts";
 import { type Drawing, drawWeek } from "./drawing.ts";
 import { eventually, Fault, type FaultKind } from "./fault.ts";
 import { isReading } from "./follower.ts";
@@ -15,6 +15,7 @@ import { Operator } from "./operator.ts";
 import type { Remedy } from "./remedies.ts";
 import { checkReports } from "./report-checks.ts";
 import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
+import { checkSoundCopies } from "./sound-copies.ts";
 import { FOLLOW, lineOf, OWNER, REMEDY, type Step, verbOf } from "./steps.ts";
 import type { Output } from "./terminal.ts";
 import { canFollow, findWayOut, newestBackup } from "./way-out.ts";
@@ -89,6 +90,7 @@ export class Week {
   async clear(): Promise<boolean> {
     const { site, model, domain } = this.#operator;
     if (model.down.size + model.formerIds.size > 0 || model.isInDoubt) return false;
+    if (model.hasScheduledChecks || model.neighbours.size > 0) return false;
     site.clear();
     for (const host of [model.vm.owner, ...model.others]) {
       // Both fail on a host that has nothing of the VM. The check below decides.
@@ -131,13 +133,19 @@ export class Week {
     operator.note(`--- ${lineOf(typed)} (after write ${operator.model.history.present.number})`);
     operator.remedies = [];
     this.#offers = [];
+    const firstLine = operator.transcript.length;
     if (verbOf(typed) === FOLLOW) await this.#follow(done);
     else done.code = (await this.#act(typed))?.code ?? 0;
+    const hasFailed = operator.outputs.some(({ step, output }) => output.code !== 0 && !isReading(step));
+    const output = operator.transcript.slice(firstLine).join("\n");
     // Without a quorum, the guest is suspended or may not boot. The model has no such state.
     if (operator.model.isReleased || operator.model.lacksQuorum) return;
     const reports = await checkReports(operator);
     const printed = [...operator.remedies];
     await checkData(operator, reports);
+    const commands = [done, ...(done.followed ?? [])].map((each) => each.typed);
+    await checkSoundCopies(operator, { typed: commands, printed: output });
+    if (hasFailed) await checkListedPoints(operator);
     operator.remedies = printed;
     await this.#readRemedies();
   }

@@ -12,12 +12,12 @@ import { existsSync, rmSync, statSync } from "node:fs";
 import { basename, dirname } from "node:path";
 import type { CheckReport, Want } from "../../../node/contract/api.ts";
 import type { Action } from "../action.ts";
-import { filesOn, readPoint, untilPoint } from "../copies.ts";
+import { filesOn, readAllPoints, untilPoint } from "../copies.ts";
 import { Dice } from "../dice.ts";
 import { eventually, Fault } from "../fault.ts";
 import type { Operator } from "../operator.ts";
 import { remediesIn } from "../remedies.ts";
-import { DAMAGE_CODES, textOf } from "../report-checks.ts";
+import { DAMAGE_CODES, damageWants, textOf } from "../report-checks.ts";
 import { type Damage, damage, type FileKind, type StoredFile, storedFiles, WAYS, type Way } from "../rot.ts";
 import { readImage } from "../saved-files.ts";
 import { BACKUP_DISK } from "../site.ts";
@@ -220,10 +220,6 @@ async function useOnHost(operator: Operator, step: Step, harm: Damage): Promise<
     );
 }
 
-async function damageWants({ site }: Operator, host: string): Promise<Want[]> {
-  return (await site.call(host, "status", {})).wants.filter(({ code }) => DAMAGE_CODES.includes(code));
-}
-
 /** Waits until `status` on every host names each host with a finding. Returns one problem of each such host. */
 async function reportedEverywhere(operator: Operator, { copies }: CheckReport): Promise<Want[]> {
   const { model, site } = operator;
@@ -266,14 +262,6 @@ async function followRemedy(operator: Operator, { host = "", says, remedy = "" }
   if (model.isRunning) await act(operator, command(owner, `stop ${name}`));
   if (putsBack) await operator.type(typed);
   if (schedules.has(host)) await untilPoint(operator, host, 0);
-}
-
-async function readAllPoints(operator: Operator, host: string): Promise<void> {
-  const { history } = operator.model;
-  for (const { name } of await operator.keptOn(host)) {
-    const { contents, at } = await readPoint(operator, host, name);
-    history.expect(`point ${name} on ${host}`, contents, history.at(at));
-  }
 }
 
 export const DAMAGE_ACTIONS: readonly Action[] = [rot];

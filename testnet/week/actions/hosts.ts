@@ -141,7 +141,8 @@ const saveFolder: Action = {
   verb: "save",
   weight: (model) => (model.savedFolders.size === 0 ? 3 : 0.5),
   draw: (_, dice) => step(dice.chance(0.7) ? OWNER : dice.pick(HOSTS), "save data folder"),
-  isPossible: (model, { host }) => model.isWhole && !model.vm.hasFailover && !model.tampered.has(host),
+  isPossible: (model, { host }) =>
+    model.isWhole && !model.vm.hasFailover && !model.tampered.has(host) && model.bystanders.size === 0,
   async run({ model, site }, { host }) {
     site.saveFolder(host);
     const state = model.history.present;
