@@ -75,6 +75,7 @@ const TOP_LEVEL = [
   "docs",
   "README.md",
   "CHANGELOG.md",
+  "CONTRIBUTING.md",
   "package.json",
   "tsconfig.json",
   // The files from here on are for tools.

@@ -1,7 +1,7 @@
 /** Checks the manual: its generated pages, links, line lengths, figures and version, and the tests of its promises. */
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
-import { dirname, join } from "node:path";
+import { dirname, join, relative } from "node:path";
 import { expect, test } from "vitest";
 import { GROUPS } from "../../node/cli/overview.ts";
 import { pages } from "../../node/package/docs/build.ts";
@@ -13,7 +13,8 @@ const ROOT = join(import.meta.dirname, "..", "..");
 const filesIn = (folder: string): string[] =>
   readdirSync(join(ROOT, folder), { recursive: true, encoding: "utf8" }).map((name) => join(folder, name));
 const MANUAL = [...filesIn("docs"), ...filesIn("testnet")].filter((path) => path.endsWith(".md"));
-const PAGES = ["README.md", "CHANGELOG.md", "test/README.md", ...MANUAL];
+const INDEX = "docs/README.md";
+const PAGES = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "test/README.md", ...MANUAL];
 
 /** The most characters that a reader sees in one cell of a table. More is a paragraph, and belongs outside. */
 const CELL_MAX = 110;
@@ -46,9 +47,11 @@ test("every link leads to a file that exists, and to a heading in it if it names
   expect(PAGES.flatMap((page) => deadLinks(page, read(page)))).toEqual([]);
 });
 
-test("README.md links to every page in docs/", () => {
-  const readme = read("README.md");
-  expect(MANUAL.filter((page) => page.startsWith("docs/") && !readme.includes(`](${page})`))).toEqual([]);
+test("README.md links to the manual's index, and that to every page in docs/", () => {
+  expect(read("README.md")).toContain(`](${INDEX})`);
+  const index = read(INDEX);
+  const others = MANUAL.filter((page) => page.startsWith("docs/") && page !== INDEX);
+  expect(others.filter((page) => !index.includes(`](${relative("docs", page)})`))).toEqual([]);
 });
 
 test(`prose has at most ${COLUMNS_MAX} columns, and no cell of a table is a paragraph`, () => {
