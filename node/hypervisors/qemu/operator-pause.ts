@@ -7,6 +7,9 @@
  *     the operator's          STOP  PASS  (device)  PASS  completed
  *
  * QEMU decides to complete after one pass, and makes one more with the guest stopped.
+ *
+ * A stop for a disk's error looks like the operator's. QEMU sends at most one BLOCK_IO_ERROR a second, so that event may
+ * come long after the stop. After any such error, only the run state counts.
  */
 
 import type { QmpClient, QmpEvent } from "../qmp/qmp-client.ts";
@@ -20,7 +23,7 @@ export async function isPausedIn(client: QmpClient): Promise<boolean> {
 export class OperatorPause {
   readonly #client: QmpClient;
   #isPaused: boolean;
-  /** The guest's present stop, unless a disk's error has caused it. `passes`: how many have begun since. */
+  /** The guest's present stop. `passes`: how many have begun since. */
   #stop: { passes: number; isJudged: boolean } | undefined;
   #hasDiskFailed = false;
   #asking: Promise<void> = Promise.resolve();
@@ -37,13 +40,12 @@ export class OperatorPause {
   /** Call this with each of QEMU's events. */
   observe({ event, data }: QmpEvent): void {
     if (event === "BLOCK_IO_ERROR" && data.action === "stop") this.#hasDiskFailed = true;
-    if (event === "STOP" && !this.#hasDiskFailed) this.#stopped();
+    if (event === "STOP") this.#stopped();
     if (event === "RESUME") {
       this.#isPaused = false;
-      this.#hasDiskFailed = false;
       this.#stop = undefined;
     }
-    if (this.#stop === undefined || this.#stop.isJudged) return;
+    if (this.#stop === undefined || this.#stop.isJudged || this.#hasDiskFailed) return;
     if (event === "MIGRATION_PASS") this.#stop.passes++;
     const isSwitching =
       event === "MIGRATION" && (data.status === "pre-switchover" || data.status === "device");
@@ -65,9 +67,11 @@ export class OperatorPause {
     const stop = { passes: 0, isJudged: false };
     this.#stop = stop;
     // Ignore the error: QEMU has ended.
-    this.#asking = isPausedIn(this.#client).then(
-      (isPaused) => {
-        if (isPaused && this.#stop === stop) this.#isPaused = true;
+    this.#asking = this.#client.execute("query-status").then(
+      ({ status }) => {
+        if (status === "io-error") this.#hasDiskFailed = true;
+        if (this.#stop === stop && (status === "paused" || status === "io-error"))
+          this.#isPaused = status === "paused";
       },
       () => undefined,
     );

@@ -30,5 +30,11 @@ test.skipIf(!hasQemu).each([true, false])(
     const pause = new OperatorPause(client, { isPaused: false });
     for (const event of events) pause.observe(event);
     expect(await pause.isPausedForSure()).toBe(isPaused);
+
+    // A full disk stops the guest again at once, and QEMU holds that second error's event back.
+    const afterError = new OperatorPause(client, { isPaused: false });
+    afterError.observe({ ...events[0]!, event: "BLOCK_IO_ERROR", data: { action: "stop" } });
+    for (const event of events) afterError.observe(event);
+    expect(await afterError.isPausedForSure()).toBe(false);
   },
 );
