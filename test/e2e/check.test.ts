@@ -60,6 +60,7 @@ async function expectDoubtNamed(host: ClusterHost, ...words: string[]): Promise<
 }
 
 async function moveBesideChecks(from: ClusterHost, to: ClusterHost): Promise<void> {
+  await until(`${to.name} knows the VM`, async () => (await to.call("list", {})).length > 0);
   let isOver = false;
   const moved = from.call("migrate", { domain, to: to.name }).finally(() => (isOver = true));
   while (!isOver)

@@ -36,8 +36,11 @@ const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
 
 async function backUp(folder: string, ...flags: string[]): Promise<{ notes?: string[] }> {
   const { code, stdout, stderr } = await sojourn(alpha, "backup", "web", "--to", folder, ...flags, "--json");
-  // The VM is off, so its host does not know what has changed.
-  expect({ code, stderr }).toEqual({ code: 0, stderr: expect.stringMatching(/^(.*counts as changed\n)?$/) });
+  // After a restore or another program's write, the host does not know what has changed.
+  expect({ code, stderr }).toEqual({
+    code: 0,
+    stderr: expect.stringMatching(/^(.*counts as changed: .*\n)?$/),
+  });
   return JSON.parse(stdout) as { notes?: string[] };
 }
 
@@ -102,7 +105,7 @@ for (const version of ["5344a258", "b772e3d4"] as const)
       released("backup", "web", "--to", folder);
       expect(sha256(join(folder, "root.raw"))).toBe(sha256(disk));
       expect(await check(folder)).toMatchObject({ code: 1, isComplete: false, damage: [] });
-      expect(await backUp(folder)).not.toHaveProperty("notes");
+      expect((await backUp(folder)).notes).toEqual([expect.stringContaining("had no checksums yet")]);
       expect(await check(folder)).toMatchObject(SOUND);
     },
     180_000,
