@@ -70,7 +70,6 @@ export const CLI_MAY_IMPORT = [
   "node/system/durations.ts",
   "node/system/accounts.ts",
   "node/system/escaped-json.ts",
-  "node/system/inherited-descriptors.ts",
   "node/system/nearest-name.ts",
   "node/system/own-user.ts",
   "node/system/printable.ts",

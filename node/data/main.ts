@@ -4,6 +4,7 @@
  * control process's LevelDB and in files beside the disks. Guests outlive both processes.
  */
 
+import { closeInheritedDescriptors } from "../../storage/files/inherited-descriptors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import { keyFile } from "../config/data-folder.ts";
 import { listenMultiaddrs } from "../config/listen.ts";
@@ -19,7 +20,6 @@ import { Libp2pNetwork } from "../network/libp2p-network.ts";
 import type { MeetingPoint } from "../network/meeting/meeting-point.ts";
 import { systemClock } from "../system/clock.ts";
 import { beginDaemonProcess } from "../system/daemon-process.ts";
-import { closeInheritedDescriptors } from "../system/inherited-descriptors.ts";
 import type { Log } from "../system/log.ts";
 import { keepFreedBuffers, returnMemoryAtRest } from "../system/memory-return.ts";
 import { printableLines } from "../system/printable.ts";

@@ -7,8 +7,8 @@ import type { Socket } from "node:net";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { quietly } from "../../protocol/errors.ts";
+import { withStandardStreamsOnly } from "../../storage/files/inherited-descriptors.ts";
 import { connectUnix } from "../system/connect-unix.ts";
-import { withStandardStreamsOnly } from "../system/inherited-descriptors.ts";
 import { runFolder } from "../system/run-folder.ts";
 import { ORDERS_SOCKET, PID_FILE } from "./orders.ts";
 

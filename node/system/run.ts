@@ -1,7 +1,7 @@
 /** Runs another program to completion, with a time limit. Use `spawn` for long-lived programs. */
 
 import { type ExecFileOptions, execFile } from "node:child_process";
-import { withStandardStreamsOnly } from "./inherited-descriptors.ts";
+import { withStandardStreamsOnly } from "../../storage/files/inherited-descriptors.ts";
 import { shortageOf } from "./shortage.ts";
 
 /** The limit for a program that usually ends at once. It allows for a host whose disks are busy. */

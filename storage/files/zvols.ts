@@ -6,6 +6,7 @@ import { readdirSync, readlinkSync } from "node:fs";
 import { basename, join, relative } from "node:path";
 import { promisify } from "node:util";
 import { quietly } from "../../protocol/errors.ts";
+import { withStandardStreamsOnly } from "./inherited-descriptors.ts";
 
 const LINKS = "/dev/zvol";
 const COMMAND_MS = 60_000;
@@ -61,5 +62,5 @@ export async function zvolStateOf(device: string, writes: string, links = LINKS)
 async function run(program: string, ...words: string[]): Promise<string> {
   const env = { ...process.env, PATH: `${process.env.PATH}:/usr/local/sbin:/usr/sbin:/sbin` };
   const options = { env, timeout: COMMAND_MS, killSignal: "SIGKILL", maxBuffer: 16 << 20 } as const;
-  return (await promisify(execFile)(program, words, options)).stdout;
+  return (await promisify(execFile)(...withStandardStreamsOnly(program, words), options)).stdout;
 }

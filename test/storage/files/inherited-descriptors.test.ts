@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { Level } from "level";
 import { expect, onTestFinished, test } from "vitest";
-import { withStandardStreamsOnly } from "../../../node/system/inherited-descriptors.ts";
+import { withStandardStreamsOnly } from "../../../storage/files/inherited-descriptors.ts";
 import { importsOf, sources } from "../../sources.ts";
 
 const run = promisify(execFile);
@@ -58,6 +58,7 @@ test("the control process starts programs only in the places that close its desc
     "node/control/maintain/host-machine.ts",
     "node/switch/switch-folder.ts",
     "node/system/run.ts",
+    "storage/files/zvols.ts",
   ]);
   // The data process closes them itself.
   for (const path of starters.slice(1))
