@@ -4,7 +4,10 @@ import { matchesGlob, relative } from "node:path";
 import { BaseSequencer, type TestSpecification } from "vitest/node";
 
 /** A fresh clone has no times of an earlier run, and a file's size says little about its time. */
-const FIRST = ["test/e2e/{maintain,released,libvirt*}.test.ts", "test/{e2e,testnet,page,interop}/**"];
+const FIRST = [
+  "test/{e2e/{maintain,released,released-data,restart,qemu-conditions,libvirt*},node/hypervisors/libvirt/contract}.test.ts",
+  "test/{e2e,testnet,page,interop}/**",
+];
 
 export class LongestFirst extends BaseSequencer {
   override async sort(files: TestSpecification[]): Promise<TestSpecification[]> {

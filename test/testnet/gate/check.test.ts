@@ -13,9 +13,13 @@ import { Repository, type SmallStep } from "./repository.ts";
 /** A command that stays until it is killed, with a path in `folder` on its command line. */
 const stay = (folder: string): string => `sh -c 'while sleep 1; do :; done' ${folder}/process`;
 
+/** Starts a process that stays, and waits until it has left the step's process group. Writes its id to `pidFile`. */
+const detach = (folder: string, pidFile: string): string =>
+  `setsid ${stay(folder)} & until grep -qx sh /proc/$!/comm && grep -q . /proc/$!/cmdline; do :; done; echo $! >${pidFile}`;
+
 /** A step that hangs until the file `go` exists. Like a lab, it has a daemon outside its process group. */
 function hanging(repo: Repository): SmallStep {
-  const daemon = `setsid ${stay(repo.at("daemon"))} & echo $! >${repo.at("pid")}`;
+  const daemon = detach(repo.at("daemon"), repo.at("pid"));
   const cleanUp = `trap 'touch ${repo.at("cleaned")}; exit 1' TERM`;
   const hang = `${cleanUp}; ${daemon}; touch ${repo.at("hangs")}; ${stay(repo.at("lab"))} & wait`;
   return { name: "long", command: `[ -e ${repo.at("go")} ] || { ${hang}; }` };
@@ -173,7 +177,7 @@ test("after `kill -9` in a step, the step ends, and the next gate ends its daemo
 function withSeries(repo: Repository, second = "true"): void {
   const [folder, pid] = [repo.at("hosts"), repo.at("pid")];
   const hosts = { folder, end: `echo end >>${repo.at("ran")}; kill $(cat ${pid}) || true` };
-  const boot = `setsid ${stay(folder)} & echo $! >${pid}; until grep -q ^sh /proc/$!/cmdline; do :; done`;
+  const boot = detach(folder, pid);
   repo.steps = [
     { name: "kvm-1", hosts, command: `! grep broken source.ts || exit 1; ${boot}` },
     { name: "kvm-2", hosts, command: second, minutes: 61 },

@@ -12,11 +12,7 @@ import type { QmpClient } from "../../../../node/hypervisors/qmp/qmp-client.ts";
 
 const BINARY = process.env.QEMU ?? "qemu-system-x86_64";
 
-/** QEMU's major version; 0 if there is no QEMU. */
-export const qemuMajor = Number(
-  /version (\d+)/.exec(spawnSync(BINARY, ["--version"], { encoding: "utf8" }).stdout ?? "")?.[1] ?? 0,
-);
-export const hasQemu = qemuMajor > 0;
+export const hasQemu = spawnSync(BINARY, ["--version"]).status === 0;
 
 export type Qemu = {
   readonly qmpPath: string;
@@ -34,7 +30,12 @@ export type Qemu = {
 export class QemuFolder {
   readonly path: string = mkdtempSync(join(tmpdir(), "sojourn-qemu-"));
   readonly #running = new Set<Qemu>();
+  readonly #executable: string;
   #count = 0;
+
+  constructor(executable = BINARY) {
+    this.#executable = executable;
+  }
 
   /** Starts a QEMU. Resolves when its QMP socket listens. `args` may add a machine, devices and block nodes. */
   async start(args: readonly string[] = [], options: { qmpPath?: string } = {}): Promise<Qemu> {
@@ -43,9 +44,13 @@ export class QemuFolder {
     const qmp = ["-qmp", `unix:${qmpPath},server=on,wait=off`];
     // Start QEMU with its monitor on stdout, which prints its first line when all sockets listen. `stdbuf -oL` makes
     // `qemu-io` print each line at once.
-    const child = spawn("stdbuf", ["-oL", BINARY, ...common, ...args, ...qmp, "-monitor", "stdio"], {
-      stdio: ["pipe", "pipe", "pipe"],
-    });
+    const child = spawn(
+      "stdbuf",
+      ["-oL", this.#executable, ...common, ...args, ...qmp, "-monitor", "stdio"],
+      {
+        stdio: ["pipe", "pipe", "pipe"],
+      },
+    );
     const said = new SaidLines(child.stdout);
     const qemu = {
       qmpPath,

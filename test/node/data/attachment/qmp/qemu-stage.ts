@@ -23,13 +23,19 @@ import { type Qemu, QemuFolder } from "../../../hypervisors/qmp/qemu.ts";
 import { AttachmentFolder } from "../attachment-folder.ts";
 
 export class QemuStage {
-  readonly qemus = new QemuFolder();
-  readonly folder = new AttachmentFolder(this.qemus.path);
-  readonly qmpPath = join(this.qemus.path, "qmp");
+  readonly qemus: QemuFolder;
+  readonly folder: AttachmentFolder;
+  readonly qmpPath: string;
   connections = new QmpConnections();
   #life = newLife();
   readonly warnings: string[] = [];
   qemu: Qemu | undefined;
+
+  constructor(executable?: string) {
+    this.qemus = new QemuFolder(executable);
+    this.folder = new AttachmentFolder(this.qemus.path);
+    this.qmpPath = join(this.qemus.path, "qmp");
+  }
 
   options(incoming?: Incoming): QmpAttachmentOptions {
     return {

@@ -5,15 +5,15 @@ import { boot } from "../../../../../node/data/domains/guests/boot.ts";
 import { DomainFolder } from "../../../../../node/hypervisors/domain-folder.ts";
 import { QemuHypervisor } from "../../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import type { DomainRecord } from "../../../../../storage/metadata/records.ts";
-import { qemuMajor } from "../../../hypervisors/qmp/qemu.ts";
+import { QEMU_EXECUTABLE } from "../../../hypervisors/qemu/sector-guest.ts";
 import { QemuStage } from "../../attachment/qmp/qemu-stage.ts";
 
 const ID = "6f9619ff-8b86-4d01-b42d-00c04fc964ff";
 
-test.skipIf(qemuMajor < 9)(
+test.skipIf(QEMU_EXECUTABLE === undefined)(
   "another program's QEMU that cannot reach Sojourn's exports is left alone, and the domain stays off",
   async () => {
-    const stage = new QemuStage();
+    const stage = new QemuStage(QEMU_EXECUTABLE);
     const runDir = stage.qemus.path;
     const host = { executable: "", acceleration: "tcg", kernelFolder: "", extraArguments: false } as const;
     const hypervisor = new QemuHypervisor({ runDir, host, qmp: stage.connections });
