@@ -20,6 +20,7 @@ import type { HostSigner } from "../../network/host-signer.ts";
 import type { DataDeps } from "../deps.ts";
 import { refuseOtherFile, withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/disks/stored-log.ts";
+import { changeOf, identified, isUnwritten } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
 export type OwnershipDeps = DataDeps<"self" | "metadata" | "paths" | "clock" | "changed"> & {
@@ -97,6 +98,7 @@ export async function own(
     return hypervisor.resume(id);
   }
   try {
+    if (log === "unknown") await keepDamageFindable(deps, fitting);
     await domains.vbds.open(fitting);
     await hypervisor.destroy(id);
     await hypervisor.start(domains.vbds.spec(fitting, await domains.vbds.vbdsOf(fitting)));
@@ -106,6 +108,17 @@ export async function own(
   }
   void domains.vbds.gate.use(files);
   await domains.endWindow(id);
+}
+
+/**
+ * Renews the identity of each adopted disk in which only a sampled block has changed. That is damage, and no write. If all
+ * blocks counted as written, their checksums would be dropped, and the damage would replace the sound copies.
+ */
+async function keepDamageFindable({ domains, metadata }: OwnershipDeps, record: DomainRecord): Promise<void> {
+  for (const vbd of await domains.vbds.vbdsOf(record)) {
+    if ((await changeOf(vbd)) !== undefined && (await isUnwritten(vbd)))
+      await metadata.journal.commit({ vbds: [await identified(vbd)] });
+  }
 }
 
 async function withNewGenerationId(

@@ -2,9 +2,10 @@
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
-import { expect, test } from "vitest";
+import { expect, test, vi } from "vitest";
 import { reportOn } from "../../../../node/archive/backup/folder-report.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
+import { writeSilently } from "../../../../testnet/week/rot.ts";
 import { flipBit } from "../../../rot.ts";
 import { type RunningHost, startHosts } from "../data-hosts.ts";
 
@@ -92,4 +93,14 @@ test("a backup leaves its own side of a doubt, and a new folder notes that it ha
   await alpha.service.checks.resolve(id, "accept");
   for (const backup of [older, newer]) await alpha.backUp(id, backup);
   expect([byteIn(older), (await reportOn(newer)).doubted]).toEqual([DAMAGED, undefined]);
+});
+
+test("damage of an adopted replica stays known, also in a block that the file's identity samples", async () => {
+  // Only on a tmpfs can a write leave all of a file's times alone.
+  vi.stubEnv("TMPDIR", "/dev/shm");
+  const { alpha, beta, id, isDoubtedOn } = await start().finally(() => vi.unstubAllEnvs());
+  writeSilently(await beta.pathOf(id), 0, Buffer.of(DAMAGED));
+  await alpha.kill();
+  await beta.adopt(id);
+  await expect.poll(() => isDoubtedOn(beta), { timeout: 20_000 }).toBe(true);
 });
