@@ -158,22 +158,19 @@ async function judge(
   if (!isAlike) return { foreign: `it holds other data now (${differing} of ${all} sampled blocks differ)` };
   const hasProof = data.all > 0 || (writes !== "unknown" && empty.all > 0);
   if (id === "none" && !hasProof) return { foreign: "nothing shows that it still holds this disk", isAlike };
-  if (id === "other" && !(differing === 0 && (await isExactCopy(path, identity, data.all > 0))))
+  // Blank files are all alike, and those that were made together have the same time.
+  if (id === "other" && !(data.all > 0 && differing === 0 && (await hasSameTime(path, identity))))
     return { foreign: OTHER_NAME, isAlike };
   return { isWritten: writes !== "unknown" && differing > Math.max(2, all / DAMAGED_SHARE) };
 }
 
 /**
  * Whether a file has the modification time of the one that was closed, as after `cp -a`. Samples alone would not tell an
- * exact copy from a clone that has become another VM's disk. A device has no such time, so it needs samples with data.
+ * exact copy from a clone that has become another VM's disk. A device has no such time.
  */
-async function isExactCopy(
-  path: string,
-  identity: FileIdentity | undefined,
-  hasData: boolean,
-): Promise<boolean> {
+async function hasSameTime(path: string, identity: FileIdentity | undefined): Promise<boolean> {
   const info = await stat(path, { bigint: true });
-  if (info.isBlockDevice()) return hasData;
+  if (info.isBlockDevice()) return true;
   const before = BigInt(identity?.mtimeNs ?? -1);
   // Some archives and file systems keep only whole seconds.
   return info.mtimeNs === before || info.mtimeNs === before - (before % 1_000_000_000n);

@@ -120,14 +120,14 @@ test("a new file system is noticed on a disk that was open at a crash", async ()
   expect((await gate.examine(open)).foreign).toMatch(/formatted anew/);
 });
 
-test("an exact copy of a blank disk is the same disk", async () => {
+test("another blank file is not the same disk, even if it has the same time", async () => {
   const { path, gate, vbd } = await closedDisk();
   truncateSync(path, 0);
   truncateSync(path, SIZE_BYTES);
   const blank = await identified(vbd);
   await gate.accept([blank]);
   copyOver(path, "-a");
-  expect((await gate.examine(blank)).foreign).toBeUndefined();
+  expect((await gate.examine(blank)).foreign).toMatch(/another file/);
 });
 
 test("a user's file is never deleted", async () => {
