@@ -43,9 +43,6 @@ prepare() {
   done
 }
 
-# Root can mount where a machine's kernel and container let it.
-can_mount() { [ "$(id -u)" = 0 ] && unshare --mount --pid --net --fork true 2>/dev/null; }
-
 # The runs after this start many daemons, and a bundle starts three times as fast as the sources.
 bundle() {
   SOJOURN_DIST=.cache/bundle npm run build
@@ -61,11 +58,6 @@ step() {
   summary+=("$(printf '%5d s  %s' $((SECONDS - begun)) "$running")")
   running=
 }
-
-# `step_as_root COMMAND…` is a step that needs mounts and namespaces. The summary says if it was left out.
-step_as_root() { if can_mount; then step "$@"; else skip "needs root and namespaces: $*"; fi; }
-
-skip() { summary+=("skipped  $*"); }
 
 summarize() {
   echo

@@ -10,7 +10,7 @@ import { NodeError } from "../errors/errors.ts";
 import { formatDuration } from "../system/durations.ts";
 import { formatSize } from "../system/sizes.ts";
 
-/** What users call a parameter, by `METHOD.PATH` or by the end of its path. Others have an option of their own name. */
+/** Parameters' names for users, by `METHOD.PATH` or by a path's end. Any other parameter is named like its option. */
 const NAMES: Readonly<Record<string, string>> = {
   "create.name": "the VM's name",
   "token-create.name": "the token's name",

@@ -62,7 +62,7 @@ import { ReceptionRoom } from "./transfer/reception-room.ts";
  */
 const HARVEST_EVERY_MS = 60_000;
 
-/** What the parts need from the process in which they run. */
+/** The services that the surrounding process gives the parts. */
 export type DataHost = DataDeps<"self" | "clock" | "log" | "faults"> & {
   config: NodeConfig;
   control: Omit<ControlSide, "askToDial" | "meetings" | "admission">;

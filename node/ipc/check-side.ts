@@ -7,7 +7,7 @@ export type Holders = { owner?: string | undefined; hosts: readonly string[] };
 
 /** The blocks of a VM that are in doubt on this host (CHECKS.md §24.9). */
 export type DoubtedBlocks = {
-  /** What every command that copies or boots the disks has to tell the user. */
+  /** The warning that each command prints when it copies or boots the disks. */
   note: string;
   /** How much of it this host has in a version that differs from its checksums. */
   damagedBytes: number;

@@ -21,7 +21,7 @@ const Found = z.object({
   staysDrained: z.boolean().default(false),
   /** The VMs that a drain of another host has shut down, until they have been started. */
   drained: Ids.default([]),
-  /** What has happened to the VMs, for the run's last message. */
+  /** Notes on the VMs, for the run's last message. */
   notes: z.array(z.string()).default([]),
 });
 export type Found = z.infer<typeof Found>;

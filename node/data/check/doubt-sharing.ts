@@ -28,7 +28,7 @@ type Deps = DataDeps<"self" | "metadata" | "paths" | "clock" | "log"> & {
   links(): CheckLinks;
 };
 
-/** What one host has heard of one VM. `told`: the list that it has last got. */
+/** The exchange of one VM's doubts with one host. `told`: the last list that the host has received. */
 type Contact = {
   told?: readonly Doubt[];
   failures: number;

@@ -49,7 +49,7 @@ export type CheckedDisk = {
 export type SliceOutcome = { count: number; readBytes: number; isCutShort: boolean };
 
 /**
- * What a slice's check has decided. `renewed`: the blocks whose stored sums are replaced by their present ones.
+ * The result of a slice's check. `renewed`: the blocks whose stored sums are replaced by their present ones.
  * `differing`: those that still differ from the VM. `written`: those that were not compared, counted from the slice's
  * start; undefined if none was compared.
  */

@@ -17,7 +17,7 @@ import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
 import type { PointTalk } from "./point-talk.ts";
 
-/** What the replica's host has answered to `begin`. `session` names the replica's state. */
+/** The answer of the replica's host to `begin`. `session` names the replica's state. */
 export type Accepted = { session: string; copies: readonly CopyAtDestination[] };
 
 export type DifferencesRequest = {

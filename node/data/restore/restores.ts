@@ -57,7 +57,7 @@ class Run {
   plan?: Plan;
   pending?: PendingRestore | undefined;
   job?: Job;
-  /** What the user must know about the fetched disks. */
+  /** Warnings about the fetched disks. */
   notes: readonly string[] = [];
   readonly later = closingWith(this.#open);
 

@@ -1,4 +1,4 @@
-/** What a running libvirt guest needs of the next host's processor: its features, and the frequency of its TSC. */
+/** A running libvirt guest needs its processor features, and the frequency of its TSC, on the next host too. */
 
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { LibvirtDomain } from "./domain-xml.ts";

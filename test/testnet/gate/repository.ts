@@ -72,7 +72,11 @@ export class Repository {
   ): Promise<{ code: number; ran: string[] }> {
     const before = this.#lines(this.at("ran")).length;
     const steps = this.steps.map(({ command = "true", ...step }) => ({
-      ...{ shows: `what ${step.name} shows`, needs: [], minutes: 1, limitMinutes: 3, ...step },
+      shows: `what ${step.name} shows`,
+      needs: [],
+      minutes: 1,
+      limitMinutes: 3,
+      ...step,
       command: `echo ${step.name} >>${this.at("ran")}; ${command}`,
     }));
     this.output = "";

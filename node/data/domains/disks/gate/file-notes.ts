@@ -1,5 +1,5 @@
 /**
- * What this host knows of the files and devices outside its data folder, in `file-notes/<the VM's id>.json`. A disk's
+ * Stores notes on the files and devices outside the data folder, in `file-notes/<the VM's id>.json`. A disk's
  * record cannot hold that: its identity is dropped before each write, and earlier versions refuse unknown fields.
  */
 
