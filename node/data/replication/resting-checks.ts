@@ -54,6 +54,8 @@ export async function replacedProblem(
 ): Promise<string | undefined> {
   for (const vbd of await metadata.vbds.list(id)) {
     if (!vbds.some((each) => each.name === vbd.name)) continue;
+    // The remedy below would not help here: `protect` refuses a foreign device too.
+    await domains.vbds.gate.refuseForeignDevices([vbd]);
     // A crash leaves no identity, and opening the disks records whatever is there. The gate's note outlasts both.
     const isOther =
       (await isReplaced(vbd).catch(() => false)) ||

@@ -84,6 +84,27 @@ describe.skipIf(!hasLoopDevices())("if a device's name leads to another device",
     expect(readFileSync(other.path).equals(Buffer.alloc(SIZE, 2))).toBe(true);
   });
 
+  test("a start accepts it as the refusal says, and the VM can then be saved, lost and adopted", async () => {
+    const { alpha, beta } = await startHosts();
+    using own = loopDeviceOn(fullFile("former"));
+    using other = loopDeviceOn(fullFile("accepted", 2));
+    const link = point(join(folder, "sdd"), own);
+    const id = await alpha.create({ vbds: [{ name: "root", path: link }] });
+    await alpha.protect(id, beta);
+    await alpha.service.domains.halt(id);
+    await alpha.point(id);
+    point(link, other);
+    expect((await alpha.tryPoint(id)).join()).toContain("holds other data");
+    await alpha.service.domains.start(id);
+    await alpha.point(id);
+    const backup = await alpha.backUp(id);
+    expect(readFileSync(join(backup.folder, "root.raw")).equals(Buffer.alloc(SIZE, 2))).toBe(true);
+    await alpha.kill();
+    await beta.adopt(id);
+    expect((await beta.disk(id)).equals(Buffer.alloc(SIZE, 2))).toBe(true);
+    expect(readFileSync(own.path).equals(Buffer.alloc(SIZE, 1))).toBe(true);
+  });
+
   test("the way back spares a clone of the old copy", async () => {
     const { alpha, beta } = await startHosts();
     using own = loopDeviceOn(fullFile("original"));
