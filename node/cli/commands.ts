@@ -12,6 +12,8 @@ type Definition = {
   /** The command's line in `sojourn --help`, which has 80 columns. `sojourn COMMAND --help` has the details. */
   line: string;
   aliases?: readonly string[];
+  /** Only `sojourn help --all` lists the command: few need it, or its name suggests another one. */
+  isRare?: true;
   /** The command needs the definitions of all others. */
   needsAll?: true;
   /** Returns the function that adds the command to the program. Several commands may share one. Absent for `help`. */
@@ -252,6 +254,7 @@ export const COMMAND_GROUPS: readonly Group[] = [
       },
       members: {
         line: "show the gossip membership",
+        isRare: true,
         load: async () => (await import("./members.ts")).addMembers,
       },
       info: {
@@ -260,10 +263,12 @@ export const COMMAND_GROUPS: readonly Group[] = [
       },
       verify: {
         line: "make the test guest check its memory and disks",
+        isRare: true,
         load: async () => (await import("./verify.ts")).addVerify,
       },
       "nbd-serve": {
         line: "serve a file or device over NBD",
+        isRare: true,
         load: async () => (await import("./nbd-serve.ts")).addNbdServe,
       },
       completion: {

@@ -68,7 +68,7 @@ export async function buildProgram(args: readonly string[] = []): Promise<Comman
   await addCommands(program, args, runCli);
   for (const command of program.commands) addFormerFlags(command);
   // Set this last: commands inherit the settings that the program has when they are added.
-  program.configureHelp({ formatHelp: overview });
+  program.configureHelp({ formatHelp: () => overview({ all: args.includes("--all") }) });
   return program;
 }
 

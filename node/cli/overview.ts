@@ -1,4 +1,4 @@
-/** The text of `sojourn --help`: every command in one line, grouped by what a person wants to do. */
+/** The text of `sojourn --help`: one line for each command, grouped by what a person wants to do. */
 
 import { COMMAND_GROUPS } from "./commands.ts";
 
@@ -13,11 +13,16 @@ export const DESCRIPTION = "Live migration, replication and failover for VMs wit
 
 const NAME_COLUMNS = 14;
 
-export function overview(): string {
-  const groups = GROUPS.map(({ title, commands }) => {
-    const lines = Object.entries(commands).map(([name, text]) => `  ${name.padEnd(NAME_COLUMNS)}${text}`);
+export function overview({ all }: { all: boolean }): string {
+  const groups = COMMAND_GROUPS.map(({ title, commands }) => {
+    const lines = Object.entries(commands)
+      .filter(([, { isRare }]) => all || !isRare)
+      .map(([name, { line }]) => `  ${name.padEnd(NAME_COLUMNS)}${line}`);
     return `${title}:\n${lines.join("\n")}`;
   });
-  const more = "`sojourn COMMAND --help` shows the options of a command.";
+  const more = [
+    "`sojourn COMMAND --help` shows the options of a command.",
+    ...(all ? [] : ["`sojourn help --all` also lists the commands for tests and debugging."]),
+  ].join("\n");
   return `Usage: sojourn COMMAND [options]\n\n${DESCRIPTION}\n\n${groups.join("\n\n")}\n\n${more}\n`;
 }

@@ -317,7 +317,7 @@ test("a command that cannot write its output to a full disk fails with a one-lin
 
 describe("when a user asks for help", () => {
   test("the help of every command is short and has an example", async () => {
-    const { code, stdout } = await runSojourn(["--help"]);
+    const { code, stdout } = await runSojourn(["help", "--all"]);
     expect(code).toBe(0);
     const commands = [...stdout.matchAll(/^ {2}([a-z][a-z-]+)(?:\|| )/gm)].map((match) => match[1]!);
     expect(commands.sort().join(" ")).toBe(

@@ -10,12 +10,19 @@ test("the overview has every command once, in lines of at most 80 columns", asyn
   const listed = GROUPS.flatMap(({ commands }) => Object.keys(commands));
   expect(listed.toSorted()).toEqual([...defined, "help"].toSorted());
   expect(
-    overview()
+    overview({ all: true })
       .split("\n")
       .filter((line) => line.length > 80),
   ).toEqual([]);
-  expect((await runSojourn(["--help"])).stdout).toBe(overview());
+  expect((await runSojourn(["help", "--all"])).stdout).toBe(overview({ all: true }));
   expect((await runSojourn(["help", "stop"])).stdout).toMatch(/^Usage: sojourn stop/);
+});
+
+test("the first page of the help leaves out the commands for debugging, and says where they are", async () => {
+  const { stdout } = await runSojourn(["--help"]);
+  const all = GROUPS.flatMap(({ commands }) => Object.keys(commands));
+  expect(all.filter((name) => !stdout.includes(`\n  ${name} `))).toEqual(["members", "verify", "nbd-serve"]);
+  expect(stdout).toContain("`sojourn help --all`");
 });
 
 test.each([

@@ -42,7 +42,7 @@ const advice = texts.flatMap(([path, text]) => adviceIn(path, text));
 
 let commands: Set<string>;
 beforeAll(async () => {
-  const { stdout } = await runSojourn(["--help"]);
+  const { stdout } = await runSojourn(["help", "--all"]);
   commands = new Set([...stdout.matchAll(/^ {2}([a-z][a-z-]+)(?:\|| )/gm)].map((match) => match[1]!));
 });
 
