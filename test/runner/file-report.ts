@@ -7,6 +7,16 @@ import type { Reporter, TestCase, TestModule } from "vitest/node";
 import { ALLOWED_SKIPS } from "./allowed-skips.ts";
 
 export class FileReport implements Reporter {
+  /** A run that is cut off prints no summary, so each file's time and errors also appear at once. */
+  onTestModuleEnd(module: TestModule): void {
+    console.log(`   ${(module.meta().cpuSeconds ?? 0).toFixed(1)} CPU s: ${module.relativeModuleId}`);
+    const errors = [
+      ...[module, ...module.children.allSuites()].flatMap((suite) => suite.errors()),
+      ...[...module.children.allTests("failed")].flatMap((test) => test.result().errors ?? []),
+    ];
+    for (const { stack, message, diff } of errors) console.log(`${stack ?? message}\n${diff ?? ""}`);
+  }
+
   onTestRunEnd(modules: readonly TestModule[]): void {
     console.log(timeTable(modules));
     for (const test of modules.flatMap((module) => [...module.children.allTests("skipped")])) {
