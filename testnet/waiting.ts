@@ -1,6 +1,7 @@
 /** Waits for another process: checks again and again, up to a time limit. */
 
-const POLL_MS = 25;
+/** Each look costs the daemons CPU time. So the pause between two looks is a share of the time that has passed. */
+const POLL = { share: 0.1, msMin: 25, msMax: 250 };
 /** How long to wait by default. On a busy machine, the disk alone may hang for a large part of this time. */
 const WAIT_MAX_MS = 120_000;
 
@@ -11,14 +12,15 @@ const WAIT_MAX_MS = 120_000;
 export async function until<T>(
   what: string,
   look: () => T | false | undefined | Promise<T | false | undefined>,
-  { timeoutMs = WAIT_MAX_MS, everyMs = POLL_MS }: { timeoutMs?: number; everyMs?: number } = {},
+  { timeoutMs = WAIT_MAX_MS, everyMs }: { timeoutMs?: number; everyMs?: number } = {},
 ): Promise<T> {
-  const deadline = performance.now() + timeoutMs;
+  const begunMs = performance.now();
   for (;;) {
     const found = await look();
     if (found !== undefined && found !== false) return found;
-    if (performance.now() > deadline) throw new Error(`${what}: not within ${timeoutMs} ms`);
-    await pause(everyMs);
+    const waitedMs = performance.now() - begunMs;
+    if (waitedMs > timeoutMs) throw new Error(`${what}: not within ${timeoutMs} ms`);
+    await pause(everyMs ?? Math.min(POLL.msMax, Math.max(POLL.msMin, waitedMs * POLL.share)));
   }
 }
 

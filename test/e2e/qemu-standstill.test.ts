@@ -14,7 +14,7 @@ type Turn = { event: "STOP" | "RESUME"; atMs: number };
 const FREEZE_TIMEOUT_MS = 2_000;
 
 describe.skipIf(!CAN_RUN_QEMU)("when the migration of a QEMU guest has trouble", () => {
-  const stage = SectorStage.use({ migration: { freezeTimeoutMs: FREEZE_TIMEOUT_MS } });
+  const stage = SectorStage.use({ migration: { freezeTimeoutMs: FREEZE_TIMEOUT_MS } }, { isBusy: true });
 
   async function turns(host: ClusterHost): Promise<Turn[]> {
     const lines = (await readFile(host.logPath, "utf8")).split("\n");

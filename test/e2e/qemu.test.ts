@@ -16,7 +16,7 @@ const POLL_MS = 20;
 const HOOKS = ["pre-migrate", "pre-freeze", "post-resume", "post-migrate", "failed"];
 
 describe.skipIf(!CAN_RUN_QEMU)("QEMU domains on real daemons", () => {
-  const stage = SectorStage.use();
+  const stage = SectorStage.use({}, { isBusy: true });
   const works = (host: ClusterHost): Promise<void> => stage.works(host);
   const stateOn = (host: ClusterHost): Promise<string> => stage.stateOn(host);
   const guestOf = (host: ClusterHost): number | undefined => stage.guestOn(host);

@@ -29,14 +29,16 @@ export class SectorStage {
   id = "";
 
   readonly #config: Record<string, unknown>;
+  readonly #isBusy: boolean;
 
-  private constructor(config: Record<string, unknown>) {
+  private constructor(config: Record<string, unknown>, isBusy: boolean) {
     this.#config = config;
+    this.#isBusy = isBusy;
   }
 
   /** Starts the hosts for the tests in a `describe`, which must call this. `config` applies to both hosts. */
-  static use(config: Record<string, unknown> = {}): SectorStage {
-    const stage = new SectorStage(config);
+  static use(config: Record<string, unknown> = {}, { isBusy = false } = {}): SectorStage {
+    const stage = new SectorStage(config, isBusy);
     beforeAll(() => stage.#begin(), 180_000);
     afterAll(() => stage.#end());
     beforeEach(() => stage.#create());
@@ -103,7 +105,7 @@ export class SectorStage {
   async #begin(): Promise<void> {
     this.#folder = await mkdtemp(join(tmpdir(), "sojourn-qemu-"));
     const image = Buffer.alloc(VBD_BYTES);
-    (await bootSector()).copy(image);
+    (await bootSector({ isBusy: this.#isBusy })).copy(image);
     await writeFile(join(this.#folder, "image"), image);
     this.#cluster = await Cluster.start({
       names: ["alpha", "beta"],

@@ -147,7 +147,7 @@ describe.skipIf(LACK !== undefined).each([
 
   describeHypervisor("libvirt", async () => {
     const vbds = await serveVbds([DISK_BYTES]);
-    await vbds.stores[0]!.write(0, await bootSector());
+    await vbds.stores[0]!.write(0, await bootSector({ isBusy: true }));
     const opened: { hypervisor: Heard; client: MortalLibvirt }[] = [];
     // A daemon's sockets end with it. Here one server outlives all adapters.
     const listen = async (path: string): Promise<unknown> => existsSync(path) || vbds.listen(path);

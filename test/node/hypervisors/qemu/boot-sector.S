@@ -5,8 +5,10 @@
 # If it has a virtio network card, it is a driver that can
 # announce itself; told `U`, it resets the card, as a driver does that lets go of it. With GROWS, each round also
 # writes its number to the next 64 KiB of the disk's first GiB, and checks that of the round before.
+# Without BUSY it takes only every ninth sector and page, and rests after each: the BIOS needs much CPU time for a sector.
 
 	.set SECTORS, 64
+	.set STRIDE, 9
 	.set BUFFER, 0x8000
 	.set PAGES, 0x2000		# segment
 	.set SERIAL, 0x3f8
@@ -111,7 +113,14 @@ write:	movl number, %ecx
 	movw $0x4300, %ax
 	call disk
 	jc fault
-next:	incl lba
+next:
+.ifdef BUSY
+	incl lba
+.else
+	addl $STRIDE, lba
+	sti
+	hlt				# until the next tick of the timer
+.endif
 	cmpl $SECTORS, lba
 	jbe sector
 .ifdef GROWS

@@ -42,7 +42,7 @@ function theirFolder({ dir }: NbdVbds): DomainFolder {
 
 async function serveBootable(): Promise<NbdVbds> {
   const vbds = await serveVbds([MIB, MIB + 512]);
-  await vbds.stores[0]!.write(0, await bootSector());
+  await vbds.stores[0]!.write(0, await bootSector({ isBusy: true }));
   return vbds;
 }
 

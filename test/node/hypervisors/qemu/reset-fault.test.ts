@@ -31,7 +31,7 @@ describe.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(
 
     beforeEach(async () => {
       vbds = await serveVbds([MIB]);
-      await vbds.stores[0]!.write(0, await bootSector());
+      await vbds.stores[0]!.write(0, await bootSector({ isBusy: true }));
       spec = {
         id: ID,
         name: "guest",

@@ -28,9 +28,16 @@ export const QEMU_EXECUTABLE =
 
 export const HAS_ASSEMBLER = ["as", "ld"].every((tool) => isInstalled(tool));
 
-/** Builds the boot sector with the guest, which has 512 bytes. `grows`: each round also writes to a new part of the disk. */
-export function bootSector({ grows = false } = {}): Promise<Buffer> {
-  return assembleSector(SOURCE, grows ? ["--defsym", "GROWS=1"] : []);
+/**
+ * Builds the boot sector with the guest, which has 512 bytes. `grows`: each round also writes to a new part of the disk.
+ * `isBusy`: the guest never rests, and takes a whole core.
+ */
+export function bootSector({ grows = false, isBusy = false } = {}): Promise<Buffer> {
+  const symbols = [...(grows ? ["GROWS"] : []), ...(isBusy ? ["BUSY"] : [])];
+  return assembleSector(
+    SOURCE,
+    symbols.flatMap((symbol) => ["--defsym", `${symbol}=1`]),
+  );
 }
 
 /**
