@@ -121,7 +121,7 @@ const INSTALLATION: GateStep[] = [
   step([
     "install",
     4,
-    "bash .ci/install-check.sh",
+    "bash testnet/install-check.sh",
     "the same with what npm installs, from a file and from git",
   ]),
   ...lab("new-machine", [["", 15, "", LABS["new-machine"].shows]]),

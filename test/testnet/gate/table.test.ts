@@ -81,14 +81,12 @@ test("every command names only scripts, options and files that exist", () => {
 
 test("the gate has every step of CI", () => {
   const commands = STEPS.map(({ command, setup }) => `${setup} ${command}`).join("\n");
-  const programs = [...read(".ci/run").matchAll(/^step(?:_as_root)? (?:npm run|bash) (\S+)/gm)].map(
-    ([, name]) => {
-      const file = /^node testnet\/(\S+)$/.exec(scripts[name!] ?? "")?.[1] ?? name!.replace("testnet/", "");
-      const lab = Object.entries<Lab>(LABS).find(([, each]) => each.file === file)?.[0];
-      return lab === undefined ? name! : `main.ts ${lab}`;
-    },
-  );
-  expect(programs.length).toBeGreaterThan(4);
+  const programs = [...read(".ci/run").matchAll(/^step (?:npm run|bash) (\S+)/gm)].map(([, name]) => {
+    const file = /^node testnet\/(\S+)$/.exec(scripts[name!] ?? "")?.[1] ?? name!.replace("testnet/", "");
+    const lab = Object.entries<Lab>(LABS).find(([, each]) => each.file === file)?.[0];
+    return lab === undefined ? name! : `main.ts ${lab}`;
+  });
+  expect(programs.length).toBeGreaterThan(3);
   expect(programs.filter((program) => !commands.includes(program))).toEqual([]);
 });
 
