@@ -205,6 +205,12 @@ describe.skipIf(!CAN_RUN)(
         await createDomain(alpha.host, name, { fillBytes: 2 ** 20, workload: "idle" });
       await alpha.host.call("maintenance", { on: true });
       await alpha.host.call("migrate", { domain: "earlier", to: "beta" });
+      // The turn of a drained host would fetch this VM, so the plan checks that way, too.
+      await beta.host.call("label", { domain: "earlier", requires: { rack: "b" } });
+      expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain(
+        "earlier could not return to alpha: it lacks the label rack=b",
+      );
+      await beta.host.call("label", { domain: "earlier", requires: { rack: null } });
       await alpha.host.call("maintenance", { on: false });
       // The rule is broken at home already.
       await beta.host.call("label-host", { labels: { site: "b" } });

@@ -110,7 +110,7 @@ async function replicaHost(deps: ApiDeps, query: string): Promise<PlannedMove> {
   return moveOf(vm, choices.get(vm.id)!);
 }
 
-async function awayFrom(deps: ApiDeps, home: string): Promise<DomainRow[]> {
+export async function awayFrom(deps: ApiDeps, home: string): Promise<DomainRow[]> {
   const { self, labels } = deps;
   const away = async (): Promise<DomainRow[]> =>
     (await domainRows(deps)).flatMap((row) => {

@@ -17,6 +17,7 @@ import type { ApiDeps } from "../deps.ts";
 import { planDrain } from "../drain/drain-plan.ts";
 import { VmsInUse } from "../drain/vms-in-use.ts";
 import { hostNameOf } from "../names.ts";
+import { barredReturns } from "./barred-returns.ts";
 import { memberFacts, ownOutages, unfinishedWork } from "./member-facts.ts";
 import { noReplica, type OwnVm, objectionsTo } from "./objections.ts";
 
@@ -68,7 +69,7 @@ async function ownTurn(
     ...lostPoints(moves),
     ...(await ownOutages(deps, vms)),
     ...(waits.length > 0 ? waits : await unfinishedWork(deps)),
-    ...(maintenance && maintenance.run === undefined ? [drained] : []),
+    ...(maintenance && maintenance.run === undefined ? [drained, ...(await barredReturns(deps))] : []),
     ...(reversed.length > 0
       ? [
           noReplica(

@@ -55,7 +55,7 @@ export class TurnVms {
     const ids = new Set(vms.map(({ id }) => id));
     const isPaused = ({ state, migration }: OwnVm): boolean =>
       state === "suspended" && migration === undefined;
-    return this.change(run, ({ domains, running = [], staying }) => ({
+    return this.change(run, ({ domains, running = domains, staying }) => ({
       domains: [...new Set([...domains, ...ids])],
       running: [
         ...running.filter((id) => !ids.has(id)),

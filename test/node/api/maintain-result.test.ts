@@ -1,12 +1,17 @@
 /** Tests how a turn is judged, and what a run says when a host gets no further. */
 
-import { expect, test } from "vitest";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import type { Offered } from "../../../node/api/drain/offers.ts";
 import { ReturnRoom } from "../../../node/api/drain/return-room.ts";
 import { runRows } from "../../../node/api/maintain/run-rows.ts";
 import { differencesFrom } from "../../../node/api/maintain/turn-result.ts";
+import { TurnVms } from "../../../node/api/maintain/turn-vms.ts";
 import type { DomainRow } from "../../../node/contract/api.ts";
+import { NO_LOG } from "../../../node/system/log.ts";
 import type { HostRecord, Turn } from "../../../protocol/maintain/records.ts";
 import { domainRow } from "./samples.ts";
 
@@ -34,6 +39,21 @@ test.for<[Partial<DomainRow>, "ran" | "was paused", string]>([
     isReleased: ({ host }) => host === "chosen",
   });
   expect(differences.map((each) => each.verdict).join()).toBe(verdict);
+});
+
+test("a drain that 0.5.0 began goes on, and the VMs that have left still count as running", async () => {
+  const dataDir = mkdtempSync(join(tmpdir(), "sojourn-turn-"));
+  onTestFinished(() => rmSync(dataDir, { recursive: true }));
+  writeFileSync(
+    join(dataDir, "maintain-vms.json"),
+    JSON.stringify({ run: "r", domains: ["left", "paused", "here"] }),
+  );
+  const vms = new TurnVms({ dataDir, log: NO_LOG });
+  await vms.add("r", [
+    { id: "paused", name: "paused", state: "suspended" },
+    { id: "here", name: "here", state: "running" },
+  ]);
+  expect(vms.of("r").running).toEqual(["left", "here"]);
 });
 
 function runAt(nowMs: number, more: Partial<Turn>, ended: string[] = []): unknown {
