@@ -8,6 +8,7 @@ import { DAMAGE_ACTIONS } from "./actions/damage.ts";
 import { FAILOVER_ACTIONS } from "./actions/failover.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
 import { LOSS_ACTIONS } from "./actions/losses.ts";
+import { MAINTENANCE_ACTIONS } from "./actions/maintenance.ts";
 import { MISHAP_ACTIONS } from "./actions/mishaps.ts";
 import { RELEASE_ACTIONS } from "./actions/release.ts";
 import { REPLICATION_ACTIONS } from "./actions/replication.ts";
@@ -28,4 +29,5 @@ export const ACTIONS: readonly Action[] = [
   ...SCHEDULED_CHECK_ACTIONS,
   ...BYSTANDER_ACTIONS,
   ...MISHAP_ACTIONS,
+  ...MAINTENANCE_ACTIONS,
 ];

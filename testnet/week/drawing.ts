@@ -4,6 +4,7 @@ import type { Action } from "./action.ts";
 import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
 import { CHECK_ACTIONS } from "./actions/checks.ts";
 import { DAMAGE_ACTIONS } from "./actions/damage.ts";
+import { MAINTENANCE_ACTIONS } from "./actions/maintenance.ts";
 import { MISHAP_ACTIONS } from "./actions/mishaps.ts";
 import { ACTIONS } from "./actions.ts";
 import { Dice } from "./dice.ts";
@@ -36,6 +37,8 @@ const BAD_DAYS = ["none", "owner lost", "two down", "all lost", "one lost", "two
 const DAMAGED_WEEKS = [0, 4];
 /** With one of these remainders, the week has bystanders, mishaps that stay, and scheduled checks. */
 const CROWDED_WEEKS = [2, 3];
+/** With this remainder, the week has much maintenance, and many labels and pauses. */
+const SERVICE_WEEK = 1;
 
 function isCrowded({ seed, without }: Drawing): boolean {
   return CROWDED_WEEKS.includes(seed % 5) && !without.includes("check") && !without.includes("rot");
@@ -85,6 +88,7 @@ function* ordinaryDays(
     ...(isCrowded(drawing) ? [] : [...BYSTANDER_ACTIONS, ...MISHAP_ACTIONS]),
   ];
   for (const action of unwanted) tastes.set(action, 0);
+  if (seed % 5 === SERVICE_WEEK) for (const action of MAINTENANCE_ACTIONS) tastes.set(action, 4);
   const weightOf = (action: Action): number =>
     without.some((name) => action.verb === `sojourn ${name}`)
       ? 0
@@ -104,8 +108,9 @@ function* ordinaryDays(
   }
 }
 
-/** Makes room on full disks, and turns hosts on. No command can do that. */
+/** Resumes a paused guest, makes room on full disks, and turns hosts on. */
 function* repairs(model: Model): Generator<Step> {
+  if (model.vm.isPaused) yield command(OWNER, `start ${model.vm.name}`);
   for (const disk of [...model.full])
     yield disk === BACKUP_DISK ? step(OWNER, `free ${disk}`) : step(disk, "free disk");
   const { owner } = model.vm;

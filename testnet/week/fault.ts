@@ -31,6 +31,8 @@ export const FAULT_KINDS = [
   "failover-untold",
   "backup-untold",
   "remedy-fails",
+  // A step costs too much.
+  "reads-all",
   // The operator cannot go on.
   "refused",
   "dead-end",

@@ -5,12 +5,14 @@ import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { pause, within } from "../waiting.ts";
 import type { Dice } from "./dice.ts";
 import { type Model, ROOT_DISK } from "./model.ts";
+import { RESTING } from "./read-log.ts";
 import type { Site } from "./site.ts";
 import { nbdWriter, type Run, serialWriter, type Writer } from "./writers.ts";
 
 export const IDLE_GUEST: string = JSON.stringify({
   fillBytes: 0,
   opsPerSecond: 0,
+  imageOpsPerSecond: 0,
   memoryPagesPerSecond: 0,
   touchedMemoryBytes: 0,
 });
@@ -43,13 +45,13 @@ export class Guest {
     return result;
   }
 
-  /** Writes nothing while the VM is off, or its host's disk is full: its writes would wait there. */
+  /** Writes nothing while the VM is off or paused, or its host's disk is full: its writes would wait there. */
   async #connected(use: (round: () => Promise<void>) => Promise<void>): Promise<void> {
     const { site, model } = this.#deps;
     const { id, owner } = model.vm;
     const [isFull, isOnQemu] = [model.full.has(owner), model.bases !== undefined];
     // A guest on QEMU ignores its power button until it has booted, so wait for its answer in any case.
-    if (!model.isRunning || model.lacksQuorum || (isFull && !isOnQemu)) return;
+    if (!model.isRunning || model.vm.isPaused || model.lacksQuorum || (isFull && !isOnQemu)) return;
     const folder = new DomainFolder({ runDir: site.path(owner, "run"), id });
     const connecting = isOnQemu ? serialWriter(folder) : nbdWriter(folder);
     const writer = await within("the guest's answer", connecting, WRITE_TIMEOUT_MS);
@@ -64,12 +66,15 @@ export class Guest {
     }
   }
 
-  /** The guest spares a spoilt block, because a write would end the damage. */
+  /** The guest spares the resting blocks. It spares a spoilt one, because a write would end the damage. */
   #draw(disk: string, blocks: number, writer: Writer): Run {
     const { model, dice } = this.#deps;
     const spared = disk === ROOT_DISK ? (model.spoilt?.block ?? -1) : -1;
+    const hasResting = disk === ROOT_DISK && model.bases === undefined;
+    if (hasResting && model.history.present.number === 0) return RESTING;
     for (;;) {
       const run = writer.draw(disk, blocks, dice);
+      if (hasResting && run.first < RESTING.first + RESTING.count) continue;
       if (spared < run.first || spared >= run.first + run.count) return run;
     }
   }

@@ -4,6 +4,7 @@ import { Bystanders } from "./bystanders.ts";
 import { Choices } from "./choices.ts";
 import { History, type State } from "./history.ts";
 import type { Chain } from "./layers.ts";
+import { Placement } from "./placement.ts";
 
 export const HOSTS: readonly string[] = ["alpha", "beta", "gamma"];
 /** The VM has one of these names at a time. */
@@ -28,6 +29,8 @@ export type Vm = {
   /** The host that has the VM. */
   owner: string;
   state: "running" | "shutoff" | "crashed";
+  /** The operator has paused the guest. Its state is `running` then. */
+  isPaused: boolean;
   memoryBytes: number;
   /** The size of each disk in bytes. */
   disks: Map<string, number>;
@@ -71,6 +74,9 @@ export type SpoiltBlock = {
 export class Model {
   readonly history: History;
   readonly choices = new Choices();
+  readonly placement = new Placement();
+  /** Each host to which the VM has moved, in this order. */
+  readonly arrivals: string[] = [];
   /** The files below the VM's first disk; undefined if the VM has no layers. */
   bases: Chain["bases"] | undefined;
   vm: Vm;
@@ -157,6 +163,13 @@ export class Model {
     return this.up.filter((host) => host !== this.vm.owner);
   }
 
+  /** The hosts that Sojourn can surely choose for the VM. */
+  get destinations(): string[] {
+    return this.others.filter(
+      (host) => this.isWell(host) && !this.drained.has(host) && this.placement.allows(host),
+    );
+  }
+
   /** Whether a host that is up has the VM. */
   get hasOwner(): boolean {
     return !this.isInDoubt && !this.down.has(this.vm.owner);
@@ -200,6 +213,7 @@ export class Model {
     this.full.delete(host);
     this.deletedCopy(host);
     this.bystanders.forget(host);
+    this.placement.labelled.delete(host);
     for (const [name, place] of this.neighbours) {
       if (place !== host) continue;
       this.neighbours.delete(name);
@@ -238,6 +252,7 @@ export class Model {
     this.leftOn.set(vm.owner, this.history.present);
     this.leftOn.delete(host);
     vm.owner = host;
+    this.arrivals.push(host);
     vm.isDrained = false;
     vm.stay++;
     this.tampered.delete(host);

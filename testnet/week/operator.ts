@@ -33,6 +33,7 @@ export class Operator {
   readonly guest: Guest;
   /** Every command with its output. */
   readonly transcript: string[] = [];
+  readonly commands: (Step & { hasFailed: boolean })[] = [];
   /** The remedies that were printed during the last step and its checks. */
   remedies: Remedy[] = [];
   /** What the commands of the last step have printed. */
@@ -60,6 +61,7 @@ export class Operator {
     const { code, text } = output;
     this.note(`${lineOf(step)}\n${text.trimEnd()}\n[exit code ${code}]`);
     this.outputs.push({ step, output });
+    this.commands.push({ ...step, hasFailed: code !== 0 });
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
     const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);

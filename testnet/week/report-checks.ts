@@ -37,6 +37,7 @@ export async function checkReports(operator: Operator): Promise<Reports> {
     const report = await eventually(() => checkDetail(operator, host));
     await eventually(() => checkPage(operator, host));
     reports.set(host, report);
+    if (host === model.vm.owner) model.placement.home = report.detail.home?.hostName;
     for (const text of [
       report.detail.advice,
       report.detail.restart?.remedy,
@@ -113,11 +114,15 @@ function checkList(operator: Operator, where: string, all: readonly DomainRow[])
     operator.expect(row.state !== "running", "false-place", `${says}, and it runs nowhere`);
     return;
   }
-  const state = hasOwner ? vm.state : "unknown";
-  const isPlaced = row.state === state && row.hostName === vm.owner && row.conflict === undefined;
+  const state = !hasOwner ? "unknown" : vm.isPaused ? "suspended" : vm.state;
+  // Other hosts learn of a pause only when the VM moves.
+  const isUntold = vm.isPaused && row.state === "running" && !where.endsWith(vm.owner);
+  const isPlaced =
+    (row.state === state || isUntold) && row.hostName === vm.owner && row.conflict === undefined;
   operator.expect(isPlaced, "false-place", `${says}; the truth is ${state} on ${vm.owner}`);
   // The state `unknown` marks the whole row as old.
   if (!hasOwner) return;
+  operator.model.placement.checkVm(where, row);
   // Only `list` on the VM's host says how large the guest finds a qcow2 image. Other reports give the room for its file.
   const hasOnlyRoom = bases !== undefined && where !== `list on ${vm.owner}`;
   const sizeOf = ({ name, sizeBytes, guestBytes }: DomainRow["vbds"][number]): number | undefined =>
@@ -187,10 +192,9 @@ function checkStatus(operator: Operator, where: string, status: Status): Status 
   const expect = (isTrue: boolean, truth: string): void =>
     operator.expect(isTrue, "false-status", `${truth}, and ${where} says: ${textOf(status)}`);
   expect(counts.hostsAlive === model.up.length, `${model.up.length} hosts are up`);
-  expect(
-    counts.domainsRunning === Number(model.isRunning),
-    `the VM ${model.isRunning ? "runs" : "does not run"}`,
-  );
+  const runs = model.isRunning && !model.vm.isPaused;
+  const isUntold = model.vm.isPaused && status.hostName !== model.vm.owner;
+  expect(counts.domainsRunning === Number(runs) || isUntold, `the VM ${runs ? "runs" : "does not run"}`);
   const silent = wants.filter(({ code }) => code === "HOST_SILENT").map(({ host }) => host);
   // A revoked host is missed only while it has a VM, and the operator may have put that reminder away.
   const missed = [...model.down].filter((host) => !model.revoked.has(host));

@@ -6,6 +6,7 @@ import { join, resolve } from "node:path";
 import { Command, Option } from "commander";
 import { duration, integer } from "../../node/cli/arguments.ts";
 import { formatDuration } from "../../node/cli/format.ts";
+import { formatSize } from "../../node/system/sizes.ts";
 import { buildPackage } from "../executable.ts";
 import { RELEASES, type Release, unpackLibvirt } from "../libvirt/host-root.ts";
 import { libvirtLacks } from "../libvirt/libvirt-hosts.ts";
@@ -158,18 +159,20 @@ const sites = await openSites();
 const startedAtMs = performance.now();
 const failures = new Map<Failure, Step[]>();
 const counts: Record<string, { worked: number; failed: number; asRemedy: number }> = {};
+const read = { bytes: 0, checkedBytes: 0, wholeDisks: 0 };
 let passed = 0;
 
 async function work(): Promise<void> {
   while (queue.length > 0 && performance.now() - startedAtMs < (options.for ?? Infinity)) {
     const { name, plan } = queue.shift()!;
     const sinceMs = performance.now();
-    const { done, fault, logs, transcript } = await sites.run(plan, { keepsLogs: true });
+    const { done, fault, logs, transcript, reads } = await sites.run(plan, { keepsLogs: true });
     for (const { typed, code, isRemedy } of done.flatMap((each) => [each, ...(each.followed ?? [])])) {
       const count = (counts[verbOf(typed)] ??= { worked: 0, failed: 0, asRemedy: 0 });
       count[code === 0 ? "worked" : "failed"]++;
       if (isRemedy) count.asRemedy++;
     }
+    for (const key of ["bytes", "checkedBytes", "wholeDisks"] as const) read[key] += reads?.[key] ?? 0;
     if (options.verbose) say(transcript);
     if (fault === undefined) {
       passed++;
@@ -199,6 +202,7 @@ const summary = {
   notBegun: wanted - passed - failures.size,
   seconds,
   sites: sites.started,
+  read,
 };
 if (options.json)
   process.stdout.write(`${JSON.stringify({ ...summary, steps: counts, failures: [...failures.keys()] })}\n`);
@@ -213,6 +217,10 @@ else {
   const share = (verb: string, failure: string): string =>
     `${counts[verb]?.worked ?? 0} done, ${counts[verb]?.failed ?? 0} ${failure}`;
   say(`restores: ${share("sojourn restore", "refused")}; recoveries: ${share("sojourn recover", "refused")}`);
+  if (!options.libvirt && !options.layers)
+    say(
+      `read: ${formatSize(read.bytes)}, with ${read.wholeDisks} whole disks; ${formatSize(read.checkedBytes)} more for checks`,
+    );
   say(`ways out by the printed remedies: ${share(FOLLOW, "without a copy in reach")}`);
   say(
     `${passed} passed, ${failures.size} failed, ${summary.notBegun} not begun; ${seconds} s, ${sites.started} clusters`,

@@ -30,6 +30,7 @@ import { removeDeadlines, removeFuse } from "../restarts/fuses.ts";
 import { until } from "../waiting.ts";
 import { newBootId, withBootId } from "./boot-ids.ts";
 import { HOSTS } from "./model.ts";
+import { ReadLog } from "./read-log.ts";
 import { type Output, Terminal } from "./terminal.ts";
 
 export const BACKUP_DISK = "usb";
@@ -39,6 +40,7 @@ export const UNMOUNTED = "unmounted";
 export const IMAGES = "images";
 
 const DISK_SIZE = "40m";
+const READ_LOG = "reads";
 const BALLAST = "ballast";
 const CALL_TIMEOUT_MS = 30_000;
 const LOOPBACK: Place = { ip: "127.0.0.1", within: [] };
@@ -58,7 +60,9 @@ export class Site {
   /** Paths in commands are relative to this folder. It has a folder for each host, and one for the backup disk. */
   folder = "";
   hasLayers = false;
+  hasBootIds = false;
   readonly #within = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "w"));
+  readonly reads: ReadLog = new ReadLog(join(this.#within, READ_LOG));
   readonly #mounts: string[] = [];
   readonly #devices: number[] = [];
   readonly #ids = new Map<string, string>();
@@ -81,11 +85,13 @@ export class Site {
     };
     process.prependOnceListener("exit", this.#unmountAtExit);
     const place = (name: string): Place => {
-      this.folder = join(this.#within, readdirSync(this.#within)[0]!);
+      this.folder = join(this.#within, readdirSync(this.#within).find((entry) => entry !== READ_LOG)!);
       // A daemon sees only the disks that were mounted before its start.
       if (name === HOSTS[0]) this.#makeDisk(BACKUP_DISK);
       this.#makeDisk(name);
-      return { ...LOOPBACK, within: withBootId(this.path(`${name}.boot`)) };
+      const within = withBootId(this.path(`${name}.boot`));
+      this.hasBootIds = within.length > 0;
+      return { ...LOOPBACK, within };
     };
     const env = environmentOf("sources");
     const starting = Cluster.start({
@@ -93,7 +99,7 @@ export class Site {
       within: this.#within,
       build: { executable },
       config: this.#config,
-      env,
+      env: { ...env, ...this.reads.env },
       place,
     });
     // This handler has to come after the cluster's own one, which needs the folder.
@@ -155,13 +161,21 @@ export class Site {
     return HOSTS.filter((host) => lines.some((line) => line.includes(this.path(host, "run/"))));
   }
 
+  async killGuest(host: string): Promise<void> {
+    const guests = processesOf(this.host(host).runDir);
+    for (const pid of guests) killQuietly(pid);
+    await until("the end of the guests", () => (guests.some(isRunning) ? undefined : true));
+  }
+
+  async restartDaemon(host: string): Promise<void> {
+    await this.host(host).stop();
+    await this.powerOn(host);
+  }
+
   async cutPower(name: string): Promise<void> {
     const host = this.#cluster!.host(name);
     await host.kill9();
-    const guests = processesOf(host.runDir);
-    for (const pid of guests) killQuietly(pid);
-    await removeFuse(fencingFolder(host.dataDir));
-    await until("the end of the guests", () => (guests.some(isRunning) ? undefined : true));
+    await Promise.all([this.killGuest(name), removeFuse(fencingFolder(host.dataDir))]);
     newBootId(this.path(`${name}.boot`));
   }
 

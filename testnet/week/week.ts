@@ -3,6 +3,7 @@
 import { messageOf } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { type Action, isUsuallyPossible } from "./action.ts";
+import { suitsPause } from "./actions/maintenance.ts";
 import { ACTIONS } from "./actions.ts";
 import { checkData, checkListedPoints } from "./data-checks.ts";
 import { type Drawing, drawWeek } from "./drawing.ts";
@@ -12,6 +13,7 @@ import { IDLE_GUEST } from "./guest.ts";
 import { makeChain } from "./layers.ts";
 import { HOSTS, Model, NAMES, ROOT_DISK, type Vm } from "./model.ts";
 import { Operator } from "./operator.ts";
+import { ReadChecks, type ReadCounts } from "./read-checks.ts";
 import type { Remedy } from "./remedies.ts";
 import { checkReports } from "./report-checks.ts";
 import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
@@ -32,19 +34,21 @@ export type Done = {
   followed?: Done[];
 };
 
-export type Outcome = { done: Done[]; fault?: Fault; transcript: string };
+export type Outcome = { done: Done[]; fault?: Fault; transcript: string; reads?: ReadCounts };
 
 /** `status` exits with 1 if something is urgent, and `recover` with 4 if the operator has to decide. */
 const READING_CODES: Readonly<Record<string, readonly number[]>> = { status: [0, 1], recover: [0, 4] };
 
 export class Week {
   readonly #operator: Operator;
+  readonly #reads: ReadChecks;
   readonly #done: Done[] = [];
   /** The remedies that change something, and that the next step can type. */
   #offers: Remedy[] = [];
 
   private constructor(operator: Operator) {
     this.#operator = operator;
+    this.#reads = new ReadChecks(operator);
   }
 
   /** Creates the VM on the first host. */
@@ -63,6 +67,7 @@ export class Week {
       name,
       owner,
       state: "running",
+      isPaused: false,
       memoryBytes,
       disks: new Map([[ROOT_DISK, sizeBytes]]),
       schedules: new Map(),
@@ -83,14 +88,19 @@ export class Week {
       fault = error instanceof Fault ? error : new Fault("broken", messageOf(error));
       operator.note(`FAULT ${fault.kind}: ${fault.message}`);
     }
-    return { done: this.#done, ...(fault && { fault }), transcript: `${operator.transcript.join("\n")}\n` };
+    return {
+      done: this.#done,
+      reads: this.#reads.counts,
+      ...(fault && { fault }),
+      transcript: `${operator.transcript.join("\n")}\n`,
+    };
   }
 
   /** Removes the VM from all hosts. Returns false if the site is not as new afterwards. */
   async clear(): Promise<boolean> {
     const { site, model, domain } = this.#operator;
     if (model.down.size + model.formerIds.size > 0 || model.isInDoubt) return false;
-    if (model.hasScheduledChecks || model.neighbours.size > 0) return false;
+    if (model.hasScheduledChecks || model.neighbours.size + model.placement.labelled.size > 0) return false;
     site.clear();
     for (const host of [model.vm.owner, ...model.others]) {
       // Both fail on a host that has nothing of the VM. The check below decides.
@@ -139,13 +149,14 @@ export class Week {
     const hasFailed = operator.outputs.some(({ step, output }) => output.code !== 0 && !isReading(step));
     const output = operator.transcript.slice(firstLine).join("\n");
     // Without a quorum, the guest is suspended or may not boot. The model has no such state.
-    if (operator.model.isReleased || operator.model.lacksQuorum) return;
+    if (operator.model.isReleased || operator.model.lacksQuorum) return this.#reads.check(typed, new Map());
     const reports = await checkReports(operator);
     const printed = [...operator.remedies];
     await checkData(operator, reports);
     const commands = [done, ...(done.followed ?? [])].map((each) => each.typed);
     await checkSoundCopies(operator, { typed: commands, printed: output });
     if (hasFailed) await checkListedPoints(operator);
+    this.#reads.check(typed, reports);
     operator.remedies = printed;
     await this.#readRemedies();
   }
@@ -221,6 +232,7 @@ export class Week {
   #isPossible(typed: Step): boolean {
     const action = actionOf(typed);
     const { model } = this.#operator;
+    if (model.vm.isPaused && !suitsPause(typed)) return false;
     if (verbOf(typed) === FOLLOW) return !model.isReleased && canFollow(model);
     if (model.lacksQuorum && !["boot", "sojourn revoke", "sojourn recover"].includes(verbOf(typed)))
       return false;

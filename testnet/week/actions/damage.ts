@@ -51,6 +51,8 @@ const rot: Action = {
     return step(place, `rot ${dice.pick(HOST_KINDS)} ${way} then ${dice.pick(HOST_USES)}`);
   },
   isPossible(model, step) {
+    // The step may move the VM to any host.
+    if (model.placement.hasRule) return false;
     const place = optionOf(step, "in");
     return (
       isCheckable(model) && (place === undefined || model.backups.has(place) || model.exports.has(place))

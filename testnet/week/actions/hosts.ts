@@ -15,7 +15,7 @@ import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 const AT_SHUTDOWN = { SERVICE_RESULT: "success" };
 const SHUTDOWN_WITHIN_MS = 60_000;
 
-/** Types `drain`, and follows the VM. A VM that has a well host to go to must move, and not be shut down. */
+/** Types `drain`, and follows the VM. It must move if it has a well host to go to, or if the plan says so. */
 async function drainHost(operator: Operator, step: Step, env: Record<string, string> = {}): Promise<void> {
   const { model } = operator;
   const { vm } = model;
@@ -23,10 +23,15 @@ async function drainHost(operator: Operator, step: Step, env: Record<string, str
   model.drained.add(host);
   if (!model.isRunning || host !== vm.owner) return void (await operator.type(step, { mustWork: true, env }));
   const takesOver = (await operator.show(host)).restart?.takesOver;
-  const open = model.others.filter((other) => !model.drained.has(other));
-  const goals = step.words.includes("--nearest") ? open : [optionOf(step, "--to") ?? takesOver];
-  const mustMove =
-    model.isWell(host) && goals.some((goal) => goal !== undefined && goal !== host && model.isWell(goal));
+  const goals = step.words.includes("--nearest") ? model.destinations : [optionOf(step, "--to") ?? takesOver];
+  const canTake = (goal = host): boolean =>
+    goal !== host && model.isWell(goal) && model.placement.allows(goal);
+  const isMoveAskedFor = step.words.includes("--nearest") || step.words.includes("--to");
+  const isPlanned =
+    isMoveAskedFor && (await operator.succeeds({ host, words: [...step.words, "--dry-run"] }));
+  // The drain outdates the plan's advice.
+  if (isMoveAskedFor) operator.remedies = [];
+  const mustMove = isPlanned || (model.isWell(host) && goals.some(canTake));
   const { code, text } = await operator.type(step, { mustWork: mustMove, env });
   const { hostName, state } = await operator.show(host);
   operator.expect(
@@ -34,9 +39,14 @@ async function drainHost(operator: Operator, step: Step, env: Record<string, str
     "not-done",
     `${goals.join(" or ")} could take the VM, and drain says: ${text}`,
   );
-  if (hostName !== host) return model.movedTo(hostName);
-  if (code !== 0 && state === "running") return;
+  if (hostName !== host) {
+    model.placement.checkMove(hostName);
+    if (model.isWell(host)) await model.placement.checkHome(host, hostName, () => operator.show(hostName));
+    return model.movedTo(hostName);
+  }
+  if (code !== 0 && (state === "running" || state === "suspended")) return;
   vm.state = "shutoff";
+  vm.isPaused = false;
   vm.isDrained = true;
 }
 
@@ -45,15 +55,20 @@ async function undrainHost(operator: Operator, step: Step): Promise<void> {
   const { model } = operator;
   const { vm } = model;
   const fetches = step.words.includes("--back");
-  // A VM cannot return from a host that is down.
-  const isExcused = async (): Promise<boolean> => fetches && !model.hasOwner;
-  const { code, text } = await operator.type(step, {
+  const home = fetches && model.hasOwner ? (await operator.show(vm.owner)).home : undefined;
+  // A VM cannot return from a host that is down, or against a rule.
+  const isExcused = async (): Promise<boolean> =>
+    fetches && !(model.hasOwner && model.placement.allows(step.host));
+  const { code } = await operator.type(step, {
     mustWork: model.isWell(step.host) && !(fetches && model.full.has(vm.owner)),
     isExcused,
   });
   if (code !== 0) return;
   model.drained.delete(step.host);
-  if (text.includes(`returned ${vm.name}`)) return model.movedTo(step.host);
+  if (home?.host === operator.site.idOf(step.host)) {
+    if (vm.state === "crashed" ? home.wasRunning : vm.isDrained || home.wasDrained) vm.state = "running";
+    return model.movedTo(step.host);
+  }
   if (step.host !== vm.owner) return;
   if (vm.isDrained || (vm.state === "crashed" && step.words.includes("--crashed"))) vm.state = "running";
   vm.isDrained = false;
@@ -69,22 +84,29 @@ const drain: Action = {
 
 const undrain: Action = {
   verb: "sojourn undrain",
-  weight: (model) => (model.vm.isDrained ? 25 : 0),
-  draw: () => command(OWNER, "undrain"),
+  weight: (model) => (model.vm.isDrained ? 25 : model.placement.home === undefined ? 0 : 12),
+  draw: ({ vm, placement: { home } }, dice) =>
+    home === undefined || (vm.isDrained && dice.chance(0.5))
+      ? command(OWNER, "undrain")
+      : command(home, "undrain --back"),
   run: undrainHost,
 };
 
 /** A reboot as systemd does it. */
+export async function rebootHost(operator: Operator, host: string): Promise<void> {
+  await drainHost(operator, command(host, "drain"), AT_SHUTDOWN);
+  await operator.site.powerOff(host);
+  await operator.site.powerOn(host);
+  await undrainHost(operator, command(host, "undrain --crashed"));
+}
+
 const reboot: Action = {
   verb: "reboot",
   weight: (model) => (model.vm.hasFailover ? 4 : 1.5),
   draw: (_, dice) => step(dice.chance(0.6) ? OWNER : dice.pick(HOSTS), "reboot"),
   isPossible: (model) => model.isWhole,
   async run(operator, { host }) {
-    await drainHost(operator, command(host, "drain"), AT_SHUTDOWN);
-    await operator.site.powerOff(host);
-    await operator.site.powerOn(host);
-    await undrainHost(operator, command(host, "undrain --crashed"));
+    await rebootHost(operator, host);
     await untilMembersAgree(operator);
   },
 };

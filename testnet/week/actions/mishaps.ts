@@ -58,6 +58,7 @@ const breakMigration: Action = {
     step(OWNER, `break a migration to ${dice.pick([...vm.schedules.keys()])} at ${dice.pick(BREAKS)}`),
   isPossible: (model, given) =>
     isCheckable(model) &&
+    model.placement.allows(optionOf(given, "to")!) &&
     model.isRunning &&
     given.host === model.vm.owner &&
     model.vm.schedules.has(optionOf(given, "to")!),

@@ -35,7 +35,10 @@ const protect: Action = {
     const mayVote =
       !model.wasFolderRestored && model.down.size === 0 && model.full.size + model.tampered.size === 0;
     const isRestart = step.words.some((word) => FAILOVER_ON.includes(word));
-    return isUsuallyPossible(model, step) && (!isRestart || (mayVote && step.words.includes("--on")));
+    return (
+      isUsuallyPossible(model, step) &&
+      (!isRestart || (mayVote && !model.placement.hasRule && step.words.includes("--on")))
+    );
   },
   async run(operator, step) {
     const { model } = operator;

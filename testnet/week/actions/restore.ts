@@ -103,6 +103,7 @@ export async function restoreLost(operator: Operator, step: Step, typing: Typing
   model.savedFolders.clear();
   model.isInDoubt = false;
   model.wasThrottled = false;
+  model.placement.adopt(await operator.show(host));
   await adoptSettings(operator);
 }
 

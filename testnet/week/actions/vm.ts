@@ -16,17 +16,18 @@ function isOff(model: Model): boolean {
 
 const start: Action = {
   verb: "sojourn start",
-  weight: (model) => (isOff(model) ? 25 : 0),
+  weight: (model) => (isOff(model) ? 25 : model.vm.isPaused ? 15 : 0),
   draw: ({ vm }) => command(OWNER, `start ${vm.name}`),
   async run(operator, step) {
     const { model } = operator;
     if (
       !(await operator.succeeds(step, {
-        mustWork: isOff(model) && !model.lacksQuorum && model.isWellOwner(step.host),
+        mustWork: (isOff(model) || model.vm.isPaused) && !model.lacksQuorum && model.isWellOwner(step.host),
       }))
     )
       return;
     model.vm.state = "running";
+    model.vm.isPaused = false;
     model.vm.isDrained = false;
   },
 };
@@ -66,11 +67,18 @@ const migrate: Action = {
     const to = dice.pick(dice.chance(0.9) ? model.others : HOSTS);
     return command(OWNER, `migrate ${model.vm.name} ${to} ${dice.chance(0.1) ? "--drop-points" : ""}`);
   },
+  // `status` advises --auto for a broken rule, also if no host can take the VM.
+  isPossible: (model, step) =>
+    isUsuallyPossible(model, step) && (!step.words.includes("--auto") || model.destinations.length > 0),
   async run(operator, step) {
     const { model } = operator;
-    const to = optionOf(step, "--to") ?? step.words[3]!;
-    const mustWork = model.isWellOwner(step.host) && model.isWell(to) && to !== step.host;
+    const { placement } = model;
+    const named = optionOf(step, "--to") ?? step.words[3]!;
+    const mustWork =
+      model.isWellOwner(step.host) && model.isWell(named) && named !== step.host && placement.allows(named);
     if (!(await operator.succeeds(step, { mustWork }))) return;
+    const to = named === "--auto" ? (await operator.show(step.host)).hostName : named;
+    placement.checkMove(to);
     if (step.words.includes("--drop-points")) model.giveUp(to);
     model.movedTo(to);
   },

@@ -77,12 +77,23 @@ export async function checkPlace(operator: Operator): Promise<void> {
       throw new Fault(found.length > 1 ? "runs-twice" : "not-done", message);
   });
   if (!model.hasOwner) return;
+  if (model.isPaused) {
+    const paused = await site.libvirt(model.owner).domains({ onlyPaused: true });
+    operator.expect(paused.length > 0, "not-done", `the paused guest was resumed on ${model.owner}`);
+  }
   for (const host of model.up)
     await eventually(async () => {
-      const { id, hostName, state } = await operator.show(host);
-      const isTrue = id === model.id && hostName === model.owner && (state === "running") === model.isRunning;
-      const truth = `${model.id} is ${model.isRunning ? "running" : "off"} on ${model.owner}`;
+      const row = await operator.show(host);
+      const { id, hostName, state } = row;
+      const real = model.isPaused ? "suspended" : model.isRunning ? "running" : "off";
+      const shown = state === "running" || state === "suspended" ? state : "off";
+      // Other hosts learn of a pause only when the VM moves.
+      const isUntold = model.isPaused && shown === "running" && host !== model.owner;
+      const isTrue = id === model.id && hostName === model.owner && (shown === real || isUntold);
+      const truth = `${model.id} is ${real} on ${model.owner}`;
       operator.expect(isTrue, "false-place", `${truth}; ${host} says that ${id} is ${state} on ${hostName}`);
+      model.placement.checkVm(`show on ${host}`, row);
+      if (host === model.owner) model.placement.home = row.home?.hostName;
     });
 }
 

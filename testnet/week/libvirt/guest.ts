@@ -29,7 +29,7 @@ export class Guest {
 
   /** Writes once to each disk, if the VM runs. */
   async write(): Promise<void> {
-    if (this.#model.isRunning) for (const disk of this.#model.disks) await this.#writeRun(disk);
+    if (this.#model.isActive) for (const disk of this.#model.disks) await this.#writeRun(disk);
   }
 
   /** Writes again and again while `work` runs. */
@@ -44,12 +44,12 @@ export class Guest {
 
   /** A block job may leave an image's new tables in QEMU's cache, where `qemu-img` does not see them. */
   async flush(): Promise<void> {
-    if (this.#model.isRunning) for (const disk of this.#model.disks) await this.#request(disk, "flush");
+    if (this.#model.isActive) for (const disk of this.#model.disks) await this.#request(disk, "flush");
   }
 
   /** Reads each disk's newest block, its last block, and a random one. Throws if one is wrong. */
   async check(): Promise<void> {
-    for (const disk of this.#model.isRunning ? this.#model.disks : []) {
+    for (const disk of this.#model.isActive ? this.#model.disks : []) {
       const stamps = this.#model.contents.get(disk.name)!;
       const newest = stamps.indexOf(Math.max(...stamps));
       for (const block of [newest, stamps.length - 1, this.#dice.below(stamps.length)]) {

@@ -5,6 +5,7 @@ import { Choices } from "../choices.ts";
 import type { Contents } from "../contents.ts";
 import { History, type State } from "../history.ts";
 import { HOSTS } from "../model.ts";
+import { Placement } from "../placement.ts";
 
 /** The VM's name, in libvirt and in Sojourn. */
 export const NAME = "web";
@@ -26,6 +27,11 @@ export class Model {
   id: string | undefined;
   owner: string = HOSTS[0]!;
   isRunning = false;
+  /** The guest counts as running then. */
+  isPaused = false;
+  /** The hosts that may be in maintenance. */
+  readonly drained: Set<string> = new Set();
+  readonly placement = new Placement();
   /** The host that has no power. */
   down: string | undefined;
   /** As libvirt has listed them after the last step. Only `history` says what they must contain. */
@@ -57,6 +63,11 @@ export class Model {
 
   get others(): string[] {
     return this.up.filter((host) => host !== this.owner);
+  }
+
+  /** Whether the guest can use its disks. */
+  get isActive(): boolean {
+    return this.isRunning && !this.isPaused;
   }
 
   get hasOwner(): boolean {

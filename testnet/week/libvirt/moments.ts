@@ -124,7 +124,7 @@ const exporting: Moment = {
 };
 
 const migration: Moment = {
-  isPossible: (model) => model.job === undefined,
+  isPossible: (model) => model.job === undefined && !model.placement.hasRule,
   async hold(operator) {
     const { model, guest } = operator;
     const to = model.others[0]!;

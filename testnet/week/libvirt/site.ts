@@ -79,6 +79,10 @@ export class Site {
     return join(this.folder, ...parts);
   }
 
+  host(name: string): ClusterHost {
+    return this.cluster.host(name);
+  }
+
   /** The checks use this client, because starting `virsh` for each question would take most of a week's time. */
   libvirt(host: string): Libvirt {
     return this.#clients.get(host)!.libvirt;
@@ -116,12 +120,20 @@ export class Site {
     return HOSTS.filter((host) => this.#guestOn(host) !== undefined);
   }
 
-  async cutPower(host: string): Promise<void> {
-    await Promise.all([this.cluster.host(host).kill9(), this.hosts.killLibvirt(host)]);
+  async killGuest(host: string): Promise<void> {
     const guest = this.#guestOn(host);
     if (guest === undefined) return;
     killQuietly(guest);
     await until("the end of the guest", () => (isRunning(guest) ? undefined : true));
+  }
+
+  restartDaemon(host: string): Promise<void> {
+    return this.host(host).restart();
+  }
+
+  async cutPower(host: string): Promise<void> {
+    await Promise.all([this.cluster.host(host).kill9(), this.hosts.killLibvirt(host)]);
+    await this.killGuest(host);
     // libvirt's record of a running guest is in memory.
     for (const ending of ["pid", "xml"]) rmSync(this.#stateFile(host, ending), { force: true });
   }

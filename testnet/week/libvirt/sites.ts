@@ -1,5 +1,6 @@
 /** Runs weeks with libvirt. Starting three hosts costs more than a week, so each site is cleared and used again. */
 
+import { isOver } from "../../../node/contract/maintain-words.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { eventually, Fault, type FaultKind } from "../fault.ts";
 import { HOSTS } from "../model.ts";
@@ -54,6 +55,11 @@ async function clear(operator: Operator, { hasFailed }: { hasFailed: boolean }):
   }
   if (down !== undefined) await site.powerOn(down);
   await site.cluster.formed();
+  const runs = await site.call(owner, "maintenance-runs", {});
+  if (!runs.every(isOver)) throw new Error("a maintenance run is not over");
+  for (const host of model.drained) await site.call(host, "maintenance", { on: false });
+  for (const host of model.placement.labelled)
+    await site.call(host, "label-host", { labels: { site: null } });
   await eventually(async () => {
     for (const host of new Set([owner, ...HOSTS])) {
       // Both fail on a host that has nothing of the VM. The check below decides.

@@ -11,6 +11,7 @@ import type { Done, Outcome, Plan } from "../week.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
 import { DISK_ACTIONS } from "./actions/disks.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
+import { MAINTENANCE_ACTIONS, suitsPause } from "./actions/maintenance.ts";
 import { OTHER_BACKUP_ACTIONS } from "./actions/other-backups.ts";
 import { VM_ACTIONS } from "./actions/vm.ts";
 import { checkPlace, checkPoints, checkVm } from "./checks.ts";
@@ -25,10 +26,12 @@ const ACTIONS: readonly Action[] = [
   ...HOST_ACTIONS,
   ...DISK_ACTIONS,
   ...OTHER_BACKUP_ACTIONS,
+  ...MAINTENANCE_ACTIONS,
 ];
 
 /** The last steps of a drawn week. The reboot shows whether libvirt's definition has the guest's writes. */
 const ENDING: readonly string[] = [
+  `virsh resume ${NAME}`,
   `virsh blockjob ${NAME} --pivot`,
   `virsh domjobabort ${NAME}`,
   `${FOLLOW} remedies`,
@@ -132,10 +135,11 @@ function resolved({ owner }: Model, given: Step): Step {
 }
 
 function isPossible(model: Model, typed: Step): boolean {
+  if (model.isPaused && !suitsPause(typed)) return false;
   if (verbOf(typed) === FOLLOW)
     return model.job === undefined && (model.hasOwner || model.checkedPoints.size > 0);
   const { step: plain, moment } = splitMoment(typed);
-  if (moment !== undefined && !(model.isRunning && MOMENTS[moment]!.isPossible(model))) return false;
+  if (moment !== undefined && !(model.isActive && MOMENTS[moment]!.isPossible(model))) return false;
   return actionOf(plain)?.isPossible(model, plain) ?? false;
 }
 

@@ -72,12 +72,13 @@ const install: Action = {
 function start(program: string): Action {
   return {
     verb: `${program} start`,
-    weight: () => 40,
+    weight: ({ isPaused }) => (isPaused ? 5 : 40),
     draw: () => step(OWNER, `${program} start ${NAME}`),
-    isPossible: (model, { host }) => model.hasOwner && host === model.owner && !model.isRunning,
+    isPossible: (model, { host }) => model.hasOwner && host === model.owner && !model.isActive,
     async run(operator, typed) {
       const output = await operator.type(typed, { mustWork: true });
       operator.model.isRunning = output.code === 0;
+      operator.model.isPaused = false;
       return output;
     },
   };
@@ -137,8 +138,14 @@ const migrate: Action = {
   draw: (model, dice) => command(OWNER, `migrate ${NAME} ${dice.pick(model.others)}`),
   isPossible: (model, { words }) => model.hasOwner && model.others.includes(words[3]!),
   async run(operator, typed) {
-    const output = await migrateByRemedies(operator, typed);
-    if (output.code === 0) operator.model.movedTo(typed.words[3]!);
+    const { model } = operator;
+    const to = typed.words[3]!;
+    const output = await (model.placement.allows(to)
+      ? migrateByRemedies(operator, typed)
+      : operator.type(typed));
+    if (output.code !== 0) return output;
+    model.placement.checkMove(to);
+    model.movedTo(to);
     return output;
   },
 };
