@@ -107,7 +107,7 @@ const TESTS: GateStep[] = [
     ]),
   ]),
   step(
-    ["kernel", 10, "npm run test:kernel", "device mapper, NBD, the write tracker and a watchdog"],
+    ["kernel", 10, "npm run test:kernel", "device mapper, LVM, NBD, the write tracker and a watchdog"],
     WITH_XEN,
   ),
   step(

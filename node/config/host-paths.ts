@@ -66,6 +66,8 @@ export type HostPaths = {
   lacks(domain: string): string;
   /** The file with the blocks that the replicas of all VMs lacked when the daemon stopped. */
   readonly lacksAtStop: string;
+  /** The file that lists the logical volumes which were made read-only for a reboot. */
+  readonly volumeProofs: string;
   /** The file that lists the files used by the VM's guest. */
   guestFiles(domain: string): string;
   /** The file by which the VM's files and devices outside the data folder are recognised. */
@@ -105,6 +107,7 @@ export function hostPaths(dataDir: string): HostPaths {
     replicaChoices: (domain) => join(domainFolder(domain), "replica-choices.json"),
     lacks: (domain) => join(domainFolder(domain), "replicas-lack.json"),
     lacksAtStop: join(dataDir, "replicas-lack.json"),
+    volumeProofs: join(dataDir, "volume-proofs.json"),
     guestFiles: (domain) => join(dataDir, "run", "files", `${domain}.json`),
     fileNotes: (domain) => join(dataDir, "file-notes", `${domain}.json`),
   };

@@ -23,6 +23,7 @@ import { BackupMarks } from "./backup/backup-marks.ts";
 import { Checks } from "./check/checks.ts";
 import type { DataDeps } from "./deps.ts";
 import { KeptMemory } from "./domains/copies/kept-memory.ts";
+import { protectVolumes, resumeVolumes } from "./domains/copies/volume-proofs.ts";
 import { watchSizes } from "./domains/disks/size-watch.ts";
 import { claiming } from "./domains/guests/claiming-hypervisor.ts";
 import { noteEnd, noteResume, watchGuestEnds } from "./domains/guests/guest-end.ts";
@@ -318,6 +319,7 @@ export function buildService(deps: DataParts): Omit<DataSide, "dialBack" | "meet
       await replication.lacking.closeAll();
       await exported.stop();
       await network.stop();
+      await protectVolumes(deps);
     },
   };
 }
@@ -330,6 +332,7 @@ export async function startParts(deps: DataParts): Promise<void> {
   const { network, domains, migrations, replication, points, keptMemory, exported, paths } = deps;
   await exported.listen({ unixPath: paths.nbdSocket });
   await listenForGuests(exported, paths);
+  await resumeVolumes(deps);
   await replication.lacking.resume();
   await keptMemory.shrink();
   await refuseGuestsLeftBehind(deps);

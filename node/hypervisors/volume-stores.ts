@@ -8,8 +8,8 @@ import { messageOf } from "../../protocol/errors.ts";
 import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
 import { sectorBytesOf } from "../../storage/files/device-number.ts";
 import { isMissing } from "../../storage/files/missing.ts";
-import { type ProgramFailed, runProgram } from "../system/run.ts";
 import { processFailed } from "./errors.ts";
+import { lvmReport, rowsOf, run } from "./volume-commands.ts";
 
 /** The settings that name a store. `volumeGroup`: `GROUP`, or `GROUP/POOL` for a thin pool. */
 export type VolumeOptions = { volumeGroup?: string | undefined; zfsDataset?: string | undefined };
@@ -40,7 +40,6 @@ export interface VolumeStore {
   remove(name: string): Promise<void>;
 }
 
-const COMMAND_MS = 120_000;
 /** udev makes the link to a new zvol a moment after `zfs create` has ended. */
 const LINK_MS = 30_000;
 const LINK_POLL_MS = 50;
@@ -166,9 +165,8 @@ class VolumeGroup implements VolumeStore {
     return (await this.#report("lvs", "lv_name")).flat();
   }
 
-  async #report(command: "vgs" | "lvs", fields: string): Promise<string[][]> {
-    const options = ["--noheadings", "--nosuffix", "--units", "b", "--separator", "\t", "--options", fields];
-    return rowsOf(await run(command, ...options, this.#group));
+  #report(command: "vgs" | "lvs", fields: string): Promise<string[][]> {
+    return lvmReport(command, fields, this.#group);
   }
 }
 
@@ -278,20 +276,5 @@ async function zero(path: string): Promise<void> {
     await store.flush();
   } finally {
     await store.close();
-  }
-}
-
-function rowsOf(text: string): string[][] {
-  return (text.match(/\S.*/g) ?? []).map((line) => line.trimEnd().split("\t"));
-}
-
-async function run(command: string, ...words: readonly string[]): Promise<string> {
-  const env = { ...process.env, LVM_SUPPRESS_FD_WARNINGS: "1" };
-  try {
-    return await runProgram(command, words, { env, timeoutMs: COMMAND_MS });
-  } catch (cause) {
-    const { isMissing: isNotInstalled, isLate, message } = cause as ProgramFailed;
-    const said = message.replaceAll(/\s*\n\s*/g, "; ");
-    throw processFailed(isNotInstalled || isLate ? message : `${command} says: ${said}`, cause);
   }
 }

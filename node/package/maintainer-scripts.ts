@@ -8,6 +8,7 @@
 import { limitFiles } from "../cli/setup/shutdown-limits.ts";
 import { DAEMON_UNIT, DOMAINS_UNIT, UNIT_FOLDER } from "../cli/setup/systemd.ts";
 import { PACKAGED_DATA_FOLDER, PACKAGED_PROGRAM } from "../config/package-places.ts";
+import { ALLOW_ALL_WRITES } from "../hypervisors/read-only-volumes.ts";
 import { blockScriptEntry } from "../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../hypervisors/xen/vif-script.ts";
 import { MARK } from "../system/marked-file.ts";
@@ -58,7 +59,9 @@ const STOP = `  ${PACKAGED_PROGRAM} down --all --if-unneeded
     systemctl daemon-reload || true
     systemctl stop ${UNITS} || true
     rm -rf "$drop_in"
-  fi`;
+  fi
+  # Copies on logical volumes are still read-only if no daemon has run since the boot.
+  if command -v lvchange >/dev/null; then ${ALLOW_ALL_WRITES} || true; fi`;
 
 function isLink(path: string): boolean {
   return path.includes(".wants/");

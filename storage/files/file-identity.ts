@@ -141,6 +141,16 @@ export function isUncountedAndAlike(before: FileIdentity, after: FileIdentity): 
 }
 
 /**
+ * Carries a device's identity into the present boot. Undefined if the device looks different, or has counted a write in
+ * this boot. The caller must prove that nothing has written to it in between.
+ */
+export function afterBoot(before: FileIdentity, now: FileIdentity): FileIdentity | undefined {
+  const { device, taken } = now;
+  if (taken?.sectors !== 0 || taken.bootId === before.taken?.bootId) return undefined;
+  return isUncountedAndAlike(before, now) ? { ...before, device, bootId: taken.bootId, taken } : undefined;
+}
+
+/**
  * Whether the device has counted no write, but a layer below it has changed. That proves no write: the layer may hold
  * other volumes too, or only its attributes differ.
  */

@@ -20,18 +20,17 @@ import { XenHost } from "../../testnet/xen/xen-host.ts";
 const SUITES = {
   "dm-attachment": join(import.meta.dirname, "dm-attachment.ts"),
   "write-tracker": join(import.meta.dirname, "write-tracker.ts"),
+  "logical-volumes": join(import.meta.dirname, "logical-volumes.ts"),
   watchdog: join(import.meta.dirname, "watchdog.ts"),
 };
 /** Programs that the tests start. */
 const PROGRAMS = {
   "verifying-writer": join(import.meta.dirname, "verifying-writer.ts"),
   "silent-daemon": join(import.meta.dirname, "silent-daemon.ts"),
-  fuse: join(import.meta.dirname, "..", "..", "node", "fuse", "fuse.ts"),
+  fuse: join(import.meta.dirname, "..", "..", "node", "fencing", "fuse.ts"),
 };
 const FOLDER = "/var/lib/sojourn/tests";
 const SUITE_SECONDS_MAX = 1800;
-/** Files are sent to the emulated machine's shell in pieces of this many characters. */
-const PIECE_CHARS = 1 << 16;
 
 async function bundle(folder: string): Promise<void> {
   const build = await rolldown({
@@ -49,15 +48,7 @@ async function bundle(folder: string): Promise<void> {
   await build.close();
 }
 
-async function put(host: XenHost, path: string, data: Buffer): Promise<void> {
-  const text = data.toString("base64");
-  await host.must(`rm -f '${path}'`);
-  for (let at = 0; at < text.length; at += PIECE_CHARS) {
-    await host.must(`base64 -d >>'${path}' <<'END'\n${text.slice(at, at + PIECE_CHARS)}\nEND`);
-  }
-}
-
-type Options = { only?: string; exchanges: number; dom0: Dom0 };
+type Options = { suite?: string; only?: string; exchanges: number; dom0: Dom0 };
 type Place = { folder: string; network: string; dom0: Dom0; say: (what: string) => void };
 
 async function start({ folder, network, dom0, say }: Place): Promise<XenHost> {
@@ -92,25 +83,28 @@ async function start({ folder, network, dom0, say }: Place): Promise<XenHost> {
 async function putPrograms(host: XenHost, folder: string): Promise<void> {
   await host.must(`mkdir -p ${FOLDER} && ln -s /opt/sojourn/node_modules ${FOLDER}/node_modules`);
   await host.must(`echo '{"type":"module"}' >${FOLDER}/package.json`);
+  await host.must(`cp /opt/sojourn/dist/node/*-thread.js ${FOLDER}`);
   for (const name of await readdir(folder))
-    if (name.endsWith(".js")) await put(host, `${FOLDER}/${name}`, await readFile(join(folder, name)));
+    if (name.endsWith(".js")) await host.writeFile(`${FOLDER}/${name}`, await readFile(join(folder, name)));
 }
 
 /** The tests load `softdog` themselves, each with its own options. */
 async function putWatchdog(host: XenHost, say: Place["say"]): Promise<void> {
   const { modules } = await xenPackages(XEN_CACHE, say);
   for (const { name, data } of await modulesInOrder(modules, ["softdog"])) {
-    await put(host, `${FOLDER}/${name}`, data);
+    await host.writeFile(`${FOLDER}/${name}`, data);
     if (name !== "softdog.ko") await host.run(`insmod ${FOLDER}/${name}`);
   }
 }
 
 async function runSuite(host: XenHost, name: string, { only, exchanges }: Options): Promise<boolean> {
   const command = [
-    ...[`cd ${FOLDER} && TMPDIR=${FOLDER} EXCHANGES=${exchanges} timeout ${SUITE_SECONDS_MAX}`],
+    ...[
+      `set -o pipefail; cd ${FOLDER} && TMPDIR=${FOLDER} EXCHANGES=${exchanges} timeout ${SUITE_SECONDS_MAX}`,
+    ],
     ...["node --disable-warning=ExperimentalWarning --test-reporter=spec"],
     ...(only === undefined ? [] : [`--test-name-pattern='${only}'`]),
-    `${name}.js`,
+    `${name}.js 2>&1 | tee ${name}.log`,
   ].join(" ");
   const { code, output } = await host.run(command, { timeoutMs: 1000 * (SUITE_SECONDS_MAX + 60) });
   process.stdout.write(`${output}\n`);
@@ -121,6 +115,7 @@ async function runSuite(host: XenHost, name: string, { only, exchanges }: Option
 async function main(): Promise<boolean> {
   const options = new Command("test:kernel")
     .description("runs the suites that need the device mapper, the kernel's NBD client or a watchdog")
+    .addOption(new Option("--suite <name>", "only this suite").choices(Object.keys(SUITES)))
     .option("--only <pattern>", "the tests whose names it matches")
     .option(
       "--exchanges <n>",
@@ -145,7 +140,7 @@ async function main(): Promise<boolean> {
     await putPrograms(host, folder);
     await putWatchdog(host, say);
     let isGood = true;
-    for (const name of Object.keys(SUITES)) {
+    for (const name of options.suite === undefined ? Object.keys(SUITES) : [options.suite]) {
       say(`${name} runs`);
       isGood = (await runSuite(host, name, options)) && isGood;
     }

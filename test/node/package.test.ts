@@ -4,13 +4,14 @@
  */
 
 import { execFileSync, spawnSync } from "node:child_process";
-import { cpSync, mkdtempSync, rmSync, utimesSync, writeFileSync } from "node:fs";
+import { cpSync, mkdtempSync, readFileSync, rmSync, utimesSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
+import { ALLOW_ALL_WRITES } from "../../node/hypervisors/read-only-volumes.ts";
 import { buildVersion } from "../../node/package/build-version.ts";
 import { hostFiles } from "../../node/package/host-files.ts";
-import { maintainerScripts } from "../../node/package/maintainer-scripts.ts";
+import { maintainerScripts, rpmScripts } from "../../node/package/maintainer-scripts.ts";
 import { isInstalled } from "../../testnet/is-installed.ts";
 
 test("the Debian package installs the files of `setup` in the folders for packages", () => {
@@ -44,6 +45,12 @@ test("clears every stop command of the domains' unit before the removal stops it
   expect(settings).not.toEqual([]);
   const { prerm } = maintainerScripts(hostFiles().formerPaths);
   for (const setting of settings) expect(prerm).toContain(`\\n${setting}=\\n`);
+});
+
+test("the removal makes copies on logical volumes writable, with the command of the notes for a downgrade", () => {
+  const notes = readFileSync(new URL("../../docs/upgrading.md", import.meta.url), "utf8");
+  for (const text of [maintainerScripts([]).prerm, rpmScripts(hostFiles()).preun, notes])
+    expect(text).toContain(ALLOW_ALL_WRITES);
 });
 
 const hasDpkg = isInstalled("dpkg");

@@ -3,6 +3,7 @@
 import { constants } from "node:fs";
 import { access, stat } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
+import { logicalVolumeAt } from "../../../storage/files/logical-volume.ts";
 import type {
   Api,
   MaintenanceOutlook,
@@ -174,9 +175,11 @@ async function tripOf(
 ): Promise<PlannedTrip[]> {
   if (to === undefined) return [];
   let rereadBytes = 0;
-  // After a reboot, nothing proves that a block device is unchanged.
-  for (const { path, sizeBytes } of await metadata.vbds.list(domain))
-    if ((await stat(path).catch(() => undefined))?.isBlockDevice()) rereadBytes += sizeBytes;
+  // After a reboot, only LVM can prove that a block device is unchanged.
+  for (const { path, sizeBytes } of await metadata.vbds.list(domain)) {
+    const isDevice = (await stat(path).catch(() => undefined))?.isBlockDevice();
+    if (isDevice && (await logicalVolumeAt(path)) === undefined) rereadBytes += sizeBytes;
+  }
   const times = {
     ...(seconds !== undefined && { totalMs: 1000 * seconds }),
     ...(pauseMs !== undefined && { downtimeMs: pauseMs }),

@@ -91,6 +91,8 @@ function daemonUnit({ program, dataDir }: UnitOptions): string {
 Description=Sojourn: moves running domains from host to host
 Wants=network-online.target
 After=network-online.target ${ZVOLS_TARGET} ${XEN_UNITS.join(" ")}
+# At a shutdown, this unit deactivates unused logical volumes. The daemon reads their write counters first.
+After=blk-availability.service
 # The disks of domains may have a file system of their own.
 RequiresMountsFor=${quoted(hostPaths(dataDir).vbds)}
 # The address on which the daemon listens may come late.

@@ -24,7 +24,9 @@ export const PlannedTrip = z.strictObject({
   bytes: Bytes.describe("disk data to send there"),
   totalMs: Milliseconds.exactOptional(),
   downtimeMs: Milliseconds.exactOptional(),
-  rereadBytes: Bytes.describe("block devices, which both hosts read whole for the way back after a reboot"),
+  rereadBytes: Bytes.describe(
+    "block devices other than logical volumes, which both hosts read whole for the way back after a reboot",
+  ),
 });
 export type PlannedTrip = z.infer<typeof PlannedTrip>;
 

@@ -18,6 +18,7 @@ import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from "vitest";
 import {
+  afterBoot,
   compareIdentity,
   type FileIdentity,
   findOpenElsewhere,
@@ -147,6 +148,18 @@ describe("identity of a device", () => {
     const before = await fingerprint(device, { seed: "s" });
     const after = { ...before, taken: { bootId: "the next", sectors: 0 } };
     expect(compareIdentity(before, after)).toMatch(/booted since/);
+  });
+
+  it("a device's identity is carried into the next boot only while it is unwritten and looks the same", async () => {
+    const before = await fingerprint(device, { seed: "s" });
+    const now = { ...before, device: "7", taken: { bootId: "the next", sectors: 0 } };
+    expect(compareIdentity(afterBoot(before, now)!, now)).toBeUndefined();
+    const changes = [
+      { taken: { ...now.taken, sectors: 8 } },
+      { taken: { ...now.taken, sectors: -1 } },
+      { spotHashes: now.spotHashes.with(3, "other") },
+    ];
+    for (const change of changes) expect(afterBoot(before, { ...now, ...change })).toBeUndefined();
   });
 });
 

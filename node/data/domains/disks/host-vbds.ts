@@ -24,6 +24,7 @@ import { makeDomainFolder } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { LowerFile } from "../../../hypervisors/backing-chain.ts";
 import { type DomainSpec, type Hypervisor, hasEnded, isOff } from "../../../hypervisors/hypervisor.ts";
+import { allowWritesAt } from "../../../hypervisors/read-only-volumes.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { CopyFile } from "../../attachment/copy-attachment.ts";
 import {
@@ -272,6 +273,8 @@ export class HostVbds {
   ): Promise<Attachment> {
     const { exports, metadata } = this.#deps;
     const vbds = await this.vbdsOf(record);
+    // An adopted copy on a device has not passed the gate, and may still be read-only from the last shutdown.
+    for (const { path, identity } of vbds) if (identity?.taken !== undefined) await allowWritesAt(path);
     const late: LateContexts = {};
     if (options.held !== true) late.contexts = await generationContexts(metadata, record);
     const domain = this.#filesOfDomain(record, vbds);

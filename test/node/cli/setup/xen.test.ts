@@ -149,6 +149,7 @@ describe("in the systemd units of a Xen host", () => {
       expect.arrayContaining(["sojourn.service", "zfs-volumes.target", "xendomains.service"]),
     );
     expect(unitsBefore(DAEMON_UNIT)).toContain("xendomains.service");
+    expect(textOf(DAEMON_UNIT)).toMatch(/^After=blk-availability.service$/m);
     // A restart of the daemon must not stop the domains, so their unit must not depend on the daemon's in any of
     // these ways.
     expect(textOf(DOMAINS_UNIT)).not.toMatch(/^(?:Requires|BindsTo|PartOf)=/m);

@@ -23,6 +23,7 @@ import { SUM_UNKNOWN } from "../../../../../storage/sums/block-sum.ts";
 import { SAMPLES_MAX, type Sample } from "../../../../../storage/sums/samples.ts";
 import { KeyedLock } from "../../../../../storage/turns.ts";
 import { NodeError } from "../../../../errors/errors.ts";
+import { allowWritesAt } from "../../../../hypervisors/read-only-volumes.ts";
 import type { DataDeps } from "../../../deps.ts";
 import type { HostSums } from "../host-sums.ts";
 import { refuseOpenElsewhere } from "../vbd-users.ts";
@@ -139,7 +140,7 @@ export class Gate {
 
   /**
    * Returns a handle for writing to each disk, which the caller closes. Call `settle` after the writes. Throws
-   * FILE_UNUSABLE, VBD_BUSY or STORAGE_NOT_FOUND, and then holds no file.
+   * FILE_UNUSABLE, VBD_BUSY, STORAGE_NOT_FOUND or HYPERVISOR_PROCESS_FAILED, and then holds no file.
    */
   async open(disks: readonly StoredDisk[], options: OpenOptions = {}): Promise<WritableFile[]> {
     const files: WritableFile[] = [];
@@ -286,6 +287,7 @@ export class Gate {
     const isUnchanged = note?.kind === "seen" && note.stamp === (await stampOf(held.link));
     if (isRoutine && isUnchanged) await refuseOpenElsewhere(path, { vbd: await this.#titleOf(disk) });
     else await this.refuseUsed(disk);
+    await allowWritesAt(held.link);
     // A rollback empties the undo log, which alone explains why these samples differ.
     const logged = (await this.#historyOf(disk)).writes;
     if (note?.kind === "seen" && logged !== "unknown" && note.samples.some(([block]) => logged.has(block)))
