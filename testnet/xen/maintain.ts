@@ -9,6 +9,7 @@ import { type Check, check } from "../tour-checks.ts";
 import { until, within } from "../waiting.ts";
 import { writeLines } from "./shell.ts";
 import { livesOn, type Trip } from "./trip.ts";
+import { expectComparison, expectOnlyChanges } from "./way-home.ts";
 import { DATA_DIR, type XenHost } from "./xen-host.ts";
 
 const HOOK = `${DATA_DIR}/hooks/maintain`;
@@ -28,6 +29,9 @@ export async function maintainHosts(trips: readonly Trip[]): Promise<Check[]> {
   await Promise.all(hosts.map((host) => host.must("systemctl start sojourn-domains")));
   await second.must(`${writeLines(HOOK, HOOK_LINES)} && chmod +x ${HOOK} && rm -f ${HOOK_LOG}`);
   await second.call("allow", { host: first.name, maintain: true });
+  // The second guest has the other home, so the write to its volume changes another volume group.
+  const verdicts = [await expectOnlyChanges(trips[0]!)];
+  if (trips[1] !== undefined) verdicts.push(await expectComparison(trips[1]));
   const plan = await first.must("sojourn maintain --yes --detach");
   say(plan);
   const over = new AbortController();
@@ -48,6 +52,7 @@ export async function maintainHosts(trips: readonly Trip[]): Promise<Check[]> {
     check("each host has rebooted", rebooted.join() === `${second.name},${first.name}`, rebooted.join()),
     check("the hook ran once, in a unit of its own", units.match(/sojourn-maintain-/g)?.length === 1, units),
   ];
+  if (run.state === "done") for (const verdict of verdicts) checks.push(...(await verdict()));
   for (const trip of trips)
     for (const each of await livesOn(trip, trip.home))
       checks.push({ ...each, name: `${trip.name}: ${each.name}` });

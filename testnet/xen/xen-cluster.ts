@@ -20,6 +20,7 @@ const SETTINGS = {
   ...SLOW_HOST_SETTINGS,
   // On emulated hosts every guest would count as busy, and its memory would be sent several times. See `--busy`.
   migration: { ...SLOW_HOST_SETTINGS.migration, ifBusy: ["stay"] },
+  hooks: { timeoutMs: 240_000 },
   // Allow fault points, which are places in the code where a test can cause a failure. Some cases kill the daemons
   // there.
   faults: true,
