@@ -36,8 +36,8 @@ import { type CloseLater, closing } from "../../system/closing.ts";
 import type { Scrubbed } from "./folder-scrub.ts";
 import { type DoubtedBlock, ImageUpdate } from "./image-update.ts";
 
-/** NBD asks for the status of less than 4 GiB at a time. */
-const WINDOW_BYTES = 1 << 30;
+/** How much one request for the status covers. In a uniform part of the disk, that is nearly NBD's limit of 4 GiB. */
+const WINDOW_BYTES = { mixed: 2 ** 30, uniform: 2 ** 32 - 2 ** 22 };
 
 /**
  * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
@@ -270,8 +270,11 @@ async function statusOf(
   { offset, length }: ByteRange,
 ): Promise<(ByteRange & { flags: number })[]> {
   const parts: (ByteRange & { flags: number })[] = [];
+  let windowBytes = WINDOW_BYTES.mixed;
   for (let at = offset, end = offset + length; at < end; ) {
-    for (const extent of (await disk.blockStatus(at, Math.min(WINDOW_BYTES, end - at))).get(context)!) {
+    const extents = (await disk.blockStatus(at, Math.min(windowBytes, end - at))).get(context)!;
+    windowBytes = extents.length === 1 ? WINDOW_BYTES.uniform : WINDOW_BYTES.mixed;
+    for (const extent of extents) {
       parts.push({ offset: at, length: extent.length, flags: extent.flags });
       at += extent.length;
     }

@@ -46,11 +46,40 @@ function bytesAt(path: string, ...blocks: number[]): number[] {
   return bytes;
 }
 
+/**
+ * `protect` first asks the other host in a session of its own. Runs `work` after that session, while the VM's lock holds
+ * the point back.
+ */
+function afterGreeting(
+  id: string,
+  { from, to }: Record<"from" | "to", RunningHost>,
+  work: () => unknown,
+): Promise<void> {
+  return new Promise((resolve) => {
+    to.process.steps.on = () => {
+      to.process.steps.on = () => undefined;
+      const done = from.parts.domains.exclusive(id, async () => {
+        for (const job of to.parts.domains.jobs.list(["reception"])) await job.finished;
+        work();
+      });
+      resolve(done);
+    };
+  });
+}
+
 describe("a first point", () => {
   test("reads the data once", async () => {
     const { alpha, beta, id } = await scattered();
     expect(await readBy(() => alpha.protect(id, beta))).toBeLessThan(1.5 * DATA_BYTES);
     expect(bytesAt(await beta.pathOf(id), 0, PIECE_BLOCKS, 4096)).toEqual([1, 0, 1]);
+  });
+
+  test("replaces another program's write to the new, empty file", async () => {
+    const { alpha, beta, id } = await scattered();
+    const path = await beta.pathOf(id);
+    const written = afterGreeting(id, { from: alpha, to: beta }, () => writeForeign(path, PIECE_BLOCKS, 9));
+    await Promise.all([alpha.protect(id, beta), written]);
+    expect(bytesAt(path, 0, PIECE_BLOCKS)).toEqual([1, 0]);
   });
 
   test.each([false, true])(
@@ -61,14 +90,7 @@ describe("a first point", () => {
       await beta.write(id, { block: 1, byte: 2 });
       await beta.parts.domains.vbds.sums.endFilling();
       const path = await alpha.pathOf(id);
-      // `protect` first asks alpha in a session of its own. The VM's lock holds the point back until that one has ended.
-      alpha.process.steps.on = () => {
-        alpha.process.steps.on = () => undefined;
-        void beta.parts.domains.exclusive(id, async () => {
-          for (const job of alpha.parts.domains.jobs.list(["reception"])) await job.finished;
-          if (writes) writeForeign(path, 2, 9);
-        });
-      };
+      void afterGreeting(id, { from: beta, to: alpha }, () => writes && writeForeign(path, 2, 9));
       const readBytes = await readBy(() => beta.protect(id, alpha));
       expect(bytesAt(path, 0, 1, 2)).toEqual([1, 2, 1]);
       if (!writes) expect(readBytes).toBeLessThan(DATA_BYTES);
@@ -146,6 +168,18 @@ test("backups of a VM that is off read nothing, unless another program has writt
   writeForeign(await alpha.pathOf(id), 4, 8);
   expect((await alpha.backUp(id)).whyWhole).toContain("modified by someone else");
   expect(bytesAt(image, 0, 1, 3, 4)).toEqual([1, 2, 9, 8]);
+});
+
+test("backups find the blocks between long holes", async () => {
+  const { alpha } = await startHosts();
+  const id = await alpha.create({ vbds: [{ name: "root", sizeBytes: 2 ** 35 }] });
+  const blocks = [4.5, 17, 32].map((gib) => (gib * 2 ** 30) / BLOCK_SIZE_BYTES - 1);
+  for (const byte of [1, 2]) {
+    for (const block of blocks) await alpha.write(id, { block, byte });
+    const { folder, readBytes } = await alpha.backUp(id);
+    expect(readBytes).toBeLessThan(DATA_BYTES);
+    expect(bytesAt(join(folder, "root.raw"), ...blocks)).toEqual([byte, byte, byte]);
+  }
 });
 
 describe("across a restart of the daemon", () => {
