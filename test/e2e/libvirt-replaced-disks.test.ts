@@ -171,6 +171,59 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
+    it("after `virsh start` or autostart, a backup reads only the changes, unless a write was missed", async () => {
+      const backUp = async (): Promise<{ isWhole: boolean; bytes: string[] }> => {
+        const { since } = JSON.parse(await sojourn("backup", domain, "--to", `/var/tmp/${domain}`, "--json"));
+        return { isWhole: since === undefined, bytes: await bytesOn(alpha, `/var/tmp/${domain}/vda.raw`) };
+      };
+      const start = (): Promise<string> => sh(`virsh start ${domain}`);
+      const startBeforeDaemon = async (meanwhile?: () => Promise<void>): Promise<void> => {
+        await alpha.call("destroy", { domain });
+        await alpha.stop();
+        await start();
+        await meanwhile?.();
+        await alpha.start();
+      };
+      await create("raw");
+      await backUp();
+      await alpha.call("destroy", { domain });
+      await start();
+      expect(await backUp()).toEqual({ isWhole: false, bytes: [FIRST, "00"] });
+
+      await startBeforeDaemon(guestWrites);
+      expect(await backUp()).toEqual({ isWhole: true, bytes: [FIRST, WRITTEN] });
+
+      // This write restores the file's time, and changes no block that is always sampled.
+      await alpha.call("destroy", { domain });
+      await sh(
+        `touch -r ${disk} ${next}; qemu-io -f raw -c 'write -P 0x${NEXT} 2M 4k' ${disk}; touch -r ${next} ${disk}`,
+      );
+      await start();
+      expect(await backUp()).toEqual({ isWhole: true, bytes: [FIRST, NEXT] });
+
+      await startBeforeDaemon();
+      await guestWrites();
+      expect(await backUp()).toEqual({ isWhole: false, bytes: [FIRST, WRITTEN] });
+    });
+
+    it("a VM that was registered while it ran is replicated to the host that it has left, with only the changes", async () => {
+      const scatter = (): string =>
+        `truncate -s 32G ${disk}; for n in $(seq 31); do dd if=/dev/urandom of=${disk} bs=1M seek=$((n * 1024)) count=1 conv=notrunc; done`;
+      const readBytes = (): number =>
+        Number(/^rchar: (\d+)/.exec(readFileSync(`/proc/${alpha.pids()[1]}/io`, "utf8"))![1]);
+      await create("raw", scatter);
+      await migrate();
+      await guestWrites(beta);
+      const before = readBytes();
+      await beta.call("protect", { domain, host: "alpha", everyMs: 3_600_000 });
+      await until(
+        "alpha has a point",
+        async () => (await beta.call("show", { domain })).protection?.[0]?.point,
+      );
+      expect(readBytes() - before).toBeLessThan(16 << 20);
+      expect(await bytesOn(alpha, disk)).toEqual([FIRST, WRITTEN]);
+    });
+
     it("starts and ends are reported by events, also after libvirt has restarted", async () => {
       await create("raw");
       const uuid = await libvirt.virsh("alpha", "domuuid", domain);
