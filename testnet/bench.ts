@@ -7,6 +7,7 @@ import { runMigrate } from "./bench/migrate.ts";
 import { runNbd } from "./bench/nbd.ts";
 import { runPivots } from "./bench/pivots.ts";
 import { runSilence } from "./bench/silence.ts";
+import { runSizes } from "./bench/sizes.ts";
 import { runSteady } from "./bench/steady.ts";
 import { runStream } from "./bench/stream.ts";
 import { runSums } from "./bench/sums.ts";
@@ -23,6 +24,7 @@ const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   nbd: runNbd,
   pivots: runPivots,
   silence: runSilence,
+  sizes: runSizes,
   steady: runSteady,
   stream: runStream,
   sums: runSums,
