@@ -1,11 +1,10 @@
 /** Tests a host whose file system is frozen for a while, as for a snapshot: it still answers from memory. */
 
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { cpSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { freeze } from "../../testnet/hanging-disk.ts";
 import { killProcessesOf } from "../../testnet/processes.ts";
 import { until } from "../../testnet/waiting.ts";
 import { lackFor, SmallDisk } from "../small-disk.ts";
@@ -44,19 +43,6 @@ afterAll(async () => {
     }
   });
 });
-
-/** Freezes the file system. It thaws when the returned function is called, and also when this process ends. */
-async function freeze(path: string): Promise<() => Promise<unknown>> {
-  const script = 'fsfreeze -f "$0" && echo frozen; read _; fsfreeze -u "$0"';
-  const child = spawn("sh", ["-c", script, path], { stdio: ["pipe", "pipe", "inherit"], detached: true });
-  const [said] = (await once(child.stdout, "data")) as [Buffer];
-  expect(said.toString()).toBe("frozen\n");
-  return () => {
-    const ended = once(child, "exit");
-    child.stdin.end();
-    return ended;
-  };
-}
 
 test.skipIf(lack !== undefined)(
   "a host answers questions about its domains while its file system is frozen",
