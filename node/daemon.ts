@@ -6,8 +6,10 @@
  */
 
 import { mkdirSync } from "node:fs";
+import { join } from "node:path";
 import { PROTOCOL_VERSION } from "../protocol/limits.ts";
 import type { HostDescription } from "../protocol/membership/messages.ts";
+import { unlessHanging, watchDisks } from "../storage/files/hanging-disks.ts";
 import { SpaceReserve } from "../storage/files/space-reserve.ts";
 import { LevelMetadata } from "../storage/metadata/metadata.ts";
 import type { ApiDeps } from "./api/deps.ts";
@@ -48,6 +50,7 @@ import { answerReading, FarReader } from "./control/commands/far-reading.ts";
 import { DataProcess } from "./control/data-process.ts";
 import { Failover } from "./control/failover/failover.ts";
 import { failoverDeps } from "./control/failover/failover-deps.ts";
+import { LeaseBypass } from "./control/failover/lease-bypass.ts";
 import { HostShutdown } from "./control/host-shutdown.ts";
 import { HostMaintain } from "./control/maintain/host-maintain.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
@@ -70,6 +73,8 @@ import { systemClock } from "./system/clock.ts";
 import { beginDaemonProcess } from "./system/daemon-process.ts";
 import type { Log } from "./system/log.ts";
 import { returnMemoryAtRest } from "./system/memory-return.ts";
+import { runFolder } from "./system/run-folder.ts";
+import { uptimeMs } from "./system/uptime.ts";
 import { VERSION } from "./version.ts";
 
 /** This host's configuration, key, database and cluster, as loaded from its data folder. */
@@ -137,6 +142,8 @@ async function openHost(config: NodeConfig): Promise<Host> {
   const log = beginDaemonProcess({ process: "control", host: hostName });
   const paths = hostPaths(dataDir);
   mkdirSync(dataDir, { recursive: true, mode: 0o700 });
+  // Disks that hang must leave LevelDB two of Node's four threads.
+  watchDisks({ home: dataDir, threads: 2 });
   const identity = await loadOrCreateIdentity(keyFile(dataDir));
   const metadata = await openMetadata(paths, { hostId: identity.hostId, log });
   const names = { dataDir, hostName };
@@ -164,7 +171,8 @@ function buildDeps(host: Host): DaemonDeps {
   const ports = openPorts(host, () => tellAddresses(cluster, gossip));
   const outerAddress = (): string | undefined => ports?.outerAddress("control");
   const network = controlNetwork(config, { privateKey, log, keys: cluster.keys, onFound, outerAddress });
-  const freeBytes = (): Promise<number> => freeBytesOf(paths);
+  const freeBytes = async (): Promise<number> =>
+    (await unlessHanging(paths.vbds, () => freeBytesOf(paths))) ?? 0;
   const domainCount = (): Promise<number> => metadata.domains.countOwnedBy(hostId);
   const describe = async (): Promise<HostDescription> => ({
     name: config.name,
@@ -261,12 +269,19 @@ function buildDeps(host: Host): DaemonDeps {
  * automatic failover.
  */
 function buildOwnership(
-  { config, names, identity, metadata, clock, log, shutdown }: Host,
+  { config, names, paths, identity, metadata, clock, log, shutdown }: Host,
   { gossip, data, maintain }: Pick<DaemonDeps, "gossip" | "data" | "maintain">,
 ): Pick<DaemonDeps, "recovery" | "failover"> {
   const local = { ...names, identity, metadata, log, data: () => data.service() };
   const recovery = Recovery.over(gossip, { ...local, clock, failover: () => failover });
-  const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases() };
+  const bypass = new LeaseBypass({
+    folder: runFolder("fuse", paths.dataDir),
+    journalFile: join(paths.metadata, "CURRENT"),
+    dataPid: () => data.pid,
+    nowMs: uptimeMs,
+    log,
+  });
+  const leasing = { afterBootMs: config.restart.afterBootMs, leases: () => data.leases(), bypass };
   const failover: Failover = new Failover(
     failoverDeps(gossip, {
       ...local,

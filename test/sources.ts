@@ -83,7 +83,7 @@ export function circles(files: ReadonlyMap<string, SourceFile>): string[] {
   return found;
 }
 
-function withoutComments(text: string): string {
+export function withoutComments(text: string): string {
   return text.replace(/\/\*[\s\S]*?\*\//g, " ").replace(/^\s*\/\/.*$|\s\/\/ .*$/gm, " ");
 }
 

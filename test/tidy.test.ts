@@ -13,6 +13,7 @@ import { describe, expect, it } from "vitest";
 import { FAULT_POINTS } from "../node/errors/fault-points.ts";
 import { DESTINATION_BODIES } from "../protocol/wire/destination-bodies.ts";
 import { SOURCE_BODIES } from "../protocol/wire/source-bodies.ts";
+import { BLOCKING_CALLS_MAX, newBlockingCalls } from "./blocking-calls.ts";
 import { commandsByHand } from "./command-texts.ts";
 import { droppedReadErrors } from "./dropped-errors.ts";
 import {
@@ -144,6 +145,12 @@ describe("imports between files", () => {
         .flat()
         .filter((name) => !needing.includes(`node/${name}.ts `)),
     ).toEqual([]);
+  });
+
+  it("the daemon gets no new synchronous file calls", () => {
+    for (const text of ["paths.filter(existsSync);", 'import { sizeOfPath } from "a";\nsizeOfPath(path);'])
+      expect(newBlockingCalls([{ path: "node/api/a.ts", text }], {})).toHaveLength(1);
+    expect(newBlockingCalls(sources(), BLOCKING_CALLS_MAX)).toEqual([]);
   });
 
   it("no files import each other in a circle", () => {
@@ -339,7 +346,7 @@ describe("docs/internals/architecture.md", () => {
   it("comments cite only rules that exist in architecture.md", () => {
     const text = readFileSync(join(ROOT, "docs/internals/architecture.md"), "utf8");
     const rules = new Set([...text.matchAll(/^(\d+)\. \*\*/gm)].map((match) => match[1]));
-    expect(rules.size).toBe(12);
+    expect(rules.size).toBe(13);
     const cited = (file: SourceFile): string[] => [
       ...[...file.text.matchAll(/architecture\.md rule (\d+)/g)]
         .filter((match) => !rules.has(match[1]))

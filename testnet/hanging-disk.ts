@@ -17,7 +17,7 @@ export const STORAGE_DAEMON = "qemu-storage-daemon";
 /** Serves the file $0 at $1 by FUSE, and prints the server's pid. A line with a number stops it for that many seconds. */
 const KEEPER = `
 ${STORAGE_DAEMON} --blockdev "driver=file,node-name=disk,locking=off,filename=$0" \\
-  --export "type=fuse,id=disk,node-name=disk,mountpoint=$1,writable=on,growable=on" >&2 &
+  --export "type=fuse,id=disk,node-name=disk,mountpoint=$1,writable=on,growable=on,allow-other=$2" >&2 &
 echo $!
 while read -r seconds; do
   [ -n "$seconds" ] || continue
@@ -38,11 +38,14 @@ export class HangingDisk {
     this.#serverPid = serverPid;
   }
 
-  /** Shows the contents of the file `image` at `path`, which is created if it is missing. */
-  static async mount(image: string, path: string): Promise<HangingDisk> {
+  /**
+   * Shows the contents of the file `image` at `path`, which is created if it is missing. `isPrivate`: processes with
+   * another user or group get an error at once.
+   */
+  static async mount(image: string, path: string, { isPrivate = false } = {}): Promise<HangingDisk> {
     await writeFile(path, "", { flag: "a" });
     const { dev } = await stat(path);
-    const keeper = startKeeper(KEEPER, image, path);
+    const keeper = startKeeper(KEEPER, image, path, isPrivate ? "off" : "on");
     const [pid] = await once(keeper.stdout, "data");
     await until(`${path} is mounted`, async () => (await stat(path)).dev !== dev || undefined);
     return new HangingDisk(path, keeper, Number(String(pid)));
@@ -67,6 +70,14 @@ export class HangingDisk {
   remove(): Promise<void> {
     return endKeeper(this.#keeper);
   }
+}
+
+/**
+ * Gives this process and its later children a group of their own. Daemons look at all files that are open on the machine,
+ * so this keeps a private `HangingDisk` from holding up those of other tests.
+ */
+export function takeOwnGroup(): void {
+  process.setgid!(40_000 + (process.pid % 20_000));
 }
 
 /** Freezes the file system that is mounted at `path`. It thaws when the returned function is called. */

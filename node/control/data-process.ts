@@ -6,6 +6,7 @@
 import { type ChildProcess, fork } from "node:child_process";
 import { fileURLToPath } from "node:url";
 import { assert } from "../../protocol/errors.ts";
+import { DATA_THREADS_ENVIRONMENT } from "../../storage/files/disk-threads.ts";
 import type { NodeConfig } from "../config/config.ts";
 import type { MigrationSummary } from "../contract/api.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -74,6 +75,10 @@ export class DataProcess {
     this.#options = options;
   }
 
+  get pid(): number | undefined {
+    return this.#child?.pid;
+  }
+
   /** How often the data process has died. */
   get restarts(): number {
     return this.#restarts;
@@ -125,7 +130,11 @@ export class DataProcess {
       fork(file, [], {
         execArgv: [...DATA_PROCESS_FLAGS],
         serialization: "advanced",
-        env: { ...process.env, SOJOURN_DATA_CONFIG: JSON.stringify(this.#options.config) },
+        env: {
+          ...process.env,
+          ...DATA_THREADS_ENVIRONMENT,
+          SOJOURN_DATA_CONFIG: JSON.stringify(this.#options.config),
+        },
         stdio: ["ignore", "inherit", "inherit", "ipc"],
       });
     const child = xenRole() === "dom0" ? asDiskServer(start) : start();

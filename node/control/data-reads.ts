@@ -1,6 +1,6 @@
 /**
- * Puts a time limit on status requests to the data process, because that process may be blocked on a disk. A file
- * system snapshot, for example, freezes the file system for a minute, and a guest's write then blocks the whole
+ * Puts a time limit on status requests to the data process, because that process may be blocked on a disk. A snapshot,
+ * for example, freezes the data folder's file system for a minute, and a guest's write then blocks the whole
  * process. The callers answer from the journal instead.
  */
 

@@ -4,6 +4,8 @@
  * control process's LevelDB and in files beside the disks. Guests outlive both processes.
  */
 
+import { DATA_PROBE_THREADS, DATA_THREADS_ENVIRONMENT } from "../../storage/files/disk-threads.ts";
+import { watchDisks } from "../../storage/files/hanging-disks.ts";
 import { closeInheritedDescriptors } from "../../storage/files/inherited-descriptors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import { keyFile } from "../config/data-folder.ts";
@@ -41,6 +43,9 @@ async function main(): Promise<void> {
   const config = JSON.parse(process.env.SOJOURN_DATA_CONFIG ?? "{}") as NodeConfig;
   const { meetings, ...host } = await openHost(config);
   const { network } = host;
+  watchDisks({ home: config.dataDir, threads: DATA_PROBE_THREADS });
+  // The pool runs by now. Guests and hooks must not inherit its settings.
+  for (const name of Object.keys(DATA_THREADS_ENVIRONMENT)) delete process.env[name];
   const parts = buildParts(host);
   const service = buildService(parts);
   served.leases = parts.leases;

@@ -12,6 +12,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { uptimeMs } from "../system/uptime.ts";
 import { flock, mlock, setScheduler } from "./calls.ts";
+import { type Extensions, readExtensions } from "./extensions.ts";
 import { type Guest, guestAt } from "./guests.ts";
 import { type Answer, type Order, readSaved, SAVED_NAME, SOCKET_NAME } from "./orders.ts";
 import { Watchdog } from "./watchdog.ts";
@@ -80,11 +81,14 @@ async function obey(order: Order): Promise<void> {
 
 function burn(): void {
   const nowMs = uptimeMs();
+  let extensions: Extensions | undefined;
   for (const [domain, { endAtMs, isStill, guest: place }] of Object.entries(saved.order.wicks)) {
     if (nowMs < endAtMs || (isStill && place.kind !== "xen")) continue;
     const guest = guests.get(domain)!;
     // Search on every tick: a daemon that was paused may start a guest long after the lease has expired.
     void guest.find();
+    extensions ??= readExtensions(folder);
+    if (!isStill && nowMs < (extensions[domain]?.endAtMs ?? 0)) continue;
     if (!guest.end(isStill)) continue;
     saved.endedAtMs[domain] = nowMs;
     save();

@@ -55,7 +55,7 @@ export const SAVED_NAME = "saved.json";
 
 /** Reads what a fencing process has saved in `folder`. Times of an earlier boot mean nothing, so they are left out. */
 export function readSaved(folder: string): Saved {
-  const bootId = readFileSync("/proc/sys/kernel/random/boot_id", "latin1").trim();
+  const bootId = readBootId();
   try {
     const saved = JSON.parse(readFileSync(join(folder, SAVED_NAME), "utf8")) as Saved;
     if (saved.bootId === bootId) return saved;
@@ -63,4 +63,8 @@ export function readSaved(folder: string): Saved {
     // No fencing process has run since the boot.
   }
   return { bootId, order: { number: 0, wicks: {} }, endedAtMs: {}, xenTimer: 0 };
+}
+
+export function readBootId(): string {
+  return readFileSync("/proc/sys/kernel/random/boot_id", "latin1").trim();
 }

@@ -154,6 +154,7 @@ export type DomainReport = {
   fullDisks?: readonly FullDisk[];
   /** Set while a disk's path does not lead to the file that the guest uses. */
   replacedDisk?: { says: string; remedy: string };
+  hangingDisks?: NonNullable<DomainRow["hangingDisks"]>;
   foreignPaths?: NonNullable<DomainRow["foreignPaths"]>;
   /** The reason why some of the guest's writes may not have been noticed; absent if all were. */
   untrusted?: string;

@@ -14,8 +14,8 @@
 
 import { read } from "node:fs";
 import { StorageError, storageErrorOf } from "../errors.ts";
+import type { DiskThreads } from "../files/disk-threads.ts";
 import { type LinuxCalls, linuxCalls } from "../files/linux.ts";
-import { Lanes } from "../turns.ts";
 import type { Completion } from "./block-store.ts";
 import { isForThread } from "./lane-buffers.ts";
 
@@ -45,31 +45,25 @@ const ABSENT = 0;
 const BROUGHT = 2;
 /** Runs of adjacent pages shorter than this are left in the page cache, because removing a run costs a system call. */
 const ROW_BYTES_MIN = 64 << 10;
-/** Bulk work uses at most this many of Node's four threads for disk access, so that one stays free for a guest's flush. */
-const THREADS_MAX = 3;
 
 type Range = { offset: number; length: number };
 type Drop = (ranges: readonly Range[]) => Promise<void>;
 type Window = { readonly pages: Uint8Array; reads: number; isLeaving: boolean };
 
-const threads = new Lanes(THREADS_MAX);
-
-/** Runs a call that occupies one of Node's threads. If `THREADS_MAX` such calls are running, waits until one has ended. */
-export function onBulkThread<Result>(call: () => Promise<Result>): Promise<Result> {
-  return threads.run(call);
-}
+/** An open file or device. `mayEndEarly`: what lies beyond the file's end reads as zeroes, and is no error. */
+export type OpenFile = { fd: number; threads: DiskThreads; mayEndEarly?: boolean };
 
 export class BulkReader {
   readonly #calls: LinuxCalls;
-  readonly #fd: number;
+  readonly #file: OpenFile;
   readonly #drop: Drop;
   /** The windows around the last long reads, by number. Those that were used last are at the end. */
   readonly #windows = new Map<number, Window>();
   #idle: NodeJS.Timeout | undefined;
 
-  private constructor(calls: LinuxCalls, fd: number, drop: Drop) {
+  private constructor(calls: LinuxCalls, file: OpenFile, drop: Drop) {
     this.#calls = calls;
-    this.#fd = fd;
+    this.#file = file;
     this.#drop = drop;
   }
 
@@ -78,34 +72,41 @@ export class BulkReader {
    * is being closed.
    *
    * Returns undefined if the file does not support reads that use only the page cache, as on tmpfs, overlayfs and NFS.
-   * Such a file is read on the event loop, and its pages stay in the cache.
+   * The pages of such a file stay in the cache.
    */
-  static of(fd: number, drop: Drop): BulkReader | undefined {
+  static of(file: OpenFile, drop: Drop): BulkReader | undefined {
     const calls = linuxCalls();
     // Test whether `readCached` works. Read one byte beyond the end, which loads nothing; a read of 0 bytes always
     // succeeds.
-    const canRead = calls?.readCached(fd, Number.MAX_SAFE_INTEGER, new Uint8Array(1)) !== undefined;
-    return calls !== undefined && canRead ? new BulkReader(calls, fd, drop) : undefined;
+    const canRead = calls?.readCached(file.fd, Number.MAX_SAFE_INTEGER, new Uint8Array(1)) !== undefined;
+    return calls !== undefined && canRead ? new BulkReader(calls, file, drop) : undefined;
   }
 
   read(offset: number, target: Uint8Array): Completion {
     const windows = target.length >= LONG_BYTES ? this.#lookAround(offset, target.length) : [];
-    const count = isForThread(target) ? 0 : (this.#calls.readCached(this.#fd, offset, target) ?? 0);
+    const count = isForThread(target) ? 0 : this.readCached(offset, target);
     if (count < target.length) return this.#readLater(offset + count, target.subarray(count), windows);
     if (windows.length > 0) this.#leaveOld();
+  }
+
+  /** Fills `target` as far as the page cache has the data, and returns the number of bytes. */
+  readCached(offset: number, target: Uint8Array): number {
+    // After a miss the kernel begins to load the range. That may wait for a file system's tables, or for a full queue.
+    if (this.#file.threads.isExternal && !this.isCached(offset, target.length)) return 0;
+    return this.#calls.readCached(this.#file.fd, offset, target) ?? 0;
   }
 
   /** Whether the whole range is in the page cache. Also true if the kernel cannot tell. */
   isCached(offset: number, length: number): boolean {
     const skipped = offset % this.#calls.pageBytes;
     const range = { offset: offset - skipped, length: length + skipped };
-    return this.#calls.cachedPages(this.#fd, range)?.includes(ABSENT) !== true;
+    return this.#calls.cachedPages(this.#file.fd, range)?.includes(ABSENT) !== true;
   }
 
   async #readLater(offset: number, target: Uint8Array, windows: readonly Window[]): Promise<void> {
     for (const window of windows) window.reads++;
     try {
-      await readFullyLater(this.#fd, offset, target);
+      await readFullyLater(this.#file, offset, target, "bulk");
     } finally {
       for (const window of windows) window.reads--;
       if (windows.length > 0) this.#leaveOld();
@@ -124,7 +125,7 @@ export class BulkReader {
       const start = number * WINDOW_BYTES;
       const known = this.#windows.get(number);
       const pages =
-        known?.pages ?? this.#calls.cachedPages(this.#fd, { offset: start, length: WINDOW_BYTES });
+        known?.pages ?? this.#calls.cachedPages(this.#file.fd, { offset: start, length: WINDOW_BYTES });
       if (pages === undefined) continue;
       // If `#leave` is dropping this window's pages, make a new entry, because `#leave` will delete the old one.
       const window = known?.isLeaving === false ? known : { pages, reads: 0, isLeaving: false };
@@ -173,10 +174,17 @@ export class BulkReader {
 }
 
 /** Fills `target` on a thread. */
-export async function readFullyLater(fd: number, offset: number, target: Uint8Array): Promise<void> {
+export async function readFullyLater(
+  { fd, threads, mayEndEarly }: OpenFile,
+  offset: number,
+  target: Uint8Array,
+  purpose?: "bulk",
+): Promise<void> {
   for (let done = 0; done < target.length; ) {
     const rest = target.subarray(done);
-    const count = await onBulkThread(() => readOnThread(fd, offset + done, rest));
+    const call = (): Promise<number> => readOnThread(fd, offset + done, rest);
+    const count = await (purpose === "bulk" ? threads.bulk(call) : threads.run(call));
+    if (count === 0 && mayEndEarly) return void rest.fill(0);
     if (count === 0)
       throw new StorageError({ code: "STORAGE_IO", operation: "read", reason: "the file was truncated" });
     done += count;

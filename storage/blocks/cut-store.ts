@@ -13,12 +13,13 @@ import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { isDiskFull } from "../errors.ts";
 import { type BlockStore, blocksTouched, type Completion, checkRange, type Writer } from "./block-store.ts";
 import { type Aside, Cut } from "./cut.ts";
+import { WriteOrder } from "./write-order.ts";
 
 export class CutStore implements BlockStore {
   readonly #store: BlockStore;
   readonly #cuts = new Set<Cut>();
-  /** Guest writes that wait for a snapshot to save their old blocks, or to free space on a full disk. */
-  readonly #waiting = new Set<Promise<void>>();
+  /** Guest writes that wait for a snapshot to save their old blocks, for the store, or for space on a full disk. */
+  readonly #waiting = new WriteOrder();
 
   /** Takes ownership of `store`: closing this object closes `store` too. */
   constructor(store: BlockStore) {
@@ -48,18 +49,18 @@ export class CutStore implements BlockStore {
   }
 
   write(offset: number, data: Uint8Array, writer?: Writer): Completion {
-    if (this.#cuts.size === 0) return this.#store.write(offset, data, writer);
+    if (this.#isDirect) return this.#store.write(offset, data, writer);
     return this.#perform(offset, data.length, () => this.#store.write(offset, data, writer));
   }
 
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }, writer?: Writer): Completion {
-    if (this.#cuts.size === 0) return this.#store.writeZeroes(offset, length, options, writer);
+    if (this.#isDirect) return this.#store.writeZeroes(offset, length, options, writer);
     const issue = (): Completion => this.#store.writeZeroes(offset, length, options, writer);
     return this.#perform(offset, length, issue);
   }
 
   trim(offset: number, length: number, writer?: Writer): Completion {
-    if (this.#cuts.size === 0) return this.#store.trim(offset, length, writer);
+    if (this.#isDirect) return this.#store.trim(offset, length, writer);
     return this.#perform(offset, length, () => this.#store.trim(offset, length, writer));
   }
 
@@ -78,8 +79,12 @@ export class CutStore implements BlockStore {
 
   async close(): Promise<void> {
     await Promise.all([...this.#cuts].map((cut) => cut.end()));
-    await Promise.allSettled(this.#waiting);
+    await this.#waiting.all();
     await this.#store.close();
+  }
+
+  get #isDirect(): boolean {
+    return this.#cuts.size === 0 && this.#waiting.isIdle;
   }
 
   #perform(offset: number, length: number, issue: () => Completion): Completion {
@@ -90,8 +95,13 @@ export class CutStore implements BlockStore {
       const copied = cut.copyAside(run);
       if (copied !== undefined) (copying ??= []).push(copied);
     }
-    if (copying !== undefined) return this.#track(Promise.all(copying).then(() => this.#issue(issue)));
-    return this.#issue(issue);
+    // A write that needs no copy must not overtake one to the same bytes that waits.
+    if (copying !== undefined || this.#waiting.after(offset, length) !== undefined)
+      return this.#waiting.run(offset, length, () =>
+        Promise.all(copying ?? []).then(() => this.#issue(issue)),
+      );
+    const landed = this.#issue(issue);
+    return landed && this.#cuts.size > 0 ? this.#waiting.run(offset, length, () => landed) : landed;
   }
 
   /**
@@ -108,13 +118,7 @@ export class CutStore implements BlockStore {
     try {
       return issue()?.catch(tryAgain);
     } catch (error) {
-      return this.#track(tryAgain(error));
+      return tryAgain(error);
     }
-  }
-
-  #track(write: Promise<void>): Promise<void> {
-    const tracked = write.finally(() => this.#waiting.delete(tracked));
-    this.#waiting.add(tracked);
-    return tracked;
   }
 }

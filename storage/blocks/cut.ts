@@ -17,6 +17,7 @@ import { assert } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../protocol/units.ts";
 import { StorageError, storageErrorOf } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
+import { allDone } from "../turns.ts";
 import { BlockRangeLocks } from "./block-range-locks.ts";
 import { type BlockStore, blocksTouched, type Completion, checkRange, type Extent } from "./block-store.ts";
 import { FileBlockStore } from "./file-block-store.ts";
@@ -171,8 +172,7 @@ export class Cut {
     const contents = Buffer.allocUnsafe(length);
     try {
       const read = this.#store.read(offset, contents);
-      if (read === undefined) this.#keep(run, contents);
-      else return this.#keepLater(run, contents, read);
+      return read === undefined ? this.#keep(run, contents) : this.#keepLater(run, contents, read);
     } catch (error) {
       this.#break(error);
     }
@@ -182,7 +182,7 @@ export class Cut {
     const release = this.#copying.acquire(run);
     try {
       await read;
-      this.#keep(run, contents);
+      await this.#keep(run, contents);
     } catch (error) {
       this.#break(error);
     } finally {
@@ -190,20 +190,26 @@ export class Cut {
     }
   }
 
-  /** Writes the old contents of blocks to the aside file. Skips blocks that were dropped while they were being read. */
-  #keep(run: BlockRun, contents: Uint8Array): void {
+  /**
+   * Writes the old contents of blocks to the aside file. Skips blocks that were dropped while they were being read. The
+   * blocks count as aside at once: a read of the file waits for these writes, and a failed one breaks the snapshot.
+   */
+  #keep(run: BlockRun, contents: Uint8Array): Completion {
     if (this.#broken !== undefined || this.#ending !== undefined) return;
+    const writes: Promise<void>[] = [];
     for (const { start, count } of runsIn(this.#inPlace, run)) {
       const from = (start - run.start) * BLOCK_SIZE_BYTES;
       const bytes = contents.subarray(from, from + count * BLOCK_SIZE_BYTES);
       for (const part of zeroParts(bytes)) {
         // Zeroes need not be written: the aside file is sparse, and reads as zero there.
         if (part.isZero) continue;
-        this.#write(start + part.from / BLOCK_SIZE_BYTES, bytes.subarray(part.from, part.to));
+        const written = this.#write(start + part.from / BLOCK_SIZE_BYTES, bytes.subarray(part.from, part.to));
+        if (written !== undefined) writes.push(written);
       }
       this.#copied.addRange(start, count);
       this.#inPlace.deleteRange(start, count);
     }
+    if (writes.length > 0) return allDone(writes);
   }
 
   #keepZeroes(run: BlockRun): void {
@@ -213,26 +219,30 @@ export class Cut {
     }
   }
 
-  #write(start: number, bytes: Uint8Array): void {
+  #write(start: number, bytes: Uint8Array): Completion {
     const count = Math.ceil(bytes.length / BLOCK_SIZE_BYTES);
     if (!this.#aside.mayAdd(count * BLOCK_SIZE_BYTES))
       throw new StorageError({ code: "STORAGE_CUT_FULL", maxBytes: this.savedBytes });
     this.#file ??= openNameless(this.#aside.file, this.#sizeBytes);
-    this.#file.writeSync(start * BLOCK_SIZE_BYTES, bytes);
+    const written = this.#file.write(start * BLOCK_SIZE_BYTES, bytes);
     this.#taking.addRange(start, count);
+    return written?.catch((error: unknown) => this.#break(error));
   }
 
   /** Overlays `target` with the saved contents of the blocks overwritten since the snapshot. */
-  #readAside(run: BlockRun, offset: number, target: Uint8Array): void {
+  #readAside(run: BlockRun, offset: number, target: Uint8Array): Completion {
     this.#checkReadable();
+    const reads: Promise<void>[] = [];
     for (const part of runsIn(this.#copied, run)) {
       const range = byteRangeOf(part, this.#sizeBytes);
       const from = Math.max(offset, range.offset);
       const to = Math.min(offset + target.length, range.offset + range.length);
       const bytes = target.subarray(from - offset, to - offset);
       if (this.#file === undefined) bytes.fill(0);
-      else this.#file.readSync(from, bytes);
+      const read = this.#file?.read(from, bytes);
+      if (read !== undefined) reads.push(read);
     }
+    if (reads.length > 0) return allDone(reads).then(() => this.#checkReadable());
   }
 
   async #free(offset: number, length: number): Promise<void> {

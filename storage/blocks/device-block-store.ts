@@ -70,8 +70,9 @@ export class DeviceBlockStore extends FdBlockStore {
       return super.writeZeroes(offset, length, options);
     checkRange(offset, length, this.sizeBytes);
     const fd = this.writableFd("writeZeroes");
-    this.#zeroes ??= new DeviceZeroes(fd, { mayDiscard: this.#isOwnThinVolume });
-    return this.track(this.#zeroes.zero(offset, length));
+    const device = { fd, threads: this.threads, write: this.writeBytes.bind(this) };
+    const zeroes = (this.#zeroes ??= new DeviceZeroes(device, { mayDiscard: this.#isOwnThinVolume }));
+    return this.inOrder(offset, length, () => zeroes.zero(offset, length));
   }
 
   override trim(offset: number, length: number): Completion {
@@ -83,8 +84,9 @@ export class DeviceBlockStore extends FdBlockStore {
 
   override async close(): Promise<void> {
     await super.close();
-    this.#zeroes?.close();
+    const zeroes = this.#zeroes;
     this.#zeroes = undefined;
+    await zeroes?.close();
   }
 
   /** Always undefined, because a device does not record which of its blocks were written. */

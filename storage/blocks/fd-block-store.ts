@@ -1,32 +1,36 @@
 /**
  * The common base of files and block devices: a file descriptor, used through the page cache.
  *
- * Reads and writes are synchronous, on the event loop. With cached data that takes 1–2 µs; the asynchronous calls need
- * two thread migrations, which take ten times as long and cost most of the throughput. A guest's read that misses the
- * cache blocks the event loop for one disk access, which is why bulk work has its own process. A migration's reads wait
- * for the disk on a thread instead, where the system allows it (bulk-reader.ts). `fdatasync` takes milliseconds and is
- * asynchronous. So are long reads and writes of a lane's buffer (lane-buffers.ts).
+ * A read of cached data completes within the call. In the daemon, any other read waits for the disk on a thread.
+ *
+ * Linux cannot tell beforehand whether a write will wait. So all writes to an external disk (disk-threads.ts) run on
+ * threads. They keep the order that synchronous calls would have: a read, write or flush begins after the earlier writes
+ * to its range. Elsewhere only long writes get a thread: zeroes, and a lane's buffers (lane-buffers.ts).
  */
 
-import { closeSync, openSync, write } from "node:fs";
+import { close, closeSync, open, write } from "node:fs";
 import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import { isDiskFull, StorageError, storageErrorOf } from "../errors.ts";
 import { fdatasyncLater, readFully, writeFully } from "../files/byte-file.ts";
+import { type DiskThreads, hasHome, threadsOfOpen } from "../files/disk-threads.ts";
 import { fileIdOf } from "../files/held-file.ts";
 import { FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, linuxCalls, SystemCallError } from "../files/linux.ts";
 import { sizeOfDescriptor } from "../files/path-size.ts";
 import { SharedSync } from "../files/shared-sync.ts";
 import { Turns } from "../turns.ts";
 import { type BlockStore, type Completion, checkRange } from "./block-store.ts";
-import { BulkReader, LONG_BYTES, onBulkThread, readFullyLater } from "./bulk-reader.ts";
+import { BulkReader, LONG_BYTES, type OpenFile, readFullyLater } from "./bulk-reader.ts";
 import { isForThread } from "./lane-buffers.ts";
 import { ReadOrder } from "./read-order.ts";
+import { WriteOrder } from "./write-order.ts";
 
 /** Most bytes zeroed in one call. This blocks the event loop for about 0.1 ms. */
 const ZEROES_AT_ONCE_BYTES = 1 << 20;
 const ZEROES = new Uint8Array(ZEROES_AT_ONCE_BYTES);
 const writeOnThread = promisify(write);
+const openOnThread = promisify(open);
+const closeOnThread = promisify(close);
 
 export type FdBlockStoreOptions = {
   fd: number;
@@ -34,6 +38,8 @@ export type FdBlockStoreOptions = {
   readOnly: boolean;
   /** `fallocate` accepts only multiples of this: 1 for files, the logical block size for devices. */
   allocationUnitBytes: number;
+  /** The file may be shorter than the store, whose rest reads as zeroes. */
+  mayEndEarly?: boolean;
 };
 
 export type ByteRange = { offset: number; length: number };
@@ -43,7 +49,10 @@ export abstract class FdBlockStore implements BlockStore {
   #sizeBytes: number;
   readonly #readOnly: boolean;
   readonly #allocationUnitBytes: number;
-  #fd: number;
+  protected readonly threads: DiskThreads;
+  /** Invalid after `close`. */
+  readonly #file: OpenFile;
+  readonly #order = new WriteOrder();
   readonly #fileId: string | undefined;
   #closing: Promise<void> | undefined;
   readonly #inFlight = new Set<Promise<unknown>>();
@@ -54,17 +63,19 @@ export abstract class FdBlockStore implements BlockStore {
   #triesUncached = true;
   #syncFailure: StorageError | undefined;
   readonly #sync = new SharedSync(() => this.#fdatasync());
-  /** Serialises writes on threads: the file system locks the file for each, so other threads would only spin. */
+  /** Serialises long writes: the file system locks the file for each, so other threads would only spin. */
   readonly #threadWrites = new Turns();
   readonly #threadReads = new ReadOrder();
   /** See `#readingFd`. */
-  #secondFd: number | undefined;
+  #secondFd: Promise<number | undefined> | undefined;
   #dropped: Promise<void> = Promise.resolve();
-  /** Set at the first bulk read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
+  /** Set at the first read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
   #bulk: { reader: BulkReader | undefined } | undefined;
 
   constructor(options: FdBlockStoreOptions) {
-    this.#fd = options.fd;
+    const { fd, mayEndEarly = false } = options;
+    this.threads = threadsOfOpen(fd);
+    this.#file = { fd, threads: this.threads, mayEndEarly };
     this.#fileId = fileIdOf(this.link);
     this.#sizeBytes = options.sizeBytes;
     this.#readOnly = options.readOnly;
@@ -104,7 +115,7 @@ export abstract class FdBlockStore implements BlockStore {
    */
   async keepSpace(keepsSpace: boolean): Promise<void> {
     this.#keepsSpace = keepsSpace;
-    await Promise.allSettled(this.#inFlight);
+    await this.#settled();
   }
 
   /** From now on, writes of zeroes keep the space that the operator has reserved. A guest's trim still frees it. */
@@ -116,50 +127,33 @@ export abstract class FdBlockStore implements BlockStore {
 
   read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
     checkRange(offset, target.length, this.sizeBytes);
-    const fd = this.openFd("read");
-    if (isForThread(target))
-      return this.track(
-        this.#threadReads.run({ offset, length: target.length }, () => this.#readLater(fd, offset, target)),
-      );
-    const bulk = purpose === "bulk" ? this.#bulkReader(fd) : undefined;
-    if (bulk !== undefined) {
-      const done = bulk.read(offset, target);
-      return done && this.track(done);
-    }
-    this.readSync(offset, target);
-  }
-
-  /** Reads within the call, also into a lane's buffer. */
-  readSync(offset: number, target: Uint8Array): void {
-    if (readFully(this.openFd("read"), offset, target) === target.length) return;
-    throw new StorageError({ code: "STORAGE_IO", operation: "read", reason: "the file was truncated" });
+    this.openFd("read");
+    const written = this.afterWrites(offset, target.length);
+    const done =
+      written?.then(() => this.#read(offset, target, purpose)) ?? this.#read(offset, target, purpose);
+    return done && this.track(done);
   }
 
   isCached(offset: number, length: number): boolean {
     checkRange(offset, length, this.sizeBytes);
-    return this.#bulkReader(this.openFd("isCached"))?.isCached(offset, length) ?? true;
+    this.openFd("isCached");
+    return this.#bulkReader()?.isCached(offset, length) ?? true;
   }
 
   write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
     const fd = this.writableFd("write");
-    if (isForThread(data))
-      return this.track(this.#threadWrites.run(() => this.#writeLater(fd, offset, data)));
+    if (this.mustWait(offset, data.length) || isForThread(data))
+      return this.inOrder(offset, data.length, () => this.writeBytes(offset, data));
     writeFully(fd, offset, data);
-  }
-
-  /** Writes within the call, also from a lane's buffer. The range must lie within the store. */
-  writeSync(offset: number, data: Uint8Array): void {
-    writeFully(this.writableFd("write"), offset, data);
   }
 
   writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
     checkRange(offset, length, this.sizeBytes);
     const fd = this.writableFd("writeZeroes");
-    const modes =
-      options.mayUnmap && this.mayFree ? [FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE] : [FALLOC_ZERO_RANGE];
-    if (length > ZEROES_AT_ONCE_BYTES) return this.track(this.#zeroLongRange(fd, offset, length, modes));
-    if (length > 0 && !this.#allocate(fd, offset, length, modes))
+    if (length > ZEROES_AT_ONCE_BYTES || this.mustWait(offset, length))
+      return this.inOrder(offset, length, () => this.zeroBytes(offset, length, options));
+    if (length > 0 && !this.#allocate(fd, offset, length, this.#zeroingModes(options)))
       writeFully(fd, offset, ZEROES.subarray(0, length));
   }
 
@@ -173,15 +167,20 @@ export abstract class FdBlockStore implements BlockStore {
     const start = Math.ceil(offset / unit) * unit;
     const end = Math.floor((offset + length) / unit) * unit;
     if (end <= start) return;
-    if (end - start > ZEROES_AT_ONCE_BYTES) {
-      return this.track(this.#allocateLater(fd, start, end - start, [FALLOC_PUNCH_HOLE]).then(() => {}));
+    if (end - start > ZEROES_AT_ONCE_BYTES || this.mustWait(start, end - start)) {
+      return this.inOrder(start, end - start, async () => {
+        await this.#allocateLater(start, end - start, [FALLOC_PUNCH_HOLE]);
+      });
     }
     this.#allocate(fd, start, end - start, [FALLOC_PUNCH_HOLE]);
   }
 
   flush(): Completion {
     this.openFd("flush");
-    return this.#sync.request();
+    const written = this.threads.isExternal ? this.afterWrites(0, this.sizeBytes) : undefined;
+    return written === undefined
+      ? this.#sync.request()
+      : this.track(written.then(() => this.#sync.request()));
   }
 
   /**
@@ -197,7 +196,8 @@ export abstract class FdBlockStore implements BlockStore {
   /** Removes the whole file or device from the page cache, without waiting for bulk work. Never rejects. */
   async dropAllCached(): Promise<void> {
     const calls = this.#closing === undefined ? linuxCalls() : undefined;
-    if (calls !== undefined) await this.track(calls.dropCachedLater(this.#fd, { offset: 0, length: 0 }));
+    if (calls === undefined) return;
+    await this.track(this.threads.run(() => calls.dropCachedLater(this.#file.fd, { offset: 0, length: 0 })));
   }
 
   close(): Promise<void> {
@@ -217,7 +217,7 @@ export abstract class FdBlockStore implements BlockStore {
 
   protected openFd(operation: string): number {
     if (this.#closing !== undefined) throw new StorageError({ code: "STORAGE_CLOSED", operation });
-    return this.#fd;
+    return this.#file.fd;
   }
 
   protected writableFd(operation: string): number {
@@ -226,66 +226,144 @@ export abstract class FdBlockStore implements BlockStore {
     return fd;
   }
 
+  /** Runs a change of the range after the earlier ones. `close` waits for it. */
+  protected inOrder(offset: number, length: number, change: () => Promise<void>): Promise<void> {
+    return this.#order.run(offset, length, change);
+  }
+
+  /** Resolves when the present changes of the range have ended; undefined if there are none. */
+  protected afterWrites(offset: number, length: number): Promise<unknown> | undefined {
+    return this.#order.isIdle ? undefined : this.#order.after(offset, length);
+  }
+
+  /** Reads on a thread, whatever writes are in flight. */
+  protected readBytes(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
+    return readFullyLater(this.#file, offset, target, purpose);
+  }
+
+  /** Call this within `inOrder`. */
+  protected async writeBytes(offset: number, data: Uint8Array): Promise<void> {
+    if (isForThread(data)) await this.#threadWrites.run(() => this.#writeFromLane(offset, data));
+    else if (!this.threads.isExternal) writeFully(this.#file.fd, offset, data);
+    else if (data.length < LONG_BYTES) await this.#writeLater(offset, data);
+    else await this.#threadWrites.run(() => this.#writeLater(offset, data));
+  }
+
+  /** Call this within `inOrder`. */
+  protected async zeroBytes(offset: number, length: number, options: { mayUnmap: boolean }): Promise<void> {
+    const unit = this.#allocationUnitBytes;
+    const start = Math.ceil(offset / unit) * unit;
+    const end = Math.floor((offset + length) / unit) * unit;
+    if (end > start && (await this.#allocateLater(start, end - start, this.#zeroingModes(options)))) {
+      await this.writeBytes(offset, ZEROES.subarray(0, start - offset));
+      await this.writeBytes(end, ZEROES.subarray(0, offset + length - end));
+      return;
+    }
+    for (let done = 0; done < length; done += ZEROES_AT_ONCE_BYTES) {
+      await this.writeBytes(offset + done, ZEROES.subarray(0, Math.min(ZEROES_AT_ONCE_BYTES, length - done)));
+      await setImmediate();
+    }
+  }
+
+  /** Whether even a short change of the range cannot be made within the call. */
+  protected mustWait(offset: number, length: number): boolean {
+    return this.threads.isExternal || this.afterWrites(offset, length) !== undefined;
+  }
+
+  #zeroingModes({ mayUnmap }: { mayUnmap: boolean }): number[] {
+    return mayUnmap && this.mayFree ? [FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE] : [FALLOC_ZERO_RANGE];
+  }
+
+  #read(offset: number, target: Uint8Array, purpose: "bulk" | undefined): Completion {
+    if (target.length === 0) return;
+    if (isForThread(target))
+      return this.#threadReads.run({ offset, length: target.length }, () =>
+        this.#readForLane(offset, target),
+      );
+    // A command has no guests to keep waiting.
+    const reader = purpose === "bulk" || hasHome() ? this.#bulkReader() : undefined;
+    if (reader !== undefined && purpose === "bulk") return reader.read(offset, target);
+    // Some file systems, such as tmpfs, cannot read from the cache alone. At home they are read within the call.
+    const count =
+      reader?.readCached(offset, target) ??
+      (this.threads.isExternal ? 0 : readFully(this.#file.fd, offset, target));
+    if (count < target.length) return this.readBytes(offset + count, target.subarray(count), purpose);
+  }
+
   /** Tries to read or write without filling the page cache. On false, the caller falls back to normal I/O. */
   async #movedUncached(operation: "read" | "write", offset: number, bytes: Uint8Array): Promise<boolean> {
     const calls = this.#triesUncached ? linuxCalls() : undefined;
     if (calls === undefined) return false;
-    const fd = operation === "read" ? this.#readingFd() : this.#fd;
-    const count = await onBulkThread(() => calls.uncachedLater(operation, fd, offset, bytes));
+    const fd = operation === "read" ? await this.#readingFd() : this.#file.fd;
+    const call = (): Promise<number> => calls.uncachedLater(operation, fd, offset, bytes);
+    const count = await (operation === "read" ? this.threads.bulk(call) : this.threads.write(call, "bulk"));
     if (count === -1) this.#triesUncached = false;
     return count === bytes.length;
   }
 
   /** The kernel keeps one read-ahead state for each open file, which the guest's reads would upset. */
-  #readingFd(): number {
-    try {
-      this.#secondFd ??= openSync(`/proc/self/fd/${this.#fd}`, "r");
-      return this.#secondFd;
-    } catch {
-      // The first descriptor is only slower.
-      return this.#fd;
-    }
+  async #readingFd(): Promise<number> {
+    const { fd } = this.#file;
+    // Ignore an error: the first descriptor is only slower.
+    this.#secondFd ??= this.threads
+      .run(() => openOnThread(`/proc/self/fd/${fd}`, "r"))
+      .catch(() => undefined);
+    return (await this.#secondFd) ?? fd;
   }
 
-  async #readLater(fd: number, offset: number, target: Uint8Array): Promise<void> {
+  async #readForLane(offset: number, target: Uint8Array): Promise<void> {
     if (await this.#movedUncached("read", offset, target)) return;
-    const bulk = this.#bulkReader(fd);
-    await (bulk === undefined ? readFullyLater(fd, offset, target) : bulk.read(offset, target));
+    const reader = this.#bulkReader();
+    await (reader === undefined ? this.readBytes(offset, target, "bulk") : reader.read(offset, target));
   }
 
-  async #writeLater(fd: number, offset: number, data: Uint8Array): Promise<void> {
+  async #writeFromLane(offset: number, data: Uint8Array): Promise<void> {
     // Short ranges stay in the cache: the guest has probably just written them, and will use them again.
     if (data.length >= LONG_BYTES && (await this.#movedUncached("write", offset, data))) return;
+    await this.#writeLater(offset, data, "bulk");
+  }
+
+  async #writeLater(offset: number, data: Uint8Array, purpose?: "bulk"): Promise<void> {
     try {
-      for (let done = 0; done < data.length; )
-        done += (await onBulkThread(() => writeOnThread(fd, data, done, data.length - done, offset + done)))
-          .bytesWritten;
+      for (let done = 0; done < data.length; ) {
+        const call = () => writeOnThread(this.#file.fd, data, done, data.length - done, offset + done);
+        done += (await this.threads.write(call, purpose)).bytesWritten;
+      }
     } catch (error) {
       throw storageErrorOf(error, "write");
     }
   }
 
+  /** Resolves when all operations that have begun so far have ended. */
+  #settled(): Promise<unknown> {
+    return Promise.allSettled([...this.#inFlight, this.#order.all()]);
+  }
+
   async #close(): Promise<void> {
-    await Promise.allSettled(this.#inFlight);
+    await this.#settled();
     await this.#sync.idle();
-    if (this.#secondFd !== undefined) closeSync(this.#secondFd);
-    closeSync(this.#fd);
-    this.#fd = -1;
+    for (const fd of [await this.#secondFd, this.#file.fd]) {
+      if (fd === undefined) continue;
+      // NFS and devices write their cached data back when they are closed.
+      if (this.threads.isExternal) await this.threads.run(() => closeOnThread(fd));
+      else closeSync(fd);
+    }
+    this.#file.fd = -1;
   }
 
   async #drop(ranges: readonly ByteRange[]): Promise<void> {
     const calls = linuxCalls();
     if (calls === undefined) return;
     for (const range of ranges) {
-      await onBulkThread(async () => {
+      await this.threads.bulk(async () => {
         // Skip the remaining ranges once the store is closing, because a frozen guest may be waiting for `close`.
-        if (this.#closing === undefined) await this.track(calls.dropCachedLater(this.#fd, range));
+        if (this.#closing === undefined) await this.track(calls.dropCachedLater(this.#file.fd, range));
       });
     }
   }
 
-  #bulkReader(fd: number): BulkReader | undefined {
-    this.#bulk ??= { reader: BulkReader.of(fd, (ranges) => this.dropCached(ranges)) };
+  #bulkReader(): BulkReader | undefined {
+    this.#bulk ??= { reader: BulkReader.of(this.#file, (ranges) => this.dropCached(ranges)) };
     return this.#bulk.reader;
   }
 
@@ -301,7 +379,7 @@ export abstract class FdBlockStore implements BlockStore {
     // sync would succeed although data is lost, so keep the first failure.
     if (this.#syncFailure !== undefined) throw this.#syncFailure;
     try {
-      await fdatasyncLater(this.#fd);
+      await this.threads.run(() => fdatasyncLater(this.#file.fd));
     } catch (error) {
       throw (this.#syncFailure = storageErrorOf(error, "fdatasync"));
     }
@@ -320,17 +398,15 @@ export abstract class FdBlockStore implements BlockStore {
     });
   }
 
-  async #allocateLater(
-    fd: number,
-    offset: number,
-    length: number,
-    modes: readonly number[],
-  ): Promise<boolean> {
+  async #allocateLater(offset: number, length: number, modes: readonly number[]): Promise<boolean> {
     const calls = linuxCalls();
     if (calls === undefined || !this.#aligned(offset, length)) return false;
     for (const mode of modes) {
       if (this.#unsupported.has(mode)) continue;
-      if (this.#judge(mode, await calls.fallocateLater(fd, { mode, offset, length }))) return true;
+      const errno = await this.threads.run(() =>
+        calls.fallocateLater(this.#file.fd, { mode, offset, length }),
+      );
+      if (this.#judge(mode, errno)) return true;
     }
     return false;
   }
@@ -348,20 +424,5 @@ export abstract class FdBlockStore implements BlockStore {
     if (error.code === "EIO") throw storageErrorOf(error, "fallocate");
     this.#unsupported.add(mode);
     return false;
-  }
-
-  async #zeroLongRange(fd: number, offset: number, length: number, modes: readonly number[]): Promise<void> {
-    const unit = this.#allocationUnitBytes;
-    const start = Math.ceil(offset / unit) * unit;
-    const end = Math.floor((offset + length) / unit) * unit;
-    if (await this.#allocateLater(fd, start, end - start, modes)) {
-      writeFully(fd, offset, ZEROES.subarray(0, start - offset));
-      writeFully(fd, end, ZEROES.subarray(0, offset + length - end));
-      return;
-    }
-    for (let done = 0; done < length; done += ZEROES_AT_ONCE_BYTES) {
-      writeFully(fd, offset + done, ZEROES.subarray(0, Math.min(ZEROES_AT_ONCE_BYTES, length - done)));
-      await setImmediate();
-    }
   }
 }

@@ -5,7 +5,7 @@ import { StorageError, storageErrorOf } from "../errors.ts";
 import { openFile, syncDirectoryOf } from "../files/byte-file.ts";
 import { type LinuxCalls, linuxCalls } from "../files/linux.ts";
 import { checkRange, type Extent, pushExtent } from "./block-store.ts";
-import { FdBlockStore } from "./fd-block-store.ts";
+import { FdBlockStore, type FdBlockStoreOptions } from "./fd-block-store.ts";
 
 export class FileBlockStore extends FdBlockStore {
   readonly path: string;
@@ -16,7 +16,7 @@ export class FileBlockStore extends FdBlockStore {
    */
   #ahead = { offset: 0, dataEnd: 0 };
 
-  protected constructor(path: string, options: { fd: number; sizeBytes: number; readOnly: boolean }) {
+  protected constructor(path: string, options: Omit<FdBlockStoreOptions, "allocationUnitBytes">) {
     super({ ...options, allocationUnitBytes: 1 });
     this.path = path;
   }
@@ -68,10 +68,12 @@ export class FileBlockStore extends FdBlockStore {
     const fd = this.openFd("extents");
     const calls = linuxCalls();
     if (calls === undefined) return undefined;
+    const written = this.afterWrites(offset, length);
     const found = this.#looked.then(async () => {
+      await written;
       const known = this.#ahead.offset === offset ? this.#ahead.dataEnd : 0;
       const range = { offset, length, dataEnd: Math.max(offset, known) };
-      const { extents, dataEnd } = await extentsOf(calls, fd, range);
+      const { extents, dataEnd } = await this.threads.run(() => extentsOf(calls, fd, range));
       this.#ahead = { offset: offset + length, dataEnd };
       return extents;
     });

@@ -62,7 +62,7 @@ export function laneSumsOf({ buffer, byteOffset, length }: Uint8Array): Uint32Ar
   return endsWithBlock ? contents.sums?.subarray(first, first + blockCountOf(length)) : undefined;
 }
 
-/** Removes the buffer of `bytes` from the pool. It is then written on the event loop, and never recycled. */
+/** Removes the buffer of `bytes` from the pool. It is then written like any other, and never recycled. */
 export function disown(bytes: Uint8Array): void {
   inUse.delete(bytes.buffer);
 }

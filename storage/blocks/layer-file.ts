@@ -9,7 +9,7 @@ import { basename, dirname, join } from "node:path";
 import type { Layer } from "../../protocol/layers.ts";
 import { errnoOf } from "../errors.ts";
 import { alignedBuffer } from "../files/aligned-buffer.ts";
-import { onBulkThread } from "./bulk-reader.ts";
+import { threadsOf } from "../files/disk-threads.ts";
 import { isZero } from "./digests.ts";
 import { type RunningHash, runningHash } from "./hashing.ts";
 import { otherFileOf } from "./qcow2-layout.ts";
@@ -90,11 +90,12 @@ export async function storedSha256(
     const file = await open(path, flags);
     let hash: RunningHash | undefined;
     try {
-      const { size } = await file.stat();
+      const facts = await file.stat();
+      const { size } = facts;
       hash = runningHash(size);
       for (let position = 0; position < size; ) {
         signal?.throwIfAborted();
-        const { bytesRead } = await onBulkThread(() => file.read(buffer, { position }));
+        const { bytesRead } = await threadsOf(facts).bulk(() => file.read(buffer, { position }));
         if (bytesRead === 0) break;
         await hash.add(buffer.subarray(0, bytesRead));
         onPiece?.(position, buffer.subarray(0, bytesRead));

@@ -7,7 +7,8 @@
  * disk's layer.
  */
 
-import { closeSync, fstatSync } from "node:fs";
+import { closeSync, fstat, fstatSync } from "node:fs";
+import { promisify } from "node:util";
 import { StorageError } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
 import { type Completion, checkRange } from "./block-store.ts";
@@ -33,12 +34,13 @@ export class Qcow2FileStore extends FileBlockStore {
       closeSync(fd);
       throw new StorageError({ code: "STORAGE_IO", operation: "open", reason: "the path is not a file" });
     }
-    const store = new Qcow2FileStore(path, { fd, sizeBytes, readOnly });
+    const store = new Qcow2FileStore(path, { fd, sizeBytes, readOnly, mayEndEarly: true });
     store.#layer = options.layer;
     return store;
   }
 
   override read(offset: number, target: Uint8Array, purpose?: "bulk"): Completion {
+    if (this.mustWait(offset, target.length)) return super.read(offset, target, purpose);
     const length = this.#inFile("read", offset, target.length);
     target.fill(0, length);
     if (length > 0) return super.read(offset, target.subarray(0, length), purpose);
@@ -46,28 +48,47 @@ export class Qcow2FileStore extends FileBlockStore {
 
   override write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
-    if (offset < HEAD_BYTES) {
-      // Write the header on the event loop, so that nothing runs between the check and the write.
-      disown(data);
-      const head = headOf(this.openFd("write"));
-      // Tolerate an unchanged backing file: an old copy names its old layer until its first block is replaced.
-      const earlier = layerIn(head);
-      head.set(data.subarray(0, HEAD_BYTES - offset), offset);
-      const other = otherFileIn(head, layerIn(head) === earlier ? earlier : this.#layer);
-      if (other !== undefined) {
-        const reason = `the qcow2 image would name a ${other}, which QEMU would open on this host`;
-        throw new StorageError({ code: "STORAGE_BAD_ARRIVAL", reason });
-      }
+    if (offset >= HEAD_BYTES) return super.write(offset, data);
+    const fd = this.writableFd("write");
+    // No other write to the header may come between the check and this write.
+    const end = Math.max(HEAD_BYTES, offset + data.length);
+    if (this.mustWait(0, end)) {
+      return this.inOrder(0, end, async () => {
+        const head = Buffer.alloc(HEAD_BYTES);
+        await this.readBytes(0, head);
+        this.#refuseOtherFile(head, offset, data);
+        await this.writeBytes(offset, data);
+      });
     }
+    disown(data);
+    this.#refuseOtherFile(headOf(fd), offset, data);
     return super.write(offset, data);
   }
 
   override writeZeroes(offset: number, length: number, options: { mayUnmap: boolean }): Completion {
-    return super.writeZeroes(offset, this.#inFile("writeZeroes", offset, length), options);
+    if (!this.mustWait(offset, length))
+      return super.writeZeroes(offset, this.#inFile("writeZeroes", offset, length), options);
+    checkRange(offset, length, this.sizeBytes);
+    const fd = this.writableFd("writeZeroes");
+    return this.inOrder(offset, length, async () => {
+      const { size } = await this.threads.run(() => promisify(fstat)(fd));
+      if (size > offset) await this.zeroBytes(offset, Math.min(length, size - offset), options);
+    });
   }
 
   protected override roomBytes(): number {
     return Number.POSITIVE_INFINITY;
+  }
+
+  /** Throws if the header `head` would name another file after this write. Changes `head`. */
+  #refuseOtherFile(head: Buffer, offset: number, data: Uint8Array): void {
+    // Tolerate an unchanged backing file: an old copy names its old layer until its first block is replaced.
+    const earlier = layerIn(head);
+    head.set(data.subarray(0, HEAD_BYTES - offset), offset);
+    const other = otherFileIn(head, layerIn(head) === earlier ? earlier : this.#layer);
+    if (other === undefined) return;
+    const reason = `the qcow2 image would name a ${other}, which QEMU would open on this host`;
+    throw new StorageError({ code: "STORAGE_BAD_ARRIVAL", reason });
   }
 
   /** Returns how many bytes of the range lie within the file. Not cached, because QEMU may extend the file. */

@@ -4,9 +4,16 @@
  */
 
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
-import { BLOCK_SIZE_BYTES, blockCountOf, byteRangeOf } from "../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf, byteRangeOf } from "../../protocol/units.ts";
 import { StorageError } from "../errors.ts";
-import { type BlockStore, blocksCovered, blocksTouched, checkRange, type Extent } from "./block-store.ts";
+import {
+  type BlockStore,
+  blocksCovered,
+  blocksTouched,
+  type Completion,
+  checkRange,
+  type Extent,
+} from "./block-store.ts";
 import { openNameless } from "./cut.ts";
 import type { FileBlockStore } from "./file-block-store.ts";
 import { runsIn, withData } from "./replaced-blocks.ts";
@@ -37,7 +44,7 @@ export class ScratchStore implements BlockStore {
     for (const run of runsIn(this.#written, blocks)) {
       const range = byteRangeOf(run, this.sizeBytes);
       const from = Math.max(offset, range.offset);
-      this.#file.readSync(from, target.subarray(from - offset, range.offset + range.length - offset));
+      await this.#file.read(from, target.subarray(from - offset, range.offset + range.length - offset));
     }
   }
 
@@ -81,10 +88,7 @@ export class ScratchStore implements BlockStore {
     const covered = blocksCovered(offset, length, this.sizeBytes);
     for (const block of new Set([start, start + count - 1]))
       if (block < covered.start || block >= covered.start + covered.count) await this.#fetch(block);
-    const issued = issue();
-    // Mark the blocks in the same turn as the write, or a `#fetch` in progress could overwrite them.
-    this.#written.addRange(start, count);
-    await issued;
+    await this.#marking({ start, count }, issue());
   }
 
   /** Copies a block from the base store to the scratch file, before the guest overwrites only a part of it. */
@@ -94,7 +98,20 @@ export class ScratchStore implements BlockStore {
     const contents = Buffer.allocUnsafe(Math.min(BLOCK_SIZE_BYTES, this.sizeBytes - offset));
     await this.#base.read(offset, contents);
     if (this.#written.has(block)) return;
-    this.#file.writeSync(offset, contents);
-    this.#written.add(block);
+    await this.#marking({ start: block, count: 1 }, this.#file.write(offset, contents));
+  }
+
+  /** Marks the blocks in the same turn as their write, or a `#fetch` in progress could overwrite them. */
+  async #marking({ start, count }: BlockRun, written: Completion): Promise<void> {
+    const before = written === undefined ? [] : runsIn(this.#written, { start, count });
+    this.#written.addRange(start, count);
+    try {
+      await written;
+    } catch (error) {
+      // The scratch file may lack these blocks, and would show zeroes in place of their old contents.
+      this.#written.deleteRange(start, count);
+      for (const run of before) this.#written.addRange(run.start, run.count);
+      throw error;
+    }
   }
 }

@@ -18,8 +18,10 @@ import { allDone } from "../turns.ts";
 import { currentBootId } from "./boot-id.ts";
 import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
 import { diskIdOf } from "./disk-id.ts";
+import { statOrLast } from "./hanging-disks.ts";
 import { linuxCalls } from "./linux.ts";
 import { stateBelow } from "./lower-layers.ts";
+import { unlessMissing } from "./missing.ts";
 import { dropPageCache } from "./page-cache.ts";
 
 /** Number of blocks sampled besides the first and last. Detects a change of 1 % of the blocks half of the time. */
@@ -186,9 +188,9 @@ export async function findOpenElsewhere(path: string): Promise<Opener[]> {
   const openers: Opener[] = loops.map((loop) => ({ pid: 0, command: loop }));
   for await (const { pid, link } of filesOpenForWriting()) {
     if (openers.at(-1)?.pid === pid) continue;
-    // This call is asynchronous, because the file may be on a file system that hangs. It fails if the process
-    // has closed the file, or if the file is on a broken file system, which ours is not.
-    const found = await stat(link, { bigint: true }).catch(() => undefined);
+    // The file may be on a file system that hangs. The call fails if the process has closed the file, or if the file
+    // is on a broken file system, which ours is not.
+    const found = await cachedStat(link).catch(() => undefined);
     if (found !== undefined && nodes.has(nodeOf(found))) openers.push({ pid, command: await commandOf(pid) });
   }
   return openers;
@@ -286,6 +288,12 @@ export function nodeOfPath(path: string): string | undefined {
   return info && nodeOf(info);
 }
 
+/** Like `nodeOfPath`, for another VM's disk, which may hang. See `statOrLast`. */
+export async function lastNodeOf(path: string): Promise<string | undefined> {
+  const info = await statOrLast(path).catch(unlessMissing);
+  return info && nodeOf(info);
+}
+
 type Stat = { dev: bigint; ino: bigint; rdev: bigint; isBlockDevice(): boolean };
 
 /**
@@ -297,6 +305,11 @@ function nodeOf(info: Stat): string {
   return diskIdOf(sysfsOfNumber(deviceNumberOf(Number(info.rdev)))) ?? `device ${info.rdev}`;
 }
 
+/** Like `stat`, but asks no file server, where the system allows that. */
+async function cachedStat(path: string): Promise<Stat> {
+  return (await linuxCalls()?.cachedStatLater(path)) ?? stat(path, { bigint: true });
+}
+
 async function loopDevicesOn(path: string): Promise<string[]> {
   const target = nodeOf(await stat(path, { bigint: true }));
   const names = listSysfs("/sys/block");
@@ -305,7 +318,7 @@ async function loopDevicesOn(path: string): Promise<string[]> {
     const backing = readSysfs(`/sys/block/${name}/loop/backing_file`);
     if (backing === undefined || readSysfs(`/sys/block/${name}/ro`) !== "0") continue;
     // If the backing file is deleted or out of reach, it is not the target, which was just found.
-    const info = await stat(backing, { bigint: true }).catch(() => undefined);
+    const info = await cachedStat(backing).catch(() => undefined);
     if (info !== undefined && nodeOf(info) === target) loops.push(`/dev/${name}`);
   }
   return loops;

@@ -7,6 +7,7 @@
 import { type StatsFs, statfsSync, statSync } from "node:fs";
 import { stat, statfs } from "node:fs/promises";
 import { dirname } from "node:path";
+import { unlessHanging } from "./hanging-disks.ts";
 
 /** Without `migration.freeBytesMin`, the reserve is this much, but at most a twentieth of the file system. */
 const RESERVE_BYTES_MAX = 1 << 30;
@@ -37,7 +38,7 @@ export async function reservesOf(
   const reserves = new Map<number, Reserve>();
   for (const path of paths) {
     // A disk that cannot be reached cannot fill its file system either.
-    const info = await stat(path).catch(() => undefined);
+    const info = await unlessHanging(path, () => stat(path)).catch(() => undefined);
     if (info === undefined || info.isBlockDevice() || reserves.has(info.dev)) continue;
     reserves.set(info.dev, {
       device: info.dev,

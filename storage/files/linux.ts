@@ -6,8 +6,10 @@
  * zeroes are written instead of punched, and allocation is unknown.
  */
 
+import { type BigIntStats, constants as modes } from "node:fs";
 import { createRequire } from "node:module";
 import { constants } from "node:os";
+import { quietly } from "../../protocol/errors.ts";
 
 /**
  * Mode of `fallocate` that frees the space of a range, which then reads as zero. Works for files and for devices that
@@ -31,9 +33,16 @@ const CACHESTAT = 451;
 const PROT_READ = 1;
 const MAP_SHARED = 1;
 const POSIX_FADV_DONTNEED = 4;
+const AT_FDCWD = -100;
+const AT_STATX_DONT_SYNC = 0x4000;
+const STATX_TYPE_AND_INODE = 0x1 | 0x100;
+/** The size of `struct statx`, and the offsets of its fields. */
+const STATX = { bytes: 256, mode: 28, ino: 32, rdev: 128, dev: 136 } as const;
 const SEEK_END = 2;
 const SEEK_DATA = 3;
 const SEEK_HOLE = 4;
+
+type FileNumbers = Pick<BigIntStats, "dev" | "ino" | "rdev" | "isBlockDevice">;
 
 export interface LinuxCalls {
   /** The size of a page of memory: 4096 on most machines. */
@@ -55,6 +64,8 @@ export interface LinuxCalls {
    * Returns where the first hole at or after `offset` begins; the end of a file counts as a hole. Runs on a thread.
    */
   seekHoleLater(fd: number, offset: number): Promise<number>;
+  /** Returns a file's numbers as the kernel remembers them, without asking its server. Undefined for any error. */
+  cachedStatLater(path: string): Promise<FileNumbers | undefined>;
   /** Returns where the bytes lie in this process's memory. */
   addressOf(bytes: Uint8Array): bigint;
   /** Returns the size of a file or device. */
@@ -139,10 +150,8 @@ function load(): LinuxCalls | undefined {
       fallocate(fd, mode, offset, length) === 0 ? 0 : koffi.errno(),
     fallocateLater: (fd, { mode, offset, length }) =>
       new Promise((resolve) => {
-        // If the call fails, repeat it to learn its error number. It fails in the same way.
         fallocate.async(fd, mode, offset, length, (_error: unknown, result: number) => {
-          if (result === 0) resolve(0);
-          else resolve(fallocate(fd, mode, offset, length) === 0 ? 0 : koffi.errno());
+          resolve(result === 0 ? 0 : koffi.errno());
         });
       }),
     seekData: (fd, offset) => dataAt(seek(fd, offset, SEEK_DATA)),
@@ -160,8 +169,37 @@ function load(): LinuxCalls | undefined {
       new Promise((resolve) => {
         fadvise.async(fd, offset, length, POSIX_FADV_DONTNEED, () => resolve());
       }),
+    cachedStatLater: cachedStatCall(libc),
     ...cacheCalls(koffi, libc),
   };
+}
+
+function cachedStatCall(libc: Library): LinuxCalls["cachedStatLater"] {
+  // Not every C library has this function.
+  const statx = quietly(() =>
+    libc.func("int statx(int folder, const char *path, int flags, unsigned int mask, void *found)"),
+  );
+  return async (path) => {
+    if (statx === undefined) return undefined;
+    const found = Buffer.alloc(STATX.bytes);
+    const hasFailed = await new Promise((resolve) => {
+      const done = (error: unknown, result: number): void => resolve(error || result !== 0);
+      statx.async(AT_FDCWD, path, AT_STATX_DONT_SYNC, STATX_TYPE_AND_INODE, found, done);
+    });
+    if (hasFailed) return undefined;
+    return {
+      dev: deviceAt(found, STATX.dev),
+      rdev: deviceAt(found, STATX.rdev),
+      ino: found.readBigUInt64LE(STATX.ino),
+      isBlockDevice: () => (found.readUInt16LE(STATX.mode) & modes.S_IFMT) === modes.S_IFBLK,
+    };
+  };
+}
+
+/** Joins a major and a minor number, as `makedev` does. */
+function deviceAt(bytes: Buffer, at: number): bigint {
+  const [major, minor] = [BigInt(bytes.readUInt32LE(at)), BigInt(bytes.readUInt32LE(at + 4))];
+  return ((major & ~0xfffn) << 32n) | ((major & 0xfffn) << 8n) | ((minor & ~0xffn) << 12n) | (minor & 0xffn);
 }
 
 function cacheCalls(

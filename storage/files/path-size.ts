@@ -1,6 +1,7 @@
 /** The size of a virtual disk's file or device, and the disk space that it occupies. */
 
 import { closeSync, fstatSync, openSync, readFileSync, statSync } from "node:fs";
+import { stat as statLater } from "node:fs/promises";
 import { errnoOf, StorageError } from "../errors.ts";
 import { deviceNumberOf, sysfsOfNumber } from "./device-number.ts";
 
@@ -27,8 +28,11 @@ export function sizeOfPath(path: string): number {
 /** Returns the size of an open file or block device. */
 export function sizeOfDescriptor(fd: number): number {
   const stat = fstatSync(fd);
-  if (!stat.isBlockDevice()) return stat.size;
-  const sectors = readFileSync(`${sysfsOfNumber(deviceNumberOf(stat.rdev))}/size`, "utf8");
+  return stat.isBlockDevice() ? sizeOfDevice(stat.rdev) : stat.size;
+}
+
+function sizeOfDevice(rdev: number): number {
+  const sectors = readFileSync(`${sysfsOfNumber(deviceNumberOf(rdev))}/size`, "utf8");
   return Number(sectors) * SECTOR_SIZE_BYTES;
 }
 
@@ -41,6 +45,12 @@ export function spaceOfFile({ blocks }: { blocks: number }): number {
 export function occupiedBytes(path: string): number {
   const info = statSync(path);
   return info.isBlockDevice() ? sizeOfPath(path) : spaceOfFile(info);
+}
+
+/** Does the same as `occupiedBytes` on a thread. */
+export async function occupiedBytesLater(path: string): Promise<number> {
+  const info = await statLater(path);
+  return info.isBlockDevice() ? sizeOfDevice(info.rdev) : spaceOfFile(info);
 }
 
 function open(path: string): number {

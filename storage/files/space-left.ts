@@ -1,5 +1,7 @@
 /** Finds file systems with too little space: for the journal, or for thinly provisioned virtual disks. */
+
 import { stat, statfs } from "node:fs/promises";
+import { unlessHanging } from "./hanging-disks.ts";
 import { spaceOfFile } from "./path-size.ts";
 
 /** Least free space for the journal. With less, it may soon be unable to write. */
@@ -36,7 +38,7 @@ export async function shortagesOf({
   const growing = new Map<number, { path: string; growthBytes: number }>();
   for (const path of vbds) {
     // This is only for a warning, which one unreadable disk must not hide.
-    const found = await stat(path).catch(() => undefined);
+    const found = await unlessHanging(path, () => stat(path)).catch(() => undefined);
     if (found === undefined || !found.isFile()) continue;
     const { growthBytes = 0 } = growing.get(found.dev) ?? {};
     const thinBytes = Math.max(0, found.size - spaceOfFile(found));
@@ -52,6 +54,6 @@ export async function shortagesOf({
 
 async function freeBytesAt(path: string): Promise<number> {
   // Unknown space is no shortage.
-  const found = await statfs(path).catch(() => undefined);
+  const found = await unlessHanging(path, () => statfs(path)).catch(() => undefined);
   return found === undefined ? Infinity : found.bavail * found.bsize;
 }

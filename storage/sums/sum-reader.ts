@@ -6,10 +6,10 @@
 import { closeSync, constants, fstatSync, read, readSync } from "node:fs";
 import { promisify } from "node:util";
 import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, blockCountOf } from "../../protocol/units.ts";
-import { onBulkThread } from "../blocks/bulk-reader.ts";
 import { isUnreadable, storageErrorOf } from "../errors.ts";
 import { alignedBuffer } from "../files/aligned-buffer.ts";
 import { openFile } from "../files/byte-file.ts";
+import { type DiskThreads, threadsOf } from "../files/disk-threads.ts";
 import { linuxCalls } from "../files/linux.ts";
 import { SUM_UNKNOWN, sumsOf } from "./block-sum.ts";
 
@@ -25,6 +25,8 @@ export type FoundSums = BlockRun & { sums: Uint32Array | undefined };
 
 export class SumReader {
   readonly #fd: number;
+  readonly #threads: DiskThreads;
+  readonly #isFile: boolean;
   readonly #isDirect: boolean;
   readonly #sizeBytes: number;
   readonly #buffers: Uint8Array[] = [];
@@ -34,6 +36,9 @@ export class SumReader {
   constructor(path: string, { sizeBytes }: { sizeBytes: number }) {
     const direct = openDirect(path, this.#block);
     this.#fd = direct ?? openFile(path, "r");
+    const facts = fstatSync(this.#fd);
+    this.#threads = threadsOf(facts);
+    this.#isFile = facts.isFile();
     this.#isDirect = direct !== undefined;
     this.#sizeBytes = sizeBytes;
   }
@@ -78,7 +83,7 @@ export class SumReader {
   }
 
   async *#pieces(run: BlockRun): AsyncGenerator<BlockRun & { isHole: boolean }> {
-    const calls = fstatSync(this.#fd).isFile() ? linuxCalls() : undefined;
+    const calls = this.#isFile ? linuxCalls() : undefined;
     const end = run.start + run.count;
     for (let start = run.start; start < end; ) {
       const offset = start * BLOCK_SIZE_BYTES;
@@ -116,7 +121,7 @@ export class SumReader {
       return this.#sumsOf(
         start,
         target,
-        await onBulkThread(() => this.#fill(start * BLOCK_SIZE_BYTES, target)),
+        await this.#threads.bulk(() => this.#fill(start * BLOCK_SIZE_BYTES, target)),
       );
     } catch (error) {
       if (!isUnreadable(error)) throw storageErrorOf(error, "read");

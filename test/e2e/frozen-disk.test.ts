@@ -1,8 +1,12 @@
-/** Tests a host whose file system is frozen for a while, as for a snapshot: it still answers from memory. */
+/** Tests a host whose file system is frozen for a while, as for a snapshot: it still answers, and keeps its leases. */
 
 import { cpSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
+import { readExtensions } from "../../node/fencing/extensions.ts";
+import { readSaved } from "../../node/fencing/orders.ts";
+import { TIMES } from "../../protocol/guard/claim.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
 import { freeze } from "../../testnet/hanging-disk.ts";
 import { killProcessesOf } from "../../testnet/processes.ts";
@@ -19,7 +23,7 @@ const lack = lackFor("ext4");
 beforeAll(async () => {
   if (lack !== undefined) return;
   disk = new SmallDisk("ext4");
-  cluster = await Cluster.start({ names: ["alpha"] });
+  cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
   alpha = cluster.host("alpha");
   await alpha.stop();
   const dataDir = join(disk.path, "alpha");
@@ -45,9 +49,16 @@ afterAll(async () => {
 });
 
 test.skipIf(lack !== undefined)(
-  "a host answers questions about its domains while its file system is frozen",
+  "a host answers questions about its domains, and keeps their leases, while its file system is frozen",
   async () => {
     await createDomain(alpha, "web", { vbdBytes: 8 << 20, fillBytes: 1 << 20 });
+    await alpha.call("protect", { domain: "web", host: "beta", everyMs: 3_600_000 });
+    await alpha.call("guard", { domain: "web" });
+    await until(
+      "web has failover",
+      async () => (await alpha.call("show", { domain: "web" })).restart?.state === "ready" || undefined,
+    );
+    const fuse = fencingFolder(alpha.dataDir);
     const thaw = await freeze(disk!.path);
     try {
       // The guest writes all the time, so the data process soon waits for the disk.
@@ -61,6 +72,12 @@ test.skipIf(lack !== undefined)(
       expect((await alpha.call("status", {})).counts).toMatchObject({ domains: 1, domainsRunning: 1 });
       for (const method of ["replicas", "metrics", "migrations"] as const) await alpha.call(method, {});
       for (const method of ["history", "custody"] as const) await alpha.call(method, { domain: "web" });
+      const { endAtMs } = Object.values(readSaved(fuse).order.wicks)[0]!;
+      await until("a lease that was requested after the data process's last one had ended", async () =>
+        Object.values(readExtensions(fuse)).find(
+          (lease) => lease.endAtMs - TIMES.endMs > endAtMs + TIMES.renewMs,
+        ),
+      );
     } finally {
       await thaw();
     }
@@ -69,6 +86,7 @@ test.skipIf(lack !== undefined)(
       return row?.waitsForDisk ? undefined : true;
     });
     await expectUnharmed(alpha, "web");
+    expect(readSaved(fuse).endedAtMs).toEqual({});
   },
   240_000,
 );

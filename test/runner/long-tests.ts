@@ -13,6 +13,7 @@ export const LONG_TESTS = [
   "test/node/data/attachment/qmp/*.test.ts",
   "test/node/hypervisors/qemu/*.test.ts",
   "test/node/hypervisors/libvirt/{contract,real-libvirt}.test.ts",
+  "test/node/data/hanging-disk.test.ts",
   "test/node/data/domains/job-pairs.test.ts",
   "test/node/data/changes-only.test.ts",
   "test/node/data/check/{doubts,doubted-moves}.test.ts",

@@ -1,9 +1,9 @@
 /** The advice that `show` gives about a VM: what is safe to do now, and what is not. */
 
-import { existsSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
+import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import type { HistoryRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow } from "../../contract/api.ts";
 import type { DomainReport } from "../../ipc/data-side.ts";
@@ -13,14 +13,14 @@ import { olderText } from "./older-rows.ts";
  * Returns a warning about the VM that the user must not overlook, such as a conflict over who owns it; undefined if
  * there is none. `points`: the names of the recovery points that this host keeps, if they are known.
  */
-export function alarmOf(
+export async function alarmOf(
   row: DomainRow,
   {
     newest,
     isMine,
     points,
   }: { newest: HistoryRecord | undefined; isMine: boolean; points?: readonly string[] | undefined },
-): string | undefined {
+): Promise<string | undefined> {
   const { conflict, name } = row;
   const older = olderText(row);
   if (older !== undefined)
@@ -40,7 +40,7 @@ export function alarmOf(
     if (isDeleted || Date.now() - newest.endedAt > OWN_END_KEPT_MS) return undefined;
     return `FENCED: another host adopted the VM while it was here; what this host had then is kept for a week as point ${point}, which ${toType`sojourn points ${name}`} lists`;
   }
-  const kept = files.filter((file) => existsSync(file));
+  const kept = await presentAmong(files);
   if (files.length > 0 && kept.length === 0) return undefined;
   return `FENCED: another host adopted the VM while it was here; what this host wrote since is kept as ${kept.join(", ")}`;
 }
@@ -69,6 +69,8 @@ export function adviceOf(
   if (row.waitsForDisk) {
     return "this host waits for a disk that is frozen or hangs, so this state comes from the journal; the VM goes on when the disk does";
   }
+  if (isMine && row.hangingDisks !== undefined)
+    return `${row.hangingDisks[0]?.path} does not answer; the VM goes on when that disk does`;
   if (row.restart !== undefined && ["cut-off", "electing", "restarting"].includes(row.restart.state))
     return "it has automatic failover: neither start it nor resume its guest by hand, or it may run twice";
   if (row.state === "undecided" && !isMine) {

@@ -1,9 +1,9 @@
 /** Collects everything that this host knows of one VM, for `show`. */
 
-import { existsSync } from "node:fs";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import { readLayout } from "../../../storage/blocks/qcow2-layout.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { readDiskBytes } from "../../../storage/blocks/qcow2-layout.ts";
+import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
+import { occupiedBytesLater } from "../../../storage/files/path-size.ts";
 import { shortagesOf } from "../../../storage/files/space-left.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { hostPaths } from "../../config/host-paths.ts";
@@ -63,18 +63,20 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
   const lastHop = history.find(({ outcome }) => outcome === "completed");
   const lastMove = record.owner === self ? await lastMoveOf(deps, record) : undefined;
   const points = history[0]?.outcome === "fenced" ? await pointsHere(deps, row) : undefined;
+  const sizes = await Promise.all(
+    vbds.map(({ name, path }) => sizesOf(path, { isQcow2: qcow2Names(record).includes(name) })),
+  );
   return {
     ...row,
     hypervisor: record.hypervisor,
     config: withoutSecrets(record),
     createdAt: new Date(record.createdAt).toISOString(),
     ...(seen?.detail === undefined ? {} : { stateDetail: seen.detail }),
-    vbdFiles: vbds.map(({ name, path }) => ({
+    vbdFiles: vbds.map(({ name, path }, index) => ({
       name,
       path,
       attachment: seen?.attachment ?? "closed",
-      ...(existsSync(path) && { bytesAllocated: occupiedBytes(path) }),
-      ...(qcow2Names(record).includes(name) && guestSizeOf(path)),
+      ...sizes[index],
       ...(seen?.uris?.[name] && { uri: seen.uris[name] }),
     })),
     ...(seen?.guest === undefined ? {} : { guest: seen.guest }),
@@ -83,7 +85,7 @@ async function detailOf(deps: ApiDeps, query: string): Promise<DomainDetail> {
     ...(lastHop === undefined ? {} : { lastHop: JSON.parse(lastHop.figures) as HopReport }),
     ...(lastMove === undefined ? {} : { lastMove }),
     advice:
-      alarmOf(row, { newest: history[0], isMine: record.owner === self, points }) ??
+      (await alarmOf(row, { newest: history[0], isMine: record.owner === self, points })) ??
       adviceOf(row, {
         isMine: record.owner === self,
         hypervisor: record.hypervisor,
@@ -126,12 +128,21 @@ async function lastMoveOf(
 }
 
 /**
- * Returns the size of the disk in a qcow2 image. Returns no size for a copy that is still arriving and has no header
- * yet.
+ * Returns the space that a file occupies, and the size of the disk in a qcow2 image. Leaves out what cannot be read: the
+ * file may be missing, hang, or be a copy that is still arriving and has no header yet.
  */
-function guestSizeOf(path: string): { qcow2Bytes?: number } {
-  const layout = existsSync(path) ? readLayout(path) : undefined;
-  return layout === undefined ? {} : { qcow2Bytes: layout.diskBytes };
+async function sizesOf(
+  path: string,
+  { isQcow2 }: { isQcow2: boolean },
+): Promise<{ bytesAllocated?: number; qcow2Bytes?: number }> {
+  const ask = (read: typeof readDiskBytes): Promise<number | undefined> =>
+    unlessHanging(path, () => read(path)).catch(() => undefined);
+  const bytesAllocated = await ask(occupiedBytesLater);
+  const qcow2Bytes = isQcow2 ? await ask(readDiskBytes) : undefined;
+  return {
+    ...(bytesAllocated !== undefined && { bytesAllocated }),
+    ...(qcow2Bytes !== undefined && { qcow2Bytes }),
+  };
 }
 
 /**

@@ -4,6 +4,7 @@
  */
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { hangingAmong, isAsked } from "../../../storage/files/hanging-disks.ts";
 import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -101,7 +102,7 @@ async function ownPoint(deps: ApiDeps, { id: domain, owner }: DomainRecord): Pro
 
 /** If the data process cannot answer, returns the states in the journal, with the reason. */
 async function reportAll(
-  { data }: Pick<ApiDeps, "data">,
+  { data, metadata }: Pick<ApiDeps, "data" | "metadata">,
   asked: readonly ReportRequest[],
 ): Promise<(FullDomainReport | undefined)[]> {
   try {
@@ -111,7 +112,19 @@ async function reportAll(
     if (code !== "DATA_PROCESS_DOWN" && code !== "DATA_PROCESS_SILENT") return [];
     const why =
       code === "DATA_PROCESS_DOWN" ? { restarting: true as const } : { waitsForDisk: true as const };
-    return asked.map(({ record }) => ({ hypervisorState: record.state, ...why, lacking: [] }));
+    const hanging =
+      code === "DATA_PROCESS_SILENT" ? await hangingAmong(await metadata.vbds.list(), { reads: true }) : [];
+    return asked.map(({ record }) => {
+      const hangingDisks = hanging
+        .filter(({ domain, path }) => domain === record.id && isAsked(path))
+        .map(({ name, path }) => ({ disk: name, path }));
+      return {
+        hypervisorState: record.state,
+        ...why,
+        ...(hangingDisks.length > 0 && { hangingDisks }),
+        lacking: [],
+      };
+    });
   }
 }
 

@@ -136,6 +136,7 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(seen?.waitsForDisk && { waitsForDisk: true }),
     ...(isMine && seen?.replacedDisk && { replacedDisk: seen.replacedDisk }),
     ...(seen?.foreignPaths && { foreignPaths: seen.foreignPaths }),
+    ...(seen?.hangingDisks && { hangingDisks: seen.hangingDisks }),
     ...(seen?.fullDisks && { fullDisks: seen.fullDisks }),
     ...(isMine && seen?.untrusted !== undefined && { untrusted: seen.untrusted }),
     ...older,

@@ -1,8 +1,8 @@
 /** Collects this host's metrics for a monitoring system, at the time when they are requested. */
 
-import { quietly } from "../../../protocol/errors.ts";
 import { PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
+import { occupiedBytesLater } from "../../../storage/files/path-size.ts";
 import type { MemberRow, MetricFamily } from "../../contract/api.ts";
 import { offenceCounts } from "../../control/peers/offence-log.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
@@ -165,14 +165,15 @@ export class Metrics {
   async #measure(seen: SeenDomain): Promise<MeasuredDomain> {
     const { record, writtenBlocks } = seen;
     const files = await this.#deps.metadata.vbds.list(record.id);
-    const allocatedBytes = files.reduce((sum, { path }) => sum + occupied(path), 0);
+    let allocatedBytes = 0;
+    for (const { path } of files) allocatedBytes += await occupied(path);
     const row = domainRow(this.#deps, seen);
     return { ...row, hypervisor: record.hypervisor, allocatedBytes, writtenBlocks };
   }
 }
 
-function occupied(path: string): number {
-  return quietly(() => occupiedBytes(path)) ?? 0;
+async function occupied(path: string): Promise<number> {
+  return (await unlessHanging(path, () => occupiedBytesLater(path)).catch(() => undefined)) ?? 0;
 }
 
 function relayFamilies({ totals, monthBytes }: ApiDeps["reach"]["usage"]): MetricFamily[] {

@@ -4,12 +4,12 @@
  */
 
 import { createHash } from "node:crypto";
-import { existsSync } from "node:fs";
 import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, layerName, layersOf, useOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
+import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { PlanRow, PlanVbd } from "../../contract/api.ts";
@@ -64,16 +64,15 @@ export async function candidateOf(
     .data()
     .domains.fitting(id);
   const files = filesOf({ vbds }, await deps.metadata.vbds.list(id));
+  let bytesNeeded = 0;
+  // A running guest may use a deleted file.
+  for (const file of files)
+    bytesNeeded +=
+      (await unlessHanging(file.path, () => dataBytesOf([file])).catch(() => undefined)) ?? file.sizeBytes;
   const candidate = {
     domain: { id, name, hypervisor, memoryBytes, config: withoutSecrets({ hypervisor, config }), vbds },
     generation,
-    // A running guest may use a deleted file.
-    bytesNeeded: files
-      .filter(({ path }) => !existsSync(path))
-      .reduce(
-        (sum, { sizeBytes }) => sum + sizeBytes,
-        await dataBytesOf(files.filter(({ path }) => existsSync(path))),
-      ),
+    bytesNeeded,
   };
   return { candidate, state };
 }

@@ -36,6 +36,7 @@ import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
 import { named, roughly } from "../words.ts";
 import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
 import { foreignPaths } from "./foreign-paths.ts";
+import { hangingDisks } from "./hanging-disks.ts";
 import { missingReplicas } from "./missing-replicas.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
@@ -173,6 +174,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         remedy,
       };
     }),
+  hangingDisks,
   olderStates,
   newerCopies,
   stuckRestarts,

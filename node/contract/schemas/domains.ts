@@ -90,6 +90,11 @@ export const DomainRow = z.strictObject({
       "paths of the reporting host's replica that lead to other data by now, which Sojourn leaves alone",
     )
     .exactOptional(),
+  hangingDisks: z
+    .array(z.object({ disk: z.string(), path: z.string() }))
+    .readonly()
+    .describe("disks of the VM, or of its replica, that do not answer on the reporting host")
+    .exactOptional(),
   fullDisks: z
     .array(FullDisk)
     .readonly()

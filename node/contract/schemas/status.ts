@@ -16,6 +16,7 @@ export const WantCode = z.enum([
   "DOMAIN_IN_DOUBT",
   "DOMAIN_CRASHED",
   "DISK_REPLACED",
+  "DISK_HANGS",
   "PATH_FOREIGN",
   "HOST_SILENT",
   "MIGRATION_FAILED",

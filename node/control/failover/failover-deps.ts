@@ -12,6 +12,7 @@ import type { HostShutdown } from "../host-shutdown.ts";
 import type { Links } from "../peers/links.ts";
 import { type PointsDeps, pointsAsker } from "../recovery/copies.ts";
 import { RecoveryAsker } from "../recovery/requests.ts";
+import type { LeaseBypass } from "./lease-bypass.ts";
 import { PublishedOwners } from "./published-owners.ts";
 
 export type FailoverDeps = PointsDeps &
@@ -26,6 +27,7 @@ export type FailoverDeps = PointsDeps &
     labels: Pick<ClusterView["labels"], "drawbackOf" | "obstacleHere" | "isInMaintenance">;
     data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
     leases(): LeaseSide;
+    bypass: LeaseBypass;
     nameOf(host: string): string;
     /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
     replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
@@ -43,7 +45,7 @@ export type FailoverDeps = PointsDeps &
 
 type LocalDeps = Pick<
   FailoverDeps,
-  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "mayRun" | "isExpectedBack"
+  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "bypass" | "mayRun" | "isExpectedBack"
 > & {
   identity: Identity;
   hostName: string;

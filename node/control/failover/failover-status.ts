@@ -100,7 +100,7 @@ export function lookAt(
       const { ms, hasGranted } = domain.silenceOf(host);
       return hasGranted && ms < 3 * renewMs;
     }),
-    leaseMs: Math.max(0, (fuse?.lease.suspendAtMs ?? 0) - nowMs()),
+    leaseMs: feed.leaseMsOf(id),
     isElected: claim.generation > (read?.journal?.generation ?? 0),
     fitness: new Map(claim.copies.map((host) => [host, upkeep.fitness(id, host)])),
   };

@@ -28,6 +28,9 @@ export class LeaseFeed {
   /** `feed` does not change the marks of these VMs, because a command is doing that (see `leavingAlone`). */
   readonly #leftAlone = new Set<string>();
   #answeredAtMs: number;
+  #bypassedAtMs = 0;
+  /** When the renewal was sent that the data process has not answered yet. */
+  #askedAtMs: number | undefined;
   #next: Promise<void> | undefined;
   #nextMarks: Promise<void> | undefined;
 
@@ -50,6 +53,13 @@ export class LeaseFeed {
     return (this.look(domain)?.lease.suspendAtMs ?? 0) - this.#deps.nowMs() >= forMs;
   }
 
+  /** How long the VM's guest may still run. */
+  leaseMsOf(domain: string): number {
+    const { bypass, nowMs } = this.#deps;
+    const untilMs = Math.max(this.look(domain)?.lease.suspendAtMs ?? 0, bypass.extendedUntilMs(domain));
+    return Math.max(0, untilMs - nowMs());
+  }
+
   /**
    * False if leases do not reach the fencing process any more. The guest does not run then, and another host should
    * take over.
@@ -60,11 +70,15 @@ export class LeaseFeed {
     const isRefused =
       look?.problem !== undefined && look.isHeld && look.lease.endAtMs < (leaseOf(state)?.endAtMs ?? 0);
     const isNeeded = look !== undefined || state.record.claim.owner === state.self;
-    return !isRefused && (!isNeeded || this.#deps.nowMs() - this.#answeredAtMs < timesIn(state).endMs);
+    // An extension is of no use to a guest that is suspended or ended, because only the data process can let it run.
+    const isRunning = look !== undefined && !look.isHeld && !this.#deps.bypass.wasEnded(id);
+    const reachedAtMs = Math.max(this.#answeredAtMs, isRunning ? this.#bypassedAtMs : 0);
+    return !isRefused && (!isNeeded || this.#deps.nowMs() - reachedAtMs < timesIn(state).endMs);
   }
 
   /** Sends the present leases to the data process, and updates the marks. Never rejects. */
   feed(): Promise<void> {
+    this.#updateBypass();
     const renew = (): Promise<void> => {
       this.#next = undefined;
       return this.#renew();
@@ -103,6 +117,21 @@ export class LeaseFeed {
     return [...this.#deps.domains.values()].filter((domain) => domain.isHolder || domain.isHeir);
   }
 
+  get #leases(): ({ domain: string } & Lease)[] {
+    return this.#leased.flatMap(({ id, state }) => {
+      const lease = leaseOf(state);
+      return lease === undefined ? [] : [{ domain: id, ...lease }];
+    });
+  }
+
+  #updateBypass(): void {
+    const { bypass, domains, nowMs } = this.#deps;
+    const valid = this.#leases.filter(({ domain }) => !domains.get(domain)?.isDeposed);
+    const leases = Object.fromEntries(valid.map(({ domain, ...lease }) => [domain, lease]));
+    const silentMs = this.#askedAtMs === undefined ? 0 : nowMs() - this.#askedAtMs;
+    if (bypass.update(leases, { silentMs })) this.#bypassedAtMs = nowMs();
+  }
+
   /**
    * Sends the leases to the data process, and revokes those of VMs that another host has taken over. A revoked lease
    * has normally expired already, but not if this host's clock stood still, as on a host that is itself a VM and was
@@ -110,14 +139,14 @@ export class LeaseFeed {
    */
   async #renew(): Promise<void> {
     const { domains, leases, nowMs } = this.#deps;
-    const renewals = this.#leased.flatMap(({ id, state }) => {
-      const lease = leaseOf(state);
-      return lease === undefined ? [] : [{ domain: id, ...lease }];
-    });
     const revoked = [...(this.#looks?.keys() ?? [])]
       .filter((id) => domains.get(id)?.isDeposed)
       .map((domain) => ({ domain, suspendAtMs: 0, endAtMs: 0 }));
-    const looks = await leases().renew([...renewals, ...revoked]);
+    const answer = leases().renew([...this.#leases, ...revoked]);
+    this.#askedAtMs = nowMs();
+    const looks = await answer.finally(() => {
+      this.#askedAtMs = undefined;
+    });
     this.#looks = new Map(looks.map((look) => [look.domain, look]));
     this.#answeredAtMs = nowMs();
   }

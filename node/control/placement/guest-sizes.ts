@@ -6,6 +6,7 @@
 import { VBD_SIZE_BYTES_MAX } from "../../../protocol/limits.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { readDiskBytes } from "../../../storage/blocks/qcow2-layout.ts";
+import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 
@@ -17,7 +18,10 @@ export async function guestSizesOf(
   const sizes = new Map<string, number>();
   for (const name of qcow2Names(record)) {
     const path = (await vbds.get(record.id, name))?.path;
-    const sizeBytes = path === undefined ? undefined : await readDiskBytes(path).catch(() => undefined);
+    const sizeBytes =
+      path === undefined
+        ? undefined
+        : await unlessHanging(path, () => readDiskBytes(path)).catch(() => undefined);
     if (sizeBytes !== undefined && sizeBytes > 0 && sizeBytes <= VBD_SIZE_BYTES_MAX)
       sizes.set(name, sizeBytes);
   }

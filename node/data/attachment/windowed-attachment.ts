@@ -19,6 +19,7 @@ import { assert, messageOf } from "../../../protocol/errors.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { untilAnswering } from "../../../storage/files/hanging-disks.ts";
 import { usedPath } from "../../../storage/files/held-file.ts";
 import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
 import { Turns } from "../../../storage/turns.ts";
@@ -180,6 +181,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   protected async openWindow(): Promise<void> {
+    await this.#untilDisksAnswer();
     if (this.#closing !== undefined) return;
     if (this.#mode.kind === "window") {
       // QEMU may have started or ended since the last check: add to our logs what its trackers still know.
@@ -213,6 +215,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   async #endWindow(): Promise<void> {
+    await this.#untilDisksAnswer();
     if (this.#mode.kind === "native" || this.#isNeeded(this.#mode.window)) return;
     if (this.#closing !== undefined) return;
     const mayGoOn = (): boolean => !this.#isHeld && this.#readers === 0 && this.#closing === undefined;
@@ -255,6 +258,11 @@ export abstract class WindowedAttachment implements Attachment {
     this.#doubts = this.untrusted();
     this.#mode = { kind: "native", native };
     await window.close();
+  }
+
+  /** Each switch examines and opens the files with synchronous calls. */
+  #untilDisksAnswer(): Promise<void> {
+    return untilAnswering(this.#options.vbds.map(({ path }) => path));
   }
 
   #isNeeded(window: NbdAttachment): boolean {

@@ -1,8 +1,8 @@
 /** Reports this host's copies with the results of their checks. Leaves out damage that has gone since. */
 
-import { existsSync } from "node:fs";
 import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { IN_DOUBT, withoutRepeatedDoubts } from "../../contract/check-words.ts";
@@ -34,11 +34,11 @@ export async function allRows(deps: Deps): Promise<CopyCheck[]> {
 export async function rowsOf(deps: Deps, domain: string): Promise<CopyCheck[]> {
   const record = await deps.metadata.domains.get(domain);
   if (record === undefined) return [];
-  const others = deps.results
+  const stored = deps.results
     .all()
-    .filter(
-      (each) => each.domain === domain && each.kind !== "replica" && each.kind !== "live" && !isGone(each),
-    );
+    .filter((each) => each.domain === domain && each.kind !== "replica" && each.kind !== "live");
+  const present = await presentAmong(stored.flatMap(({ path }) => path ?? []));
+  const others = stored.filter(({ path }) => path === undefined || present.includes(path));
   return withoutRepeatedDoubts([
     ...(await liveRows(deps, record)),
     ...doubtRows(deps, record),
@@ -70,10 +70,6 @@ export async function rowsAfter(
   return isAwaited && isIncomplete
     ? [...rows, { ...unchecked, problem: "it has no complete recovery point yet" }]
     : rows;
-}
-
-function isGone({ path }: Result): boolean {
-  return path !== undefined && !existsSync(path);
 }
 
 /** Returns the report rows for live disks. Damage that the guest may have read is listed even after the VM has left. */

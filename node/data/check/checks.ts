@@ -17,6 +17,7 @@ import type {
 import type { CheckSide, DoubtedBlocks, Holders } from "../../ipc/check-side.ts";
 import type { Network } from "../../network/network.ts";
 import type { DataDeps } from "../deps.ts";
+import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
 import { AcceptedBlocks } from "./accepted-blocks.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
@@ -269,6 +270,8 @@ export class Checks implements CheckSide {
   /** Lists this host's copies of the VM, and deletes the results of copies that no longer exist. */
   async #copiesOf(domain: string): Promise<StoredCopy[]> {
     const { results, metadata } = this.#deps;
+    const hanging = await hangingDiskOf(this.#deps, domain);
+    if (hanging !== undefined) throw hanging;
     const copies = await copiesOnHost(this.#deps, domain);
     const live = await liveDisksOf(this.#deps, domain);
     const record = await metadata.domains.get(domain);

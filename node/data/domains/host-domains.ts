@@ -25,6 +25,7 @@ import { ManagedDisks } from "./changes/managed-disks.ts";
 import { imagesAmong, newVbds, qcow2Among } from "./changes/new-vbd.ts";
 import { sparingConfig } from "./changes/sparing-config.ts";
 import { refuseUnlessOff, removeDomain } from "./copies/purge.ts";
+import { awaitDisks, hangingDiskOf } from "./disks/answering-disks.ts";
 import { refuseFullDisks, unlessFull } from "./disks/full-disks.ts";
 import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./disks/host-vbds.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./disks/vbd-users.ts";
@@ -492,6 +493,12 @@ export class HostDomains {
 
   async #destroy(id: string): Promise<DomainRecord> {
     const record = await this.mine(id);
+    const hanging = await hangingDiskOf(this.#deps, id, { reads: true });
+    if (hanging !== undefined) {
+      // End the guest at once. Its disks can be closed only when they answer.
+      await this.hypervisor(record.hypervisor).destroy(id);
+      await awaitDisks(this.#deps, id);
+    }
     // Try to save the record of the VM's last writes, but wait only a few seconds: the VM has to end even if its
     // hypervisor does not answer.
     const begun = this.fitIfPossible(record)

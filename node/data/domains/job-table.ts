@@ -19,6 +19,8 @@ export type Row<Kind = JobKind> = {
   locks?: true;
   /** Jobs of this kind do not conflict if they are for different hosts. */
   isPerHost?: true;
+  /** The job begins without `awaitDisks`: it must work while a disk hangs, or it calls that itself. */
+  beginsAtOnce?: true;
   /** The error with which this job is refused; by default USAGE. */
   error?(facts: { reason: string; domain: string; host: string }): NodeError;
 };
@@ -31,7 +33,13 @@ const ARRIVAL = {
 } as const satisfies Partial<Row<string>>;
 
 const ROWS = {
-  point: { says: "a point is being sent", uses: ["disks", "points"], refusedBy: ["point"], isPerHost: true },
+  point: {
+    says: "a point is being sent",
+    uses: ["disks", "points"],
+    refusedBy: ["point"],
+    isPerHost: true,
+    beginsAtOnce: true,
+  },
   /** A backup of a running VM. */
   backup: { says: "a backup is in progress", uses: ["disks"] },
   export: {
@@ -64,7 +72,12 @@ const ROWS = {
     error: ({ domain, reason }) =>
       new NodeError("RESTORE_REFUSED", { domain, reason, remedy: "wait until it has finished" }),
   },
-  protect: { says: "its replication is being changed", takes: ["points"], isPerHost: true },
+  protect: {
+    says: "its replication is being changed",
+    takes: ["points"],
+    isPerHost: true,
+    beginsAtOnce: true,
+  },
   /** Rolls a replica back. Also used to adopt a VM from its replica, and to set recovery points aside. */
   rollback: { says: "another operation needs the replica", takes: ["replica"] },
   /** A quick inspection for a waiting user. Refused during a shutdown, which may take minutes. */
@@ -75,11 +88,11 @@ const ROWS = {
   switch: { ...COMMAND, refusedBy: ["migration"], locks: true },
   shutdown: { ...COMMAND, refusedBy: ["migration"], locks: true },
   /** Kills the guest, even while another job holds the VM's lock. */
-  destroy: { ...COMMAND, refusedBy: ["migration"] },
+  destroy: { ...COMMAND, refusedBy: ["migration"], beginsAtOnce: true },
   /** `resize`, `set` and `release`. */
   change: { ...COMMAND, refusedBy: ["migration", "shutdown"], locks: true },
   purge: { ...COMMAND, takes: ["disks", "replica"], refusedBy: ["migration", "shutdown"], locks: true },
-  recovery: { ...COMMAND, locks: true },
+  recovery: { ...COMMAND, locks: true, beginsAtOnce: true },
   /** Begins with a `switch` at its source, and with a `rollback` at its destination. */
   migration: { says: "the VM is being migrated", takes: ["disks", "replica"], refusedBy: ["migration"] },
 } as const satisfies Record<string, Row<string>>;

@@ -1,8 +1,10 @@
 /** Lists the jobs that run on each VM, and admits new ones by `job-table.ts`. */
 
+import { hasHome } from "../../../storage/files/disk-threads.ts";
 import { type KeyedLock, untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataDeps } from "../deps.ts";
+import { awaitDisks } from "./disks/answering-disks.ts";
 import { type Answer, answerOf, JOBS, type JobKind } from "./job-table.ts";
 
 /** `name` is for error messages. `host` is the other host of a job that has one. */
@@ -37,16 +39,18 @@ export class Jobs {
     this.#lock = lock;
   }
 
-  /** Runs `work` as a job. Throws the table's error if it is refused. */
+  /** Runs `work` as a job. Throws the table's error if it is refused, and FILE_UNUSABLE if a disk hangs. */
   async run<T>(vm: Subject, kind: JobKind, work: (job: Job) => Promise<T>): Promise<T> {
     const job = await this.begin(vm, kind);
-    const locked = (): Promise<T> => {
+    const { locks, beginsAtOnce } = JOBS[kind];
+    const start = async (): Promise<T> => {
+      if (!beginsAtOnce && hasHome()) await awaitDisks(this.#deps, vm.id, job.signal);
       // A migration may have begun while the job waited for the lock.
-      if (answerOf(kind, "migration") === "is refused") this.refuseMoving(vm);
+      if (locks && answerOf(kind, "migration") === "is refused") this.refuseMoving(vm);
       return work(job);
     };
     try {
-      return await (JOBS[kind].locks ? this.#lock.run(vm.id, locked) : work(job));
+      return await (locks ? this.#lock.run(vm.id, start) : start());
     } finally {
       job.finish();
     }

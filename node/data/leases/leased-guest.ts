@@ -31,6 +31,8 @@ export type LeasedGuestDeps = {
   isOurs(): Promise<boolean>;
   /** Cancels the VM's migration. Returns true if it is too late for that: the frozen guest then stays frozen. */
   cancelMigration(): boolean;
+  /** The time until which the control process has extended the lease (extensions.ts); 0 if it has not. */
+  extendedUntilMs(): number;
   changed(): void;
 };
 
@@ -179,9 +181,15 @@ export class LeasedGuest {
     return { told: this.#deps.fuse.tell(this.#deps.id, undefined), stepped: this.#step };
   }
 
+  /** True if the guest has a lease that this process has not heard of, because it was blocked. */
+  get #isExtended(): boolean {
+    return this.#quiet === undefined && uptimeMs() < this.#deps.extendedUntilMs();
+  }
+
   async #takeStep(): Promise<void> {
     if (this.#isReleased) return;
     if (this.mayRun) return this.isHeld && this.#deps.isStarted() ? this.#goOn() : undefined;
+    if (this.#isExtended) return;
     const quiet = this.#quiet;
     if (quiet === undefined || (!quiet.isOff && uptimeMs() - quiet.atMs >= RECHECK_MS)) await this.#hold();
     const isOver = uptimeMs() >= this.#deadline.suspendAtMs;
@@ -233,7 +241,7 @@ export class LeasedGuest {
   /** Ends a guest that could not be suspended in time. The fencing process does the same, but it may hang. */
   #endIfOverdue(): void {
     const nowMs = uptimeMs();
-    if (this.mayRun || this.#quiet !== undefined || this.#isReleased) {
+    if (this.mayRun || this.#quiet !== undefined || this.#isReleased || this.#isExtended) {
       this.#overdueSinceMs = undefined;
       return;
     }

@@ -6,6 +6,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { readExtensions } from "../../fencing/extensions.ts";
 import { type Deadline, readSaved } from "../../fencing/orders.ts";
 import { type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import { withPermit } from "../../hypervisors/libvirt-starts.ts";
@@ -49,6 +50,7 @@ const LAUNCH_MS = 10_000;
 export class Leases implements LeaseSide {
   readonly hypervisors: ReadonlyMap<string, Hypervisor>;
   readonly #deps: LeasesDeps;
+  readonly #folder: string;
   readonly #fuse: FencingLink;
   readonly #guarded = new Map<string, { guest: LeasedGuest; mark: Mark; isEndTold: boolean }>();
   /**
@@ -65,6 +67,7 @@ export class Leases implements LeaseSide {
     const { paths, config, log } = deps;
     this.#deps = deps;
     const folder = fencingFolder(paths.dataDir);
+    this.#folder = folder;
     this.#fuse = new FencingLink({
       folder,
       dataDir: paths.dataDir,
@@ -213,6 +216,7 @@ export class Leases implements LeaseSide {
       isStarted: () => this.#isStarted,
       isOurs: async () => (await ownGeneration(id)) !== undefined,
       cancelMigration: () => cancelMigration(id, "this host has no lease for the VM"),
+      extendedUntilMs: () => readExtensions(this.#folder)[id]?.suspendAtMs ?? 0,
       changed: () => changed(id),
     };
     const fresh = {

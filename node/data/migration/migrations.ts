@@ -16,6 +16,7 @@ import { isOff } from "../../hypervisors/hypervisor.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { Network } from "../../network/network.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
+import { awaitDisks } from "../domains/disks/answering-disks.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { BulkConnection } from "../transfer/connection.ts";
@@ -332,6 +333,7 @@ export class Migrations {
     try {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
+      await awaitDisks(this.#deps, domain);
       await layers.send(await domains.exclusive(domain, () => this.#movable(domain)), () =>
         this.#queue.look(),
       );

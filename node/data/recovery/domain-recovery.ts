@@ -18,6 +18,7 @@ import type { HostSigner } from "../../network/host-signer.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { Checks } from "../check/checks.ts";
 import type { DataDeps } from "../deps.ts";
+import { awaitDisks } from "../domains/disks/answering-disks.ts";
 import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replication/copy-state.ts";
@@ -65,6 +66,7 @@ export class DomainRecovery {
   }
 
   async checkReplica(id: string): Promise<void> {
+    await awaitDisks(this.#deps, id);
     await this.#deps.checks?.beforeTakeover(id);
   }
 

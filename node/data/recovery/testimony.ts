@@ -3,10 +3,10 @@
  * both hosts.
  */
 
-import { existsSync } from "node:fs";
 import type { GuestState, Testimony } from "../../../protocol/recovery.ts";
 import { blockCountOf, type Generation } from "../../../protocol/units.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import { PresenceLog } from "../../../storage/logs/presence-log.ts";
 import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -56,7 +56,10 @@ export async function testimonyOf(deps: TestimonyDeps, id: string): Promise<Test
     isStopped: record?.state === "stopped",
     outgoing,
     incoming: incoming === undefined ? undefined : await incomingOf(incoming, { domains, paths }),
-    replica: files.length > 0 && files.every(({ path }) => existsSync(path)) ? replica : undefined,
+    replica:
+      files.length > 0 && (await presentAmong(files.map(({ path }) => path))).length === files.length
+        ? replica
+        : undefined,
   };
 }
 

@@ -7,6 +7,7 @@ import type { DomainDescription, Point, PointsLost, SourceMessage } from "../../
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import type { PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { hasHome } from "../../../storage/files/disk-threads.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
@@ -17,6 +18,7 @@ import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../network/network.ts";
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
+import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Job, Jobs } from "../domains/jobs.ts";
 import type { WithLanes } from "../transfer/connection.ts";
@@ -109,6 +111,8 @@ export class IncomingPoints {
    */
   async held(domain: string): Promise<HeldPoints> {
     const { metadata, self } = this.#deps;
+    const hanging = await hangingDiskOf(this.#deps, domain);
+    if (hanging !== undefined) throw hanging;
     const arriving =
       this.#jobs.list(ARRIVALS, domain).length > 0 && (await presentPoint(metadata, { domain, self }));
     const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#deps, domain);
@@ -130,7 +134,8 @@ export class IncomingPoints {
   }
 
   /** Keeps a state of the replica readable while newer points arrive. Throws POINT_UNKNOWN, POINT_CHANGED, USAGE. */
-  pin(domain: string, request: PinRequest): Promise<PinnedPoint> {
+  async pin(domain: string, request: PinRequest): Promise<PinnedPoint> {
+    if (hasHome()) await awaitDisks(this.#deps, domain);
     return this.#deps.kept.pin(domain, request, () => this.#jobs.refuse({ id: domain }, "pin"));
   }
 
@@ -372,6 +377,7 @@ export class IncomingPoints {
     isFromFile: boolean,
   ): Promise<Job> {
     const { hostName: host } = this.#deps;
+    await awaitDisks(this.#deps, id);
     // A new session from the same host replaces its earlier one, whose lost connection may not have been noticed yet.
     const [earlier] = this.#jobs.list(["reception"], id);
     if (earlier?.host === peer) await earlier.end("the VM's host began to send another recovery point");

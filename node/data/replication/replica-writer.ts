@@ -14,6 +14,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { recycle } from "../../../storage/blocks/lane-buffers.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
+import { untilAnswering } from "../../../storage/files/hanging-disks.ts";
 import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import type { UndoStore } from "../../../storage/logs/undo-store.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
@@ -189,7 +190,10 @@ export class ReplicaWriter {
   async #claim(space: Space | undefined, bytes: number): Promise<void> {
     if (space === undefined) return;
     const { meter, folder } = space;
-    if (meter.wouldMeasure(bytes)) await this.idle();
+    if (meter.wouldMeasure(bytes)) {
+      await this.idle();
+      await untilAnswering([folder]);
+    }
     while (!meter.take(bytes))
       await this.#deps.room.demand(bytes, { folder, arrival: this.#options.session });
   }

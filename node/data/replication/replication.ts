@@ -18,6 +18,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
+import { awaitDisks } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { JOBS, type JobKind } from "../domains/job-table.ts";
 import type { SaveWarning } from "../domains/save-warnings.ts";
@@ -134,6 +135,7 @@ export class Replication {
         `${domain.name} has been replicated to ${SCHEDULES_MAX} hosts, which is the limit; name one of them`,
       );
     if (request.quiesce && !isOffState(domain.state)) await freezer.refuseWithout(domain);
+    if (!isUnasked) await awaitDisks(this.#deps, id);
     if (!isUnasked && (known?.everyMs === undefined || (keep > 1 && known.keep === undefined)))
       await domains.jobs.run({ id, host }, "protect", async () =>
         greet(this.#deps, await this.#described(id), {
@@ -511,6 +513,7 @@ export class Replication {
   /** Sends a point. Returns why there is none to send; undefined when the other host has it. */
   async #send(schedule: Schedule, signal: AbortSignal): Promise<string | undefined> {
     const { domains, metadata, self } = this.#deps;
+    await awaitDisks(this.#deps, schedule.record.domain, signal);
     if (schedule.isPointInDoubt) await untilAborted(this.#confirmPoint(schedule), signal);
     const { domain: id, host, point } = schedule.record;
     const known = await metadata.domains.get(id);

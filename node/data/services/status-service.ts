@@ -1,8 +1,10 @@
 /** Reports the state of VMs. These methods only read, and have a time limit: see `control/data-reads.ts`. */
 
+import { setTimeout as pause } from "node:timers/promises";
+import { hangingAmong } from "../../../storage/files/hanging-disks.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { isOff } from "../../hypervisors/hypervisor.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import { type DomainStatus, isOff } from "../../hypervisors/hypervisor.ts";
 import type { DomainReport, FullDomainReport, ReportRequest, StatusSide } from "../../ipc/data-side.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
 import { fullDisksOf, fullPathsOf } from "../domains/disks/full-disks.ts";
@@ -19,6 +21,9 @@ export type StatusServiceDeps = {
   /** Called when a guest has ended and its record does not say so yet. */
   ended(domain: string): void;
 };
+
+/** How long the hypervisor may take to report a VM whose disk hangs. */
+const HYPERVISOR_WITHIN_MS = 500;
 
 export class StatusService implements StatusSide {
   readonly #deps: StatusServiceDeps;
@@ -38,9 +43,11 @@ export class StatusService implements StatusSide {
   }
 
   async reportAll(asked: readonly ReportRequest[]): Promise<(FullDomainReport | undefined)[]> {
+    const only = asked.length === 1 ? asked[0]!.record.id : undefined;
+    const files = Map.groupBy(await this.#deps.metadata.vbds.list(only), ({ domain }) => domain);
     // Ask for all at once: Xen then lists its domains only once.
     const looking = asked.map(({ record, guest = false }) =>
-      this.#lookAt(record, { guest }).catch(() => undefined),
+      this.#lookAt(record, { guest, files: files.get(record.id) ?? [] }).catch(() => undefined),
     );
     const looks: (FullDomainReport | undefined)[] = [];
     for (const [index, look] of (await Promise.all(looking)).entries()) {
@@ -53,13 +60,17 @@ export class StatusService implements StatusSide {
   }
 
   /** Returns what this process knows of a VM: the state of its guest, full file systems, migrations and exports. */
-  async #lookAt(record: DomainRecord, options: { guest: boolean }): Promise<DomainReport> {
+  async #lookAt(
+    record: DomainRecord,
+    options: { guest: boolean; files: readonly VbdRecord[] },
+  ): Promise<DomainReport> {
     const { domains, migrations, replication } = this.#deps;
     const { id } = record;
     const protection = replication.look(id);
     const hypervisor = domains.hypervisor(record.hypervisor);
-    const status = await hypervisor.status(id);
-    const fullDisks = await fullDisksOf(record, { domains, status });
+    const { status, hangingDisks } = await this.#statusOf(record, options.files);
+    const answers = hangingDisks.length === 0;
+    const fullDisks = answers ? await fullDisksOf(record, { domains, status }) : [];
     const { endsAtReboot } = status;
     const wasOn = record.state === "running" || record.state === "suspended";
     // Some guests end without an event. Record the end now, so that other hosts do not show the VM as running.
@@ -75,15 +86,16 @@ export class StatusService implements StatusSide {
     const attachment = domains.vbds.attachment(id);
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
     const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
-    const replaced = hasGuest ? await domains.disks.displacement(record, status) : undefined;
+    const replaced = hasGuest && answers ? await domains.disks.displacement(record, status) : undefined;
     const saveWarnings = [domains.saveWarnings.get(id) ?? [], replication.warnings(record)].flat();
     const foreignPaths = domains.vbds.gate.foreignPaths(record);
-    const isAsked = options.guest && state !== "shutoff";
+    const isAsked = options.guest && answers && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;
     return {
       hypervisorState: state,
       ...(detail === undefined ? {} : { detail }),
       ...(isFull && { fullDisks }),
+      ...(!answers && { hangingDisks }),
       ...(replaced && { replacedDisk: { says: replaced.message, remedy: replaced.remedy ?? "" } }),
       ...(foreignPaths.length > 0 && { foreignPaths }),
       ...(guest === undefined ? {} : { guest }),
@@ -97,6 +109,29 @@ export class StatusService implements StatusSide {
         ? {}
         : { attachment: attachment.way, uris: await domains.vbds.readersUris(record) }),
     };
+  }
+
+  /** Asks the VM's hypervisor and its disks. QEMU may hang with a disk; the state then comes from the journal. */
+  async #statusOf(
+    { id, hypervisor, state }: DomainRecord,
+    files: readonly VbdRecord[],
+  ): Promise<{ status: DomainStatus; hangingDisks: NonNullable<DomainReport["hangingDisks"]> }> {
+    const { domains } = this.#deps;
+    const asking = domains.hypervisor(hypervisor).status(id);
+    // Avoid an unhandled rejection: the answer is awaited later, or never.
+    asking.catch(() => undefined);
+    // A drive that nothing uses may be asleep, and must stay so.
+    const reads =
+      domains.vbds.attachment(id) !== undefined || domains.jobs.list(["reception"], id).length > 0;
+    const hangingDisks = (await hangingAmong(files, { reads })).map(({ name, path }) => ({
+      disk: name,
+      path,
+    }));
+    if (hangingDisks.length === 0) return { status: await asking, hangingDisks };
+    const recorded: DomainStatus = {
+      state: state === "running" || state === "suspended" ? state : "shutoff",
+    };
+    return { status: await Promise.race([asking, pause(HYPERVISOR_WITHIN_MS, recorded)]), hangingDisks };
   }
 
   /**

@@ -7,7 +7,8 @@
 import { existsSync, statfsSync, statSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { type Reserve, reserveBytesOf, reservesOf, SpaceMeter } from "../../../storage/files/free-space.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { lastExternalStat, statOrLast, untilAnswering } from "../../../storage/files/hanging-disks.ts";
+import { occupiedBytes, spaceOfFile } from "../../../storage/files/path-size.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
@@ -96,6 +97,7 @@ export class ReceptionRoom {
     const arrival = this.#arrivals.get(migration);
     if (arrival === undefined) return;
     this.#arrivals.set(migration, { ...arrival, files, bytesBefore: spaceOf(files) });
+    void renewStats(files);
   }
 
   /**
@@ -109,6 +111,7 @@ export class ReceptionRoom {
     arrival.bytesUnseen += bytes;
     if (arrival.bytesUnseen < LOOK_EVERY_BYTES) return;
     arrival.bytesUnseen = 0;
+    await untilAnswering(arrival.files);
     const grownBytes = spaceOf(arrival.files) - arrival.bytesBefore;
     // Blocks that replace older ones need no space.
     if (grownBytes <= 0) return;
@@ -187,6 +190,8 @@ export class ReceptionRoom {
   async #refuseSpace(neededBytes: number, others: readonly Arrival[], folder?: string): Promise<void> {
     const { hostName: host, makeRoom } = this.#deps;
     if (spareOf(this.#space(others, folder)) >= neededBytes) return;
+    await renewStats(others.flatMap(({ files }) => files));
+    if (spareOf(this.#space(others, folder)) >= neededBytes) return;
     await makeRoom?.();
     const space = this.#space(others, folder);
     if (spareOf(space) >= neededBytes) return;
@@ -200,7 +205,7 @@ export class ReceptionRoom {
     const { bavail, blocks, bsize } = statfsSync(existsSync(wanted) ? wanted : paths.dataDir);
     const keptBytes = reserveBytesOf({ blocks, bsize }, limits.freeBytesMin);
     const promisedBytes = sumOf(
-      others.map(({ diskBytes, files, bytesBefore }) => diskBytes - (spaceOf(files) - bytesBefore)),
+      others.map(({ diskBytes, files, bytesBefore }) => diskBytes - (lastSpaceOf(files) - bytesBefore)),
     );
     return { freeBytes: bavail * bsize, reservedBytes: keptBytes + promisedBytes };
   }
@@ -216,6 +221,20 @@ async function availableMemoryBytes(): Promise<number | undefined> {
 
 function spareOf({ freeBytes, reservedBytes }: Space): number {
   return freeBytes - reservedBytes;
+}
+
+/** Like `spaceOf`, for another arrival's files. Does not ask an external disk, which may hang. */
+function lastSpaceOf(files: readonly string[]): number {
+  const spaces = files.map((path) => {
+    const last = lastExternalStat(path);
+    return last?.isFile() ? spaceOfFile({ blocks: Number(last.blocks) }) : spaceOf([path]);
+  });
+  return sumOf(spaces);
+}
+
+/** Brings `lastSpaceOf` up to date, as far as the files answer. */
+async function renewStats(files: readonly string[]): Promise<void> {
+  await Promise.allSettled(files.map(statOrLast));
 }
 
 function spaceOf(files: readonly string[]): number {

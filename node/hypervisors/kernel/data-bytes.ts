@@ -1,11 +1,10 @@
 /** Says how much data a VM's disks hold at most. A copy of them needs that much space, because zeroes take none. */
 
-import { statSync } from "node:fs";
-import { realpath } from "node:fs/promises";
+import { realpath, stat } from "node:fs/promises";
 import { basename } from "node:path";
 import { deviceNumberOf, sysfsOfNumber } from "../../../storage/files/device-number.ts";
 import { backingFileOf, isThinVolume } from "../../../storage/files/lower-layers.ts";
-import { occupiedBytes } from "../../../storage/files/path-size.ts";
+import { occupiedBytesLater } from "../../../storage/files/path-size.ts";
 import { zvolNameOf } from "../../../storage/files/zvols.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
 
@@ -16,19 +15,19 @@ export async function dataBytesOf(disks: readonly { path: string }[]): Promise<n
   for (const { path } of disks) {
     // A device that cannot tell may be full of data.
     const used = await usedBytesOf(path).catch(() => undefined);
-    bytes += Math.min(occupiedBytes(path), used ?? Infinity);
+    bytes += Math.min(await occupiedBytesLater(path), used ?? Infinity);
   }
   return bytes;
 }
 
 /** Returns the space that a thin volume, zvol or loop device has in use. Undefined for other devices, and for files. */
 async function usedBytesOf(path: string): Promise<number | undefined> {
-  const info = statSync(path);
+  const info = await stat(path);
   if (!info.isBlockDevice()) return undefined;
   const { major, minor } = deviceNumberOf(info.rdev);
   const sysfs = sysfsOfNumber({ major, minor });
   const backing = backingFileOf(sysfs);
-  if (backing !== undefined) return occupiedBytes(backing);
+  if (backing !== undefined) return occupiedBytesLater(backing);
   if (isThinVolume(sysfs))
     return mappedBytesIn(await run("dmsetup", "status", "-j", `${major}`, "-m", `${minor}`));
   const device = basename(await realpath(sysfs));

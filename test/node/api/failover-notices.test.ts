@@ -86,22 +86,22 @@ test("acknowledgements outlast the daemon, and a damaged file only brings the no
   expect((await new Acknowledgements(path, NO_LOG).all()).size).toBe(0);
 });
 
-test("`show` says FENCED only while the VM is elsewhere, and what it wrote here is kept", () => {
+test("`show` says FENCED only while the VM is elsewhere, and what it wrote here is kept", async () => {
   const file = join(folder, "root.aside");
   writeFileSync(file, "");
   const newest = { outcome: "fenced", figures: JSON.stringify({ files: [file] }) } as HistoryRecord;
-  expect(alarmOf(domainRow, { newest, isMine: false })).toMatch(/^FENCED/);
-  expect(alarmOf(domainRow, { newest, isMine: true })).toBeUndefined();
+  expect(await alarmOf(domainRow, { newest, isMine: false })).toMatch(/^FENCED/);
+  expect(await alarmOf(domainRow, { newest, isMine: true })).toBeUndefined();
   rmSync(file);
-  expect(alarmOf(domainRow, { newest, isMine: false })).toBeUndefined();
+  expect(await alarmOf(domainRow, { newest, isMine: false })).toBeUndefined();
 });
 
-test("`show` names the point that a fenced host has kept only until it is deleted", () => {
+test("`show` names the point that a fenced host has kept only until it is deleted", async () => {
   const figures = JSON.stringify({ files: [], point: "1.2" });
   const newest = { outcome: "fenced", figures, endedAt: Date.now() } as HistoryRecord;
   const alarmWith = (points?: string[]) => alarmOf(domainRow, { newest, isMine: false, points });
-  expect(alarmWith(["2.1", "1.2"])).toMatch(/^FENCED.* as point 1\.2/);
-  expect(alarmWith(undefined)).toMatch(/^FENCED/);
-  expect(alarmWith(["2.1"])).toBeUndefined();
-  expect(alarmWith([])).toBeUndefined();
+  expect(await alarmWith(["2.1", "1.2"])).toMatch(/^FENCED.* as point 1\.2/);
+  expect(await alarmWith(undefined)).toMatch(/^FENCED/);
+  expect(await alarmWith(["2.1"])).toBeUndefined();
+  expect(await alarmWith([])).toBeUndefined();
 });

@@ -13,9 +13,10 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, afterEach, beforeEach, describe, expect, type TestContext, test, vi } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { BulkReader, onBulkThread } from "../../../storage/blocks/bulk-reader.ts";
+import { BulkReader } from "../../../storage/blocks/bulk-reader.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { DiskThreads } from "../../../storage/files/disk-threads.ts";
 import { linuxCalls } from "../../../storage/files/linux.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
 import { mayMount } from "../../privileges.ts";
@@ -39,7 +40,7 @@ const pageBytes = calls?.pageBytes ?? 4096;
 const PIECE_PAGES = MIB / pageBytes;
 writeFileSync(path, "");
 const probed = openSync(path, "r");
-const hasReader = BulkReader.of(probed, async () => {}) !== undefined;
+const hasReader = BulkReader.of({ fd: probed, threads: new DiskThreads() }, async () => {}) !== undefined;
 closeSync(probed);
 
 /** Reads a part of the store in pieces, as a migration does. Returns how many pieces had to come from the disk. */
@@ -246,10 +247,11 @@ describe.skipIf(!hasReader)(
 );
 
 test("a call waits for a thread only while others have all of them, also if one fails", async () => {
+  const threads = new DiskThreads();
   const ends = [0, 1, 2].map(() => Promise.withResolvers<void>());
-  const running = ends.map(({ promise }) => onBulkThread(() => promise));
+  const running = ends.map(({ promise }) => threads.bulk(() => promise));
   const order: string[] = [];
-  const next = onBulkThread(async () => order.push("next"));
+  const next = threads.bulk(async () => order.push("next"));
   order.push("end");
   ends[1]!.reject(new Error("as asked"));
   await expect(running[1]).rejects.toThrow("as asked");
@@ -263,7 +265,7 @@ test.skipIf(calls === undefined)(
   "there is no reader where the file system cannot read from the cache alone",
   () => {
     const fd = openSync("/proc/self/status", "r");
-    expect(BulkReader.of(fd, async () => {})).toBe(undefined);
+    expect(BulkReader.of({ fd, threads: new DiskThreads() }, async () => {})).toBe(undefined);
     closeSync(fd);
   },
 );

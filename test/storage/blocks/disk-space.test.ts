@@ -27,7 +27,9 @@ import {
   refusesDiscards,
 } from "../../../node/hypervisors/kernel/loop-device.ts";
 import { DeviceZeroes } from "../../../storage/blocks/device-zeroes.ts";
+import { writeFully } from "../../../storage/files/byte-file.ts";
 import { sectorsTaken, sysfsOf } from "../../../storage/files/device-number.ts";
+import { threadsOfOpen } from "../../../storage/files/disk-threads.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { expectSameBytes, pattern } from "../../contract/block-store.contract.ts";
 import { hasLoopDevices, loopDeviceOn } from "../../loop-devices.ts";
@@ -145,9 +147,12 @@ describe.skipIf(!hasLoopDevices())("devices", () => {
       const file = fileWith(name, SIZE);
       using device = loopDeviceOn(file);
       const fd = openSync(device.path, "r+");
-      const zeroes = new DeviceZeroes(fd, { mayDiscard: true });
+      const zeroes = new DeviceZeroes(
+        { fd, threads: threadsOfOpen(fd), write: async (offset, data) => writeFully(fd, offset, data) },
+        { mayDiscard: true },
+      );
       await zeroes.zero(MIB, 7 * MIB);
-      zeroes.close();
+      await zeroes.close();
       closeSync(fd);
       expectSameBytes(readFileSync(device.path), pattern(SIZE, 1).fill(0, MIB));
       // A loop device on which an earlier user has turned discards off stays so.

@@ -127,7 +127,7 @@ describe("file block store", () => {
     const path = newPath();
     const store = FileBlockStore.create(path, { sizeBytes: MIB });
     truncateSync(path, 100);
-    expect(() => store.read(0, new Uint8Array(4096))).toThrow("STORAGE_IO");
+    await expect(store.read(0, new Uint8Array(4096))).rejects.toThrow("STORAGE_IO");
     await store.close();
   });
 

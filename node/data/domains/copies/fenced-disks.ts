@@ -5,7 +5,7 @@
 
 import { statSync } from "node:fs";
 import { basename } from "node:path";
-import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { lastNodeOf, nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { FencedDisk } from "../../../../storage/metadata/migration-history.ts";
 import type { PurgeDeps } from "./purge.ts";
 
@@ -23,7 +23,7 @@ export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDi
     return info !== undefined && (info.isBlockDevice() || ASIDE_SUFFIX.test(path));
   });
   if (disks.length === 0) return [];
-  const used = new Set((await vbds.list()).map(({ path }) => nodeOfPath(path)));
+  const used = new Set(await Promise.all((await vbds.list()).map(({ path }) => lastNodeOf(path))));
   return disks
     .filter(({ path }) => !used.has(nodeOfPath(path)))
     .map((disk) => {

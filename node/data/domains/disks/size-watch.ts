@@ -4,11 +4,13 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { messageOf, quietly } from "../../../../protocol/errors.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { roomOf } from "../../../../storage/blocks/qcow2-layout.ts";
+import { hangs } from "../../../../storage/files/hanging-disks.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { Log } from "../../../system/log.ts";
 import type { HostDomains } from "../host-domains.ts";
+import { awaitDisks } from "./answering-disks.ts";
 
 export type SizeWatchDeps = { self: string; metadata: Metadata; domains: HostDomains; log: Log };
 
@@ -32,7 +34,7 @@ export function watchSizes(deps: SizeWatchDeps, everyMs: number): () => void {
 }
 
 /** Checks the size of all disks once, and records the new size of those that have grown. Never rejects. */
-async function lookAtSizes(
+export async function lookAtSizes(
   { self, metadata, domains, log }: SizeWatchDeps,
   reported = new Map<string, string>(),
 ): Promise<void> {
@@ -40,7 +42,10 @@ async function lookAtSizes(
   const records = new Map((await metadata.domains.list().catch(() => [])).map((each) => [each.id, each]));
   for (const [index, vbd] of (await metadata.vbds.list().catch(() => [])).entries()) {
     const record = records.get(vbd.domain);
-    if (record?.owner === self && quietly(() => isResized(vbd, record, domains))) resized.add(vbd.domain);
+    // A drive without running guests may be asleep, and must stay so.
+    const reads = domains.vbds.attachment(vbd.domain) !== undefined;
+    if (record?.owner !== self || (await hangs(vbd.path, { reads }))) continue;
+    if (quietly(() => isResized(vbd, record, domains))) resized.add(vbd.domain);
     if (index % DISKS_AT_ONCE === 0) await nextTurn();
   }
   for (const domain of reported.keys()) if (!resized.has(domain)) reported.delete(domain);
@@ -49,7 +54,9 @@ async function lookAtSizes(
       await domains.exclusive(id, async () => {
         const record = await metadata.domains.get(id);
         // Only check VMs that this host owns. The disks of a replica are enlarged when the VM migrates here.
-        if (record?.owner === self) await domains.fit(record);
+        if (record?.owner !== self) return;
+        await awaitDisks({ metadata }, id);
+        await domains.fit(record);
       });
     } catch (error) {
       const reason = messageOf(error);

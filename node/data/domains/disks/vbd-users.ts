@@ -1,6 +1,6 @@
 /** Finds other users of the file or device of a disk: two writers would destroy each other's data. */
 
-import { findOpenElsewhere, nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { findOpenElsewhere, lastNodeOf, nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -35,7 +35,7 @@ export async function refuseOtherDomains(
   const nodes = new Map(vbds.map((vbd) => [nodeOfPath(vbd.path), vbd]));
   nodes.delete(undefined);
   for (const { domain: id, path } of await known.list()) {
-    const vbd = nodes.get(nodeOfPath(path));
+    const vbd = nodes.get(await lastNodeOf(path));
     if (vbd === undefined || id === vbd.domain) continue;
     const other = await domains.get(id);
     if (other === undefined || !among(other)) continue;

@@ -1,8 +1,10 @@
 /** Notices that another program, such as libvirt, has started a guest, and opens that guest's disks. */
 
 import { messageOf } from "../../../../protocol/errors.ts";
+import { hangingAmong } from "../../../../storage/files/hanging-disks.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, isOff, type Manager } from "../../../hypervisors/hypervisor.ts";
+import { hangingDiskOf } from "../disks/answering-disks.ts";
 import { type GuestEndDeps, noteEnd } from "./guest-end.ts";
 import { isInLine } from "./present-guest.ts";
 
@@ -31,7 +33,7 @@ export class GuestStarts {
 
   /** Starts watching. Call this after the running guests' disks are open and migrations have resumed. */
   start(): void {
-    this.#timer = setInterval(() => void this.#poll(), POLL_EVERY_MS).unref();
+    this.#timer = setInterval(() => void this.poll(), POLL_EVERY_MS).unref();
     void this.#own().then((records) => records.map((record) => this.#watch(record)));
   }
 
@@ -67,8 +69,11 @@ export class GuestStarts {
     manager.watchGuests((uuid) => void changed(uuid).catch(() => undefined), this.#stopped.signal);
   }
 
-  async #poll(): Promise<void> {
+  /** The regular check. It skips VMs whose disks hang. */
+  async poll(): Promise<void> {
     for (const record of await this.#own()) {
+      const files = this.#deps.domains.vbds.guestFiles(record.id)?.held ?? [];
+      if ((await hangingAmong(files)).length > 0) continue;
       if (this.#polled.has(record.id) || isInLine(this.#deps.domains, record)) continue;
       this.#polled.add(record.id);
       await this.#look(record.id);
@@ -103,6 +108,8 @@ export async function noteStart(id: string, deps: GuestStartDeps): Promise<void>
 }
 
 async function note(id: string, { self, metadata, domains, migrations }: GuestStartDeps): Promise<void> {
+  // The regular check tries again.
+  if ((await hangingDiskOf({ metadata }, id)) !== undefined) return;
   const record = await metadata.domains.get(id);
   if (record?.owner !== self || isInLine(domains, record)) return;
   // Skip a VM that migrates. The start makes its migration fail, and the next check then records the start.

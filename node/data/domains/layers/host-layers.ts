@@ -22,7 +22,7 @@ import {
 import type { DomainDescription } from "../../../../protocol/messages.ts";
 import { partOf, type ReadPace } from "../../../../storage/blocks/layer-file.ts";
 import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
-import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { lastNodeOf, nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -473,8 +473,9 @@ export class HostLayers {
    */
   async #refuseNoBase(image: Image, lowers: readonly Lower[]): Promise<void> {
     const disks = lowers.length === 0 ? [] : await this.#deps.metadata.vbds.list();
+    const nodes = await Promise.all(disks.map(({ path }) => lastNodeOf(path)));
     for (const { layer, source } of lowers) {
-      const isDisk = disks.some(({ path }) => nodeOfPath(path) === nodeOfPath(source.path));
+      const isDisk = nodes.includes(nodeOfPath(source.path));
       if (!isDisk && (layer.format === "qcow2" || hasWholeSectors(layer.sizeBytes))) continue;
       const reason = `its backing file ${source.path} is ${isDisk ? "the disk of a VM" : "no disk image"}`;
       const remedy = `${toType`qemu-img info --backing-chain ${image.path}`} shows what it would read`;

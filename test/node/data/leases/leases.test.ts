@@ -9,6 +9,7 @@ import { parseConfig } from "../../../../node/config/config.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { fencingFolder } from "../../../../node/data/leases/fencing-launch.ts";
 import { Leases, type LeasesDeps } from "../../../../node/data/leases/leases.ts";
+import { writeExtensions } from "../../../../node/fencing/extensions.ts";
 import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
@@ -212,6 +213,17 @@ describe("leases", () => {
     process.kill(fuse!, "SIGSTOP");
     process.kill(pid, "SIGSTOP");
     await leases.renew([lease(0, 0)]);
+    await sees("the guest's end", () => startTimeOf(pid) === undefined);
+  });
+
+  it("a guest runs on while the control process extends its lease, and is ended when that is over", async () => {
+    const pid = await runGuarded();
+    writeExtensions(folder, { [ID]: lease(LONG_MS) });
+    await leases.renew([lease(0, 0)]);
+    await sees("the end of the lease", () => uptimeMs() > deadline()!.endAtMs + 300);
+    await works();
+    leases.stop();
+    writeExtensions(folder, { [ID]: lease(0, 0) });
     await sees("the guest's end", () => startTimeOf(pid) === undefined);
   });
 

@@ -2,7 +2,7 @@
 
 import { dirname } from "node:path";
 import { messageOf } from "../../../../../protocol/errors.ts";
-import { nodeOfPath } from "../../../../../storage/files/file-identity.ts";
+import { lastNodeOf, nodeOfPath } from "../../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../../storage/metadata/metadata.ts";
 import { untilAborted } from "../../../../../storage/turns.ts";
 import type { HostPaths } from "../../../../config/host-paths.ts";
@@ -39,7 +39,7 @@ async function refuseRecorded(
 ): Promise<void> {
   const node = nodeOfPath(copy.path);
   for (const { domain, name, path } of await metadata.vbds.list()) {
-    if ((domain === copy.domain && !isLeftOver) || !leadsTo(path, node)) continue;
+    if ((domain === copy.domain && !isLeftOver) || !(await leadsTo(path, node))) continue;
     const other = await metadata.domains.get(domain);
     if (domain === copy.domain && !other?.vbds.some((vbd) => vbd.name === name)) continue;
     const holder = `VM ${other?.name ?? domain}`;
@@ -48,21 +48,17 @@ async function refuseRecorded(
 }
 
 /** A path that cannot be examined does not lead to the file, which can. */
-function leadsTo(path: string, node: string | undefined): boolean {
-  try {
-    return node !== undefined && nodeOfPath(path) === node;
-  } catch {
-    return false;
-  }
+async function leadsTo(path: string, node: string | undefined): Promise<boolean> {
+  return node !== undefined && (await lastNodeOf(path).catch(() => undefined)) === node;
 }
 
 async function refuseDefined(deps: UsersDeps, copy: Copy, { title, isLeftOver }: UseOptions): Promise<void> {
   const node = nodeOfPath(copy.path);
-  const uses = await definedUses(deps, copy, title);
-  const use = uses.find(({ path, isOwn }) => leadsTo(path, node) && (isLeftOver || !isOwn));
-  if (use === undefined) return;
-  const remedy = `give ${use.vm} another file, or undefine it, and try again`;
-  throw new NodeError("VBD_BUSY", { vbd: title, holder: `libvirt's VM ${use.vm}`, remedy });
+  for (const { path, isOwn, vm } of await definedUses(deps, copy, title)) {
+    if ((isOwn && !isLeftOver) || !(await leadsTo(path, node))) continue;
+    const remedy = `give ${vm} another file, or undefine it, and try again`;
+    throw new NodeError("VBD_BUSY", { vbd: title, holder: `libvirt's VM ${vm}`, remedy });
+  }
 }
 
 /**

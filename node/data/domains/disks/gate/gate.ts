@@ -13,6 +13,7 @@ import { messageOf, quietly } from "../../../../../protocol/errors.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
 import { syncDirectoryOf } from "../../../../../storage/files/byte-file.ts";
 import type { FileIdentity } from "../../../../../storage/files/file-identity.ts";
+import { hangs } from "../../../../../storage/files/hanging-disks.ts";
 import { fileIdOf } from "../../../../../storage/files/held-file.ts";
 import { isMissing, isPresent } from "../../../../../storage/files/missing.ts";
 import { WritableFile } from "../../../../../storage/files/writable-file.ts";
@@ -415,7 +416,8 @@ export class Gate {
     if (id === undefined) return;
     this.#inUse.set(path, { domain, id });
     this.#renewing ??= setInterval(async () => {
-      for (const used of [...this.#inUse.keys()]) await this.#renew(used);
+      for (const used of [...this.#inUse.keys()])
+        if (!(await hangs(used, { reads: true }))) await this.#renew(used);
     }, RENEW_EVERY_MS).unref();
   }
 

@@ -1,0 +1,110 @@
+/** Tests data processes with a disk that hangs. A synchronous call to it would block the test. */
+
+import { spawn } from "node:child_process";
+import { closeSync, existsSync, openSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "vitest";
+import { lookAtSizes } from "../../../node/data/domains/disks/size-watch.ts";
+import { watchDisks } from "../../../storage/files/hanging-disks.ts";
+import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../../testnet/hanging-disk.ts";
+import { isInstalled } from "../../../testnet/is-installed.ts";
+import { mayMount } from "../../privileges.ts";
+import { DataHosts, type RunningHost } from "./data-hosts.ts";
+
+/** This process has only four threads, so a test may leave no more than three calls hanging. */
+const WATCH = { home: tmpdir(), threads: 4 };
+
+describe.skipIf(!mayMount() || !existsSync("/dev/fuse") || !isInstalled(STORAGE_DAEMON))(
+  "a disk that hangs",
+  () => {
+    let hosts: DataHosts;
+    let disk: HangingDisk;
+    let files: string;
+    let web: string;
+
+    beforeEach(async () => {
+      takeOwnGroup();
+      watchDisks(WATCH);
+      hosts = new DataHosts({});
+      for (const host of hosts.all) await host.start();
+      const image = join(hosts.folder, "image");
+      writeFileSync(image, Buffer.alloc(1 << 20, 1));
+      disk = await HangingDisk.mount(image, join(hosts.folder, "files.img"), { isPrivate: true });
+      files = await hosts.alpha.create({ name: "files", vbds: [{ name: "root", path: disk.path }] });
+      web = await hosts.alpha.create();
+      // The gate samples a new disk in the background.
+      await expect.poll(() => existsSync(hosts.alpha.parts.paths.fileNotes(files))).toBe(true);
+    });
+    afterEach(async () => {
+      await disk.resume();
+      for (const host of hosts.all) await host.stop();
+      await disk.remove();
+      await hosts.stop();
+    });
+
+    async function hangingOn({ service, parts }: RunningHost): Promise<string[]> {
+      const asked = (await parts.metadata.domains.list()).map((record) => ({ record, generations: [] }));
+      return (await service.status.reportAll(asked))
+        .flatMap((report) => report!.hangingDisks ?? [])
+        .map(({ path }) => path);
+    }
+
+    async function resume(): Promise<void> {
+      expect(disk.isHanging).toBe(true);
+      await disk.resume();
+    }
+
+    test("holds up only its own VM, whose commands fail until it answers", async () => {
+      const { alpha, beta } = hosts;
+      await alpha.protect(files, beta);
+      // The search for a file's other users meets this process, as it would meet a QEMU.
+      const fd = openSync(disk.path, "r+");
+      const holder = spawn("cat", { stdio: ["pipe", fd, "ignore"] });
+      closeSync(fd);
+      onTestFinished(() => void holder.kill());
+      await expect.poll(() => hangingOn(alpha)).toEqual([]);
+      await disk.hang({ secondsMax: 150 });
+      const written = alpha.write(files, { block: 3, byte: 7 });
+      expect(await hangingOn(alpha)).toEqual([disk.path]);
+      await alpha.parts.starts.poll();
+      await lookAtSizes(alpha.parts);
+      await alpha.protect(web, beta);
+      await alpha.migrate(web, beta);
+      await beta.migrate(web, alpha);
+      await alpha.backUp(web);
+
+      watchDisks({ ...WATCH, patienceMs: 100 });
+      await expect(alpha.migrate(files, beta)).rejects.toThrow("does not answer");
+      await expect(alpha.backUp(files, join(hosts.folder, "other"))).rejects.toThrow("does not answer");
+      await expect(alpha.parts.domains.stop(files)).rejects.toThrow("does not answer");
+      await expect(alpha.protect(files, hosts.gamma)).rejects.toThrow("does not answer");
+      expect(await alpha.tryPoint(files)).toEqual([expect.stringContaining("does not answer")]);
+      watchDisks(WATCH);
+      await resume();
+      await written;
+      await expect.poll(() => alpha.tryPoint(files)).toEqual([]);
+      expect((await beta.disk(files)).equals(await alpha.disk(files))).toBe(true);
+    });
+
+    test("holds up only its own replica, which gets its point afterwards", async () => {
+      const { alpha, beta } = hosts;
+      for (const id of [files, web]) {
+        await alpha.migrate(id, beta);
+        await beta.protect(id, alpha);
+        await beta.write(id, { block: 3, byte: 7 });
+      }
+      await disk.hang({ secondsMax: 150 });
+      expect(await hangingOn(alpha)).toEqual([disk.path]);
+      watchDisks({ ...WATCH, patienceMs: 100 });
+      expect(await beta.tryPoint(files)).toEqual([expect.stringContaining("does not answer")]);
+      watchDisks(WATCH);
+      await alpha.service.checks.list();
+      await alpha.service.recovery.testify(files);
+      await beta.point(web);
+      await resume();
+      await expect.poll(() => beta.tryPoint(files)).toEqual([]);
+      expect((await beta.disk(files)).equals(await alpha.disk(files))).toBe(true);
+    });
+  },
+);
