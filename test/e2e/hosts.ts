@@ -43,13 +43,13 @@ export async function refusal(
 export async function createDomain(
   host: ClusterHost,
   name: string,
-  { fillBytes = FILL_BYTES, vbdBytes = VBD_BYTES, workload = "web" } = {},
+  { fillBytes = FILL_BYTES, vbdBytes = VBD_BYTES, workload = "web", path = "" } = {},
 ): Promise<DomainDetail> {
   await host.call("create", {
     name,
     hypervisor: "wasm",
     memoryBytes: 8 * 2 ** 20,
-    vbds: [{ name: "root", sizeBytes: vbdBytes }],
+    vbds: [path === "" ? { name: "root", sizeBytes: vbdBytes } : { name: "root", path }],
     config: JSON.stringify({ workload, fillBytes, touchedMemoryBytes: 2 ** 20 }),
   });
   await guestIsFilled(host, { domain: name, onFigures: () => undefined });
