@@ -251,6 +251,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/replication/set-aside",
     "data/restore/fetch-disks",
     "data/restore/pending-restores",
+    "data/snapshot/spool",
     "hypervisors/volume-stores",
   ],
   "the first name of a file that has got a second one": [

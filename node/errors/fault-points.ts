@@ -36,8 +36,7 @@ export const FAULT_POINTS = {
   "destination-before-synchronised-persist":
     "nothing is missing, all is flushed; the journal does not say so yet",
   "source-point-frozen": "the guest's file systems are frozen; the cut is not taken yet",
-  "source-point-sending":
-    "a point of a running VM was taken; some of its blocks are about to be read and sent",
+  "source-point-sending": "some blocks of a point are about to be read: in a pass, or from its snapshot",
   "destination-point-arriving": "blocks of a point arrived and are about to be written",
   "destination-point-before-whole":
     "a point arrived completely and is flushed; the journal does not say so yet",

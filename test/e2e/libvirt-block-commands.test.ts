@@ -3,6 +3,7 @@
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vitest";
 import { LibvirtConnections } from "../../node/hypervisors/libvirt/connections.ts";
 import { Libvirt } from "../../node/hypervisors/libvirt/libvirt.ts";
+import { until } from "../../testnet/waiting.ts";
 import { type Disk, LACK, type Stage, type Stall, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 const RAW: Disk = { name: "sda", bus: "scsi", format: "raw" };
@@ -124,6 +125,38 @@ describe.skipIf(LACK !== undefined)(
         await vm.virsh(`blockcopy ${vm.name} ${name} ${newPath()} --transient-job --wait --pivot`);
       await expectWorking(vm);
     });
+
+    test.each([
+      { what: "nothing", commands: (): string[] => [] },
+      {
+        what: "a copy and a resize",
+        commands: ({ name }: Vm) => [
+          `blockcopy ${name} sdb ${newPath()} --transient-job --wait --pivot`,
+          `blockresize ${name} sda 32M`,
+        ],
+      },
+    ])(
+      "does $what during a pass over uncached disks, and the point has every write",
+      async ({ commands }) => {
+        const vm = await newVm(
+          [RAW, IMAGE].map((disk) => ({ ...disk, size: "24M", driver: "cache='none'" })),
+        );
+        // This is more than a first point leaves for its snapshot.
+        await vm.io("write -P 99 4M 18M", "flush");
+        const pass = await inPoint(vm);
+        await expectWorking(vm);
+        for (const command of commands(vm)) await vm.virsh(command);
+        await vm.write();
+        await pass.release();
+        await until("a point", async () => (await vm.host.call("points", { domain: vm.name }))[0]?.point);
+        const { vbdFiles = [] } = await stage.beta.call("show", { domain: vm.name });
+        const copies = vbdFiles.map(({ path }) => path);
+        expect(copies).toHaveLength(2);
+        await vm.expectWrites(copies, stage.beta);
+        for (const path of copies)
+          await stage.libvirt.run("beta", "qemu-io", "-r", "-U", "-c", "read -P 99 4M 18M", path);
+      },
+    );
 
     test("does not crash libvirtd with a refused backup while other commands reach QEMU", async () => {
       const vm = await newVm([RAW]);

@@ -24,6 +24,8 @@ export type Disk = {
   inDriver?: string;
   more?: string;
   hasBase?: boolean;
+  /** Of a disk without a base image. By default 4M. */
+  size?: string;
 };
 
 export type Stage = {
@@ -87,7 +89,7 @@ export class Vm {
       const create = `qemu-img create -q -f ${disk.format}`;
       return disk.hasBase
         ? `${create} ${path}.base 4M; ${create} -b ${path}.base -F qcow2 ${path}`
-        : `${create} ${path} 4M`;
+        : `${create} ${path} ${disk.size ?? "4M"}`;
     });
     await this.run("sh", "-ec", images.join("\n"));
     const xml = `<domain type='qemu'>

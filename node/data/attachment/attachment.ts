@@ -10,6 +10,7 @@ import type { VbdIndex } from "../../../protocol/messages.ts";
 import type { BlockRun, Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { PointAccess } from "./domain-cut.ts";
+import type { PassReader } from "./pass-reader.ts";
 
 /**
  * The blocks of one disk that the VM has written. If some writes may have gone unrecorded, `untrusted` says why, and
@@ -94,6 +95,11 @@ export interface Attachment extends Copies {
   readonly isNative?: boolean;
   /** Absent if this attachment cannot take points (snapshots of all disks at one moment). */
   readonly points?: PointAccess;
+  /**
+   * Harvests, and returns a reader that needs no NBD mode; undefined if that is not possible now. Absent if the guest
+   * never uses its disks directly.
+   */
+  openPassReader?(): Promise<PassReader | undefined>;
   /** Throws if a different guest process may be using the disks now. Absent if that cannot happen: see `GuestBond`. */
   refuseOutdated?(): void;
   /**

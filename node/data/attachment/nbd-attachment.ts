@@ -352,8 +352,8 @@ export class NbdAttachment implements Attachment {
    * Moves the guest to these exports. Afterwards the host's page cache has no old pages of the disks that the guest has
    * written with direct I/O. If it rejects, the guest has not moved.
    */
-  async receiveGuest(holder: Pick<VbdHolder, "directDisks" | "toExports">): Promise<void> {
-    const caches = ((await holder.directDisks?.()) ?? []).map((vbd) => this.#caches[vbd]!);
+  async receiveGuest(holder: Pick<VbdHolder, "directDisks" | "dropsOldPages" | "toExports">): Promise<void> {
+    const caches = (holder.dropsOldPages ? [] : await holder.directDisks()).map((vbd) => this.#caches[vbd]!);
     await Promise.all(caches.map((cache) => cache.expectGuest()));
     await holder.toExports();
     await Promise.all(caches.map((cache) => cache.refresh()));

@@ -17,15 +17,19 @@ export type Harvest = { written: readonly BlockBitmap[]; forget(): Promise<void>
  * has an id.
  */
 export interface VbdHolder {
+  /** True if each `harvest` returns all blocks since its tracker was started. */
+  readonly keepsMarks?: boolean;
+  /** True if `toExports` itself drops the old pages of `directDisks`. */
+  readonly dropsOldPages?: boolean;
   /** False while switching the disks would disturb what the hypervisor is doing, such as a migration. */
   isSettled(): Promise<boolean>;
   /** Moves the guest's I/O to our exports. If it rejects, nothing has changed, but see `usesExports`. */
   toExports(): Promise<void>;
   /**
    * Returns the disks that the guest writes with direct I/O (`cache='none'`) while it does not use our exports. The
-   * host's page cache may have old pages of them. Missing if `toExports` drops such pages itself.
+   * host's page cache may have old pages of them.
    */
-  directDisks?(): Promise<readonly number[]>;
+  directDisks(): Promise<readonly number[]>;
   /**
    * True if the guest's I/O to some disk goes to our export, or a switch is half done. That may be so although
    * `toExports` has rejected, if the connection broke before the answer came. This method is missing if there is no
@@ -55,8 +59,11 @@ export interface VbdHolder {
    * record may have been lost.
    */
   written(tracker: string): Promise<readonly BlockBitmap[]>;
-  /** Returns at least the blocks that the tracker has recorded since the last `harvest`. */
-  harvest(tracker: string): Promise<Harvest>;
+  /**
+   * Returns at least the blocks that the tracker has recorded since the last `harvest`. For a point, it may keep QEMU's
+   * manager from starting jobs meanwhile.
+   */
+  harvest(tracker: string, purpose?: "point"): Promise<Harvest>;
   forget(tracker: string): Promise<void>;
   /**
    * True if the guest still sees an old, smaller size of a disk. This method is missing if the guest learns the new

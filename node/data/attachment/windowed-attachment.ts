@@ -28,6 +28,7 @@ import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlo
 import { type PointAccess, pointsInWindow } from "./domain-cut.ts";
 import { addHarvest, growNative, NativeVbds, ownersOf, refuseResized, sizesOf } from "./native-vbds.ts";
 import { NbdAttachment, type NbdAttachmentOptions } from "./nbd-attachment.ts";
+import { PassReader } from "./pass-reader.ts";
 import type { VbdHolder } from "./vbd-holder.ts";
 import { atTheEnd, VbdSpace } from "./vbd-space.ts";
 
@@ -137,6 +138,34 @@ export abstract class WindowedAttachment implements Attachment {
       refuseBypass: () => this.refuseBypass(),
       since: this.#options.since,
     });
+  }
+
+  async openPassReader(): Promise<PassReader | undefined> {
+    try {
+      return await this.exclusive(() => this.#openPassReader());
+    } catch (error) {
+      // NBD mode may work all the same, as on a full file system. If it does not, its error names the cause.
+      this.#options.log.info("the disks cannot be read while the guest uses them directly", {
+        reason: messageOf(error),
+      });
+      return undefined;
+    }
+  }
+
+  async #openPassReader(): Promise<PassReader | undefined> {
+    this.refuseOutdated();
+    const holder = this.isClosing ? undefined : await this.connect();
+    if (holder === undefined || this.missing().some(({ population }) => population > 0)) return undefined;
+    if (this.#mode.kind === "window") await this.settleOwed(holder, this.#mode.window);
+    else await this.#harvest("point");
+    const { begin, end } = this.points;
+    const harvest = (): Promise<void> => this.exclusive(() => this.#harvest("point"));
+    const store = (vbd: VbdIndex): BlockStore => {
+      this.refuseOutdated();
+      if (this.isClosing) throw new Error("the VM's disks were closed");
+      return this.store(vbd);
+    };
+    return PassReader.open({ begin, end, store, harvest }, holder, this.#options.vbds);
   }
 
   refuseOutdated(): void {
@@ -346,7 +375,7 @@ export abstract class WindowedAttachment implements Attachment {
     return NbdAttachment.open({ ...options, trackers });
   }
 
-  async #harvest(): Promise<void> {
+  async #harvest(purpose?: "point"): Promise<void> {
     // The guest had to stay on our exports because the file system was full. It may have space by now, so try again.
     if (this.#mode.kind === "window" && this.#space?.obstacle !== undefined) return this.#endWindow();
     if (this.#mode.kind === "window") return this.endOwedWindow();
@@ -358,7 +387,7 @@ export abstract class WindowedAttachment implements Attachment {
       await this.openWindow();
       return this.#endWindow();
     }
-    const { written, forget } = await holder.harvest(native.tracker);
+    const { written, forget } = await holder.harvest(native.tracker, purpose);
     this.#options.since?.union(written);
     const known: BlockBitmap[] = [];
     for (const [vbd, bitmap] of written.entries()) {

@@ -126,20 +126,25 @@ export class SoundBlocksGuard implements ComparisonGuard {
 
   /** Returns the blocks that the guest has not written here, and that differ from their sums. */
   async #damageAmong(store: BlockStore, vbd: VbdIndex, blocks: readonly BlockIndex[]): Promise<Damage[]> {
-    const { domain, written } = this.#comparison;
+    const { domain, written, reader } = this.#comparison;
     if (!this.#sums.has(vbd))
       this.#sums.set(vbd, this.#deps.domains.vbds.sums.read(domain.id, domain.vbds[vbd]!.name));
     const sums = await this.#sums.get(vbd)!;
     this.#written ??= written();
-    const damage: Damage[] = [];
+    let damage: Damage[] = [];
     for (const block of blocks) {
       if (sums.unknown.has(block) || this.#written[vbd]!.has(block)) continue;
       const [sum, liveSum] = [sums.get({ start: block, count: 1 })[0]!, await sumIn(store, block)];
       if (sum !== SUM_UNKNOWN && sum !== liveSum) damage.push({ block, sum, liveSum });
     }
-    // Writes are logged before they reach the disk, so the log now includes every write that the reads saw.
-    if (damage.length > 0) this.#written = written();
-    return damage.filter(({ block }) => !this.#written![vbd]!.has(block));
+    // A harvest lacks the writes in flight. In NBD mode, the log includes every write that the reads saw.
+    for (const learnWrites of [() => reader?.harvest(), () => reader?.takeOver()]) {
+      if (damage.length === 0) break;
+      await learnWrites();
+      this.#written = written();
+      damage = damage.filter(({ block }) => !this.#written![vbd]!.has(block));
+    }
+    return damage;
   }
 }
 

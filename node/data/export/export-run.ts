@@ -1,7 +1,7 @@
 /**
  * Writes the disks of one of this host's VMs to an export file:
  *
- *    compare what an earlier attempt has written ──▶ write the layers ──▶ copy a snapshot (`snapshot/take.ts`)
+ *    compare what an earlier attempt has written ──▶ write the layers ──▶ copy a snapshot (`snapshot/`)
  *
  * The VM's recovery points and backups go on meanwhile. A stopped VM must stay stopped.
  */
@@ -13,13 +13,9 @@ import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { copySnapshot } from "../snapshot/copy-snapshot.ts";
 import type { Disks } from "../snapshot/disks.ts";
-import {
-  copySnapshot,
-  type SnapshotDeps,
-  type SnapshotFacts,
-  type SnapshotRequest,
-} from "../snapshot/take.ts";
+import type { SnapshotDeps, SnapshotFacts, SnapshotRequest } from "../snapshot/take.ts";
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
 import type { Blocks } from "../transfer/copy.ts";
 import { LayerPart, layerPieces } from "./file-layers.ts";

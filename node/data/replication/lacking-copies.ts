@@ -7,8 +7,8 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { Lack, Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import type { Attachment } from "../attachment/attachment.ts";
+import type { Lacking } from "../snapshot/copy-snapshot.ts";
 import { type Disks, runningDisks } from "../snapshot/disks.ts";
-import type { Lacking } from "../snapshot/take.ts";
 import type { WriteTracker, WriteTracking } from "../snapshot/write-tracking.ts";
 
 /** The blocks of each disk that still have to be compared, why, and how many bytes that were at first. */

@@ -1,7 +1,7 @@
 /**
  * Sends one recovery point to a replica on another host:
  *
- *    connect ──▶ find what the replica lacks, or compare ──▶ copy a snapshot (`snapshot/take.ts`) ──▶ `point` ──▶ `whole`
+ *    connect ──▶ find what the replica lacks, or compare ──▶ copy a snapshot (`snapshot/`) ──▶ `point` ──▶ `whole`
  *
  * The other host keeps its last complete recovery point until the new one is durable (`point-reception.ts`).
  */
@@ -12,6 +12,7 @@ import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../..
 import type { Choice, Schedule } from "../../../protocol/messages.ts";
 import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
@@ -20,9 +21,11 @@ import type { ReplicaStatus } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import { overridden } from "../../system/overridden.ts";
 import type { SpareCores } from "../../system/spare-cores.ts";
+import type { PassReader } from "../attachment/pass-reader.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import { copySnapshot, type SnapshotDeps } from "../snapshot/take.ts";
+import { copySnapshot } from "../snapshot/copy-snapshot.ts";
+import type { SnapshotDeps } from "../snapshot/take.ts";
 import type { GuardDeps } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
@@ -33,7 +36,12 @@ import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { compareDisk } from "./point-comparison.ts";
 import { PointTalk } from "./point-talk.ts";
-import { type Accepted, type DifferencesRequest, differencesOf } from "./replica-differences.ts";
+import {
+  type Accepted,
+  type DifferencesRequest,
+  type DiskDifference,
+  differencesOf,
+} from "./replica-differences.ts";
 
 export type OutgoingPointDeps = SnapshotDeps &
   GuardDeps &
@@ -63,6 +71,9 @@ export type PointRequest = DifferencesRequest & {
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean;
 };
+
+/** The disks within `Disks.read`. */
+type Source = { copies: LackingCopies; reader: PassReader | undefined; stores: readonly BlockStore[] };
 
 /**
  * If the replica lacks more than this, blocks are sent before the snapshot, so that the snapshot has to preserve only a
@@ -145,15 +156,18 @@ export class OutgoingPoint {
       if (choices) await talk.tell({ type: "choices", choices });
       if (this.#request.isExported) await talk.tell({ type: "exported" });
       await this.#deps.tellDoubts?.(domain.id, host);
-      return copies.disks.hold(async () => {
+      return copies.disks.read(async (reader) => {
         this.#ended.signal.throwIfAborted();
-        const { lacks } = copies;
-        const lacking = lacks.of(host, accepted.session) ?? (await this.#findLacking(talk, copies, accepted));
+        const { lacks, disks } = copies;
+        const stores = reader?.stores ?? domain.vbds.map((_, vbd) => disks.store(vbd));
+        const source = { copies, reader, stores };
+        const lacking = lacks.of(host, accepted.session) ?? (await this.#findLacking(talk, source, accepted));
         this.#lacking = lacking;
-        await this.#compare(talk, copies, lacking);
+        await this.#compare(talk, source, lacking);
         this.#request.firstAnswers?.delete(host);
         const point = { generation, number: 0, atMs: 0 };
-        const { isFrozen, notFrozen } = await copySnapshot(this.#deps, copies.disks, {
+        const { isFrozen, notFrozen } = await copySnapshot(this.#deps, disks, {
+          reader,
           domain,
           quiesce,
           lacking,
@@ -217,20 +231,30 @@ export class OutgoingPoint {
   }
 
   /** Finds out what the replica lacks or may lack, if that is not known from the last attempt. */
-  async #findLacking(talk: PointTalk, copies: LackingCopies, accepted: Accepted): Promise<LackingCopy> {
+  async #findLacking(
+    talk: PointTalk,
+    { copies, reader, stores }: Source,
+    accepted: Accepted,
+  ): Promise<LackingCopy> {
     const { domain, protection } = this.#request;
     const facts = {
       metadata: this.#deps.metadata,
       copies,
+      stores,
       accepted,
       held: talk.ownBlocks,
       signal: this.#ended.signal,
     };
     const writes = copies.disks.writes.track();
-    const differences = await differencesOf(this.#request, facts).catch((error: unknown) => {
+    let differences: DiskDifference[];
+    try {
+      // Another harvest may be half done: its blocks have missed the new tracker, and are not in the logs yet.
+      await reader?.harvest();
+      differences = await differencesOf(this.#request, facts);
+    } catch (error) {
       writes.stop();
       throw error;
-    });
+    }
     const none = (vbd: number): BlockBitmap => new BlockBitmap(blockCountOf(domain.vbds[vbd]!.sizeBytes));
     const unsure = differences.map((each, vbd) => each.unsure?.blocks ?? none(vbd));
     const reason = differences.find((each) => each.unsure?.blocks.population)?.unsure?.reason;
@@ -245,7 +269,7 @@ export class OutgoingPoint {
   }
 
   /** Compares the blocks that the replica may lack. The guest's writes meanwhile are in `lacking.writes`. */
-  async #compare(talk: PointTalk, { disks, generation }: LackingCopies, lacking: LackingCopy): Promise<void> {
+  async #compare(talk: PointTalk, { copies, reader, stores }: Source, lacking: LackingCopy): Promise<void> {
     if (lacking.unsure === undefined) return;
     const {
       domain,
@@ -253,18 +277,24 @@ export class OutgoingPoint {
       limiter,
     } = this.#request;
     this.#deps.log.info("a replica is compared", { domain: domain.id, peer: host, ...this.comparison });
-    const guard = this.#deps.guardComparison?.({ domain, host, written: () => generation.written() });
+    const guard = this.#deps.guardComparison?.({
+      domain,
+      host,
+      reader,
+      written: () => copies.generation.written(),
+    });
     const deps = { talk, limiter, guard, signal: this.#ended.signal };
     try {
       for (const [vbd, unsure] of lacking.unsure.blocks.entries()) {
         // The disk may have grown since the other host was told its size.
-        const store = overridden(disks.store(vbd), { sizeBytes: domain.vbds[vbd]!.sizeBytes });
+        const store = overridden(stores[vbd]!, { sizeBytes: domain.vbds[vbd]!.sizeBytes });
         await compareDisk(deps, { vbd, store, unsure, lacking: lacking.blocks[vbd]! });
       }
     } finally {
       await guard?.close();
     }
     lacking.unsure = undefined;
+    await reader?.harvest();
   }
 
   /** Returns the other host as the target of a copy. */
@@ -278,6 +308,7 @@ export class OutgoingPoint {
       blocksMax: () => limiter.pieceBytesMax / BLOCK_SIZE_BYTES,
       ...(talk.abilities.includes("holes") && { holeBlocksMax: HOLE_BLOCKS_MAX }),
       beforeRead: () => {
+        this.#ended.signal.throwIfAborted();
         meter.fromMs = Math.min(meter.fromMs, clock.nowMs());
         return faults.point("source-point-sending");
       },

@@ -33,15 +33,16 @@ export type DiskDifference = { lacking?: BlockBitmap; unsure?: { blocks: BlockBi
 type Facts = {
   metadata: Metadata;
   copies: LackingCopies;
+  stores: readonly BlockStore[];
   accepted: Accepted;
   held: PointTalk["ownBlocks"];
   signal: AbortSignal;
 };
 
-/** The result leaves out writes after this call began. */
+/** The result leaves out the writes that no harvest had reported when this call began. */
 export async function differencesOf(request: DifferencesRequest, facts: Facts): Promise<DiskDifference[]> {
   const { domain, protection } = request;
-  const { metadata, copies, accepted, held, signal } = facts;
+  const { metadata, copies, stores, accepted, held, signal } = facts;
   const { generation } = domain;
   const written = copies.generation.written();
   const untrusted = copies.generation.untrusted();
@@ -50,7 +51,7 @@ export async function differencesOf(request: DifferencesRequest, facts: Facts): 
   const own = await ownBlocksOf(request, facts);
   const sinceHeld = held && (await request.since?.(held.since, written));
   const ofDisk = async (copy: CopyAtDestination, vbd: VbdIndex): Promise<DiskDifference> => {
-    const store = copies.disks.store(vbd);
+    const store = stores[vbd]!;
     // Ignore the other host's own blocks if its file is gone: hosts of earlier versions report them even then.
     if (copy.kind === "none") return { lacking: await allocatedBlocks(store, signal) };
     const later = sinceHeld && fits(sinceHeld, domain) ? sinceHeld[vbd] : undefined;

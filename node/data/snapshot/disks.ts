@@ -13,9 +13,11 @@ import { Turns } from "../../../storage/turns.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
+import type { PassReader } from "../attachment/pass-reader.ts";
 import { WritesSince } from "../attachment/writes-since.ts";
 import { changeOf, identified } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { SpoolPace } from "./pass-plan.ts";
 import { WriteTracking } from "./write-tracking.ts";
 
 /** A snapshot of all disks. See `DomainCut`. */
@@ -31,10 +33,16 @@ export type Disks = {
   readonly writes: WriteTracking;
   /** Snapshots are taken one after the other, but any number of them may be read at a time. */
   readonly turns: Turns;
+  readonly pace: SpoolPace;
   /** The disk as it is now. Readers must not write to it. */
   store(vbd: VbdIndex): BlockStore;
   /** Runs `work` while all I/O of the guest goes through this process. Several readers may hold the disks at once. */
   hold<T>(work: () => Promise<T>): Promise<T>;
+  /**
+   * Runs `work` while the guest uses its disks directly, after a harvest. If they cannot be read that way, `work` gets
+   * no reader, and runs within `hold`.
+   */
+  read<T>(work: (reader: PassReader | undefined) => Promise<T>): Promise<T>;
   /** See `PointAccess.cut`. Only `takeSnapshot` calls this. */
   view(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DisksView>;
   /** Rejects if the VM may have got a new guest, or a stopped VM's files were written to, since they were opened. */
@@ -68,6 +76,7 @@ export function runningDisks(attachment: Attachment): Disks {
       vbds.map((vbd) => blockCountOf(attachment.store(vbd).sizeBytes)),
     ),
     turns: new Turns(),
+    pace: new SpoolPace(),
     store: (vbd) => attachment.store(vbd),
     hold: async (work) => {
       await points.begin();
@@ -76,6 +85,15 @@ export function runningDisks(attachment: Attachment): Disks {
         return await work();
       } finally {
         await points.end();
+      }
+    },
+    read: async (work) => {
+      const reader = await attachment.openPassReader?.();
+      if (reader === undefined) return disks.hold(() => work(undefined));
+      try {
+        return await work(reader);
+      } finally {
+        await reader.close();
       }
     },
     view: (blocks, asideOf) => points.cut(blocks, asideOf),
@@ -123,8 +141,10 @@ export async function stoppedDisks(
     isRunning: false,
     writes: WriteTracking.of(since, () => files.map(({ sizeBytes }) => blockCountOf(sizeBytes))),
     turns: new Turns(),
+    pace: new SpoolPace(),
     store: (vbd) => stores[vbd]!,
     hold: (work) => work(),
+    read: (work) => work(undefined),
     view: async (blocks) => {
       blocks();
       return view;

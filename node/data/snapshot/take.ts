@@ -1,8 +1,6 @@
 /**
  * Takes a crash-consistent snapshot of all disks of a VM. Recovery points, exports and backups all use this one.
  *
- *    copy blocks as they are ──▶ again, what the guest wrote meanwhile ──▶ take the snapshot ──▶ copy the rest from it
- *
  * The guest never waits for a reader. Before it overwrites a block that a snapshot still needs, the old contents go to
  * a file. That file only gets spare space (`free-space.ts`): when there is none, the snapshot fails and the guest
  * writes on.
@@ -18,11 +16,8 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DataDeps } from "../deps.ts";
 import type { ManagedDisks } from "../domains/changes/managed-disks.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import { bytesOf } from "../transfer/block-sets.ts";
-import { type CopySource, type CopyTarget, copyBlocks } from "../transfer/copy.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { Disks, DisksView } from "./disks.ts";
-import { addTo, type WriteTracker } from "./write-tracking.ts";
 
 export type SnapshotDeps = DataDeps<"hostName" | "paths" | "clock"> & {
   room: Pick<ReceptionRoom, "meter" | "spareBytes">;
@@ -56,22 +51,6 @@ export type Snapshot = SnapshotFacts & {
   drop(vbd: VbdIndex, run: BlockRun): void;
   end(): Promise<void>;
 };
-
-/** What a target lacks: `blocks`, and all that `writes` has tracked. */
-export type Lacking = { blocks: readonly BlockBitmap[]; writes: WriteTracker };
-
-export type CopyRequest = SnapshotRequest & {
-  /** Updated as blocks arrive, so that a later attempt continues from there. */
-  lacking: Lacking;
-  target: CopyTarget;
-  /** While the target lacks more than this, blocks are copied before the snapshot. */
-  snapshotBytesMax: number;
-  /** Copy once before the snapshot in any case, so that the snapshot is as recent as possible. */
-  isLate?: boolean;
-};
-
-/** After this many passes the snapshot is taken, however much is left. */
-const PASSES_MAX = 30;
 
 /** Takes a snapshot of all disks. Call this within `disks.hold`, and end the snapshot before `hold` returns. */
 export function takeSnapshot(
@@ -114,77 +93,6 @@ export function takeSnapshot(
       end: () => view.end(),
     };
   });
-}
-
-/**
- * Makes the target equal to one snapshot of the disks, and returns the facts of that snapshot. Call this within
- * `disks.hold`.
- */
-export async function copySnapshot(
-  deps: SnapshotDeps,
-  disks: Disks,
-  { lacking, target, snapshotBytesMax, isLate = false, ...request }: CopyRequest,
-): Promise<SnapshotFacts> {
-  const { domain } = request;
-  const arrived = (vbd: VbdIndex, { start, count }: BlockRun): void =>
-    lacking.blocks[vbd]!.deleteRange(start, count);
-  const collect = (): readonly BlockBitmap[] => collected(lacking, domain);
-  let blocks = collect();
-  // In the worst case the guest overwrites all that is left, and its old contents must fit on this host.
-  const bytesMax = Math.min(snapshotBytesMax, Math.max(0, await deps.room.spareBytes()));
-  for (let pass = 0, bytesBefore = Infinity; disks.isRunning && pass < PASSES_MAX; pass++) {
-    const bytes = bytesOf(blocks);
-    // Further passes do not help if the guest writes as fast as the target takes blocks.
-    if (bytes >= bytesBefore || (bytes <= bytesMax && !(isLate && pass === 0))) break;
-    bytesBefore = bytes;
-    const stores = domain.vbds.map((_, vbd) => disks.store(vbd));
-    await copyBlocks(sourcesOf(stores, domain), blocks, { ...target, arrived });
-    blocks = collect();
-  }
-  const { stores, drop, end, ...facts } = await takeSnapshot(deps, disks, {
-    ...request,
-    atInstant: (atMs) => {
-      blocks = collect();
-      request.atInstant?.(atMs);
-      return blocks;
-    },
-  });
-  try {
-    await copyBlocks(sourcesOf(stores, domain), blocks, {
-      ...target,
-      arrived: (vbd, run) => {
-        drop(vbd, run);
-        arrived(vbd, run);
-      },
-    });
-  } finally {
-    await end();
-  }
-  await disks.refuseChanged();
-  return facts;
-}
-
-/** Adds the guest's new writes to what the target lacks, and returns a copy of that. */
-function collected({ blocks, writes }: Lacking, { vbds }: DomainRecord): BlockBitmap[] {
-  const written = writes.take();
-  if (written === undefined)
-    throw new Error("the guest's last writes are not known, so the copy begins again");
-  addTo(blocks, written);
-  // A disk may have grown since the copy began. The copy is still complete if none of the new blocks was written.
-  for (const [vbd, { name, sizeBytes }] of vbds.entries()) {
-    if (blocks[vbd]!.next(blockCountOf(sizeBytes)) !== undefined)
-      throw new Error(`the disk ${name} has grown while it was copied, so the copy begins again`);
-  }
-  return blocks.map((bitmap) => bitmap.clone());
-}
-
-/** Gives the stores the sizes that the target was told. */
-function sourcesOf(stores: readonly BlockStore[], { vbds }: DomainRecord): CopySource[] {
-  return stores.map((store, vbd) => ({
-    sizeBytes: vbds[vbd]!.sizeBytes,
-    read: (offset, target, purpose) => store.read(offset, target, purpose),
-    extents: (offset, length) => store.extents(offset, length),
-  }));
 }
 
 class SnapshotStore extends ReadOnlyStore {

@@ -12,7 +12,7 @@ type Written = readonly BlockBitmap[] | undefined;
 
 /** The writes since one moment. A tracker that has missed a write returns undefined for good. */
 export type WriteTracker = {
-  /** Returns the writes, and starts anew. Call this only within `Disks.hold`. */
+  /** Returns the writes like `peek`, and starts anew. */
   take(): Written;
   /**
    * Returns a copy of the writes. Outside `Disks.hold`, direct writes are included only up to the last
@@ -55,8 +55,8 @@ export class WriteTracking {
   }
 
   /**
-   * Tracks the writes from now on, until the tracker is stopped. It begins with the blocks of `earlier`. Call this only
-   * within `Disks.hold`, or while the disks are closed.
+   * Tracks the writes from now on, until the tracker is stopped. It begins with the blocks of `earlier`. Outside
+   * `Disks.hold`, it also gets the direct writes since the last harvest.
    */
   track(earlier: readonly BlockBitmap[] = []): WriteTracker {
     this.#collect();

@@ -162,8 +162,15 @@ export function differingDigests(ours: Uint8Array, peers: Uint8Array, start: num
   return differing;
 }
 
-/** A comparison of a VM's disks with the copy on `host`. `written` returns the writes of the present generation. */
-export type Comparison = { domain: DomainRecord; host: string; written(): readonly BlockBitmap[] };
+/** A comparison of a VM's disks with the copy on `host`. */
+export type Comparison = {
+  domain: DomainRecord;
+  host: string;
+  /** Returns the writes of the present generation. */
+  written(): readonly BlockBitmap[];
+  /** Set if the guest may use its disks directly, so that `written` lags behind them. See `PassReader`. */
+  reader?: { harvest(): Promise<void>; takeOver(): Promise<void> } | undefined;
+};
 
 /** `digests` are those of the other host. */
 export type ComparedDigests = Pick<

@@ -37,7 +37,9 @@ import { StillHypervisor } from "./still-hypervisor.ts";
 const EVERY_MS = 3_600_000;
 
 /** Without `guests`, each host has a `StillHypervisor`. */
-export type HostsOptions = Partial<Pick<ProcessOptions, "settings" | "guests" | "control" | "log">>;
+export type HostsOptions = Partial<
+  Pick<ProcessOptions, "settings" | "guests" | "attach" | "control" | "log">
+>;
 
 /** `count` blocks from `block` on, all filled with `byte`. `vbd` is the disk's index. */
 export type Blocks = { block: number; byte: number; count?: number; vbd?: number };

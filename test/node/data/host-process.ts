@@ -34,6 +34,8 @@ export type ProcessOptions = {
   settings?: { migration?: object; check?: object } & Record<string, unknown>;
   /** `wasm`: the test guest. `all`: the daemon's own adapters. Or one hypervisor, whose guests use our exports. */
   guests: "wasm" | "all" | Hypervisor;
+  /** Opens the disks in another way, unless `guests` is `all`. */
+  attach?: ReturnType<DataHost["hypervisorsOf"]>["attach"];
   /** Replaces answers of the control process. */
   control?: Partial<DataHost["control"]>;
   pointsOf?: DataHost["control"]["peers"]["pointsOf"];
@@ -117,7 +119,7 @@ export class HostProcess {
       faults: new WatchedFaults(this.steps),
       // Only a control process verifies signatures.
       sign: (bytes) => createHash("sha512").update(name).update(bytes).digest(),
-      hypervisorsOf: adaptersOf(options.guests),
+      hypervisorsOf: adaptersOf(options),
       changed: (domain) => this.onChange(domain),
       progress: () => {},
     });
@@ -127,13 +129,13 @@ export class HostProcess {
   }
 }
 
-function adaptersOf(guests: ProcessOptions["guests"]): DataHost["hypervisorsOf"] {
+function adaptersOf({ guests, attach }: ProcessOptions): DataHost["hypervisorsOf"] {
   if (guests === "all") return hypervisorsOf;
   return ({ paths: { runDir }, onEnd }) => {
     const hypervisor = guests === "wasm" ? new WasmHypervisor({ runDir, onEnd }) : guests;
     return {
       hypervisors: new Map([[hypervisor.kind, hypervisor]]),
-      attach: (_domain, options) => NbdAttachment.open(options),
+      attach: attach ?? ((_domain, options) => NbdAttachment.open(options)),
     };
   };
 }

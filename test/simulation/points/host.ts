@@ -27,6 +27,7 @@ import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
 import type { MemoryConnection, MemoryHub, MemoryNetwork } from "../../node/network/memory-network.ts";
 import { MemoryMetadata, MemoryStore } from "../../storage/metadata/memory-metadata.ts";
 import type { Prng } from "../prng.ts";
+import { DirectGuest, type TrackerKind } from "./direct-guest.ts";
 import { Machine } from "./machine.ts";
 
 export const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
@@ -36,6 +37,8 @@ export type Surroundings = {
   folder: string;
   hub: MemoryHub;
   clock: Clock;
+  /** Undefined if guests always use the daemon's exports. */
+  tracker: TrackerKind | undefined;
   note(text: string): void;
   /** Returns the points that `host` has; undefined if its daemon is dead. */
   held(host: string): Promise<HeldPoints | undefined>;
@@ -79,6 +82,7 @@ export class Host {
   readonly name: string;
   readonly machine: Machine;
   readonly paths: HostPaths;
+  readonly direct: DirectGuest | undefined;
   guest: DomainState = "shutoff";
   metadata!: MemoryMetadata;
   domains!: HostDomains;
@@ -97,6 +101,7 @@ export class Host {
   constructor(name: string, world: Surroundings) {
     this.name = name;
     this.#world = world;
+    this.direct = world.tracker && new DirectGuest(world.tracker);
     this.machine = new Machine(`${world.folder}/${name}`);
     this.paths = hostPaths(this.machine.folder);
     mkdirSync(this.paths.vbds, { recursive: true });
@@ -131,7 +136,9 @@ export class Host {
       ...basics,
       exports: new ExportRegistry(),
       hypervisors: new Map([["wasm", this.#hypervisor()]]),
-      attach: (_domain, options) => NbdAttachment.open(options),
+      attach: (_domain, options) =>
+        this.direct?.attach({ ...options, log }, () => this.guest === "running") ??
+        NbdAttachment.open(options),
     });
     Object.assign(this.domains.vbds, {
       bootId: `00000000-0000-4000-8000-${`${this.#boots}`.padStart(12, "0")}`,
@@ -190,6 +197,8 @@ export class Host {
   /** Call this after `kill`. Returns how many files were torn. */
   losePower(random: Prng): number {
     this.#boots += 1;
+    this.direct?.drain();
+    this.direct?.loseTrackers();
     this.guest = "shutoff";
     return this.machine.losePower(random, this.paths.domainFolder(ID));
   }
@@ -211,6 +220,7 @@ export class Host {
   #hypervisor(): Hypervisor {
     const becomes = (state: DomainState) => async (): Promise<void> => {
       this.machine.step();
+      this.direct?.drain();
       this.guest = state;
     };
     return {

@@ -95,4 +95,59 @@ export const POINT_MUTANTS: readonly Mutant[] = [
     find: "return (await this.#areUnchanged(record, rest.identities)) ? rest : undefined;",
     replace: "return rest;",
   },
+  {
+    name: "a pass takes the writes during its reads for sent",
+    file: "node/data/snapshot/copy-snapshot.ts",
+    find: "await reader?.harvest();",
+    replace:
+      "await reader?.harvest(); collect(lacking, domain); blocks.forEach((sent, vbd) => lacking.blocks[vbd]!.subtract(sent));",
+  },
+  {
+    name: "a harvest does not reach the points",
+    file: "node/data/attachment/windowed-attachment.ts",
+    find: "this.#options.since?.union(written);",
+    replace: "",
+  },
+  {
+    name: "the harvest of the switch does not reach the points",
+    file: "node/data/attachment/nbd-attachment.ts",
+    find: "this.#since?.union(written);",
+    replace: "",
+  },
+  {
+    name: "the snapshot lacks the writes since the last pass",
+    file: "node/data/snapshot/copy-snapshot.ts",
+    find: "collect(lacking, domain);\n      blocks =",
+    replace: "blocks =",
+  },
+  {
+    name: "a pass reads through the page cache although the guest bypasses it",
+    file: "node/data/attachment/pass-reader.ts",
+    find: "uncached.includes(vbd)",
+    replace: "false",
+  },
+  {
+    name: "the passes count although the tracker was lost",
+    file: "node/data/attachment/nbd-attachment.ts",
+    find: "if (stacks.length > 0) this.#since?.lose(reason);",
+    replace: "",
+  },
+  {
+    name: "a block that is held back is forgotten",
+    file: "node/data/snapshot/pass-plan.ts",
+    find: "lacking.map((blocks) => blocks.clone());",
+    replace: "[...lacking];",
+  },
+  {
+    name: "a block counts as sent when it is in the spool",
+    file: "node/data/snapshot/spool.ts",
+    find: "arrived: _arrived, ",
+    replace: "",
+  },
+  {
+    name: "the spool is filled from the live disks",
+    file: "node/data/snapshot/copy-snapshot.ts",
+    find: "spool.fill(sources, blocks)",
+    replace: "spool.fill(request.reader!.stores, blocks)",
+  },
 ];

@@ -1,6 +1,7 @@
 /**
  * Three hosts protect one domain. Its guest writes, also while points are sent; disks grow; links are cut; daemons are killed
  * and machines lose power at any write; migrations fail in pre-copy; hosts adopt the domain from any point, while its former owner runs on or comes back.
+ * In some worlds the guest uses its disks directly (`direct-guest.ts`), and its tracker may get lost.
  *
  * After each step: every point that a host lists has the disks of its instant; no point that was promised is gone; and a
  * migration that relied on a point would send all that differs. At the end the protection goes on, and all copies are fresh.
@@ -19,14 +20,26 @@ import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { MemoryHub } from "../../node/network/memory-network.ts";
 import { Prng } from "../prng.ts";
+import type { TrackerKind } from "./direct-guest.ts";
 import { Host, ID, VBDS } from "./host.ts";
 import { demand, differing, disksOf, Truth, Violation } from "./truth.ts";
 
 const EVERY_MS = 60_000;
 const STEPS = 14;
+/** The seed picks one. */
+const TRACKERS: readonly (TrackerKind | undefined)[] = [
+  undefined,
+  undefined,
+  undefined,
+  "qemu",
+  "qemu",
+  "kernel",
+  undefined,
+];
 
 export type Counts = Record<
   | "points"
+  | "writesInPasses"
   | "kills"
   | "powerLosses"
   | "tornFiles"
@@ -43,6 +56,7 @@ export class World {
   readonly lines: string[] = [];
   readonly counts: Counts = {
     points: 0,
+    writesInPasses: 0,
     kills: 0,
     powerLosses: 0,
     tornFiles: 0,
@@ -77,6 +91,7 @@ export class World {
     this.#generation = this.#random.between(1, 3);
     const world = {
       folder,
+      tracker: TRACKERS[seed % TRACKERS.length],
       hub: new MemoryHub(),
       note: (text: string) => void this.lines.push(text),
       clock: { nowMs: () => this.#nowMs, wallMs: () => this.#nowMs },
@@ -110,6 +125,7 @@ export class World {
     for (const host of this.#hosts) {
       await host.start();
       host.machine.onStep = () => this.#readPin(host);
+      if (host.direct) host.direct.meanwhile = () => this.#besideTracker(host);
     }
     const { domains, metadata, paths, replication } = this.#owner;
     makeDomainFolder(paths, ID);
@@ -192,6 +208,10 @@ export class World {
     this.#nowMs += EVERY_MS;
     for (const host of this.#hosts) {
       const before = host.replication.look(ID);
+      const attachment = host.direct && host.domains.vbds.attachment(ID);
+      // These disks are tiny, so only a tiny rest leads to passes.
+      if (attachment)
+        runningDisks(attachment).pace.restBytes = this.#random.pick([0, 0, 1, 4]) * BLOCK_SIZE_BYTES;
       await host.replication.catchUp(ID);
       // A session whose link was cut ends a moment later on the other host.
       for (const other of this.#hosts) await other.points.stop();
@@ -207,6 +227,7 @@ export class World {
   async #whileSending(host: Host): Promise<void> {
     if (this.#isCalm) return;
     if (this.#random.chance(40)) await this.#write(host);
+    if (host.direct?.isDirect) await this.#duringPass(host);
     if (!this.#random.chance(7)) return;
     this.lines.push(`${host.name}'s links are cut`);
     this.counts.cutLinks += 1;
@@ -215,27 +236,60 @@ export class World {
     host.cutLinks();
   }
 
+  async #duringPass(host: Host): Promise<void> {
+    this.#writeDirectly(host);
+    this.counts.writesInPasses += 1;
+    if (this.#random.chance(6)) host.direct!.loseTrackers();
+    // The daemon's timer harvests too. That fails if the daemon dies.
+    if (this.#random.chance(40))
+      await host.domains.vbds
+        .attachment(ID)
+        ?.harvest()
+        .catch(() => undefined);
+  }
+
+  #besideTracker(host: Host): void {
+    const isSending = host.domains.jobs.list(["point"]).length > 0;
+    if (isSending && !this.#isCalm && this.#random.chance(40)) this.#writeDirectly(host);
+  }
+
+  #writeDirectly(host: Host): void {
+    const { direct, domains, guest } = host;
+    const attachment = domains.vbds.attachment(ID);
+    if (guest !== "running" || attachment === undefined || !direct?.isDirect) return;
+    const vbd = this.#random.between(0, 1);
+    const { offset, length } = this.#rangeIn(attachment.store(vbd).sizeBytes);
+    const data = Buffer.alloc(length, this.#random.chance(15) ? 0 : `${this.#random.u32()}`);
+    direct.write(vbd, offset, data, () =>
+      this.#truth.note(attachment.generation, ++this.#nowMs, host.disks()),
+    );
+  }
+
+  #rangeIn(sizeBytes: number): { offset: number; length: number } {
+    const offset = this.#random.between(0, sizeBytes / 512 - 1) * 512;
+    const length = this.#random.pick([512, BLOCK_SIZE_BYTES, 2 * BLOCK_SIZE_BYTES]);
+    return { offset, length: Math.min(sizeBytes - offset, length) };
+  }
+
   /** Writes in place of the host's guest, if one runs. Daemons do not die within that. */
   async #write(host: Host): Promise<void> {
     const { machine, domains, guest } = host;
     const attachment = domains.vbds.attachment(ID);
     if (guest !== "running" || attachment === undefined || machine.isDead) return;
+    const write = (): Promise<void> => this.#writeTo(host, attachment);
     // A point for another host must not be taken between the write and its entry in `#truth`.
-    await runningDisks(attachment).turns.run(() => this.#writeTo(host, attachment));
+    await runningDisks(attachment).turns.run(() => host.direct?.requests.run(write) ?? write());
   }
 
   async #writeTo(host: Host, attachment: Attachment): Promise<void> {
     const { machine } = host;
     if (machine.isDead) return;
+    if (host.direct?.isDirect || attachment.isNative) return this.#writeDirectly(host);
     const random = this.#random;
     const { stepsLeft } = machine;
     machine.stepsLeft = Number.POSITIVE_INFINITY;
     const store = attachment.store(random.between(0, 1));
-    const offset = random.between(0, store.sizeBytes / 512 - 1) * 512;
-    const length = Math.min(
-      store.sizeBytes - offset,
-      random.pick([512, BLOCK_SIZE_BYTES, 2 * BLOCK_SIZE_BYTES]),
-    );
+    const { offset, length } = this.#rangeIn(store.sizeBytes);
     if (random.chance(15)) await store.writeZeroes(offset, length, { mayUnmap: true });
     else await store.write(offset, Buffer.alloc(length, `${random.u32()}`));
     if (random.chance(30)) await store.flush();
@@ -414,6 +468,8 @@ export class World {
     disks: Buffer[],
   ): Promise<void> {
     const owner = this.#owner;
+    owner.direct?.drain();
+    await owner.domains.vbds.attachment(ID)?.harvest();
     const since = await owner.replication.since(await owner.domains.mine(ID), host.name, point);
     if (since === undefined) return;
     this.counts.bases += 1;

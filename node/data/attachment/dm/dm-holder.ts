@@ -6,6 +6,7 @@
 
 import { randomBytes } from "node:crypto";
 import { statSync } from "node:fs";
+import { stat } from "node:fs/promises";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { sectorsTaken, sysfsOf } from "../../../../storage/files/device-number.ts";
@@ -28,6 +29,8 @@ export type DmHolderOptions = {
 };
 
 export class DmHolder implements VbdHolder {
+  readonly keepsMarks = true;
+  readonly dropsOldPages = true;
   readonly #options: DmHolderOptions;
   readonly #devices: readonly VbdDevice[];
   /**
@@ -90,6 +93,12 @@ export class DmHolder implements VbdHolder {
       (device, vbd, index) => device.toExport(this.#place(vbd), () => this.#leaveNative(vbd, index)),
       (device, vbd) => device.toNative(usedPath(vbd), async () => {}),
     );
+  }
+
+  /** The device mapper bypasses a device's page cache. The loop device of a file uses that file's cache. */
+  async directDisks(): Promise<number[]> {
+    const found = await Promise.all(this.#options.vbds.map(({ held, path }) => stat(held?.link ?? path)));
+    return found.flatMap((stats, vbd) => (stats.isBlockDevice() ? [vbd] : []));
   }
 
   async toNative(flush: () => Promise<void>): Promise<void> {

@@ -276,9 +276,13 @@ class LibvirtHolder implements VbdHolder {
     return withinVbds(written, this.#options.vbds);
   }
 
-  /** Does not refuse backups: this runs every minute on disks without locks, and would refuse snapshots too. */
-  async harvest(tracker: string): Promise<Harvest> {
-    const { written, forget } = await (await this.#tracker(tracker)).harvest(this.#qmp);
+  /** Refuses backups only for a point: the timer runs this every minute for all VMs, and would refuse snapshots too. */
+  async harvest(tracker: string, purpose?: "point"): Promise<Harvest> {
+    const bitmaps = await this.#tracker(tracker);
+    const read = (): Promise<Harvest> => bitmaps.harvest(this.#qmp);
+    const { written, forget } = await (purpose === "point"
+      ? withoutBackups(this.#qmp, this.#backupTargets(), read)
+      : read());
     return { written: withinVbds(written, this.#options.vbds), forget };
   }
 

@@ -281,7 +281,7 @@ async function dropOldPages(lease: QmpLease | undefined, options: QmpAttachmentO
   if (options.incoming !== undefined) return;
   const paths = options.vbds.map(usedPath);
   if (lease === undefined) return dropDeviceCaches(paths);
-  const direct = (await holdingOf(options).hold(lease.client).directDisks?.()) ?? [];
+  const direct = await holdingOf(options).hold(lease.client).directDisks();
   await Promise.all(direct.map((vbd) => dropPageCache(paths[vbd]!)));
 }
 
