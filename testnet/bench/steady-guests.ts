@@ -336,11 +336,13 @@ export class SteadyGuests {
     // The first pass over the disk must last longer than the measurement. So limit the bandwidth until this pass
     // takes twice as long.
     const bandwidthMaxBytesPerSecond = Math.ceil(size / (2 * (RAMP_SECONDS + seconds + MARGIN_SECONDS)));
+    // With a deadline, the migration does not begin with a point, so the disks go through the daemon at once.
+    const options = { bandwidthMaxBytesPerSecond, withinSeconds: 3600 };
     let phase = "";
     const copying = Promise.withResolvers<void>();
     const migration = this.#host.call(
       "migrate",
-      { domain: DOMAIN, to: "B", options: { bandwidthMaxBytesPerSecond } },
+      { domain: DOMAIN, to: "B", options },
       {
         onEvent: (progress) => {
           phase = progress.phase;

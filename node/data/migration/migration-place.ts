@@ -16,7 +16,7 @@ export class MigrationPlace {
   isHeld = false;
   /** The error with which the migration was taken off the queue; undefined if it was not. */
   offWith: Error | undefined;
-  /** True while the migration sends layers, and its link is lost. Other migrations may go first then. */
+  /** True while the migration sends layers or a point, and its link is lost. Other migrations may go first then. */
   isResting = false;
   readonly #off = new AbortController();
   readonly #result = Promise.withResolvers<HopReport>();

@@ -141,7 +141,7 @@ export class MigrationQueue {
    * waits.
    */
   async takeOff(domain: string, why: (place: MigrationPlace) => Error): Promise<string | undefined> {
-    const place = [...this.#waiting, ...this.#beginning].find(({ record }) => record.domain === domain);
+    const place = this.#find(domain);
     if (place === undefined) return undefined;
     const error = why(place);
     this.#deps.log.info("a waiting migration was taken off the queue", { domain, reason: error.message });
@@ -154,7 +154,7 @@ export class MigrationQueue {
 
   /** Limits the rate of a waiting migration, and returns its id; undefined if the VM does not wait. */
   async limitBandwidth(domain: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
-    const place = [...this.#waiting, ...this.#beginning].find(({ record }) => record.domain === domain);
+    const place = this.#find(domain);
     if (place === undefined) return undefined;
     place.record = { ...place.record, bandwidth: [...rules] };
     if (this.#waiting.includes(place)) await this.#store(place);
@@ -212,6 +212,13 @@ export class MigrationQueue {
     this.#isStopped = true;
     for (const timer of this.#full.values()) clearTimeout(timer);
     for (const place of this.#waiting) this.#end(place);
+  }
+
+  /** Skips a migration that was taken off, and is still ending. */
+  #find(domain: string): MigrationPlace | undefined {
+    return [...this.#waiting, ...this.#beginning].find(
+      ({ record, offWith }) => record.domain === domain && offWith === undefined,
+    );
   }
 
   async #begin(place: MigrationPlace): Promise<void> {

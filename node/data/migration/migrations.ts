@@ -31,6 +31,8 @@ import { movable } from "./source/movable-domain.ts";
 import { checkStayed, hadNoRoom, reportOf } from "./source/outcome.ts";
 import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
 import { OutgoingMigration } from "./source/outgoing-migration.ts";
+import { PointFirst, type PointFirstDeps } from "./source/point-first.ts";
+import type { Prelude } from "./source/prelude.ts";
 import { type ThawDeps, untilMayRun, wouldThaw } from "./thaw.ts";
 import { Turn } from "./turn.ts";
 
@@ -38,6 +40,7 @@ export type MigrationsDeps = CopiesDeps &
   IncomingDomainDeps &
   OutgoingDeps &
   LayersFirstDeps &
+  PointFirstDeps &
   RestartingDeps &
   ThawDeps & {
     network: Network;
@@ -47,6 +50,8 @@ export type MigrationsDeps = CopiesDeps &
     freezer: Pick<Freezer, "isThawedSoon">;
   };
 
+type SentFirst = { layers: LayersFirst | undefined; point?: PointFirst };
+
 export class Migrations {
   readonly #deps: MigrationsDeps;
   readonly #queue: MigrationQueue;
@@ -55,8 +60,8 @@ export class Migrations {
   readonly #outgoing = new Map<string, OutgoingMigration>();
   /** Outgoing migrations that were given up, but still have to tell their destination. */
   readonly #leaving = new Set<OutgoingMigration>();
-  /** By VM: a migration that is still sending layers, before its main transfer begins. */
-  readonly #layers = new Map<string, LayersFirst>();
+  /** By VM: a migration that is still sending layers or a point, before its main transfer begins. */
+  readonly #preludes = new Map<string, Prelude>();
   readonly #incoming: IncomingMigrations;
   readonly #restarting: Restarting;
   /**
@@ -65,6 +70,7 @@ export class Migrations {
    */
   readonly #thawing = new Map<string, Promise<void>>();
   readonly #restored = Promise.withResolvers<void>();
+  #isStopped = false;
 
   constructor(deps: MigrationsDeps) {
     this.#deps = deps;
@@ -120,8 +126,9 @@ export class Migrations {
   }
 
   async stop(): Promise<void> {
+    this.#isStopped = true;
     this.#queue.stop();
-    for (const layers of this.#layers.values()) layers.stop();
+    for (const prelude of this.#preludes.values()) prelude.stop();
     const all = [...this.#outgoing.values(), ...this.#leaving, ...this.#incoming.all()];
     await Promise.all(all.map((migration) => migration.stop()));
   }
@@ -141,8 +148,7 @@ export class Migrations {
     const { id, name } = known;
     if (to.host === self) throw new NodeError("MIGRATION_TO_SELF", { domain: name, host: hostName });
     const record = await domains.promptly(known, () => this.#movable(id));
-    const sending = this.#layers.get(id)?.summary().migration;
-    if (sending !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration: sending });
+    this.#refusePrelude(known);
     this.#restarting.end(record);
     const place = await this.#queue.enter(record, to, { first, options });
     this.#noteIfItFails(place);
@@ -176,7 +182,7 @@ export class Migrations {
   /** Limits the rate of the VM's migration, also of one that waits. Returns its id; undefined if there is none. */
   async limitBandwidth(domain: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
     const outgoing = this.outgoing(domain);
-    this.#layers.get(domain)?.limitBandwidth(rules);
+    this.#preludes.get(domain)?.limitBandwidth(rules);
     if (outgoing === undefined) return this.#queue.limitBandwidth(domain, rules);
     outgoing.limitBandwidth(rules);
     return outgoing.context.migration;
@@ -190,16 +196,16 @@ export class Migrations {
   /** Returns the summary of the VM's outgoing migration; undefined if it neither migrates nor waits for its turn. */
   summary(domain: string): MigrationSummary | undefined {
     const outgoing = this.outgoing(domain);
-    if (outgoing !== undefined) return outgoing.summary();
+    if (outgoing !== undefined) return outgoing.summary() ?? this.#preludes.get(domain)?.summary();
     return (
-      this.#layers.get(domain)?.summary() ?? this.#queue.summary(domain) ?? this.#restarting.summary(domain)
+      this.#preludes.get(domain)?.summary() ?? this.#queue.summary(domain) ?? this.#restarting.summary(domain)
     );
   }
 
   /** VMs that are leaving this host or wait for their turn to leave. */
   get moving(): readonly string[] {
     const begun = [...this.#outgoing.keys()].filter((domain) => this.outgoing(domain) !== undefined);
-    return [...begun, ...this.#layers.keys(), ...this.#queue.domains];
+    return [...new Set([...begun, ...this.#preludes.keys(), ...this.#queue.domains])];
   }
 
   incoming(domain: string): ReturnType<IncomingMigrations["state"]> {
@@ -211,7 +217,7 @@ export class Migrations {
    * longer begin.
    */
   async recheck(domain: string): Promise<void> {
-    const waiting = this.#queue.placeOf(domain) ?? this.#layers.get(domain);
+    const waiting = this.#queue.placeOf(domain) ?? this.#preludes.get(domain);
     const obstacle = waiting && (await this.#obstacle(waiting.place));
     if (obstacle !== undefined) await this.#queue.takeOff(domain, () => obstacle);
   }
@@ -299,13 +305,45 @@ export class Migrations {
 
   /** Begins the migration whose turn has come. Throws the error for its caller if it cannot begin. */
   async #begin(place: MigrationPlace): Promise<void> {
-    const { domains, freezer, hostName: host } = this.#deps;
     const { domain } = place.record;
     const layers = await this.#sendLayers(place);
+    const point = new PointFirst(this.#deps, place);
+    if (!(await point.isWorthwhile())) return this.#start(place, { layers });
+    // Another request for this VM may have got here first.
+    this.#refusePrelude({ id: domain, name: place.names.domain });
+    this.#preludes.set(domain, point);
+    try {
+      if (this.#isStopped) point.stop();
+      if (place.record.bandwidth !== undefined) point.limitBandwidth(place.record.bandwidth);
+      const obstacle = place.offWith ?? (await this.#obstacle(place));
+      if (obstacle !== undefined) throw obstacle;
+      await point.send(() => this.#queue.look());
+      await this.#start(place, { layers, point }).catch((error: unknown) => {
+        point.failed(error);
+        throw error;
+      });
+    } finally {
+      if (this.#preludes.get(domain) === point) this.#preludes.delete(domain);
+    }
+  }
+
+  /** Throws MIGRATION_BUSY while a migration of the VM sends layers or a point. */
+  #refusePrelude({ id, name }: Pick<DomainRecord, "id" | "name">): void {
+    const prelude = this.#preludes.get(id);
+    // `cancel` returns before the point has ended. The next point waits for that.
+    if (prelude === undefined || (prelude instanceof PointFirst && prelude.place.offWith !== undefined))
+      return;
+    throw new NodeError("MIGRATION_BUSY", { domain: name, migration: prelude.place.record.migration });
+  }
+
+  /** Starts the migration's state machine. */
+  async #start(place: MigrationPlace, sent: SentFirst): Promise<void> {
+    const { domains, freezer, hostName: host } = this.#deps;
+    const { domain } = place.record;
     const depart = async (): Promise<OutgoingMigration> => {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
-      return this.#depart(place, await this.#movable(domain), layers);
+      return this.#depart(place, await this.#movable(domain), sent);
     };
     const outgoing = await domains.jobs.run({ id: domain, name: place.names.domain }, "switch", async () => {
       // Wait until the guest's file systems are thawed: the destination would not know that it has to thaw them.
@@ -329,7 +367,7 @@ export class Migrations {
     const { domain } = place.record;
     if (layersOf((await metadata.domains.get(domain)) ?? { config: "" }).length === 0) return undefined;
     const layers = new LayersFirst(this.#deps, place);
-    this.#layers.set(domain, layers);
+    this.#preludes.set(domain, layers);
     try {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
@@ -339,14 +377,14 @@ export class Migrations {
       );
       return layers;
     } finally {
-      this.#layers.delete(domain);
+      this.#preludes.delete(domain);
     }
   }
 
   async #depart(
     place: MigrationPlace,
     domain: DomainRecord,
-    layers?: LayersFirst,
+    { layers, point }: SentFirst,
   ): Promise<OutgoingMigration> {
     const { domains, metadata, self } = this.#deps;
     const { migration, destination } = place.record;
@@ -375,6 +413,7 @@ export class Migrations {
     );
     outgoing.mayDropPoints = dropPoints === 1;
     outgoing.layersSent = layers?.report;
+    outgoing.pointFirst = point;
     outgoing.pause = pauseSettingsIn(options);
     if (place.record.bandwidth !== undefined) outgoing.limitBandwidth(place.record.bandwidth);
     this.#outgoing.set(domain.id, outgoing);

@@ -33,7 +33,14 @@ import { PointSources } from "./point-sources.ts";
 import { PointRefused } from "./point-talk.ts";
 import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
 import { type CheckDeps, hasLostPoint, isAmong, replacedProblem } from "./resting-checks.ts";
-import { isScheduled, lookOf, problemOf, type Schedule, type ScheduledRecord } from "./schedule.ts";
+import {
+  isScheduled,
+  lookOf,
+  type MigrationPoint,
+  problemOf,
+  type Schedule,
+  type ScheduledRecord,
+} from "./schedule.ts";
 import {
   changesOfMove,
   changeTerms,
@@ -57,7 +64,13 @@ export type ReplicationDeps = OutgoingPointDeps &
   };
 
 /** `name`: the host's name, for messages. `copyAhead` sets `leftBytes` when it begins to send. */
-export type CopyAhead = { host: string; name: string; ended?: AbortSignal; leftBytes?(): number | undefined };
+export type CopyAhead = {
+  host: string;
+  name: string;
+  ended?: AbortSignal;
+  migration?: MigrationPoint;
+  leftBytes?(): number | undefined;
+};
 
 /**
  * The wait after a failed attempt doubles from one second, up to this time or the schedule's interval, if that is
@@ -237,18 +250,24 @@ export class Replication {
    * PROTECTION_REFUSED, and like `Jobs.run`.
    */
   async copyAhead(query: string, copy: CopyAhead): Promise<void> {
-    const { host, name, ended } = copy;
+    const { host, name, ended, migration } = copy;
     const { domains } = this.#deps;
     const domain = await domains.mine(query);
     const { id } = domain;
     await this.#load(id);
-    for (const job of domains.jobs.list(["point"], id))
-      if (job.host === host) await (ended ? untilAborted(job.finished, ended) : job.finished);
+    for (const job of domains.jobs.list(["point"], id)) {
+      if (job.host !== host) continue;
+      // A scheduled point may have a far lower bandwidth limit than the migration. What it has sent stays.
+      const finished = migration ? job.end(JOBS.migration.says) : job.finished;
+      await (ended ? untilAborted(finished, ended) : finished);
+    }
     const reason = await domains.jobs.run({ id, name: domain.name, host }, "point", async ({ signal }) => {
       const schedule = this.#schedules.get(id)?.get(host) ?? (await this.#once(id, host));
       copy.leftBytes = () =>
         schedule.sending?.leftBytes ?? schedule.sending?.comparison?.leftBytes ?? schedule.layerBytesLeft;
+      schedule.migration = migration;
       await this.#attempt(schedule, ended ? AbortSignal.any([signal, ended]) : signal);
+      schedule.migration = undefined;
       return schedule.problem;
     });
     const remedy = `${toType`sojourn plan ${domain.name}`} says which hosts would take the VM`;
@@ -595,6 +614,7 @@ export class Replication {
       domain,
       protection,
       limiter,
+      ...schedule.migration,
       ...(await this.terms(domain)),
       quiesce: more.quiesce === true,
       firstAnswers: this.#sources.firstAnswers(domain.id),

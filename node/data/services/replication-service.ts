@@ -15,6 +15,7 @@ export type ReplicationServiceDeps = {
   replication: Replication;
   points: IncomingPoints;
   checks: Pick<CheckSide, "doubted">;
+  templates?: readonly string[];
 };
 
 export class ReplicationService implements ReplicationSide {
@@ -61,13 +62,13 @@ export class ReplicationService implements ReplicationSide {
   }
 
   async heldPoints(id: string): Promise<HeldPoints> {
-    const { points, domains, checks } = this.#deps;
+    const { points, domains, checks, templates = [] } = this.#deps;
     const held = await points.held(id);
     const { damagedBytes: copiedDamage = 0 } = (await checks.doubted(id)) ?? {};
     const pointsLost = held.setAside && (await points.wouldLose(id));
     return {
       ...held,
-      atMove: { ...(pointsLost && { pointsLost }) },
+      atMove: { ...(pointsLost && { pointsLost }), hasTemplates: templates.length > 0 },
       damagedBytes: (await domains.vbds.sums.damagedBytes(id)) + copiedDamage,
     };
   }

@@ -4,41 +4,32 @@ import { messageOf } from "../../../../protocol/errors.ts";
 import { diskLayersOf } from "../../../../protocol/layers.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import type { BandwidthRule, HopReport, MigrationSummary } from "../../../contract/api.ts";
+import type { HopReport, MigrationSummary } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { TAKES_NO_LAYERS, wordsOf } from "../../../errors/peer-words.ts";
 import { dataBytesOf } from "../../../hypervisors/kernel/data-bytes.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { type LayerProgress, type OutgoingLayersDeps, sendLayers } from "../../layers/outgoing-layers.ts";
-import { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { MigrationPlace } from "../migration-place.ts";
+import { Prelude, type PreludeDeps } from "./prelude.ts";
 
-export type LayersFirstDeps = OutgoingLayersDeps & {
-  hostName: string;
-  domains: HostDomains;
-  link: { bandwidthMaxBytesPerSecond?: number | undefined };
-};
+export type LayersFirstDeps = OutgoingLayersDeps & PreludeDeps & { domains: HostDomains };
 
 const PROGRESS_EVERY_MS = 250;
 
-export class LayersFirst {
+export class LayersFirst extends Prelude {
   /** True if the destination has an earlier version. It takes the VM only if it has the CDs and kernels itself. */
   isTooOld = false;
   /** What was sent, for the migration's report; undefined if the destination had all layers. */
   report: HopReport["layers"];
-  readonly place: MigrationPlace;
   readonly #deps: LayersFirstDeps;
-  readonly #limiter: RateLimiter;
   readonly #beganMs: number;
   #progress: LayerProgress | undefined;
   #toldMs = 0;
 
   constructor(deps: LayersFirstDeps, place: MigrationPlace) {
+    super(deps, place);
     this.#deps = deps;
-    this.place = place;
-    const { bandwidthMaxBytesPerSecond: bytesPerSecond } = deps.link;
-    const rules = place.record.bandwidth ?? (bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
-    this.#limiter = new RateLimiter(deps.clock, rules);
     this.#beganMs = deps.clock.nowMs();
   }
 
@@ -55,7 +46,7 @@ export class LayersFirst {
       domain: domains.describe(record),
       host: place.record.destination,
       signal: place.signal,
-      limiter: this.#limiter,
+      limiter: this.limiter,
       migration: {
         generation: record.generation,
         bytesNeeded: await dataBytesOf(files),
@@ -77,32 +68,16 @@ export class LayersFirst {
       this.report = { bytesSent: outcome.sentBytes, durationMs: clock.nowMs() - this.#beganMs };
   }
 
-  /** Call this when the daemon stops. The next migration goes on with the layers where this one has ended. */
-  stop(): void {
-    const facts = { domain: this.place.names.domain, host: this.#deps.hostName };
-    this.place.takeOff(new NodeError("MIGRATION_FAILED", { ...facts, reason: "the daemon was stopped" }));
-  }
-
-  limitBandwidth(rules: readonly BandwidthRule[]): void {
-    this.#limiter.change(rules);
-  }
-
   summary(): MigrationSummary {
     const { totalBytes = 0, doneBytes = 0, sentBytes = 0, isConnected = false } = this.#progress ?? {};
     const seconds = (this.#deps.clock.nowMs() - this.#beganMs) / 1000;
     return {
+      ...this.emptySummary(),
       phase: totalBytes === 0 ? "negotiating" : "layers",
       connected: isConnected,
-      migration: this.place.record.migration,
-      fromName: this.#deps.hostName,
-      toName: this.place.names.to,
-      iteration: 0,
       sentBytes: doneBytes,
       ...(totalBytes > 0 && { totalBytes }),
-      memoryBytes: 0,
-      remainingBlocks: 0,
       rateBytesPerSecond: seconds > 0 ? sentBytes / seconds : 0,
-      dirtyRateBytesPerSecond: 0,
     };
   }
 

@@ -14,7 +14,6 @@ import {
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrationSummary, Progress } from "../../../contract/api.ts";
-import { NodeError } from "../../../errors/errors.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
@@ -31,6 +30,8 @@ import { reasonOf } from "../session.ts";
 import { HandoverRecords } from "./handover-records.ts";
 import { hadNoRoom, type Names, type Outcome } from "./outcome.ts";
 import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
+import type { PointFirst } from "./point-first.ts";
+import { askPreMigrate } from "./pre-migrate.ts";
 import type { Resting } from "./source-deps.ts";
 import { SourceDriver } from "./source-driver.ts";
 import type { SourceFigures } from "./source-figures.ts";
@@ -44,6 +45,8 @@ export class OutgoingMigration {
   mayDropPoints = false;
   /** Set this before `start` if layers were sent for this migration. */
   layersSent: HopReport["layers"];
+  /** Set this before `start` if the migration began with a point, and so has run the hook `pre-migrate`. */
+  pointFirst: PointFirst | undefined;
   /** Set this before `start`: the options of this migration that replace the host's settings. */
   pause: Partial<PauseSettings> = {};
   readonly context: SourceContext;
@@ -158,7 +161,8 @@ export class OutgoingMigration {
   async start(effects: readonly SourceEffect[]): Promise<void> {
     const { domains, log, faults, clock, cores, network, keptMemory } = this.#deps;
     const { context } = this;
-    if (this.#initial.phase === "negotiating") await this.#askHook();
+    if (this.#initial.phase === "negotiating" && this.pointFirst === undefined)
+      await askPreMigrate(this.#deps, this.#facts());
     const attachment = await this.#attachment();
     await this.#records.open();
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
@@ -260,16 +264,6 @@ export class OutgoingMigration {
     await wait(link.freezeTimeoutMs, isFree.signal);
   }
 
-  async #askHook(): Promise<void> {
-    const result = await this.#deps.hooks.run("pre-migrate", this.#facts());
-    if (result.outcome !== "failed") return;
-    throw new NodeError("MIGRATION_FAILED", {
-      domain: this.#domain.name,
-      host: this.#deps.hostName,
-      reason: `the hook pre-migrate refused the migration: ${result.reason}`,
-    });
-  }
-
   #facts(): HookFacts {
     const { context } = this;
     return {
@@ -329,7 +323,7 @@ export class OutgoingMigration {
   summary(): MigrationSummary | undefined {
     const progress = this.#driver?.meter.progress(this.state);
     if (progress === undefined) return undefined;
-    return {
+    const summary = {
       ...progress,
       ...this.#driver?.memory.progress(),
       ...this.#foretold.progress(this.state),
@@ -337,10 +331,15 @@ export class OutgoingMigration {
       fromName: this.#deps.hostName,
       toName: this.#to,
     };
+    return this.pointFirst?.inSummary(summary) ?? summary;
   }
 
   /** What the migration has sent so far. Call it only after `start`. */
   figures(): SourceFigures {
+    return this.pointFirst?.inFigures(this.#ownFigures()) ?? this.#ownFigures();
+  }
+
+  #ownFigures(): SourceFigures {
     return { ...this.#driver!.meter.report(), ...this.#driver!.memory.report() };
   }
 
@@ -479,23 +478,24 @@ export class OutgoingMigration {
 
   async #completed(): Promise<void> {
     const { context } = this;
-    const report: HopReport = {
+    const own: HopReport = {
       migration: context.migration,
       domain: context.domain.name,
       from: this.#deps.hostName,
       to: this.#to,
       generation: context.generation + 1,
-      ...this.figures(),
+      ...this.#ownFigures(),
       ...(this.isOff && { wasOff: true }),
       ...(this.layersSent && { layers: this.layersSent }),
       ...this.#driver!.protection.report(),
       ...this.#foretold.inReport,
     };
+    const report = this.pointFirst?.inFigures(own) ?? own;
     this.#settle.resolve({ kind: "completed", report, whyGuestLost: this.#driver!.whyGuestLost });
     if (this.#isInHistory) return;
     this.#isInHistory = true;
     void this.#deps.hooks.run("post-migrate", this.#facts());
-    void this.#foretold.ended(report);
+    void this.#foretold.ended(own);
     const { metadata, self, clock } = this.#deps;
     await metadata.history.add(
       {
