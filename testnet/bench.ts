@@ -2,6 +2,7 @@
 
 import { runBusy } from "./bench/busy.ts";
 import { runDirtyRate } from "./bench/dirty-rate.ts";
+import { runGuestIo } from "./bench/guest-io.ts";
 import { runLinks } from "./bench/links.ts";
 import { runMigrate } from "./bench/migrate.ts";
 import { runNbd } from "./bench/nbd.ts";
@@ -19,6 +20,7 @@ import { runXenTracker } from "./bench/xen-tracker.ts";
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   busy: runBusy,
   "dirty-rate": runDirtyRate,
+  "guest-io": runGuestIo,
   links: runLinks,
   migrate: runMigrate,
   nbd: runNbd,

@@ -1,10 +1,12 @@
 /**
  * `npm run bench -- thin-line`: points over a link of 20 Mbit/s with 50 ms. A guest that writes 5 Mbit/s must get its points
  * in time, for hardly more bytes than have changed. A guest that writes more than the link takes must keep its speed, and
- * `show` must say that its copy is behind. Needs root, for network namespaces.
+ * `show` must say that its copy is behind. A QEMU guest that writes half of what the link takes must use its own disk nearly
+ * all the time. Needs root, for network namespaces.
  */
 
 import { execFile } from "node:child_process";
+import { join } from "node:path";
 import { promisify } from "node:util";
 import { Command } from "commander";
 import { duration, integer } from "../../node/cli/arguments.ts";
@@ -17,12 +19,14 @@ import { Cluster, type ClusterHost } from "../cluster.ts";
 import { FaultLog } from "../faults/stage.ts";
 import { guestFigures, guestIsFilled } from "../guest.ts";
 import { StatusLine } from "../status-line.ts";
-import { check } from "../tour-checks.ts";
+import { type Check, check } from "../tour-checks.ts";
 import { countDiffering, readBlockSums } from "../vbd-blocks.ts";
 import { pause, until } from "../waiting.ts";
 import { FarLink } from "../wan/far-link.ts";
+import { IoGuest, ioQemu } from "./io-guest.ts";
 
-type Options = { every: number; points: number; json?: boolean };
+type Options = { every: number; points: number; onlyQemu?: boolean; json?: boolean };
+type Written = { bytesWritten: number; uptimeMs: number };
 type Stage = { owner: ClusterHost; keeper: ClusterHost; link: FarLink; say(what: string): void };
 
 /** `linkBytes`: all that the owner's network card has sent since the last point, with TCP's headers and the cluster's own talk. */
@@ -49,13 +53,28 @@ const POLL_MS = 250;
 const LIGHT = { workload: "web", opsPerSecond: 75, wholeBlocks: true, fillBytes: 8 << 20 };
 const HEAVY = { workload: "diabolical", opsPerSecond: 200, wholeBlocks: true, fillBytes: 48 << 20 };
 
+/** The QEMU guest writes 10 Mbit/s: four fifths all over 512 MiB, and one fifth to the same 4 MiB. */
+const QEMU_LOADS = [
+  { kind: "x", depth: 4, area: { first: 4096, bits: 17 }, count: 49 },
+  { kind: "x", depth: 4, area: { first: 1024, bits: 10 }, count: 12 },
+] as const;
+const QEMU_LOADS_EVERY_MS = 200;
+const QEMU_BYTES_OF_CHANGED_MAX = 1.1;
+const DAEMON_SHARE_MAX = 0.05;
+const PATH_POLL_MS = 20;
+
 export async function runThinLine(argv: readonly string[]): Promise<boolean> {
   const options = parse(argv);
   const status = new StatusLine(process.stderr);
+  const qemu = await ioQemu((what) => status.update(what));
   const link = new FarLink(["A", "B"], LINK);
   link.start();
   status.update("starting two daemons");
-  const cluster = await Cluster.start({ names: ["A", "B"], place: (name) => link.place(name) });
+  const cluster = await Cluster.start({
+    names: ["A", "B"],
+    config: { qemu },
+    place: (name) => link.place(name),
+  });
   try {
     const stage = {
       owner: cluster.host("A"),
@@ -63,35 +82,19 @@ export async function runThinLine(argv: readonly string[]): Promise<boolean> {
       link,
       say: (what: string) => status.update(what),
     };
-    const rows = await lightGuest(stage, options);
-    const heavy = await heavyGuest(stage);
+    const tested = options.onlyQemu ? undefined : await testGuests(stage, options);
+    const guest = await IoGuest.boot(qemu, join(cluster.folder, "disk"), {
+      dataBytes: 8 << 20,
+      sizeBytes: 1 << 30,
+    });
+    const direct = await qemuGuest(stage, guest, options).finally(() => guest.stop());
     status.end();
-    const sum = (key: "linkBytes" | "changedBytes"): number => rows.reduce((all, row) => all + row[key], 0);
-    const ofChanged = sum("linkBytes") / sum("changedBytes");
-    const longestMs = Math.max(...rows.map(({ afterMs }) => afterMs));
-    const mbit = (bitsPerSecond: number): string => `${(bitsPerSecond / 1e6).toFixed(1)} Mbit/s`;
-    const checks = [
-      check(
-        "the points hold",
-        longestMs <= options.every * LATE_SHARE_MAX,
-        `at most ${formatDuration(longestMs)} apart`,
-      ),
-      check("the bytes", ofChanged <= BYTES_OF_CHANGED_MAX, `${ofChanged.toFixed(3)} × what changed`),
-      check(
-        "a faster guest keeps its speed",
-        heavy.during >= heavy.before * SPEED_MIN,
-        `${mbit(heavy.before)} before, ${mbit(heavy.during)} with points`,
-      ),
-      check(
-        "`show` says that its replica is behind",
-        heavy.late !== undefined,
-        heavy.late ?? "it says nothing",
-      ),
-    ];
+    const rows = [...(tested?.rows ?? []), ...direct.rows];
+    const checks = [...(tested?.checks ?? []), ...direct.checks];
     const lines = checks.map(({ ok, name, detail }) => `${ok ? "ok" : "FAILED"}: ${name}: ${detail}\n`);
     process.stdout.write(
       options.json
-        ? `${JSON.stringify({ rows, heavy, checks })}\n`
+        ? `${JSON.stringify({ rows, heavy: tested?.heavy, checks })}\n`
         : formatTable(COLUMNS, rows) + lines.join(""),
     );
     return checks.every(({ ok }) => ok);
@@ -102,10 +105,122 @@ export async function runThinLine(argv: readonly string[]): Promise<boolean> {
   }
 }
 
-async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }: Options): Promise<Row[]> {
+async function testGuests(
+  stage: Stage,
+  options: Options,
+): Promise<{ rows: Row[]; heavy: object; checks: Check[] }> {
+  const rows = await lightGuest(stage, options);
+  const heavy = await heavyGuest(stage);
+  const ofChanged = ofChangedIn(rows);
+  const longestMs = Math.max(...rows.map(({ afterMs }) => afterMs));
+  const mbit = (bitsPerSecond: number): string => `${(bitsPerSecond / 1e6).toFixed(1)} Mbit/s`;
+  const checks = [
+    check(
+      "the points hold",
+      longestMs <= options.every * LATE_SHARE_MAX,
+      `at most ${formatDuration(longestMs)} apart`,
+    ),
+    check("the bytes", ofChanged <= BYTES_OF_CHANGED_MAX, `${ofChanged.toFixed(3)} × what changed`),
+    check(
+      "a faster guest keeps its speed",
+      heavy.during >= heavy.before * SPEED_MIN,
+      `${mbit(heavy.before)} before, ${mbit(heavy.during)} with points`,
+    ),
+    check(
+      "`show` says that its replica is behind",
+      heavy.late !== undefined,
+      heavy.late ?? "it says nothing",
+    ),
+  ];
+  return { rows, heavy, checks };
+}
+
+function ofChangedIn(rows: readonly Row[]): number {
+  const sum = (key: "linkBytes" | "changedBytes"): number => rows.reduce((all, row) => all + row[key], 0);
+  return sum("linkBytes") / sum("changedBytes");
+}
+
+async function qemuGuest(
+  stage: Stage,
+  guest: IoGuest,
+  options: Options,
+): Promise<{ rows: Row[]; checks: Check[] }> {
+  const domain = "qemu";
+  stage.say("the first copy of a QEMU guest that writes 10 Mbit/s");
+  await guest.register(stage.owner, domain);
+  const now = { bytesWritten: 0, onDaemonMs: 0, uptimeMs: performance.now() };
+  const atPoints: (typeof now)[] = [];
+  let isOver = false;
+  const write = async (): Promise<void> => {
+    for (let dueMs = performance.now(); !isOver; dueMs += QEMU_LOADS_EVERY_MS) {
+      await pause(Math.max(0, dueMs - performance.now()));
+      for (const load of QEMU_LOADS) {
+        await guest.run(load);
+        now.bytesWritten += load.count * BLOCK_SIZE_BYTES;
+      }
+    }
+  };
+  const watch = async (): Promise<void> => {
+    while (!isOver) {
+      await pause(PATH_POLL_MS);
+      if (await guest.isOnDaemon()) now.onDaemonMs += performance.now() - now.uptimeMs;
+      now.uptimeMs = performance.now();
+    }
+  };
+  const written = async (): Promise<Written> => {
+    atPoints.push({ ...now });
+    return atPoints.at(-1)!;
+  };
+  const measured = measurePoints(stage, { domain, written }, options).finally(() => (isOver = true));
+  const [rows] = await Promise.all([measured, write(), watch()]);
+  stage.say("a last point of the idle guest");
+  const idleAtMs = Date.now();
+  await stage.owner.call("protect", { domain, host: stage.keeper.name, everyMs: HEAVY_EVERY_MS });
+  await untilShown(
+    stage.owner,
+    domain,
+    ({ point }) => (point && Date.parse(point.at) > idleAtMs) || undefined,
+  );
+  await endReplication(stage, domain);
+  const [first, last] = [atPoints[0]!, atPoints.at(-1)!];
+  const share = (last.onDaemonMs - first.onDaemonMs) / (last.uptimeMs - first.uptimeMs);
+  const ofChanged = ofChangedIn(rows);
+  const checks = [
+    check(
+      "QEMU's disk goes through the daemon",
+      share < DAEMON_SHARE_MAX,
+      `${(100 * share).toFixed(1)} % of the time`,
+    ),
+    check("QEMU's bytes", ofChanged <= QEMU_BYTES_OF_CHANGED_MAX, `${ofChanged.toFixed(3)} × what changed`),
+  ];
+  return { rows, checks };
+}
+
+async function lightGuest(stage: Stage, options: Options): Promise<Row[]> {
+  const { owner, say } = stage;
   const domain = "light";
   say("the first copy of a guest that writes 5 Mbit/s");
   await create(owner, domain, LIGHT);
+  const rows = await measurePoints(stage, { domain, written: () => guestFigures(owner, domain) }, options);
+  await owner.call("stop", { domain });
+  await untilShown(owner, domain, ({ isLast }) => isLast);
+  await endReplication(stage, domain);
+  return rows;
+}
+
+/** Throws unless the replica equals the VM's disk. */
+async function endReplication({ owner, keeper }: Stage, domain: string): Promise<void> {
+  const differing = countDiffering(await sumsOn(owner, domain), await sumsOn(keeper, domain));
+  if (differing > 0) throw new Error(`the replica of ${domain} differs in ${differing} blocks`);
+  await owner.call("unprotect", { domain });
+}
+
+/** Starts the replication, and measures the points after the first. Calls `written` at each, also at the first. */
+async function measurePoints(
+  { owner, keeper, link, say }: Stage,
+  { domain, written }: { domain: string; written(): Promise<Written> },
+  { every, points }: Options,
+): Promise<Row[]> {
   const hold = async (): Promise<FaultLog> => {
     const log = new FaultLog(keeper);
     await keeper.call("arm-fault", { point: WHOLE, action: "stall:600000" });
@@ -116,7 +231,7 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
   // The copy's host waits at each whole point while its file is read, so that no later point changes it.
   const next = async () => {
     await held.fired(WHOLE, every + POINT_MS_MAX);
-    const [wholeMs, sentBytes, guest] = [Date.now(), await sentBy(link), await guestFigures(owner, domain)];
+    const [wholeMs, sentBytes, guest] = [Date.now(), await sentBy(link), await written()];
     const copies = await keeper.call("points", { domain });
     const { name, at } = copies.find(({ host }) => host === keeper.hostId)!.point!;
     const sums = await sumsOn(keeper, domain);
@@ -129,7 +244,7 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     say(`point ${rows.length + 1} of ${points}`);
     const now = await next();
     rows.push({
-      name: now.name,
+      name: `${domain} ${now.name}`,
       afterMs: now.atMs - last.atMs,
       tookMs: now.wholeMs - now.atMs,
       changedBytes: countDiffering(last.sums, now.sums) * BLOCK_SIZE_BYTES,
@@ -139,11 +254,6 @@ async function lightGuest({ owner, keeper, link, say }: Stage, { every, points }
     last = now;
   }
   await keeper.call("arm-fault", { point: WHOLE, action: "release" });
-  await owner.call("stop", { domain });
-  await untilShown(owner, domain, ({ isLast }) => isLast);
-  const differing = countDiffering(await sumsOn(owner, domain), await sumsOn(keeper, domain));
-  if (differing > 0) throw new Error(`the replica differs from the stopped VM in ${differing} blocks`);
-  await owner.call("unprotect", { domain });
   return rows;
 }
 
@@ -170,6 +280,8 @@ async function heavyGuest({
   await pause(HEAVY_EVERY_MS * LATE_SHARE_MAX);
   const { late } = await untilShown(owner, domain, (copy) => copy);
   const third = await guestFigures(owner, domain);
+  await owner.call("unprotect", { domain });
+  await owner.call("stop", { domain });
   const bitsPerOperation =
     (8 * (third.bytesWritten - first.bytesWritten)) / (operationsOf(third) - operationsOf(first));
   const rate = (from: typeof first, to: typeof first): number =>
@@ -181,7 +293,7 @@ function operationsOf({ reads, writes }: { reads: number; writes: number }): num
   return reads + writes;
 }
 
-function rateOf(from: { bytesWritten: number; uptimeMs: number }, to: typeof from): number {
+function rateOf(from: Written, to: Written): number {
   return (8000 * (to.bytesWritten - from.bytesWritten)) / (to.uptimeMs - from.uptimeMs);
 }
 
@@ -239,10 +351,11 @@ const COLUMNS: readonly Column<Row>[] = [
 function parse(argv: readonly string[]): Options {
   return new Command("thin-line")
     .description(
-      "points over 20 Mbit/s with 50 ms, of a guest that writes 5 Mbit/s and of one that writes more than the link takes",
+      "points over 20 Mbit/s with 50 ms, of guests that write 5 and 10 Mbit/s, and of one that writes more than the link takes",
     )
-    .option("--every <duration>", "between two points of the first guest", duration, 60_000)
+    .option("--every <duration>", "between two points of a guest", duration, 60_000)
     .option("--points <n>", "how many of them are measured", integer({ min: 1, max: 1000 }), 3)
+    .option("--only-qemu", "leave the two test guests out")
     .option("--json", "one JSON object")
     .parse(argv, { from: "user" })
     .opts<Options>();
