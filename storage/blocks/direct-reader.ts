@@ -7,20 +7,19 @@ import { constants, type FileHandle, open } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { StorageError, storageErrorOf } from "../errors.ts";
 import { alignedBuffer } from "../files/aligned-buffer.ts";
-import { Lanes } from "../turns.ts";
+import { type DiskThreads, threadsOfOpen } from "../files/disk-threads.ts";
 
 const PIECE_BYTES = 1 << 20;
-/** Each read takes one of Node's threads, and keeps it if the disk hangs. */
-const THREADS_MAX = 3;
 
 export class DirectReader {
   readonly #file: FileHandle;
   readonly #mayBeShort: boolean;
-  readonly #threads = new Lanes(THREADS_MAX);
+  readonly #threads: DiskThreads;
   readonly #spareBuffers: Uint8Array[] = [];
 
   private constructor(file: FileHandle, mayBeShort: boolean) {
     this.#file = file;
+    this.#threads = threadsOfOpen(file.fd);
     this.#mayBeShort = mayBeShort;
   }
 
@@ -62,7 +61,7 @@ export class DirectReader {
     let done = 0;
     try {
       while (done < blocks.length && done % BLOCK_SIZE_BYTES === 0) {
-        const { bytesRead } = await this.#threads.run(() =>
+        const { bytesRead } = await this.#threads.bulk(() =>
           this.#file.read(blocks, done, blocks.length - done, offset + done),
         );
         if (bytesRead === 0) break;
