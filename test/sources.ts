@@ -87,11 +87,28 @@ export function withoutComments(text: string): string {
   return text.replace(/\/\*[\s\S]*?\*\//g, " ").replace(/^\s*\/\/.*$|\s\/\/ .*$/gm, " ");
 }
 
-/** Removes comments and the contents of strings, so that only the code itself is left. */
+/** Removes comments and the contents of strings, so that only the code itself is left. A template keeps its `${…}`. */
 export function codeOf(text: string): string {
-  return withoutComments(text)
-    .replace(/"(?:[^"\\\n]|\\.)*"/g, '""')
-    .replace(/`(?:[^`\\$]|\\.|\$(?!\{))*`/g, "``");
+  const source = withoutComments(text);
+  // A string, a regular expression, the start of a template, or a brace.
+  const token =
+    /"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|\/(?<=(?:[(,=:!&|?[]|=>|return)\s*\/)(?:[^/\\\n[]|\\.|\[(?:[^\]\\\n]|\\.)*\])+\/|[`{}]/g;
+  const templateText = /(?:[^`\\$]|\\.|\$(?!\{))*(`|\$\{|$)/sy;
+  const openBraces: string[] = [];
+  let code = "";
+  for (let from = 0; ; from = token.lastIndex) {
+    const found = token.exec(source);
+    if (found === null) return code + source.slice(from);
+    const [word] = found;
+    code += source.slice(from, found.index) + (word.length > 1 ? '""' : word);
+    if (word === "{") openBraces.push(word);
+    if (word !== "`" && !(word === "}" && openBraces.pop() === "${")) continue;
+    templateText.lastIndex = token.lastIndex;
+    const end = templateText.exec(source)![1]!;
+    if (end === "${") openBraces.push(end);
+    code += end;
+    token.lastIndex = templateText.lastIndex;
+  }
 }
 
 export function lineCountOf(text: string): number {

@@ -52,7 +52,8 @@ type Rule = (file: SourceFile) => string[];
  */
 const IMPURE: readonly [what: string, pattern: RegExp][] = [
   ["a clock", /\bDate\b|\bperformance\s*\./],
-  ["chance", /\bMath\s*\.\s*random\b|\bcrypto\s*\./],
+  // `hash` and `verify` are functions that the caller passes in.
+  ["chance", /\bMath\s*\.\s*random\b|\bcrypto\s*\.(?!hash\b|verify\b)/],
   ["a timer", /\bset(?:Timeout|Interval|Immediate)\b|\bqueueMicrotask\b/],
   ["asynchrony", /\basync\b|\bawait\b|\bPromise\b/],
   ["output", /\bconsole\s*\./],
@@ -100,6 +101,11 @@ const FOREIGN: readonly [what: string, pattern: RegExp][] = [
   ],
   ["where a package was fetched", /"resolved":\s*"https?:/],
 ];
+
+it("the rules see the code within and between templates, but not their text", () => {
+  const code = codeOf(`a(\`text \${b({})} "text\`); c(/\`/, '"'); d(\`\${e(\`text\`)}\`);`);
+  expect(code.match(/\w+/g)).toEqual(["a", "b", "c", "d", "e"]);
+});
 
 describe("imports between files", () => {
   it("imports go only one way: protocol ← storage ← node ← testnet, and nothing imports test/", () => {
