@@ -226,7 +226,7 @@ export async function putBack(
   const decided = new Set([...wanted.keys(), ...same.map(({ block }) => block)]);
   if (decided.size > 0) await new LiveWrites(deps, record, index).add([...decided]);
   if (wanted.size > 0) await overwrite(deps, record, vbd, wanted);
-  await deps.doubts.remove(record.id, (doubt) => doubt.disk === disk && decided.has(doubt.block));
+  await deps.doubts.notePutBack(record, disk, decided);
   return counts;
 }
 

@@ -94,6 +94,8 @@ export class DoubtSharing {
     await this.#deps.doubts.add(domain, found);
     await this.#reread(domain);
     this.#contacts.get(domain)?.delete(host);
+    // Soon after an adoption, `share` may not know of that host's copy. Do not wait: the host takes no list while it reports.
+    void this.#tellOne(domain, host);
     await this.share(domain);
   }
 

@@ -5,7 +5,7 @@
 
 import { join } from "node:path";
 import { z } from "zod";
-import type { BlockIndex } from "../../../protocol/units.ts";
+import type { BlockIndex, Generation } from "../../../protocol/units.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
@@ -17,9 +17,13 @@ export type DoubtList = z.infer<typeof DoubtList>;
 
 type Lists = Record<string, DoubtList>;
 
+type Stay = { id: string; generation: Generation };
+
 export class Doubts {
   readonly #log: Log;
   readonly #file: JsonFile<Lists>;
+  /** By VM: the blocks that were put back in its latest stay here, as `DISK BLOCK`. */
+  readonly #putBack = new Map<string, { generation: Generation; blocks: Set<string> }>();
 
   constructor({ paths, log }: { paths: HostPaths; log: Log }) {
     this.#log = log;
@@ -61,6 +65,20 @@ export class Doubts {
         domain,
         (list) => list && { ...list, doubts: list.doubts.filter((each) => !isOver(each)) },
       );
+  }
+
+  /** Ends the doubts about these blocks, and remembers that: another host may still report a former owner's doubts. */
+  async notePutBack({ id, generation }: Stay, disk: string, decided: ReadonlySet<BlockIndex>): Promise<void> {
+    const known = this.#putBack.get(id);
+    const blocks = known?.generation === generation ? known.blocks : new Set<string>();
+    for (const block of decided) blocks.add(`${disk} ${block}`);
+    this.#putBack.set(id, { generation, blocks });
+    await this.remove(id, (doubt) => doubt.disk === disk && decided.has(doubt.block));
+  }
+
+  wasPutBack({ id, generation }: Stay, { disk, block }: Doubt): boolean {
+    const known = this.#putBack.get(id);
+    return known?.generation === generation && known.blocks.has(`${disk} ${block}`);
   }
 
   /** Replaces the VM's list, or deletes it. Never rejects: on a full disk the change holds until the daemon ends. */

@@ -32,7 +32,7 @@ export async function openDoubts(deps: Deps, domain: string): Promise<OpenDoubt[
     const sum = found.get(doubt.disk)?.get(doubt.block);
     const hasLiveSide = sum === doubt.liveSum || sum === SUM_UNKNOWN;
     // Within one generation only a write brings the other side. A change of hosts does too, but decides nothing.
-    const isWritten = isHere && doubt.generation === generation;
+    const isWritten = isHere && (doubt.generation === generation || doubts.wasPutBack(record, doubt));
     if (hasLiveSide || (sum === doubt.otherSum && !isWritten)) open.set(doubt, { ...doubt, hasLiveSide });
   }
   const read = new Set(known);

@@ -67,6 +67,20 @@ test("after an adoption of the sound version the doubt stays, until a decision b
   expect(await isDoubtedOn(beta)).toBe(false);
 });
 
+test("a host that has missed the decision does not bring a former owner's doubt back", async () => {
+  const { alpha, beta, gamma, id, isDoubtedOn, damage } = await start();
+  await damage();
+  await alpha.protect(id, gamma);
+  await Promise.all([alpha.kill(), gamma.kill()]);
+  await beta.adopt(id);
+  await beta.service.domains.halt(id, { isDrain: false });
+  await beta.service.checks.resolve(id, "put-back");
+  await gamma.start();
+  await beta.tryPoint(id);
+  await expect.poll(() => isDoubtedOn(gamma), { timeout: 30_000 }).toBe(false);
+  expect(await isDoubtedOn(beta)).toBe(false);
+});
+
 test("a guest's write ends a doubt, also if it brings the other version", async () => {
   const { alpha, id, isDoubtedOn, damage } = await start();
   await damage();
