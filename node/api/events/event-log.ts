@@ -198,19 +198,30 @@ export class EventLog {
     if (!mayBeTakeover || this.#deps.custody === undefined)
       return void (news && this.#add({ ...about, ...news }));
     void this.#takeovers(id, before, now).then((takeovers) => {
-      const others = news === undefined || (news.from !== undefined && takeovers.length > 0) ? [] : [news];
-      for (const each of [...takeovers, ...others]) this.#add({ ...about, ...each });
+      for (const each of takeovers ?? []) this.#add({ ...about, ...each });
+      if (news === undefined) return;
+      if (news.from === undefined || takeovers?.length === 0) this.#add({ ...about, ...news });
+      else if (takeovers === undefined)
+        this.#add({
+          ...about,
+          ...news,
+          says: `${now.name} is on ${now.hostName}, no longer on ${news.from}`,
+        });
     });
   }
 
-  /** Returns an event for each failover and adoption between two known states of a VM. */
+  /**
+   * Returns an event for each failover and adoption between two known states of a VM. Undefined if this host cannot get
+   * that part of the history, as just after its start.
+   */
   async #takeovers(
     id: string,
     before: Known,
     now: Known,
-  ): Promise<Pick<News, "isWrong" | "says" | "from">[]> {
+  ): Promise<Pick<News, "isWrong" | "says" | "from">[] | undefined> {
     const report = await this.#deps.custody?.(id).catch(() => undefined);
-    return (report?.certificates ?? []).flatMap((certificate) => {
+    if (!report?.certificates.some(({ generation }) => generation > before.generation)) return undefined;
+    return report.certificates.flatMap((certificate) => {
       const { generation, kind, fromName: from, toName } = certificate;
       if (kind !== "adopted" || generation <= before.generation || generation > now.generation) return [];
       const failover = failoverOf(certificate);
