@@ -81,7 +81,10 @@ async function inPoint(vm: Vm): Promise<Stall> {
   const stall = await stallAt(vm.host, "source-point-sending");
   await vm.host.call("protect", { domain: vm.name, host: "beta", everyMs: 3_600_000 });
   // A later point of this VM would wait at the fault point of the next test.
-  onTestFinished(async () => void (await vm.sojourn("protect", vm.name, "--off", "all")));
+  onTestFinished(async ({ task }) => {
+    if (task.result?.state === "fail") await stall.release();
+    await vm.sojourn("protect", vm.name, "--off", "all");
+  });
   await stall.reached();
   return stall;
 }
@@ -256,7 +259,10 @@ describe.skipIf(LACK !== undefined)(
       const takeMany = async (): Promise<void> => {
         for (let n = 0; n < 30; n++) await vm.virsh(`snapshot-create-as ${vm.name} inner-${n}`);
       };
-      await expect(takeMany()).rejects.toThrow(/while writing VM state|does not support snapshots/);
+      // The message depends on the write at which the room ends.
+      await expect(takeMany()).rejects.toThrow(
+        /while writing VM state|Could not create snapshot|does not support snapshots/,
+      );
       await point.release();
       await expectWorking(vm);
       const report = await vm.run(

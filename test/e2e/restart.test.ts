@@ -317,9 +317,12 @@ test.skipIf(!mayMount())(
       expect.stringMatching(/failover of web has a problem: time runs \d+ % faster on .* than on alpha/),
     );
     // A fresh lease has 24 s if the clocks agree. A promise of 50 s ends 10 s earlier on a clock that is a quarter faster.
-    const before = suspendAtMs(alpha);
-    await until("the next lease", () => suspendAtMs(alpha) > before || undefined);
-    expect(suspendAtMs(alpha) - uptimeMs()).toBeLessThan(18_000);
+    // A late answer makes a clock look slower, so the first measurements may shorten the lease by less.
+    await until("a fresh lease that is short", async () => {
+      const before = suspendAtMs(alpha);
+      await until("the next lease", () => suspendAtMs(alpha) > before);
+      return suspendAtMs(alpha) - uptimeMs() < 18_000;
+    });
     expect((await alpha.call("show", { domain: "web" })).state).toBe("running");
   },
   240_000,
