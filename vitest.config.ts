@@ -25,7 +25,7 @@ export default defineConfig({
         // may stand still for a minute. A wait within a test can say what it waited for, so it ends first.
         testTimeout: 200_000,
         hookTimeout: 200_000,
-        expect: { poll: { timeout: 60_000 } },
+        expect: { poll: { timeout: 60_000, interval: name === "long" ? 200 : 50 } },
         setupFiles: ["test/runner/cpu-time.ts", "test/runner/last-words.ts"],
       },
     })),

@@ -78,6 +78,7 @@ const POLL_MS = 20;
 const LOG_TAIL_CHARS = 2000;
 /** Maximum number of daemons that are started at a time: more of them would only slow each other down. */
 const STARTS_AT_ONCE = 4;
+const FORMING_POLL_MS = 100;
 const FORMING_TIMEOUT_MS = 60_000;
 
 export class Cluster {
@@ -150,7 +151,7 @@ export class Cluster {
   /** Resolves when every host believes that all others are alive. Also call it after a host was down. */
   async formed(): Promise<void> {
     const names = this.hosts.map(({ name }) => name);
-    for (const deadline = performance.now() + FORMING_TIMEOUT_MS; ; await timeout(POLL_MS)) {
+    for (const deadline = performance.now() + FORMING_TIMEOUT_MS; ; await timeout(FORMING_POLL_MS)) {
       const answers = await Promise.all(this.hosts.map((host) => host.call("members", {})));
       const isKnown = (name: string, rows: readonly MemberRow[]): boolean =>
         rows.some(({ hostName, state }) => hostName === name && state === "alive");

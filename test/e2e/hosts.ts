@@ -13,6 +13,8 @@ import { type Outcome, runSojourn } from "../node/cli/run-sojourn.ts";
 
 export const VBD_BYTES = 32 * 2 ** 20;
 export const FILL_BYTES = 8 * 2 ** 20;
+/** At the workload's own rates, each guest takes a twelfth of a core for as long as its test waits. */
+const CALM_RATES = { opsPerSecond: 40, memoryPagesPerSecond: 20 };
 
 export function sojourn(host: ClusterHost, ...args: string[]): Promise<Outcome> {
   return runSojourn(args, { socketPath: host.socketPath });
@@ -43,14 +45,15 @@ export async function refusal(
 export async function createDomain(
   host: ClusterHost,
   name: string,
-  { fillBytes = FILL_BYTES, vbdBytes = VBD_BYTES, workload = "web", path = "" } = {},
+  { fillBytes = FILL_BYTES, vbdBytes = VBD_BYTES, workload = "web", isBusy = false, path = "" } = {},
 ): Promise<DomainDetail> {
+  const rates = workload === "web" && !isBusy ? CALM_RATES : {};
   await host.call("create", {
     name,
     hypervisor: "wasm",
     memoryBytes: 8 * 2 ** 20,
     vbds: [path === "" ? { name: "root", sizeBytes: vbdBytes } : { name: "root", path }],
-    config: JSON.stringify({ workload, fillBytes, touchedMemoryBytes: 2 ** 20 }),
+    config: JSON.stringify({ workload, fillBytes, touchedMemoryBytes: 2 ** 20, ...rates }),
   });
   await guestIsFilled(host, { domain: name, onFigures: () => undefined });
   return host.call("show", { domain: name });

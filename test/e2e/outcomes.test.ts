@@ -26,7 +26,7 @@ async function stage({ stallTimeoutMs }: { stallTimeoutMs: number }): Promise<vo
   cluster = await Cluster.start({ names: ["alpha", "beta"], config: { migration } });
   alpha = cluster.host("alpha");
   beta = cluster.host("beta");
-  await createDomain(alpha, "web");
+  await createDomain(alpha, "web", { isBusy: true });
 }
 
 /** Runs `migrate` to beta as a user does. It must fail. Returns the exit code and the error. */
