@@ -1,5 +1,5 @@
 /**
- * The tests that `npm test` leaves out to stay within 2.5 minutes on two cores: they run clusters, QEMUs or other
+ * The tests that `npm test` leaves out to stay within six minutes on two slow cores: they run clusters, QEMUs or other
  * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them, and so does CI.
  */
 export const LONG_TESTS = [
@@ -15,7 +15,9 @@ export const LONG_TESTS = [
   "test/node/hypervisors/libvirt/{contract,real-libvirt}.test.ts",
   "test/node/data/hanging-disk.test.ts",
   "test/node/data/domains/job-pairs.test.ts",
-  "test/node/data/changes-only.test.ts",
+  "test/node/data/{changes-only,own-storage}.test.ts",
+  "test/node/data/migration/point-first.test.ts",
+  "test/node/data/replication/{damaged-files,direct-points}.test.ts",
   "test/node/data/check/{doubts,doubted-moves}.test.ts",
   "test/node/data/migration/destination/failed-migration.test.ts",
   "test/node/data/domains/disks/gate/destructive-steps.test.ts",
