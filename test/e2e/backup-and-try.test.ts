@@ -52,7 +52,7 @@ beforeAll(async () => {
   ({ id: web } = await createDomain(alpha, "web"));
   await guests.suspend(web);
   await alpha.call("protect", { domain: "web", host: "beta", everyMs: 10_000 });
-}, 180_000);
+});
 afterAll(() => cluster?.stop());
 
 const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
@@ -153,7 +153,7 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
       "root.raw",
       "root.raw.sums",
     ]);
-  }, 240_000);
+  });
 
   test("the domain's own host reads a cut, whole and then the changes, and gives it up for `destroy`", async () => {
     const folder = inFolder("of-own");
@@ -175,7 +175,7 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
       code: 1,
       stderr: expect.stringContaining("BACKUP_CUT_SHORT"),
     });
-  }, 120_000);
+  });
 
   test("a domain that is off is read until it starts; a failed backup changes no file of the user", async () => {
     const [folder, disk] = [inFolder("of-off"), await vbdPath(alpha, "web")];
@@ -207,7 +207,7 @@ describe.skipIf(!isInstalled("nbdcopy"))("backup", () => {
       code: 1,
       stderr: expect.stringContaining("the VM was started"),
     });
-  }, 120_000);
+  });
 });
 
 describe("try", () => {
@@ -237,7 +237,7 @@ describe("try", () => {
     expect((await alpha.call("status", {})).wants.map((want) => want.code)).not.toContain(
       "COPY_DOES_NOT_BOOT",
     );
-  }, 120_000);
+  });
 
   test("the guest is no domain, and ends with its command, with its daemon, and after a loss of power", async () => {
     const left = await begin(alpha, ["try", "web", "--on", "beta"], /self-check passed/);
@@ -265,7 +265,7 @@ describe("try", () => {
       );
       await beta.start();
     }
-  }, 180_000);
+  });
 
   test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
     "a qcow2 image is backed up, QEMU boots its copy, and that guest ends when the domain moves there",

@@ -31,7 +31,7 @@ beforeAll(async () => {
   cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
   [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
   await createDomain(alpha, "web");
-}, 240_000);
+});
 afterAll(async () => {
   await cluster?.stop();
   await rm(folder, { recursive: true, force: true });
@@ -116,7 +116,7 @@ test("every host shows the same chain of custody, and an exported chain can be c
   expect(refused.code).toBe(1);
   expect(refused.stdout).toMatch(/NOT SOUND: generation 2: the signature is not/);
   expect(refused.stdout).toMatch(/NOT SOUND: generation 3: it does not follow generation 2/);
-}, 240_000);
+});
 
 test("recover on a host without the domain asks the host that has it", async () => {
   const report = await sojournJson<RecoverReport>(beta, "recover", "web");

@@ -29,7 +29,7 @@ beforeAll(async () => {
   const vbds = [{ name: "root", path: disk }];
   await alpha.call("create", { name: "web", hypervisor: "wasm", memoryBytes: 4 * MIB, vbds, config: "{}" });
   await alpha.call("destroy", { domain: "web" });
-}, 180_000);
+});
 afterAll(() => cluster?.stop());
 
 const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
@@ -83,7 +83,7 @@ test("a damaged folder is refused, salvaged and mended; a replaced state is chec
 
   expect((await backUp(folder, "--check")).notes?.join()).toContain("mended: the disk root");
   expect(sha256(join(folder, "root.raw"))).toBe(good);
-}, 180_000);
+});
 
 for (const version of ["5344a258", "b772e3d4"] as const)
   test.skipIf(whyMissing(version))(

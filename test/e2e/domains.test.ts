@@ -221,7 +221,7 @@ describe("destroy --purge", () => {
     expect(exists(alpha, again.id)).toBe(false);
     await expectUnharmed(beta, "old");
     await beta.call("destroy", { domain: "old" });
-  }, 180_000);
+  });
 
   test("destroy --purge keeps a file that existed before the domain; the test guest changes it only if allowed", async () => {
     const path = join(cluster.folder, "own.img");

@@ -64,7 +64,7 @@ test("a drain tries the next host, `--auto` says why, and a failover avoids a ho
   await expect
     .poll(() => beta.call("show", { domain: "web" }), PATIENT)
     .toMatchObject({ hostName: "beta", state: "running", group: "late", requires: { rack: "1" } });
-}, 240_000);
+});
 
 test.skipIf(whyMissing("b772e3d4"))(
   "a VM keeps its labels and its home across a host of 0.4.0, which objects to no gossip",

@@ -301,7 +301,7 @@ test("a member that floods the cluster is named; memory stays limited, and other
   const rows = await alpha.call("list", {});
   expect(rows.filter(({ hostName }) => hostName === "evil").length).toBeLessThanOrEqual(DOMAINS_PER_HOST_MAX);
   await expectUnharmed(alpha, "web");
-}, 240_000);
+});
 
 test("a member that announces a message over the size limit is disconnected and named", async () => {
   // The old connection may still have forged messages of an earlier test in flight, so use a new one.

@@ -45,7 +45,7 @@ beforeAll(async () => {
   gamma = await joined("gamma", await invite(beta), "--allow", "alpha");
   await gamma.start();
   await Promise.all([alpha, beta, gamma].map((host) => seesMembers(host, ["alpha", "beta", "gamma"])));
-}, 240_000);
+});
 
 /** Also clean up if a signal ends the test run: the daemons have their own process groups, so they would run on. */
 const leave = (): void => removeCluster(folder);
@@ -112,7 +112,7 @@ describe("when hosts join a cluster", () => {
     // row.
     const ofWeb = told.filter((event) => event.includes('"web"'));
     expect(ofWeb.filter((event, index) => event === ofWeb[index - 1])).toEqual([]);
-  }, 180_000);
+  });
 
   test("a token lets only one host join, and the host that issued it logs the next attempt", async () => {
     const token = await invite(alpha);
@@ -210,7 +210,7 @@ test("after a restart, members find each other without the cluster's first host"
   await Promise.all([seesAlive(gamma, "beta"), seesAlive(beta, "gamma")]);
   await alpha.start();
   await seesAlive(alpha, "gamma");
-}, 180_000);
+});
 
 test("a revoked host is disconnected, every member learns the reason, and the host cannot join again", async () => {
   const token = await invite(alpha);
@@ -247,7 +247,7 @@ test("a revoked host is disconnected, every member learns the reason, and the ho
   const { code, stderr } = await runSojourn(["join", again, "--data-dir", evil.dataDir, "--json"]);
   expect(code).toBe(1);
   expect(stderr).toContain("JOIN_REFUSED");
-}, 180_000);
+});
 
 test("revoking a host with domains needs --force; the domains stay listed, and return when it has a new key", async () => {
   const stray = await joined("stray", await invite(alpha));
@@ -277,7 +277,7 @@ test("revoking a host with domains needs --force; the domains stay listed, and r
   } finally {
     await again.kill9();
   }
-}, 180_000);
+});
 
 // The functions below run the commands of `sojourn` for the tests above.
 

@@ -59,7 +59,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a VM on base images"
     ({ domain: id } = await alpha.call("create", vm));
     await works(alpha, id);
     await alpha.call("destroy", { domain: "web" });
-  }, 180_000);
+  });
   afterAll(() => cluster?.stop());
 
   async function works(host: ClusterHost, domain: string): Promise<void> {

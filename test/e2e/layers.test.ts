@@ -45,7 +45,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("QEMU VMs on shared b
     const config = { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } };
     cluster = await Cluster.start({ names: ["alpha", "beta"], config, links: "data" });
     [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-  }, 180_000);
+  });
 
   afterAll(async () => {
     await cluster?.stop();

@@ -59,7 +59,7 @@ beforeAll(async () => {
   await until("beta misses alpha", async () =>
     (await beta.call("members", {})).find(({ state }) => state === "dead"),
   );
-}, 180_000);
+});
 afterAll(() => cluster?.stop());
 
 test("the other hosts name each VM's last backup, although they were not asked before the loss", async () => {
@@ -91,7 +91,7 @@ test("the remedies lead through `revoke` to the VM under its name, and its backu
   await beta.call("start", { domain: "web" });
   await beta.call("migrate", { domain: "web", to: "gamma" });
   expect(await backUp(gamma, "web")).toMatchObject({ domain });
-}, 60_000);
+});
 
 test("a lost VM without a backup is given up, which frees its name on all hosts", async () => {
   await beta.call("purge", { domain: "scratch" });
@@ -112,7 +112,7 @@ test("newer replicas need consent, and stay as they are beside the restored VM's
   expect(await vbdPath(gamma, "shop")).not.toBe(replica);
   expect(sha256(replica)).toBe(before);
   expect((await beta.call("status", {})).wants.map(({ code }) => code)).not.toContain("HOST_SILENT");
-}, 60_000);
+});
 
 test("the lost host comes back: it boots no second copy, and ends its old guest when it joins again", async () => {
   await alpha.start();
@@ -142,7 +142,7 @@ test("the lost host comes back: it boots no second copy, and ends its old guest 
   } finally {
     await again.kill9();
   }
-}, 90_000);
+});
 
 test("a host whose journal is older than its VM restores that VM, also under the name that it got later", async () => {
   const [journal, saved] = [hostPaths(gamma.dataDir).metadata, join(cluster.folder, "journal")];
@@ -162,7 +162,7 @@ test("a host whose journal is older than its VM restores that VM, also under the
   const { domain } = await sojournJson<Restored>(gamma, "restore", "docs", "--from", folderOf("wiki"));
   for (const host of [beta, gamma]) await untilNamed(host, "docs", [domain!]);
   await gamma.call("start", { domain: "docs" });
-}, 90_000);
+});
 
 test("a host that was down learns of the backups, and two restores of one backup do not both run", async () => {
   await beta.stop();
@@ -185,4 +185,4 @@ test("a host that was down learns of the backups, and two restores of one backup
       (record) => record.domain === domain && record.last?.point === point,
     ),
   );
-}, 90_000);
+});

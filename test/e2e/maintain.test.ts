@@ -58,7 +58,7 @@ describe.skipIf(!CAN_RUN)(
       vms = [await startTestGuest("web", alpha)];
       await startTestGuest("off", alpha);
       await alpha.host.call("stop", { domain: "off" });
-    }, 240_000);
+    });
     afterAll(() => lab?.stop());
 
     test("a run needs a right of its own, a way to service the host, and a confirmation", async () => {

@@ -56,7 +56,7 @@ describe.runIf(maySites() && QEMU_EXECUTABLE !== undefined && isInstalled("dnsma
       await cluster.formed();
       await said("a1", "network create office --lan br0");
       await createVm("hub", "web", "office", "52:54:00:00:00:01");
-    }, 180_000);
+    });
     afterAll(() => cluster?.stop());
 
     test("a far host's bridge and taps have the LAN's MTU", () => {

@@ -47,7 +47,7 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     await writeFile(lab.libvirt.path("alpha", "/var/tmp/web.xml"), DOMAIN);
     await lab.libvirt.virsh("alpha", "define /var/tmp/web.xml; start web");
     await lab.sojourn("alpha", "create", "--from-libvirt", "web");
-  }, 180_000);
+  });
   afterAll(() => lab?.stop());
 
   test("another host's own network is replaced only when asked, and comes back with `remove`", async () => {
@@ -93,7 +93,7 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     for (const host of HOSTS) expect(await addressesAt(host)).toContain("192.168.122.1");
     expect(await defaultAt("beta")).toContain("<forward mode='open'/>");
     expect(await Promise.all(HOSTS.map(spanningTreeAt))).toEqual(["1", "1"]);
-  }, 120_000);
+  });
 
   test("a stopped network keeps its name and its bridge's name, until the host is attached", async () => {
     const interfaces = () => lab.libvirt.run("beta", "ls", "/sys/class/net");
@@ -111,5 +111,5 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     await lab.sojourn("beta", "network", "detach", "virbr0");
     expect(await interfaces()).not.toContain("virbr0");
     await lab.libvirt.virsh("beta", "net-start default");
-  }, 120_000);
+  });
 });

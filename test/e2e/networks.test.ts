@@ -141,7 +141,7 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     ]);
     await cluster.formed();
     before = await hostsNetworks();
-  }, 180_000);
+  });
   afterAll(() => cluster?.stop());
 
   test("a wrong command changes nothing, and a cluster without networks has no records", async () => {

@@ -63,7 +63,7 @@ test("recover --adopt is refused on a host with an older copy, and names the hos
     isFine: false,
     wants: [{ says: expect.stringMatching(/^beta was revoked; web was there/) }, { host: "gamma" }],
   });
-}, 240_000);
+});
 
 test("recover --adopt compares the recovery points of two replicas of one generation", async () => {
   const three = await Cluster.start({ names: ["alpha", "beta", "gamma"] });

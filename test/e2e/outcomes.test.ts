@@ -67,7 +67,7 @@ test("migrate exits with 4 if the destination dies before it confirms the handov
   expect(recovery.stdout).not.toContain("12D3KooW");
   await beta.start();
   await untilItRunsOnBeta();
-}, 240_000);
+});
 
 test("migrate exits with 4 if the destination restarts and has lost the guest's memory", async () => {
   // The test never reaches this time limit. So if `migrate` ends, the reason is beta's answer, not the limit.
@@ -87,7 +87,7 @@ test("migrate exits with 4 if the destination restarts and has lost the guest's 
     return state === "running" && hostName === "alpha" ? true : undefined;
   });
   await expectUnharmed(alpha, "web");
-}, 240_000);
+});
 
 test("migrate exits with 4 if the source's data process dies, and the domain's last known state is still shown", async () => {
   await stage({ stallTimeoutMs: 600_000 });
@@ -115,7 +115,7 @@ test("migrate exits with 4 if the source's data process dies, and the domain's l
     return restarting ? undefined : true;
   });
   await expectUnharmed(alpha, "web");
-}, 240_000);
+});
 
 test("migrate exits with 3 if the domain runs at the destination, which dies before it has every block", async () => {
   await stage({ stallTimeoutMs: 2000 });
@@ -128,4 +128,4 @@ test("migrate exits with 3 if the domain runs at the destination, which dies bef
   expect(error.message).toContain("runs on beta");
   await beta.start();
   await untilItRunsOnBeta();
-}, 240_000);
+});

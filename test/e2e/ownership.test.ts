@@ -74,7 +74,7 @@ test("a host that lost its domains to another one gives them up when it returns,
   for (const name of ["runs", "off"]) await expectUnharmed(alpha, name);
   // Restart beta, now with the right clock.
   await beta.restart();
-}, 240_000);
+});
 
 test("a host that can reach no other starts its domains, and names the hosts that did not answer", async () => {
   await createDomain(alpha, "lonely");
@@ -88,7 +88,7 @@ test("a host that can reach no other starts its domains, and names the hosts tha
   expect({ code, stderr }).toEqual({ code: 0, stderr: "" });
   expect(stdout).toContain("beta did not answer");
   await expectUnharmed(alpha, "lonely");
-}, 240_000);
+});
 
 // Keep this test the last one: for three minutes after it, no domain moves to alpha.
 test("if two daemons run on copies of one data folder, neither starts a domain, and every host reports it", async () => {
@@ -124,4 +124,4 @@ test("if two daemons run on copies of one data folder, neither starts a domain, 
   } finally {
     await twin.kill9();
   }
-}, 240_000);
+});

@@ -112,7 +112,7 @@ test("a domain runs on from its last point when its host is lost, and that host 
   expect(await alpha.call("left-over", {})).toEqual([]);
   expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
   expect((await alpha.call("show", { domain: "web" })).replicas).toMatchObject([{ hostName: "beta" }]);
-}, 240_000);
+});
 
 test.each<{ point: FaultPoint; isNext: boolean }>([
   { point: "destination-point-arriving", isNext: false },
@@ -147,7 +147,7 @@ test("a kill of either daemon harms neither the guest nor the next point", async
   await beta.start();
   await expectEqualCopies();
   await expectUnharmed(alpha, "web");
-}, 240_000);
+});
 
 test("a protected domain migrates to its copy by changed blocks, and its protection goes along", async () => {
   await untilPoint();
@@ -176,7 +176,7 @@ test("a protected domain migrates to its copy by changed blocks, and its protect
   });
   // An earlier stay's schedule does not come back.
   expect((await beta.call("show", { domain: "web" })).protection).toBeUndefined();
-}, 240_000);
+});
 
 test("a purged copy of a domain that is off is made again, and a revoked host's schedule can be ended", async () => {
   await alpha.call("stop", { domain: "web" });
@@ -192,4 +192,4 @@ test("a purged copy of a domain that is off is made again, and a revoked host's 
   const { protection } = await untilShown(alpha, (seen) => seen.protection?.[0]?.isFailing === true);
   expect(protection?.[0]?.late).toMatch(/^beta was revoked.*`sojourn protect web --off beta`/);
   expect(await sojournJson(alpha, "protect", "web", "--off", "beta")).toMatchObject({ protection: [] });
-}, 240_000);
+});

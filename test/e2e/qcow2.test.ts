@@ -36,7 +36,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     const config = { faults: true, qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } };
     cluster = await Cluster.start({ names: ["alpha", "beta"], config });
     [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-  }, 180_000);
+  });
 
   afterAll(async () => {
     await cluster?.stop();

@@ -84,7 +84,7 @@ test("if the destination lost the guest's memory before the guest ran there, rec
   // Alpha, the source of the last migration, must receive beta's signature for it. Both hosts then have the same
   // chain of certificates.
   expect(await untilSigned(alpha, 4)).toEqual(custody);
-}, 240_000);
+});
 
 test("recover on either host does nothing if the interrupted handover has completed by itself", async () => {
   await interruptHandover();
@@ -95,7 +95,7 @@ test("recover on either host does nothing if the interrupted handover has comple
     expect(report).toMatchObject({ did: [], decision: "nothing", where: "beta" });
   }
   await expectUnharmed(beta, "web");
-}, 240_000);
+});
 
 test("a domain frozen during a handover can be adopted with its memory, and the other host then gives it up", async () => {
   const { uptimeMs } = await guestFigures(alpha, "web");
@@ -178,4 +178,4 @@ test("if its host is lost, a domain can be adopted from a copy, and the old host
   expect(existsSync(aside!)).toBe(false);
   expect((await beta.call("show", { domain: "web" })).advice).not.toContain("FENCED");
   await expectUnharmed(alpha, "web");
-}, 240_000);
+});

@@ -216,7 +216,7 @@ test("`drain` moves a guarded domain to the host that would take over", async ()
     stdout: "moved   web: the VM is now replicated to alpha instead of beta\n",
   });
   await expectUnharmed(beta, "web");
-}, 120_000);
+});
 
 test("a busy VM that `migrate` or `drain` restarts has failover again at its destination", async () => {
   const config = { migration: { bandwidthMaxBytesPerSecond: "2MiB" } };
@@ -250,7 +250,7 @@ test("a busy VM that `migrate` or `drain` restarts has failover again at its des
     await untilShown(gamma, ({ restart }) => restart?.state === "ready" && restart.takesOver === from.name);
     await expectUnharmed(to, "web");
   }
-}, 240_000);
+});
 
 test("a voter whose journal comes from a backup is blank, and one that has only lost power is not", async () => {
   const [alpha, , gamma] = await threeHosts();

@@ -41,7 +41,7 @@ beforeAll(async () => {
   const qemu = CAN_RUN_QEMU ? { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } } : {};
   cluster = await Cluster.start({ names: ["alpha", "beta"], config: { ...qemu, faults: true } });
   [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-}, 180_000);
+});
 afterAll(() => cluster?.stop());
 
 const inFolder = (...names: string[]): string => join(cluster.folder, ...names);
@@ -139,7 +139,7 @@ test("a running VM goes back to a backup; the replaced state is kept, and a migr
   await alpha.call("remove-left-over", { domain: "web" });
   expect(existsSync(dirname(replaced!))).toBe(false);
   await alpha.call("destroy", { domain: "web" });
-}, 120_000);
+});
 
 test("after a resize and changes of disks and memory, the VM is as in the backup; the user's file keeps its place", async () => {
   const [root, data, folder] = [newDisk("db-root"), newDisk("db-data"), inFolder("of-db")];
@@ -181,7 +181,7 @@ test("after a resize and changes of disks and memory, the VM is as in the backup
   await alpha.call("unprotect", { domain: "db" });
   const stale = await refusal(beta, ["backup", "db", "--to", folder], "BACKUP_REFUSED");
   expect(stale.message).toContain("gets no more points");
-}, 120_000);
+});
 
 test("the old copy of a disk that comes back can be moved away, so that no purge deletes a replaced state", async () => {
   const [domain, data, folder] = ["forum", newDisk("forum-data"), inFolder("of-forum")];
@@ -203,7 +203,7 @@ test("the old copy of a disk that comes back can be moved away, so that no purge
   await alpha.call("migrate", { domain, to: "beta" });
   const { vbdFiles } = await beta.call("show", { domain });
   expect(sha256(vbdFiles!.find(({ name }) => name === "data")!.path)).toBe(saved);
-}, 120_000);
+});
 
 test("a VM goes back to a point that another host keeps; replica and incremental backup follow", async () => {
   // With this size, both hosts hash the disk on a thread.
@@ -234,7 +234,7 @@ test("a VM goes back to a point that another host keeps; replica and incremental
   });
   expect(await sojournJson(beta, "backup", "mail", "--to", folder)).toHaveProperty("since");
   expect(sha256(join(folder, "root.raw"))).toBe(good);
-}, 120_000);
+});
 
 test("a lost disk file and a lost VM are restored; wrong folders change nothing", async () => {
   const [disk, folder, copy] = [newDisk("wiki"), inFolder("of-wiki"), inFolder("copy-of-wiki")];
@@ -268,7 +268,7 @@ test("a lost disk file and a lost VM are restored; wrong folders change nothing"
   await beta.call("migrate", { domain: "wiki", to: "alpha" });
   expect(sha256(await vbdPath(alpha, "wiki"))).toBe(good);
   await alpha.call("destroy", { domain: "wiki" });
-}, 120_000);
+});
 
 test("the VM's host reports the backups that another host has made, also a failed one", async () => {
   const folder = inFolder("of-shop");
@@ -309,7 +309,7 @@ test("the VM's host reports the backups that another host has made, also a faile
     expect.objectContaining({ code: "BACKUP_OLD", domain: "shop" }),
   );
   await sojournJson(alpha, "backup", "shop", "--forget");
-}, 60_000);
+});
 
 test("a crash leaves all disks as they were, or all restored", async () => {
   const [paths, folder] = [{ root: newDisk("two-root"), data: newDisk("two-data") }, inFolder("of-two")];
@@ -331,7 +331,7 @@ test("a crash leaves all disks as they were, or all restored", async () => {
     expect(await vbdPath(alpha, "two")).toMatch(/two-(?:root|data)$/);
   }
   await cluster.formed();
-}, 120_000);
+});
 
 test.skipIf(lackFor("ext4") !== undefined)(
   "a device gets the backup's contents, and its own are kept in a file",

@@ -21,7 +21,7 @@ let beta: ClusterHost;
 beforeAll(async () => {
   cluster = await Cluster.start({ names: ["alpha", "beta"] });
   [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-}, 240_000);
+});
 afterAll(() => cluster?.stop());
 
 /** Returns the JSON of the command's result, or of its error. */
@@ -83,7 +83,7 @@ test("a running domain travels in an encrypted file in parts, in spite of kills,
   const hop = await sojournJson<HopReport>(alpha, "migrate", "web", "beta");
   expect(hop.diskBytesSent).toBeLessThan(FILL_BYTES / 4);
   await expectUnharmed(beta, "web");
-}, 240_000);
+});
 
 test("a domain that is off travels, too; its copy is protected from then on, and no older file replaces it", async () => {
   await createDomain(alpha, "db");
@@ -118,7 +118,7 @@ test("a domain that is off travels, too; its copy is protected from then on, and
   } finally {
     await stranger.stop();
   }
-}, 240_000);
+});
 
 test("a command that needs the disks ends an export, and does not wait for it", async () => {
   await createDomain(alpha, "mail");
@@ -133,7 +133,7 @@ test("a command that needs the disks ends an export, and does not wait for it", 
   await alpha.call("migrate", { domain: "mail", to: "beta" });
   expect(await exporting).toContain("another command needs the VM's disks");
   await expectUnharmed(beta, "mail");
-}, 240_000);
+});
 
 test("a guest that --quiesce may have left frozen does not migrate", async () => {
   const { id } = await createDomain(alpha, "cold");
@@ -145,7 +145,7 @@ test("a guest that --quiesce may have left frozen does not migrate", async () =>
   expect(message).toContain("has not confirmed the thaw");
   rmSync(note);
   await alpha.call("migrate", { domain: "cold", to: "beta" });
-}, 240_000);
+});
 
 test("an imported copy is adopted when its host is lost, and that host gives the domain up when it returns", async () => {
   await createDomain(alpha, "shop");
@@ -160,4 +160,4 @@ test("an imported copy is adopted when its host is lost, and that host gives the
   await expect(alpha.call("start", { domain: "shop" })).rejects.toThrow();
   expect(await alpha.call("show", { domain: "shop" })).toMatchObject({ hostName: "beta" });
   await expectUnharmed(beta, "shop");
-}, 240_000);
+});

@@ -31,4 +31,4 @@ test("the VMs with a label are stopped, moved, started, replicated and checked f
     (await alpha.call("list", {})).filter(({ protection }) => protection?.[0]?.point).at(1),
   );
   expect(await type("check web db")).toContain("2 of 2 VMs passed the check");
-}, 120_000);
+});

@@ -151,5 +151,5 @@ describe.skipIf(LACKING !== undefined)(`maintenance${LACKING ? ` (lacks ${LACKIN
     await begin("Resume the run");
     await page.getByRole("heading", { name: "Maintenance is done" }).waitFor();
     expect(tab.complaints).toEqual([]);
-  }, 120_000);
+  });
 });
