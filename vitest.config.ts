@@ -1,5 +1,6 @@
 import { availableParallelism } from "node:os";
 import { defineConfig } from "vitest/config";
+import { LEAVES_TO_GATE, notLeftToGate } from "./test/runner/allowed-skips.ts";
 import { FileReport } from "./test/runner/file-report.ts";
 import { LONG_TESTS } from "./test/runner/long-tests.ts";
 import { LongestFirst } from "./test/runner/longest-first.ts";
@@ -17,14 +18,15 @@ export default defineConfig({
     globalSetup: ["test/runner/bundle.ts"],
     sequence: { sequencer: LongestFirst },
     ...(process.env.SOJOURN_NO_SKIPS === "1" && { reporters: ["default", new FileReport()] }),
+    ...(LEAVES_TO_GATE && { testNamePattern: notLeftToGate() }),
     projects: Object.entries(PROJECTS).map(([name, files]) => ({
       test: {
         name,
         ...files,
         // Real processes, sockets and disks on two shared cores: a test ends on an event, this only bounds a hang. A disk
         // may stand still for a minute. A wait within a test can say what it waited for, so it ends first.
-        testTimeout: 200_000,
-        hookTimeout: 200_000,
+        testTimeout: 400_000,
+        hookTimeout: 400_000,
         expect: { poll: { timeout: 60_000, interval: name === "long" ? 200 : 50 } },
         setupFiles: ["test/runner/cpu-time.ts", "test/runner/last-words.ts"],
       },

@@ -19,3 +19,65 @@ export const ALLOWED_SKIPS: readonly AllowedSkip[] = [
     reason: "the same test runs on ext4",
   },
 ];
+
+/**
+ * The tests that only the release gate runs, by a part of their title: all tests together take two slow cores more than
+ * 90 minutes. Each file still runs in CI. List no test on whose effects a later one builds.
+ */
+export const LEFT_TO_GATE: readonly { reason: string; titles: readonly string[] }[] = [
+  {
+    reason: "CI runs it with the newest release",
+    titles: [
+      ...["e57dcd9", "de56945", "5344a258", "b772e3d4"].map((version) => `when ${version} is upgraded`),
+      ...["5344a258", "b772e3d4"].map((version) => `data that ${version} has made`),
+    ],
+  },
+  {
+    reason: "CI runs it with qcow2",
+    titles: [
+      "through external snapshots of a raw disk",
+      "by changed blocks after a snapshot of a raw disk",
+      "are kept for raw, and so are the guest's writes",
+      "loses no write to a raw disk that is attached again",
+      "a raw disk that `mv` replaces between two boots",
+      "a guest keeps a raw disk that is renamed over during a point",
+    ],
+  },
+  {
+    reason: "CI runs it with kills at other steps",
+    titles: [
+      "a domain whose daemon is killed at destination-",
+      "a domain whose QEMU is killed at source-",
+      "boots if its host was killed at destination-point-arriving",
+      "boots if its host was killed at destination-point-whole",
+    ],
+  },
+  { reason: "CI runs it in light colours", titles: ["no accessibility problem, in dark colours"] },
+  {
+    reason: "it is a small lab",
+    titles: [
+      "a tour to another host and back passes every check",
+      "a host with --open-ports can be dialled, invites by itself",
+      "a migration goes on through the other relay when its own loses power",
+    ],
+  },
+  {
+    reason: "it waits for real leases, and CI runs other failovers",
+    titles: [
+      "a guarded domain migrates, stops, crashes",
+      "a renamed domain with a larger disk restarts on the next host",
+      "a busy VM that `migrate` or `drain` restarts has failover again",
+      "the fuse has a unit that outlives the daemon",
+      "the page announces a failover without advising",
+    ],
+  },
+];
+
+/** `.ci/run` sets this. */
+export const LEAVES_TO_GATE: boolean = process.env.SOJOURN_LEAVE_TO_GATE === "1";
+
+/** Matches the full name of every test that is not in `LEFT_TO_GATE`. */
+export function notLeftToGate(): RegExp {
+  const titles = LEFT_TO_GATE.flatMap((each) => each.titles).map((title) => title.replace(/\W/g, "\\$&"));
+  return new RegExp(`^(?!.*(?:${titles.join("|")}))`);
+}

@@ -4,7 +4,7 @@
  */
 
 import type { Reporter, TestCase, TestModule } from "vitest/node";
-import { ALLOWED_SKIPS } from "./allowed-skips.ts";
+import { ALLOWED_SKIPS, LEAVES_TO_GATE, LEFT_TO_GATE } from "./allowed-skips.ts";
 
 export class FileReport implements Reporter {
   /** A run that is cut off prints no summary, so each file's time and errors also appear at once. */
@@ -49,6 +49,10 @@ function timeTable(modules: readonly TestModule[]): string {
 }
 
 function allowedReason({ module, fullName }: TestCase): string | undefined {
+  const left = LEFT_TO_GATE.find(({ titles }) => titles.some((title) => fullName.includes(title)));
+  // No whole file may be left to the gate.
+  if (LEAVES_TO_GATE && left !== undefined && module.state() !== "skipped")
+    return `left to the release gate: ${left.reason}`;
   return ALLOWED_SKIPS.find(({ file, name }) => file === module.relativeModuleId && fullName.includes(name))
     ?.reason;
 }

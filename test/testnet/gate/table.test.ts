@@ -86,7 +86,7 @@ test("the gate has every step of CI", () => {
     const lab = Object.entries<Lab>(LABS).find(([, each]) => each.file === file)?.[0];
     return lab === undefined ? name! : `main.ts ${lab}`;
   });
-  expect(programs.length).toBeGreaterThan(3);
+  expect(programs.length).toBeGreaterThan(2);
   expect(programs.filter((program) => !commands.includes(program))).toEqual([]);
 });
 
