@@ -20,10 +20,13 @@ export function sojourn(host: ClusterHost, ...args: string[]): Promise<Outcome> 
   return runSojourn(args, { socketPath: host.socketPath });
 }
 
-/** Runs a command, which must succeed and print nothing on stderr. Returns the JSON that it prints. */
+/** A command prints such a line every 30 s. */
+const PROGRESS = /^(?:checking|(?:check|restore|export) of) \S+: .*\n/gm;
+
+/** Runs a command, which must succeed and print only its progress on stderr. Returns the JSON that it prints. */
 export async function sojournJson<T>(host: ClusterHost, ...args: string[]): Promise<T> {
   const { code, stdout, stderr } = await sojourn(host, ...args, "--json");
-  expect({ code, stderr }, args.join(" ")).toEqual({ code: 0, stderr: "" });
+  expect({ code, stderr: stderr.replace(PROGRESS, "") }, args.join(" ")).toEqual({ code: 0, stderr: "" });
   return JSON.parse(stdout) as T;
 }
 

@@ -23,11 +23,13 @@ import { until } from "../../testnet/waiting.ts";
 import { layersAt, sha256Of } from "../node/data/layers/layer-host.ts";
 import { bootSector, QEMU_EXECUTABLE, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { refusal, sojourn, sojournJson } from "./hosts.ts";
-import { DISK_BYTES, qemuImg } from "./qcow2-images.ts";
+import { qemuImg } from "./qcow2-images.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
 const BASE_BYTES = 4 << 20;
+/** Each copy of the base is hashed with its holes, so keep it small. The guest needs seven minutes to fill this. */
+const DISK_BYTES = 64 << 20;
 
 describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a VM on base images", () => {
   let cluster: Cluster;
