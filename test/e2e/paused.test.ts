@@ -37,7 +37,10 @@ test("a domain that is paused or resumed during the copy arrives so, also if the
   const { id } = await createDomain(alpha, "shop");
   const copy = await stallAt(alpha, "source-memory-copy");
   const owning = await stallAt(beta, "destination-owner-persisted");
-  const there = alpha.call("migrate", { domain: "shop", to: "beta" });
+  // The call stops waiting if beta's restart takes long. The migration goes on.
+  const there = alpha
+    .call("migrate", { domain: "shop", to: "beta" })
+    .catch((error: Error) => expect(error.message).toContain("has not confirmed it"));
   await copy.reached();
   await guests(alpha).suspend(id);
   await copy.release();
@@ -45,6 +48,12 @@ test("a domain that is paused or resumed during the copy arrives so, also if the
   await beta.kill9();
   await beta.start();
   await there;
+  await until("the migration is over", async () => {
+    const rows = await Promise.all([alpha, beta].map((host) => host.call("show", { domain: "shop" })));
+    return rows.every(
+      ({ hostName, state, migration }) => hostName === "beta" && state === "suspended" && !migration,
+    );
+  });
   expect((await guests(beta).status(id)).state).toBe("suspended");
 
   const copyBack = await stallAt(beta, "source-memory-copy");
