@@ -4,7 +4,7 @@
  */
 
 import { spawnSync } from "node:child_process";
-import { closeSync, openSync, readSync, writeSync } from "node:fs";
+import { closeSync, openSync, readSync, writeFileSync, writeSync } from "node:fs";
 import { describe, expect, onTestFinished, test, vi } from "vitest";
 import { libvirtHolding } from "../../../../../node/data/attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
@@ -113,6 +113,11 @@ describe.skipIf(!hasQemu || !hasLoopDevices)("a device with old pages in the hos
   test("is current for a point and a migration of a VM that is off", async () => {
     const { stage, writePastCache } = await startGuest("adopted");
     await stage.qemu!.kill();
+    // If its only block with data changed, the gate would take the device for another one.
+    writeFileSync(stage.folder.vbds[0]!.path, Buffer.alloc(32 * BLOCK_SIZE_BYTES, 9), {
+      flag: "r+",
+      flush: true,
+    });
     const { alpha, beta, gamma } = await startHosts();
     const id = await alpha.create({ vbds: [{ name: "root", path: stage.folder.vbds[0]!.path }] });
     await alpha.service.domains.halt(id);
