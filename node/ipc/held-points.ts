@@ -36,7 +36,7 @@ export const HeldPoints = z.object({
   /** How much of the newest point is known to be damaged. Hosts without checksums do not say. */
   damagedBytes: z.exactOptional(z.int().min(0)),
   /**
-   * What a migration to this host would cost. Versions up to 0.4.0 do not say. `hasTemplates`: it has the setting
+   * The cost of a migration to this host. Versions up to 0.4.0 do not say. `hasTemplates`: it has the setting
    * `migration.templates`; versions up to 0.5.0 do not say that.
    */
   atMove: z.exactOptional(

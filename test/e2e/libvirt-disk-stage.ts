@@ -24,7 +24,7 @@ export type Disk = {
   inDriver?: string;
   more?: string;
   hasBase?: boolean;
-  /** Of a disk without a base image. By default 4M. */
+  /** The size of a disk without a base image. By default 4M. */
   size?: string;
 };
 

@@ -33,7 +33,7 @@ const DATA_BYTES = 256 << 20;
 /** Before each step, the guest writes this many blocks, each in a region of its own. */
 const CHANGES = { count: 32, everyBlocks: 2048 };
 const INTERVAL_MS = { shortest: 10_000, long: 3_600_000 };
-/** What a step may cost with the next larger disk. The slack covers idle work and late garbage collections. */
+/** Limits for a step with the next larger disk. The slack covers idle work and late garbage collections. */
 const GROWTH_MAX = { cpuFactor: 2, cpuSlackSeconds: 0.5, memorySlackBytes: 32 << 20 };
 
 export async function runSizes(argv: readonly string[]): Promise<boolean> {

@@ -1,4 +1,4 @@
-/** What decides where the VM may go: the hosts' labels, the VM's rule and its home. Both kinds of week share it. */
+/** The hosts' labels, the VM's rule and its home decide where it may go. Both kinds of week use this file. */
 
 import type { DomainRow, MemberRow } from "../../node/contract/api.ts";
 import type { Dice } from "./dice.ts";

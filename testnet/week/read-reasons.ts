@@ -6,7 +6,7 @@
 import { HOSTS } from "./model.ts";
 import { optionOf, type Step, verbOf } from "./steps.ts";
 
-/** What has happened in one step, its checks included. */
+/** The events of one step and of its checks. */
 export type Happenings = {
   /** The step, and each command that was typed. */
   steps: readonly (Step & { hasFailed: boolean })[];

@@ -21,7 +21,7 @@ import { Spool } from "./spool.ts";
 import { type SnapshotDeps, type SnapshotFacts, type SnapshotRequest, takeSnapshot } from "./take.ts";
 import { addTo, type WriteTracker } from "./write-tracking.ts";
 
-/** What a target lacks: `blocks`, and all that `writes` has tracked. `lastRest`: the blocks of its last snapshot. */
+/** A target lacks `blocks`, and all that `writes` has tracked. `lastRest`: the blocks of its last snapshot. */
 export type Lacking = {
   blocks: readonly BlockBitmap[];
   writes: WriteTracker;
