@@ -14,15 +14,19 @@ import { XEN_CACHE, xenPackages } from "./xen/packages.ts";
 
 const isNamed = (part: string): boolean => process.argv.includes(part) || process.argv.includes("all");
 
-await guestParts(console.log);
-// An old machine may lack the key with which Debian signs its unstable release.
-await unpackNewestSchemas().catch((error: unknown) =>
-  console.log(`libvirt's newest schemas were not fetched: ${messageOf(error)}`),
-);
-if (isNamed("xen")) await xenPackages(XEN_CACHE, console.log);
-if (isNamed("modular")) await buildModularDaemons();
-if (isNamed("libvirt") || isNamed("modular")) {
-  await unpackLibvirt("12");
-  const lack = libvirtLacks();
-  if (lack !== undefined) console.log(`libvirt hosts cannot run here: there is no ${lack}`);
+async function unpackPackages(): Promise<void> {
+  await guestParts(console.log);
+  // An old machine may lack the key with which Debian signs its unstable release.
+  await unpackNewestSchemas().catch((error: unknown) =>
+    console.log(`libvirt's newest schemas were not fetched: ${messageOf(error)}`),
+  );
+  if (isNamed("xen")) await xenPackages(XEN_CACHE, console.log);
+  if (isNamed("libvirt") || isNamed("modular")) {
+    await unpackLibvirt("12");
+    const lack = libvirtLacks();
+    if (lack !== undefined) console.log(`libvirt hosts cannot run here: there is no ${lack}`);
+  }
 }
+
+// Each of the two keeps one core busy.
+await Promise.all([unpackPackages(), isNamed("modular") && buildModularDaemons()]);
