@@ -6,7 +6,7 @@ prepare() {
     # The programs without which a test is skipped, and those that build the guests.
     need=()
     for tool in nbdinfo:libnbd-bin qemu-io:qemu-utils fio:fio nbdkit:nbdkit lvmconfig:lvm2 \
-      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git openssl:openssl sqlite3:sqlite3 chromium:chromium debootstrap:debootstrap \
+      qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git openssl:openssl sqlite3:sqlite3 chromium-headless-shell:chromium-headless-shell debootstrap:debootstrap \
       nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping rpmbuild:rpm \
       restic:restic strace:strace zsh:zsh fish:fish mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fincore:util-linux-extra \
       systemd-analyze:systemd jq:jq fusermount3:fuse3; do

@@ -6,11 +6,17 @@ import { existsSync } from "node:fs";
 import type { Browser, Page } from "playwright-core";
 import type { ClusterHost } from "./cluster.ts";
 
-const EXECUTABLES = ["/usr/bin/chromium", "/usr/bin/chromium-browser", "/usr/bin/google-chrome"];
+/** The first has no code for windows, and needs the least CPU time. */
+const EXECUTABLES = [
+  "/usr/bin/chromium-headless-shell",
+  "/usr/bin/chromium",
+  "/usr/bin/chromium-browser",
+  "/usr/bin/google-chrome",
+];
 const executablePath = EXECUTABLES.find((path) => existsSync(path));
 
 /** The reason why tests of the page cannot run on this machine; undefined if they can. */
-export const LACKING = executablePath === undefined ? "the package chromium" : undefined;
+export const LACKING = executablePath === undefined ? "the package chromium-headless-shell" : undefined;
 
 export type Look = { colorScheme?: "light" | "dark"; width?: number; role?: "view" | "operate" | "maintain" };
 
@@ -32,7 +38,9 @@ export class Visitors {
     // Chromium's own sandbox does not work for root, which is the usual user in containers. Without it, Chromium
     // still loads only our own page.
     const args = process.getuid?.() === 0 ? ["--no-sandbox"] : [];
-    return new Visitors(await chromium.launch({ executablePath: executablePath!, args }));
+    return new Visitors(
+      await chromium.launch({ executablePath: executablePath!, args: [...args, "--disable-gpu"] }),
+    );
   }
 
   /** Opens the host's page, signed in by a link from `sojourn ui`. */
@@ -53,6 +61,11 @@ export class Visitors {
     await page.goto(url);
     await page.locator("h1").waitFor();
     return { page, complaints };
+  }
+
+  /** An open page keeps asking its daemon. */
+  async closeTabs(): Promise<void> {
+    await Promise.all(this.#browser.contexts().map((context) => context.close()));
   }
 
   async stop(): Promise<void> {

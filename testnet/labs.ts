@@ -138,7 +138,7 @@ export const LABS = {
   page: {
     shows: "what an open web page costs",
     file: "page-scenario.ts",
-    needs: programs("chromium"),
+    needs: programs("chromium-headless-shell"),
     minutes: 3,
     onlyMeasures: true,
   },

@@ -1,6 +1,6 @@
 /** The page as an operator uses it, on a cluster of three hosts: it moves a domain, a host dies, and the network parts. */
 
-import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
 import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
 import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
@@ -29,6 +29,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     await createDomain(ams!, "web", { workload: "idle" });
     await createDomain(lis!, "db", { workload: "idle" });
   });
+  afterEach(() => visitors?.closeTabs());
   afterAll(async () => {
     await visitors?.stop();
     await cluster?.stop();

@@ -1,7 +1,7 @@
 /** The page as an operator uses it for replication and failover, on a cluster of three hosts, in the order of the tests. */
 
 import { join } from "node:path";
-import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { makePage } from "../../node/page/make.ts";
 import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
@@ -32,6 +32,7 @@ describe.skipIf(LACKING !== undefined)(
       await createDomain(alpha, "old", { workload: "idle", fillBytes: 2 ** 20 });
       await alpha.call("stop", { domain: "old" });
     });
+    afterEach(() => visitors?.closeTabs());
     afterAll(async () => {
       await visitors?.stop();
       await cluster?.stop();

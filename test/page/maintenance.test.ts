@@ -2,7 +2,7 @@
 
 import { mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vitest";
+import { afterAll, afterEach, beforeAll, describe, expect, onTestFinished, test } from "vitest";
 import { statusOf } from "../../node/api/status/status.ts";
 import type { MemberRow } from "../../node/contract/api.ts";
 import type { MaintenanceRun } from "../../node/contract/schemas/maintain.ts";
@@ -58,6 +58,7 @@ describe.skipIf(LACKING !== undefined)(`maintenance${LACKING ? ` (lacks ${LACKIN
     await makePage();
     visitors = await Visitors.start();
   });
+  afterEach(() => visitors?.closeTabs());
   afterAll(() => visitors?.stop());
 
   test("among 200 hosts, the one that matters is on the first screen; an operator may end the run, but not resume it", async () => {
@@ -135,7 +136,7 @@ describe.skipIf(LACKING !== undefined)(`maintenance${LACKING ? ` (lacks ${LACKIN
     const tab = await visitors.open(alpha, { role: "maintain" });
     const { page } = tab;
     const begin = async (name: string): Promise<void> => {
-      // Other tests' guests on this machine count as guests outside Sojourn.
+      // Any QEMU on this machine counts as a guest outside Sojourn.
       await page.getByLabel("Accept outages").check();
       await page.getByRole("button", { name: "Show the plan" }).click();
       await page.getByText("The hosts in their order").waitFor();

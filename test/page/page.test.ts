@@ -6,7 +6,7 @@ import { chmod, mkdtemp, rm, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { gzipSync } from "node:zlib";
-import { afterAll, beforeAll, expect, test } from "vitest";
+import { afterAll, afterEach, beforeAll, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
 import { barriersOf, LACKING, Visitors } from "../../testnet/browser.ts";
 import { Cluster } from "../../testnet/cluster.ts";
@@ -26,6 +26,7 @@ beforeAll(async () => {
   cluster = await Cluster.start({ names: ["alpha"], http: "127.0.0.1:0" });
   visitors = await Visitors.start();
 });
+afterEach(() => visitors?.closeTabs());
 afterAll(async () => {
   await visitors?.stop();
   await cluster?.stop();
