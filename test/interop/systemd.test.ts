@@ -18,6 +18,7 @@ import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { parseEnvironmentFile } from "../../node/cli/setup/environment-file.ts";
+import { executableOf } from "../../testnet/executable.ts";
 import { until } from "../../testnet/waiting.ts";
 import { mayMount } from "../privileges.ts";
 
@@ -46,7 +47,10 @@ let host: ChildProcess | undefined;
 beforeEach(() => {
   folder = mkdtempSync(join(MEMORY, "sojourn-systemd-"));
   for (const unit of MASKED) link("/dev/null", `etc/systemd/system/${unit}.service`);
-  put("usr/local/bin/sojourn", `#!/bin/sh\nexec ${inHost(process.execPath)} /opt/sojourn/node/bin.ts "$@"\n`);
+  put(
+    "usr/local/bin/sojourn",
+    `#!/bin/sh\nexec ${inHost(process.execPath)} ${inHost(executableOf("sources"))} "$@"\n`,
+  );
   // Replace `modprobe` by a program that does nothing, because the test needs no kernel modules.
   link("/bin/true", "usr/local/bin/modprobe");
   // Replace Xen's own unit `xendomains`. The real unit saves or ends all domains when it stops. The replacement only
