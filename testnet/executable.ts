@@ -4,6 +4,7 @@ import { execFile } from "node:child_process";
 import { createRequire } from "node:module";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
+import { Terminal } from "./terminal.ts";
 
 const ROOT = join(import.meta.dirname, "..");
 const NODE_MAJOR_MIN = 24;
@@ -25,11 +26,26 @@ export function commandLine(
   return [...within, nodeExecutable(), executableOf(build), ...args];
 }
 
+let terminal: Terminal | undefined;
+
+/** Returns the terminal for commands of the build `sources`. It saves most of their CPU time, which is their start. */
+export function sharedTerminal(): Terminal {
+  terminal ??= new Terminal({ executable: executableOf("sources"), env: environmentOf() });
+  return terminal;
+}
+
 /** Runs a command and returns the JSON that it prints. Rejects with the command's error message. */
 export async function sojournJson(
   args: readonly string[],
   how: { build?: Build; within?: readonly string[] },
 ): Promise<Record<string, unknown>> {
+  const { build = "sources", within = [] } = how;
+  // Labs start real processes: idle ones would disturb their measurements.
+  if (build === "sources" && within.length === 0 && process.env.VITEST !== undefined) {
+    const { code, stdout, stderr } = await sharedTerminal().type({ args: [...args, "--json"] });
+    if (code !== 0) throw new Error(`sojourn ${args[0]} failed: ${stderr}`);
+    return JSON.parse(stdout) as Record<string, unknown>;
+  }
   const [command = "", ...rest] = commandLine([...args, "--json"], how);
   const { stdout } = await promisify(execFile)(command, rest, {
     env: environmentOf(how.build),

@@ -86,13 +86,13 @@ function kvm(
 
 const TESTS: GateStep[] = [
   step(["check", 1, "npm run check", "types, lint and format"]),
-  step(["tests-quick", 6, `${VITEST} --project quick`, "the files of `npm test`"], WITH_ALL),
+  step(["tests-quick", 6, `${VITEST} --project 'quick*'`, "the files of `npm test`"], WITH_ALL),
   ...inParts(5, (part) =>
     step(
       [
         `tests-long-${part}`,
         12,
-        `${VITEST} --project long --shard=${part}/5`,
+        `${VITEST} --project 'long*' --shard=${part}/5`,
         "a fifth of the other test files",
       ],
       WITH_ALL,

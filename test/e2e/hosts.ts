@@ -8,16 +8,19 @@ import { readFileSync } from "node:fs";
 import { expect } from "vitest";
 import type { ApiErrorBody, DomainDetail, VerifyReport } from "../../node/contract/api.ts";
 import type { ClusterHost } from "../../testnet/cluster.ts";
+import { sharedTerminal } from "../../testnet/executable.ts";
 import { guestIsFilled } from "../../testnet/guest.ts";
-import { type Outcome, runSojourn } from "../node/cli/run-sojourn.ts";
+import type { Outcome } from "../node/cli/run-sojourn.ts";
 
 export const VBD_BYTES = 32 * 2 ** 20;
 export const FILL_BYTES = 8 * 2 ** 20;
 /** At the workload's own rates, each guest takes a twelfth of a core for as long as its test waits. */
 const CALM_RATES = { opsPerSecond: 40, memoryPagesPerSecond: 20 };
 
-export function sojourn(host: ClusterHost, ...args: string[]): Promise<Outcome> {
-  return runSojourn(args, { socketPath: host.socketPath });
+/** Tests of signals, of input and of the process itself use `runSojourn`. */
+export async function sojourn(host: ClusterHost, ...args: string[]): Promise<Outcome> {
+  const { code, stdout, stderr } = await sharedTerminal().type({ args, address: host.socketPath });
+  return { code, stdout, stderr };
 }
 
 /** A command prints such a line every 30 s. */

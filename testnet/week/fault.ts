@@ -70,3 +70,6 @@ export async function eventually<T>(check: () => Promise<T>, timeoutMs: number =
     await pause(waitMs);
   }
 }
+
+/** How long a command of the week may take. */
+export const COMMAND_LIMIT = { ms: 90_000, errorOf: (message: string): Fault => new Fault("hangs", message) };

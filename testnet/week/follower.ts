@@ -3,11 +3,11 @@
  * runs, is replicated and is backed up.
  */
 
+import type { Output } from "../terminal.ts";
 import { pause } from "../waiting.ts";
 import { Fault } from "./fault.ts";
 import { type Remedy, remediesIn } from "./remedies.ts";
 import { command, lineOf, optionOf, type Step } from "./steps.ts";
-import type { Output } from "./terminal.ts";
 
 /** The follower's view of a cluster. The follower reads each field anew, because a command may change it. */
 export type Desk = {

@@ -5,6 +5,7 @@
 
 import type { MaintenancePlan, MaintenanceRun } from "../../node/contract/api.ts";
 import type { ClusterHost } from "../cluster.ts";
+import type { Output } from "../terminal.ts";
 import { pause } from "../waiting.ts";
 import type { Dice } from "./dice.ts";
 import { eventually, Fault } from "./fault.ts";
@@ -14,7 +15,6 @@ import { checkMorning, type Found } from "./morning.ts";
 import type { Placement } from "./placement.ts";
 import { remediesIn } from "./remedies.ts";
 import { command, optionOf, type Step } from "./steps.ts";
-import type { Output } from "./terminal.ts";
 
 export type Stage = {
   operator: {

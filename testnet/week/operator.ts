@@ -1,6 +1,7 @@
 /** What an action and a check work with: the site, the model, the guest, and a terminal that remembers remedies. */
 
 import type { DomainDetail, Protection } from "../../node/contract/api.ts";
+import type { Output } from "../terminal.ts";
 import { Dice } from "./dice.ts";
 import { Fault, type FaultKind } from "./fault.ts";
 import { Guest } from "./guest.ts";
@@ -8,7 +9,6 @@ import type { Model } from "./model.ts";
 import { type Remedy, remediesIn } from "./remedies.ts";
 import type { Site } from "./site.ts";
 import { lineOf, type Step } from "./steps.ts";
-import type { Output } from "./terminal.ts";
 
 export type OperatorParts = {
   site: Site;

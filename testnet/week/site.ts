@@ -27,11 +27,12 @@ import { environmentOf } from "../executable.ts";
 import { editConfig, type HostPlan, initHost, joinHost } from "../forming.ts";
 import { argumentsOf, isRunning, killQuietly, processesOf } from "../processes.ts";
 import { removeDeadlines, removeFuse } from "../restarts/fuses.ts";
+import { type Output, Terminal } from "../terminal.ts";
 import { until } from "../waiting.ts";
 import { newBootId, withBootId } from "./boot-ids.ts";
+import { COMMAND_LIMIT } from "./fault.ts";
 import { HOSTS } from "./model.ts";
 import { ReadLog } from "./read-log.ts";
-import { type Output, Terminal } from "./terminal.ts";
 
 export const BACKUP_DISK = "usb";
 /** The folder of a host's own disk in which the operator has forgotten to mount the backup disk. */
@@ -105,7 +106,7 @@ export class Site {
     // This handler has to come after the cluster's own one, which needs the folder.
     process.once("exit", this.#removeAtExit);
     this.#cluster = await starting;
-    this.#terminal = new Terminal({ executable, cwd: this.folder, env });
+    this.#terminal = new Terminal({ executable, cwd: this.folder, env, limit: COMMAND_LIMIT });
     for (const { name, hostId } of this.#cluster.hosts) await this.#register(name, hostId);
   }
 

@@ -1,5 +1,6 @@
 /** The step `follow remedies`: lets the follower work on a week's site, and checks where it has got. */
 
+import type { Output } from "../terminal.ts";
 import { filesOn, receivers, statesOn } from "./copies.ts";
 import { eventually, Fault } from "./fault.ts";
 import { type Desk, followRemedies, isReading } from "./follower.ts";
@@ -7,7 +8,6 @@ import type { Model } from "./model.ts";
 import type { Operator } from "./operator.ts";
 import { BACKUP_DISK } from "./site.ts";
 import { command, type Step } from "./steps.ts";
-import type { Output } from "./terminal.ts";
 
 /** Carries out a command with its action, which checks the result and updates the model. */
 type Act = (step: Step) => Promise<Output>;

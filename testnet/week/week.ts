@@ -2,6 +2,7 @@
 
 import { messageOf } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
+import type { Output } from "../terminal.ts";
 import { type Action, isUsuallyPossible } from "./action.ts";
 import { suitsPause } from "./actions/maintenance.ts";
 import { ACTIONS } from "./actions.ts";
@@ -19,7 +20,6 @@ import { checkReports } from "./report-checks.ts";
 import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
 import { checkSoundCopies } from "./sound-copies.ts";
 import { FOLLOW, lineOf, OWNER, REMEDY, type Step, verbOf } from "./steps.ts";
-import type { Output } from "./terminal.ts";
 import { canFollow, findWayOut, newestBackup } from "./way-out.ts";
 
 export type Plan = Drawing | { steps: readonly Step[] };

@@ -1,10 +1,10 @@
 /** What the actions and the checks work with, and the form of an action. */
 
 import type { DomainDetail, Protection } from "../../../node/contract/api.ts";
+import type { Output } from "../../terminal.ts";
 import type { Dice } from "../dice.ts";
 import { Fault, type FaultKind } from "../fault.ts";
 import { lineOf, type Step } from "../steps.ts";
-import type { Output } from "../terminal.ts";
 import { Guest } from "./guest.ts";
 import { Model, NAME } from "./model.ts";
 import type { Site } from "./site.ts";

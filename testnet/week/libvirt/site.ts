@@ -22,10 +22,10 @@ import type { Release } from "../../libvirt/host-root.ts";
 import { IMAGES } from "../../libvirt/install.ts";
 import { LibvirtHosts } from "../../libvirt/libvirt-hosts.ts";
 import { isRunning, killQuietly, mountNamespaceOf } from "../../processes.ts";
+import { type Output, Terminal } from "../../terminal.ts";
 import { until } from "../../waiting.ts";
-import { Fault } from "../fault.ts";
+import { COMMAND_LIMIT, Fault } from "../fault.ts";
 import { HOSTS } from "../model.ts";
-import { type Output, Terminal } from "../terminal.ts";
 import { NAME } from "./model.ts";
 
 /** QEMU's own output. */
@@ -55,7 +55,13 @@ export class Site {
     process.once("exit", this.#remove);
     for (const host of HOSTS)
       this.#clients.set(host, {
-        terminal: new Terminal({ executable, cwd: this.folder, env: ENV, within: this.#within(host) }),
+        terminal: new Terminal({
+          executable,
+          cwd: this.folder,
+          env: ENV,
+          within: this.#within(host),
+          limit: COMMAND_LIMIT,
+        }),
         libvirt: new Libvirt(hosts.socketFolder(host)),
       });
   }

@@ -1,8 +1,8 @@
 /** The step `follow remedies`: the operator types only printed `sojourn` commands. Saving a VM must need no `virsh`. */
 
+import type { Output } from "../../terminal.ts";
 import { followRemedies, isReading } from "../follower.ts";
 import type { Step } from "../steps.ts";
-import type { Output } from "../terminal.ts";
 import { NIGHTLY } from "./actions/backups.ts";
 import { checkPoints } from "./checks.ts";
 import { NAME } from "./model.ts";

@@ -1,12 +1,12 @@
 /** One week of a libvirt VM: carries out steps that a seed draws or a list names, and checks everything after each. */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import type { Output } from "../../terminal.ts";
 import { pause } from "../../waiting.ts";
 import { Dice } from "../dice.ts";
 import { Fault } from "../fault.ts";
 import { HOSTS } from "../model.ts";
 import { FOLLOW, lineOf, OWNER, type Step, step, verbOf } from "../steps.ts";
-import type { Output } from "../terminal.ts";
 import type { Done, Outcome, Plan } from "../week.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
 import { DISK_ACTIONS } from "./actions/disks.ts";

@@ -1,11 +1,11 @@
 /** Sojourn's backups, exports and restores. */
 
 import { basename, resolve } from "node:path";
+import type { Output } from "../../../terminal.ts";
 import type { Contents } from "../../contents.ts";
 import { includes, type State } from "../../history.ts";
 import { readBackup, readExport, type SavedFiles } from "../../saved-files.ts";
 import { command, OWNER, optionOf, type Step } from "../../steps.ts";
-import type { Output } from "../../terminal.ts";
 import { expectPoint } from "../checks.ts";
 import { listDisks, readImages } from "../images.ts";
 import { NAME } from "../model.ts";

@@ -1,10 +1,10 @@
 /** Another program backs the VM up through libvirt. Its backups have to be right, too. */
 
 import { rmSync, writeFileSync } from "node:fs";
+import type { Output } from "../../../terminal.ts";
 import { eventually, Fault } from "../../fault.ts";
 import type { State } from "../../history.ts";
 import { OWNER, step } from "../../steps.ts";
-import type { Output } from "../../terminal.ts";
 import { makeImage, newImage, readImage } from "../images.ts";
 import { NAME, ROOT_DISK } from "../model.ts";
 import { type Action, ANY_MOMENT, type Operator, SAVING } from "../operator.ts";

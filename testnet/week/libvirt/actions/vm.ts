@@ -1,9 +1,9 @@
 /** The VM is installed, started, powered off, moved and replicated. */
 
 import { writeFileSync } from "node:fs";
+import type { Output } from "../../../terminal.ts";
 import { remediesIn } from "../../remedies.ts";
 import { command, lineOf, OWNER, optionOf, type Step, step, verbOf } from "../../steps.ts";
-import type { Output } from "../../terminal.ts";
 import { untilPoint } from "../checks.ts";
 import { type Image, makeImage, newImage, newStamps } from "../images.ts";
 import { NAME, ROOT_DISK } from "../model.ts";

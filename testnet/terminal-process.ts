@@ -3,9 +3,10 @@
  * command's time is the start of Node, which this saves.
  */
 
+import { once } from "node:events";
 import { pathToFileURL } from "node:url";
 
-export type Order = { args: readonly string[]; address: string };
+export type Order = { args: readonly string[]; address?: string };
 export type Report = { stream: "stdout" | "stderr"; text: string } | { code: number };
 
 const [node = "", , executable = ""] = process.argv;
@@ -22,11 +23,17 @@ for (const stream of ["stdout", "stderr"] as const) {
   };
 }
 
+process.on("disconnect", () => process.exit());
 process.on("message", async ({ args, address }: Order) => {
   process.argv = [node, executable, ...args];
-  process.env.SOJOURN_ADDR = address;
+  if (address === undefined) delete process.env.SOJOURN_ADDR;
+  else process.env.SOJOURN_ADDR = address;
   // With a new query, Node evaluates the entry file again. The modules that it imports stay loaded.
   await import(`${pathToFileURL(executable)}?${runs++}`);
+  // The command is over when a process of its own would end: an open socket or a timer must show as a hang here too.
+  process.channel?.unref();
+  await once(process, "beforeExit");
+  process.channel?.ref();
   report({ code: Number(process.exitCode ?? 0) });
   process.exitCode = undefined;
   for (const signal of ["SIGINT", "SIGTERM"]) process.removeAllListeners(signal);
