@@ -64,17 +64,17 @@ import { Recovery } from "./control/recovery/recovery.ts";
 import { HostLinks } from "./control/switch/host-links.ts";
 import { nodeErrorOf } from "./errors/told-errors.ts";
 import type { MeetingSide } from "./ipc/meeting-side.ts";
-import { type Identity, loadOrCreateIdentity } from "./network/identity.ts";
-import type { KeyRing } from "./network/key-ring.ts";
-import { Libp2pNetwork } from "./network/libp2p-network.ts";
-import type { OuterAddress } from "./network/own-addresses.ts";
-import { OpenPorts } from "./network/upnp/open-ports.ts";
 import { systemClock } from "./system/clock.ts";
 import { beginDaemonProcess } from "./system/daemon-process.ts";
 import type { Log } from "./system/log.ts";
 import { returnMemoryAtRest } from "./system/memory-return.ts";
 import { runFolder } from "./system/run-folder.ts";
 import { uptimeMs } from "./system/uptime.ts";
+import { type Identity, loadOrCreateIdentity } from "./transport/identity.ts";
+import type { KeyRing } from "./transport/key-ring.ts";
+import { Libp2pNetwork } from "./transport/libp2p-network.ts";
+import type { OuterAddress } from "./transport/own-addresses.ts";
+import { OpenPorts } from "./transport/upnp/open-ports.ts";
 import { VERSION } from "./version.ts";
 
 /** This host's configuration, key, database and cluster, as loaded from its data folder. */

@@ -1,5 +1,5 @@
 /**
- * Frames on the wire (PROTOCOL.md §2.3). A channel carries whole frames (`node/network/network.ts`), so frames have
+ * Frames on the wire (PROTOCOL.md §2.3). A channel carries whole frames (`node/transport/network.ts`), so frames have
  * no length field. All fixed fields are big-endian.
  *
  *    0       2       4               8 bytes

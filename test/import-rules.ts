@@ -16,7 +16,7 @@ const MAY_IMPORT: Record<string, readonly string[]> = {
 };
 
 /** Parts of the daemon that must not import each other. Only the files that start the daemon import them all. */
-const STRANGERS = ["node/hypervisors/", "node/data/attachment/", "node/network/"];
+const STRANGERS = ["node/hypervisors/", "node/data/attachment/", "node/transport/"];
 
 /** Clients of QEMU's monitor and of the kernel's block devices, which attachments use, too. */
 const HOST_INTERFACES = ["node/hypervisors/qmp/", "node/hypervisors/kernel/"];
@@ -24,20 +24,20 @@ const HOST_INTERFACES = ["node/hypervisors/qmp/", "node/hypervisors/kernel/"];
 /** For each folder of `node/`, the folders that it must never import: see docs/internals/architecture.md. */
 const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   api: ["archive", "data", "cli"],
-  archive: ["api", "control", "network", "cli"],
+  archive: ["api", "control", "transport", "cli"],
   control: ["api", "archive", "data", "cli"],
   data: ["api", "archive", "control", "cli"],
   hypervisors: ["api", "control", "data", "cli", "test-guest"],
-  "test-guest": ["api", "control", "data", "network", "cli"],
-  fencing: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
-  switch: ["api", "contract", "control", "data", "ipc", "network", "cli", "config", "errors"],
+  "test-guest": ["api", "control", "data", "transport", "cli"],
+  fencing: ["api", "contract", "control", "data", "ipc", "transport", "cli", "config", "errors"],
+  switch: ["api", "contract", "control", "data", "ipc", "transport", "cli", "config", "errors"],
   ipc: ["api", "control", "data", "cli"],
-  page: ["api", "control", "data", "ipc", "network", "cli"],
-  contract: ["api", "control", "data", "ipc", "network", "cli"],
-  network: ["api", "contract", "control", "data", "ipc", "cli", "test-guest"],
-  config: ["api", "contract", "control", "data", "ipc", "network", "cli"],
-  errors: ["api", "contract", "control", "data", "ipc", "network", "cli"],
-  system: ["api", "contract", "control", "data", "ipc", "network", "cli", "config"],
+  page: ["api", "control", "data", "ipc", "transport", "cli"],
+  contract: ["api", "control", "data", "ipc", "transport", "cli"],
+  transport: ["api", "contract", "control", "data", "ipc", "cli", "test-guest"],
+  config: ["api", "contract", "control", "data", "ipc", "transport", "cli"],
+  errors: ["api", "contract", "control", "data", "ipc", "transport", "cli"],
+  system: ["api", "contract", "control", "data", "ipc", "transport", "cli", "config"],
 };
 
 /**
@@ -46,7 +46,7 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
  */
 export const CLI_MAY_IMPORT = [
   "node/contract/api.ts",
-  "protocol/guard/claim.ts",
+  "protocol/failover/claim.ts",
   "node/contract/caller-name.ts",
   "node/contract/check-words.ts",
   "node/contract/client.ts",
@@ -92,7 +92,7 @@ export const CLI_MAY_IMPORT = [
   // For reading files that users provide.
   "node/config/handed-json.ts",
   "node/system/handed-text.ts",
-  "node/network/identity.ts",
+  "node/transport/identity.ts",
   "node/config/listen.ts",
   "node/config/package-places.ts",
   "node/system/package-manager.ts",
@@ -129,7 +129,7 @@ const ADAPTERS: Record<string, string> = {
   WasmHypervisor: "node/test-guest/",
   QemuHypervisor: "node/hypervisors/",
   XenHypervisor: "node/hypervisors/",
-  Libp2pNetwork: "node/network/",
+  Libp2pNetwork: "node/transport/",
   LevelMetadata: "storage/",
   NbdAttachment: "node/data/attachment/",
   QmpAttachment: "node/data/attachment/",

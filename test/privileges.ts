@@ -34,7 +34,7 @@ export function mayNamespaces(): boolean {
   }
 }
 
-/** Whether this process can build the sites of `testnet/sites`: namespaces with NAT, and taps between them. */
+/** Whether this process can build the sites of `testnet/hosts/sites`: namespaces with NAT, and taps between them. */
 export function maySites(): boolean {
   const steps = [
     "nft 'table ip t { chain c { type nat hook postrouting priority srcnat; masquerade; }; }'",

@@ -4,7 +4,7 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { mkdirSync, mkdtempSync, renameSync, rmSync, statfsSync, truncateSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { isInstalled } from "../testnet/is-installed.ts";
+import { isInstalled } from "../testnet/harness/is-installed.ts";
 import { mayMount } from "./privileges.ts";
 
 const MAKERS = {

@@ -4,7 +4,7 @@ import { execFileSync } from "node:child_process";
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { dirname, join, normalize } from "node:path";
 import { fileURLToPath } from "node:url";
-import { isInstalled } from "../testnet/is-installed.ts";
+import { isInstalled } from "../testnet/harness/is-installed.ts";
 
 export type SourceFile = { path: string; text: string };
 

@@ -178,7 +178,7 @@ describe("imports between files", () => {
   });
 
   it("hypervisors, attachments and the network do not import each other", () => {
-    const text = 'import type { X } from "../../network/network.ts";\n';
+    const text = 'import type { X } from "../../transport/network.ts";\n';
     expect(importsOfStrangers({ path: "node/hypervisors/qemu/a.ts", text })).toHaveLength(1);
     expect(breaches(importsOfStrangers)).toEqual([]);
   });

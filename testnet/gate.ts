@@ -121,7 +121,7 @@ const INSTALLATION: GateStep[] = [
   step([
     "install",
     4,
-    "bash testnet/install-check.sh",
+    "bash testnet/labs/install/install-check.sh",
     "the same with what npm installs, from a file and from git",
   ]),
   ...lab("new-machine", [["", 15, "", LABS["new-machine"].shows]]),
@@ -147,7 +147,7 @@ const SIMULATIONS: GateStep[] = [
       seeds: "1 to 2000",
     },
   ),
-  step(["sim-failover", 3, "npm run sim -- guard --seeds 100000 --from 1", "leases and elections"], {
+  step(["sim-failover", 3, "npm run sim -- failover --seeds 100000 --from 1", "leases and elections"], {
     seeds: "1 to 100000",
   }),
   step(["sim-points", 5, "npm run sim -- points --seeds 200 --from 1", "replication with power cuts"], {
@@ -155,7 +155,7 @@ const SIMULATIONS: GateStep[] = [
   }),
   step(["model-migration", 8, "npm run model", "every order of a handover's events is safe"]),
   step(["model-mutants", 5, "npm run model -- --mutant all", "that model finds each rule that is broken"]),
-  step(["model-failover", 2, "npm run model:guard", "the same two for leases and elections"]),
+  step(["model-failover", 2, "npm run model:failover", "the same two for leases and elections"]),
   ...inParts(4, (part) =>
     step([
       `mutants-${part}`,
@@ -233,7 +233,7 @@ const WEEKS: GateStep[] = [
   }),
   ...lab(
     "week",
-    [["lists", 8, "--no-shrink --replay testnet/week/lists/*.txt", "weeks that once failed"]],
+    [["lists", 8, "--no-shrink --replay testnet/labs/week/lists/*.txt", "weeks that once failed"]],
     WITH_FULL_DISKS,
   ),
   ...weeks("layers", [100, 20], ["--layers", "a week on QEMU, with base images"], {
@@ -246,7 +246,7 @@ const WEEKS: GateStep[] = [
       [
         "layers-lists",
         3,
-        "--layers --no-shrink --replay testnet/week/lists/layers/*",
+        "--layers --no-shrink --replay testnet/labs/week/lists/layers/*",
         "such weeks that once failed",
       ],
     ],
@@ -264,7 +264,7 @@ const WEEKS: GateStep[] = [
       [
         "libvirt-lists",
         5,
-        "--libvirt --no-shrink --replay testnet/week/libvirt/lists/*",
+        "--libvirt --no-shrink --replay testnet/labs/week/libvirt/lists/*",
         "such weeks that once failed",
       ],
     ],

@@ -2,7 +2,7 @@
 
 import { type Command, InvalidArgumentError } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import { PATIENCE_MAX, timesOf } from "../../protocol/guard/claim.ts";
+import { PATIENCE_MAX, timesOf } from "../../protocol/failover/claim.ts";
 import type { DomainRow, Restart, Restarting } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";

@@ -57,7 +57,7 @@ export async function prepareHost(options: HostOptions) {
   const { parseConfig } = await import("../config/config.ts");
   const { loadConfig, readConfigFile } = await import("../config/config-file.ts");
   const { configText } = await import("../config/config-text.ts");
-  const { loadIdentity, loadOrCreateIdentity } = await import("../network/identity.ts");
+  const { loadIdentity, loadOrCreateIdentity } = await import("../transport/identity.ts");
   const { examineClosedPorts } = await import("./doctor/closed-ports.ts");
   const dataDir = dataFolder(options.dataDir);
   const file = configFile(dataDir);

@@ -14,11 +14,11 @@ import { xenRole } from "../hypervisors/xen/dom0.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
 import type { DataSide } from "../ipc/data-side.ts";
 import type { LeaseSide } from "../ipc/lease-side.ts";
-import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
-import { type OuterAddress, withOuter } from "../network/own-addresses.ts";
 import type { Log } from "../system/log.ts";
 import { asDiskServer } from "../system/memory-pressure.ts";
 import { Rpc, RpcError, type RpcPort } from "../system/rpc.ts";
+import type { AdmissionSnapshot } from "../transport/cluster-keys.ts";
+import { type OuterAddress, withOuter } from "../transport/own-addresses.ts";
 import { DataReads } from "./data-reads.ts";
 
 /** Node's flags for the data process. They decide how fast it can send and receive. */

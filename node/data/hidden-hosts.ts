@@ -2,10 +2,10 @@
 
 import type { NodeConfig } from "../config/config.ts";
 import type { ControlSide } from "../ipc/control-side.ts";
-import { DialBackNetwork } from "../network/dial-back.ts";
-import { type Arranger, meetAtAnyRelay } from "../network/meeting/appointments.ts";
-import type { MeetingPoint } from "../network/meeting/meeting-point.ts";
-import type { Network } from "../network/network.ts";
+import { DialBackNetwork } from "../transport/dial-back.ts";
+import { type Arranger, meetAtAnyRelay } from "../transport/meeting/appointments.ts";
+import type { MeetingPoint } from "../transport/meeting/meeting-point.ts";
+import type { Network } from "../transport/network.ts";
 
 /** Returns a network that also reaches hosts which cannot be dialled, and sets the limits of this host as a relay. */
 export function reachingHiddenHosts(

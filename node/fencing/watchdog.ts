@@ -6,7 +6,7 @@ import { ioctl, xen } from "./calls.ts";
 import { isSoftdog, softdogNoWayOut } from "./softdog.ts";
 
 const TIMEOUT_SECONDS = 5;
-/** The longest watchdog timeout that is safe. After a longer time another host may run the VM already (GUARD.md §23.9). */
+/** The longest watchdog timeout that is safe. After a longer time another host may run the VM already (FAILOVER.md §23.9). */
 const TIMEOUT_SECONDS_MAX = 8;
 const WDIOC_SETTIMEOUT = 0xc004_5706;
 const WDIOC_GETTIMEOUT = 0x8004_5707;

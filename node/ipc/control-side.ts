@@ -6,7 +6,7 @@
 import type { Point } from "../../protocol/messages.ts";
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { HopReport, MigrateOptions } from "../contract/api.ts";
-import type { AdmissionSnapshot } from "../network/cluster-keys.ts";
+import type { AdmissionSnapshot } from "../transport/cluster-keys.ts";
 import type { Holders } from "./check-side.ts";
 import type { HeldPoints } from "./held-points.ts";
 import type { LinkSide } from "./link-side.ts";

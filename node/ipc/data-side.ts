@@ -4,7 +4,7 @@
  */
 
 import type { DestinationState } from "../../protocol/destination.ts";
-import type { Election } from "../../protocol/guard/state.ts";
+import type { Election } from "../../protocol/failover/state.ts";
 import type { CopyAtDestination, DomainDescription } from "../../protocol/messages.ts";
 import type { Testimony } from "../../protocol/recovery.ts";
 import type { Generation } from "../../protocol/units.ts";

@@ -1,7 +1,7 @@
-/** Calls between the control and data processes for a rendezvous ("meeting") at a relay: see `network/meeting/`. */
+/** Calls between the control and data processes for a rendezvous ("meeting") at a relay: see `transport/meeting/`. */
 
-import type { Appointment, Outcome, Tried } from "../network/meeting/appointments.ts";
-import type { MeetingOrder } from "../network/meeting/relay.ts";
+import type { Appointment, Outcome, Tried } from "../transport/meeting/appointments.ts";
+import type { MeetingOrder } from "../transport/meeting/relay.ts";
 
 /** The methods of the data process. */
 export type MeetingSide = {

@@ -1,7 +1,7 @@
-/** Stores this host's votes and claims for VMs with automatic failover (GUARD.md §23). */
+/** Stores this host's votes and claims for VMs with automatic failover (FAILOVER.md §23). */
 import { z } from "zod";
-import { PATIENCE_MAX, VOTERS_MAX } from "../../protocol/guard/claim.ts";
-import type { GuardRecord } from "../../protocol/guard/state.ts";
+import { PATIENCE_MAX, VOTERS_MAX } from "../../protocol/failover/claim.ts";
+import type { GuardRecord } from "../../protocol/failover/state.ts";
 import { type GuardSeal, guardEntries } from "./guard-seal.ts";
 import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { prefixOf } from "./keyspaces.ts";

@@ -1,6 +1,6 @@
 /**
  * Detects that the failover records were restored from a backup, so that a voter does not vote against a promise that
- * it has forgotten (GUARD.md §23.8).
+ * it has forgotten (FAILOVER.md §23.8).
  *
  * Each write makes a new empty file (the seal) beside the journal, stores its name and birth time with the records, and
  * then removes the previous file. So after a crash the journal names a file that exists. A restored journal names a

@@ -1,7 +1,7 @@
 /** Makes, sends, collects and compares the frames with which channels are tested. */
 
 import { createHash } from "node:crypto";
-import type { Channel, Connection } from "../../node/network/network.ts";
+import type { Channel, Connection } from "../../node/transport/network.ts";
 
 export async function collect(
   channel: Channel,

@@ -1,8 +1,8 @@
-/** The tests that every `Network` must pass. `test/node/network` runs them with two implementations. */
+/** The tests that every `Network` must pass. `test/node/transport` runs them with two implementations. */
 
 import { pipe } from "it-pipe";
 import { afterEach, describe, expect, test } from "vitest";
-import type { Channel, Connection, Network } from "../../node/network/network.ts";
+import type { Channel, Connection, Network } from "../../node/transport/network.ts";
 import { seeded } from "../seeded.ts";
 import {
   awaited,

@@ -5,9 +5,9 @@
 
 import { readFile } from "node:fs/promises";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { Namespaces } from "../../testnet/cluster/namespaces.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { Namespaces } from "../../testnet/labs/cluster/namespaces.ts";
 import { mayNamespaces } from "../privileges.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 

@@ -17,10 +17,10 @@ import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { Backup, TrialReport, TriedCopy } from "../../node/contract/api.ts";
 import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
-import { isRunning, killQuietly, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
+import { isRunning, killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import {

@@ -15,8 +15,8 @@ import type {
   MemberRow,
   RecoverReport,
 } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 

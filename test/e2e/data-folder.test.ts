@@ -9,7 +9,7 @@ import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from "vitest";
 import { configFile } from "../../node/config/data-folder.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { runSojourn, spawnSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 

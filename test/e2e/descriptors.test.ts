@@ -15,9 +15,9 @@ import {
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { createDomain } from "./hosts.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";

@@ -9,10 +9,10 @@ import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { configFile } from "../../node/config/data-folder.ts";
 import type { Purged } from "../../node/contract/api.ts";
 import { findOpenElsewhere } from "../../storage/files/file-identity.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { guestFigures } from "../../testnet/guest.ts";
-import { isRunning, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { guestFigures } from "../../testnet/harness/guest.ts";
+import { isRunning, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import {
   createDomain,
   expectUnharmed,

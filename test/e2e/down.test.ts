@@ -4,9 +4,9 @@ import { spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { expect, onTestFinished, test } from "vitest";
 import { socketsOfDaemons } from "../../node/cli/daemons-here.ts";
-import { Cluster } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { EXECUTABLE } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
 

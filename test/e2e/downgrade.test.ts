@@ -3,10 +3,10 @@
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
-import { Cluster } from "../../testnet/cluster.ts";
-import type { Build } from "../../testnet/executable.ts";
-import { IDLE_GUEST } from "../../testnet/week/guest.ts";
-import { nbdWriter } from "../../testnet/week/writers.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import type { Build } from "../../testnet/harness/executable.ts";
+import { IDLE_GUEST } from "../../testnet/labs/week/guest.ts";
+import { nbdWriter } from "../../testnet/labs/week/writers.ts";
 import { sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 

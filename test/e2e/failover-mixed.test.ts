@@ -3,10 +3,10 @@
 import { expect, onTestFinished, test } from "vitest";
 import type { DomainDetail } from "../../node/contract/api.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { removeFuse } from "../../testnet/restarts/fuses.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 

@@ -2,12 +2,12 @@
 
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { askHost } from "../../node/control/peers/request.ts";
-import { Libp2pNetwork } from "../../node/network/libp2p-network.ts";
 import { NO_LOG } from "../../node/system/log.ts";
-import type { Claim } from "../../protocol/guard/claim.ts";
+import { Libp2pNetwork } from "../../node/transport/libp2p-network.ts";
+import type { Claim } from "../../protocol/failover/claim.ts";
 import { FAILOVER_PROTOCOL } from "../../protocol/limits.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { ClusterNode } from "../node/control/cluster/hosts.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 

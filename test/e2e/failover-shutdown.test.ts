@@ -5,10 +5,10 @@ import type { DomainDetail } from "../../node/contract/api.ts";
 import { ControlClient } from "../../node/contract/client.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
-import { TIMES } from "../../protocol/guard/claim.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { removeFuse } from "../../testnet/restarts/fuses.ts";
-import { until } from "../../testnet/waiting.ts";
+import { TIMES } from "../../protocol/failover/claim.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
 

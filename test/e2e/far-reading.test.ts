@@ -5,8 +5,8 @@
 
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { HistoryRow, HopReport, PlanRow, WatchEvent } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster;

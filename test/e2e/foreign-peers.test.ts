@@ -6,11 +6,11 @@
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { PlanRow } from "../../node/contract/api.ts";
 import { codec } from "../../node/data/transfer/codec.ts";
-import type { Network } from "../../node/network/network.ts";
+import type { Network } from "../../node/transport/network.ts";
 import { HOSTS_PROTOCOL, MIGRATION_PROTOCOL, PROTOCOL_VERSION } from "../../protocol/limits.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { ClusterNode } from "../node/control/cluster/hosts.ts";
-import { Hosts } from "../node/network/hosts.ts";
+import { Hosts } from "../node/transport/hosts.ts";
 import { createDomain, expectUnharmed, refusal, sojournJson } from "./hosts.ts";
 
 const OTHER_VERSION = PROTOCOL_VERSION + 1;

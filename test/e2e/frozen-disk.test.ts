@@ -6,11 +6,11 @@ import { afterAll, beforeAll, expect, test } from "vitest";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readExtensions } from "../../node/fencing/extensions.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
-import { TIMES } from "../../protocol/guard/claim.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { freeze } from "../../testnet/hanging-disk.ts";
-import { killProcessesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { TIMES } from "../../protocol/failover/claim.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { freeze } from "../../testnet/harness/hanging-disk.ts";
+import { killProcessesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { lackFor, SmallDisk } from "../small-disk.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 

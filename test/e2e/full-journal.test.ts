@@ -9,9 +9,9 @@ import { cp, mkdir, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { FaultLog } from "../../testnet/faults/stage.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { mayMount } from "../privileges.ts";
 import { createDomain, expectUnharmed, sojourn } from "./hosts.ts";
 

@@ -4,8 +4,8 @@ import { spawnSync } from "node:child_process";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { AgentSocket } from "../../node/data/quiesce/agent-socket.ts";
-import { qemuWriter } from "../../testnet/points/qemu-writer.ts";
-import { DOMAIN } from "../../testnet/points/writer.ts";
+import { qemuWriter } from "../../testnet/labs/points/qemu-writer.ts";
+import { DOMAIN } from "../../testnet/labs/points/writer.ts";
 import { CAN_RUN_QEMU } from "../e2e/sector-stage.ts";
 
 const HAS_SQLITE = spawnSync("sqlite3", ["--version"]).status === 0;

@@ -1,9 +1,9 @@
 /** Tests a guest that ends by itself: every host must report it, not only the domain's own. */
 
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 
 describe("when the process of a guest is killed", () => {
   let cluster: Cluster;

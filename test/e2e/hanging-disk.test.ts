@@ -4,9 +4,9 @@ import { existsSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../testnet/hanging-disk.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../testnet/harness/hanging-disk.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { mayMount } from "../privileges.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 

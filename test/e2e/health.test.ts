@@ -4,7 +4,7 @@ import { mkdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, expect, test } from "vitest";
 import type { Want } from "../../node/contract/api.ts";
-import { Cluster } from "../../testnet/cluster.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster;

@@ -4,9 +4,9 @@ import { readFileSync } from "node:fs";
 import { expect, onTestFinished, test } from "vitest";
 import type { Protected } from "../../node/contract/api.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
-import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { removeFuse } from "../../testnet/restarts/fuses.ts";
+import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 

@@ -7,11 +7,11 @@ import { readFile } from "node:fs/promises";
 import { connect } from "node:net";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { RECOVERY_PROTOCOL } from "../../node/control/recovery/requests.ts";
-import { certify } from "../../node/network/certificates.ts";
-import { hostSigner } from "../../node/network/host-signer.ts";
-import { Libp2pNetwork } from "../../node/network/libp2p-network.ts";
-import type { Channel, Connection } from "../../node/network/network.ts";
 import { createLog } from "../../node/system/log.ts";
+import { certify } from "../../node/transport/certificates.ts";
+import { hostSigner } from "../../node/transport/host-signer.ts";
+import { Libp2pNetwork } from "../../node/transport/libp2p-network.ts";
+import type { Channel, Connection } from "../../node/transport/network.ts";
 import { MEMBERSHIP_PROTOCOL } from "../../protocol/membership/limits.ts";
 import type { MemberRecord } from "../../protocol/membership/messages.ts";
 import { encodeMessage, recordBytes } from "../../protocol/membership/wire.ts";
@@ -22,8 +22,8 @@ import {
   PLACEMENT_TOPIC,
 } from "../../protocol/placement-messages.ts";
 import { DOMAINS_PER_HOST_MAX } from "../../protocol/placement-table.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { ClusterNode } from "../node/control/cluster/hosts.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";

@@ -7,9 +7,9 @@ import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { expect } from "vitest";
 import type { ApiErrorBody, DomainDetail, VerifyReport } from "../../node/contract/api.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { sharedTerminal } from "../../testnet/executable.ts";
-import { guestIsFilled } from "../../testnet/guest.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { sharedTerminal } from "../../testnet/harness/executable.ts";
+import { guestIsFilled } from "../../testnet/harness/guest.ts";
 import type { Outcome } from "../node/cli/run-sojourn.ts";
 
 export const VBD_BYTES = 32 * 2 ** 20;

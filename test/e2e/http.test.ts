@@ -4,8 +4,8 @@ import { spawnSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { DomainRow, Migration } from "../../node/contract/api.ts";
-import { Cluster } from "../../testnet/cluster.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { brokenLines, metricLines } from "../released/interface-lines.ts";
 import { createDomain, expectUnharmed, sojourn, sojournJson } from "./hosts.ts";
 

@@ -16,11 +16,11 @@ import type {
   WatchEvent,
 } from "../../node/contract/api.ts";
 import { formatToken, parseToken } from "../../node/control/cluster/token.ts";
-import { ClusterHost, removeCluster } from "../../testnet/cluster.ts";
-import { freePorts } from "../../testnet/free-ports.ts";
-import { until as untilDefined } from "../../testnet/waiting.ts";
+import { ClusterHost, removeCluster } from "../../testnet/harness/cluster.ts";
+import { freePorts } from "../../testnet/harness/free-ports.ts";
+import { until as untilDefined } from "../../testnet/harness/waiting.ts";
 import { type Outcome, runSojourn } from "../node/cli/run-sojourn.ts";
-import { Hosts } from "../node/network/hosts.ts";
+import { Hosts } from "../node/transport/hosts.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 type Made = { name: string; dataDir: string; ports: { control: number; data: number } };

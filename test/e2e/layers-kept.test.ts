@@ -17,9 +17,9 @@ import {
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { Restored } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { layersAt, sha256Of } from "../node/data/layers/layer-host.ts";
 import { bootSector, QEMU_EXECUTABLE, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { refusal, sojourn, sojournJson } from "./hosts.ts";

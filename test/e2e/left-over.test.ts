@@ -6,7 +6,7 @@
 import { readdir } from "node:fs/promises";
 import { beforeAll, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, sojourn } from "./hosts.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 

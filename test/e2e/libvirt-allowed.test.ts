@@ -7,10 +7,10 @@ import { randomUUID } from "node:crypto";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import type { Release } from "../../testnet/libvirt/host-root.ts";
-import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import type { Release } from "../../testnet/hosts/libvirt/host-root.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { stallAt } from "./libvirt-disk-stage.ts";
 
 const RELEASE = (process.env.DEBIAN ?? "12") as Release;

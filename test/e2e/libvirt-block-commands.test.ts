@@ -3,7 +3,7 @@
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vitest";
 import { LibvirtConnections } from "../../node/hypervisors/libvirt/connections.ts";
 import { Libvirt } from "../../node/hypervisors/libvirt/libvirt.ts";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { type Disk, LACK, type Stage, type Stall, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 const RAW: Disk = { name: "sda", bus: "scsi", format: "raw" };

@@ -8,10 +8,10 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
 import { makeImage } from "./qcow2-images.ts";
 

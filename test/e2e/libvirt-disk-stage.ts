@@ -6,11 +6,11 @@
 import { readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { expect } from "vitest";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import { IMAGES } from "../../testnet/libvirt/install.ts";
-import { type HostOptions, LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
+import { type HostOptions, LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 
 const RELEASE = process.env.DEBIAN === "13" ? "13" : "12";
 export const LACK = libvirtLacks(RELEASE);

@@ -3,10 +3,10 @@
 import { readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { Cluster } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import { IMAGES } from "../../testnet/libvirt/install.ts";
-import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 
 const LACK = libvirtLacks();
 const NAMES = ["alpha", "beta"];

@@ -5,9 +5,9 @@
 
 import { existsSync } from "node:fs";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
-import { furnish } from "../../testnet/libvirt/install.ts";
-import { MODULAR_FILES } from "../../testnet/libvirt/modular-daemons.ts";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { furnish } from "../../testnet/hosts/libvirt/install.ts";
+import { MODULAR_FILES } from "../../testnet/hosts/libvirt/modular-daemons.ts";
 import { LACK, type Stage, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 const CARD =

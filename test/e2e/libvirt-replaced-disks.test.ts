@@ -7,11 +7,11 @@ import { readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from "vitest";
 import { watchGuests } from "../../node/hypervisors/libvirt/guest-watch.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import { IMAGES } from "../../testnet/libvirt/install.ts";
-import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 
 const LACK = libvirtLacks();
 const PATIENCE_MS = 300_000;

@@ -1,7 +1,7 @@
 /** Tests that the replica of a libvirt VM gets each write of a trip by bitmaps, whoever has tracked it. */
 
 import { expect, onTestFinished, test } from "vitest";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { LACK, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 test.skipIf(LACK !== undefined)(

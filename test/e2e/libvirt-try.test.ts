@@ -5,10 +5,10 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
-import { Cluster } from "../../testnet/cluster.ts";
-import { commandLine } from "../../testnet/executable.ts";
-import { LibvirtHosts, libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
 import { makeImage } from "./qcow2-images.ts";
 

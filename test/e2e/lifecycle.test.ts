@@ -22,11 +22,11 @@ import type {
   WatchEvent,
 } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { FaultLog } from "../../testnet/faults/stage.ts";
-import { guestFigures, guestIsFilled } from "../../testnet/guest.ts";
-import { processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { guestFigures, guestIsFilled } from "../../testnet/harness/guest.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, FILL_BYTES, sha256, sojourn, sojournJson } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";

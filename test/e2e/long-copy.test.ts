@@ -2,7 +2,7 @@
 
 import { readFileSync } from "node:fs";
 import { expect, test } from "vitest";
-import { Cluster } from "../../testnet/cluster.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 
 const MIB = 2 ** 20;

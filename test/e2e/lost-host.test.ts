@@ -5,8 +5,8 @@ import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { Restored } from "../../node/contract/api.ts";
-import { Cluster, ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 

@@ -6,9 +6,9 @@
 
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { guestIsFilled } from "../../testnet/guest.ts";
-import { killProcessesOf } from "../../testnet/processes.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { guestIsFilled } from "../../testnet/harness/guest.ts";
+import { killProcessesOf } from "../../testnet/harness/processes.ts";
 import { bootSector, QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { releasedProgram, releasedSources } from "./released-program.ts";
 import { storeCluster } from "./stored-cluster.ts";

@@ -6,11 +6,11 @@
 
 import { existsSync, mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { sojournJson } from "../../testnet/executable.ts";
-import { guestIsFilled } from "../../testnet/guest.ts";
-import { killProcessesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { sojournJson } from "../../testnet/harness/executable.ts";
+import { guestIsFilled } from "../../testnet/harness/guest.ts";
+import { killProcessesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { releasedProgram } from "./released-program.ts";
 import { storeCluster } from "./stored-cluster.ts";
 

@@ -1,7 +1,7 @@
 /** A migration back that is cancelled leaves a copy with old and new blocks. It saves work, but no guest may boot from it. */
 
 import { expect, test } from "vitest";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, sojourn } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 

@@ -4,9 +4,9 @@
  */
 
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { isInstalled } from "../../testnet/is-installed.ts";
-import { bridgeToLan } from "../../testnet/links/link-lab.ts";
-import { SiteCluster } from "../../testnet/sites/site-cluster.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
+import { bridgeToLan } from "../../testnet/harness/links/link-lab.ts";
+import { SiteCluster } from "../../testnet/hosts/sites/site-cluster.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { maySites } from "../privileges.ts";
 

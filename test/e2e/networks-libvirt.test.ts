@@ -2,10 +2,10 @@
 
 import { writeFile } from "node:fs/promises";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { LibvirtSites } from "../../testnet/journey/libvirt-sites.ts";
-import { IMAGES } from "../../testnet/libvirt/install.ts";
-import { libvirtLacks } from "../../testnet/libvirt/libvirt-hosts.ts";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
+import { libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
+import { LibvirtSites } from "../../testnet/labs/journey/libvirt-sites.ts";
 
 const HOSTS = ["alpha", "beta"];
 /** libvirt makes the bridge and its address, as for its usual network. The hosts have neither dnsmasq nor a firewall. */

@@ -6,9 +6,9 @@
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
 import type { RecoverReport } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster;

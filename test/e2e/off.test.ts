@@ -5,8 +5,8 @@
 
 import { readdirSync, readlinkSync } from "node:fs";
 import { beforeAll, describe, expect, test } from "vitest";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sha256, sojourn, vbdPath } from "./hosts.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 

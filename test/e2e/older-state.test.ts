@@ -6,8 +6,8 @@
 import { cp, rm } from "node:fs/promises";
 import { expect, test } from "vitest";
 import type { RecoverReport } from "../../node/contract/api.ts";
-import { killProcessesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { killProcessesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 

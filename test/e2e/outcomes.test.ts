@@ -6,9 +6,9 @@
 import { afterEach, expect, test } from "vitest";
 import type { ApiErrorBody, DomainRow } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster | undefined;

@@ -7,8 +7,8 @@ import { once } from "node:events";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { Api, ApiMethod } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { spawnSojourn } from "../node/cli/run-sojourn.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 

@@ -7,10 +7,10 @@ import { cp, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { expect, test } from "vitest";
 import type { DomainDetail } from "../../node/contract/api.ts";
-import { ClusterHost } from "../../testnet/cluster.ts";
-import { freePorts } from "../../testnet/free-ports.ts";
-import { processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { freePorts } from "../../testnet/harness/free-ports.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 

@@ -5,8 +5,8 @@
 
 import { expect, test } from "vitest";
 import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 import { stallAt } from "./libvirt-disk-stage.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";

@@ -3,7 +3,7 @@
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { type BusyWork, busyImage, untilBooted } from "../../testnet/bench/busy-guest.ts";
-import { Cluster } from "../../testnet/cluster.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 

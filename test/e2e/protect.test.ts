@@ -4,9 +4,9 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import type { DomainDetail, Protection, RecoverReport } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 
 let cluster: Cluster;

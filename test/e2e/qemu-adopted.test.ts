@@ -10,8 +10,8 @@ import { qemuArguments } from "../../node/hypervisors/qemu/command-line.ts";
 import { parseQemuConfig } from "../../node/hypervisors/qemu/config.ts";
 import { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
 import { childNode, nativeOptions, upperOptions } from "../../node/hypervisors/qmp/vbd-nodes.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 

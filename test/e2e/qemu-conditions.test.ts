@@ -9,10 +9,10 @@ import { mkdir, rm, stat, statfs, truncate, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { FaultLog } from "../../testnet/faults/stage.ts";
-import { isRunning } from "../../testnet/processes.ts";
-import { until, within } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { isRunning } from "../../testnet/harness/processes.ts";
+import { until, within } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { mayMount } from "../privileges.ts";
 import { CAN_RUN_QEMU, SectorStage, VBD_BYTES } from "./sector-stage.ts";
 

@@ -5,8 +5,8 @@ import { copyFileSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
 import { guardingOf } from "../../node/hypervisors/qemu/sandbox.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 

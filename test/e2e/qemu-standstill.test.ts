@@ -3,9 +3,9 @@
 import { chmod, mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { describe, expect, test } from "vitest";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { FaultLog } from "../../testnet/faults/stage.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 /** An event of QEMU: the guest was stopped or resumed. The time comes from QEMU's clock. */

@@ -7,8 +7,8 @@ import { readdir, readlink } from "node:fs/promises";
 import { join } from "node:path";
 import { beforeEach, describe, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 describe.skipIf(!CAN_RUN_QEMU)("disks of QEMU domains", () => {

@@ -8,7 +8,7 @@ import { rm } from "node:fs/promises";
 import { dirname, isAbsolute } from "node:path";
 import { beforeAll, describe, expect, test } from "vitest";
 import { versionIn } from "../../node/hypervisors/qemu/version.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { qemuAsWithKvm } from "../node/hypervisors/qemu/as-with-kvm.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";

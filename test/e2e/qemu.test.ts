@@ -5,10 +5,10 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
 import { findOpenElsewhere } from "../../storage/files/file-identity.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { FaultLog } from "../../testnet/faults/stage.ts";
-import { killQuietly } from "../../testnet/processes.ts";
-import { pause, until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly } from "../../testnet/harness/processes.ts";
+import { pause, until } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { tellToPanic, tellToPowerOff, tellToReset } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 

@@ -20,8 +20,8 @@ import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { ApiErrorBody } from "../../node/contract/api.ts";
-import { FaultLog } from "../../testnet/faults/stage.ts";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { mayMount } from "../privileges.ts";
 import {
   createDomain,

@@ -11,11 +11,11 @@ import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { readSaved } from "../../node/fencing/orders.ts";
 import { uptimeMs } from "../../node/system/uptime.ts";
 import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { type Build, sojournJson as jsonOfBuild } from "../../testnet/executable.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { removeFuse } from "../../testnet/restarts/fuses.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { type Build, sojournJson as jsonOfBuild } from "../../testnet/harness/executable.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { createDomain, expectUnharmed, sha256, sojournJson, vbdPath } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 

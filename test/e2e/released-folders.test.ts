@@ -7,8 +7,8 @@
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import type { Cluster, ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { HAS_ASSEMBLER, QEMU_EXECUTABLE, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { flipBit } from "../rot.ts";
 import { expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";

@@ -8,7 +8,7 @@ import { existsSync } from "node:fs";
 import { mkdir, mkdtemp, rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { buildPackage } from "../../testnet/executable.ts";
+import { buildPackage } from "../../testnet/harness/executable.ts";
 
 /** The released versions, the oldest first. `.ci/run` fetches them where the history is not whole. */
 const RELEASED = {

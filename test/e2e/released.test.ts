@@ -10,11 +10,11 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { createOperatorKey, OperatorKey } from "../../node/control/cluster/operator-signing.ts";
 import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { type Build, sojournJson } from "../../testnet/executable.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
-import { processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { type Build, sojournJson } from "../../testnet/harness/executable.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import {
   bootSector,
   HAS_ASSEMBLER,

@@ -8,8 +8,8 @@ import { open } from "node:fs/promises";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { HopReport } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { expectUnharmed } from "./hosts.ts";
 
 const MIB = 1 << 20;

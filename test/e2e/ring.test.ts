@@ -7,7 +7,7 @@
 import { readFile, writeFile } from "node:fs/promises";
 import { afterEach, describe, expect, test } from "vitest";
 import { configFile } from "../../node/config/data-folder.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 

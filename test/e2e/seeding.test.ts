@@ -5,10 +5,10 @@ import { readFileSync, rmSync, statSync, truncateSync, writeFileSync } from "nod
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { Exported, HopReport, Imported } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { commandLine, environmentOf } from "../../testnet/executable.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { commandLine, environmentOf } from "../../testnet/harness/executable.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 
 const FILL_BYTES = 40 << 20;

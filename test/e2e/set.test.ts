@@ -5,8 +5,8 @@ import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
 import type { AuditEntry, DomainRow, HopReport, PlanRow } from "../../node/contract/api.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 

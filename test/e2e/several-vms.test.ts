@@ -1,8 +1,8 @@
 /** Tests commands for several VMs on real daemons. */
 
 import { expect, onTestFinished, test } from "vitest";
-import { Cluster } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, sojourn } from "./hosts.ts";
 
 test("the VMs with a label are stopped, moved, started, replicated and checked from one host", async () => {

@@ -1,8 +1,8 @@
 /** Tests a daemon whose data process does not answer for a while, as on an overloaded host. */
 
 import { afterAll, beforeAll, expect, test } from "vitest";
-import { Cluster } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain } from "./hosts.ts";
 
 let cluster: Cluster;

@@ -5,8 +5,8 @@ import { mkdtempSync, readFileSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { configFile } from "../../node/config/data-folder.ts";
-import { Cluster, ClusterHost } from "../../testnet/cluster.ts";
-import { freePorts } from "../../testnet/free-ports.ts";
+import { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
+import { freePorts } from "../../testnet/harness/free-ports.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 
 /** `others` are further names in the cluster's folder. */

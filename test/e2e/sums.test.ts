@@ -11,9 +11,9 @@ import { HostSums } from "../../node/data/domains/disks/host-sums.ts";
 import { OpenUndoLogs } from "../../storage/logs/open-undo-logs.ts";
 import { LevelMetadata } from "../../storage/metadata/metadata.ts";
 import { scan } from "../../storage/sums/scan.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { type Build, sojournJson as jsonOfBuild } from "../../testnet/executable.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { type Build, sojournJson as jsonOfBuild } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, sha256, sojourn, VBD_BYTES } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 

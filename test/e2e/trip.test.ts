@@ -2,8 +2,8 @@
 
 import { afterEach, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 
 let cluster: Cluster;

@@ -4,7 +4,7 @@
  */
 
 import { afterAll, beforeAll } from "vitest";
-import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/cluster.ts";
+import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/harness/cluster.ts";
 
 export let cluster: Cluster;
 export let alpha: ClusterHost;

@@ -9,8 +9,8 @@ import { readdir, rename } from "node:fs/promises";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import { LevelMetadata } from "../../storage/metadata/metadata.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { until } from "../../testnet/waiting.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, sha256, sojourn, vbdPath } from "./hosts.ts";
 
 let cluster: Cluster;

@@ -3,7 +3,7 @@
 import { statSync, truncateSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
 import type { HopReport, PlanRow } from "../../node/contract/api.ts";
-import type { ClusterHost } from "../../testnet/cluster.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, VBD_BYTES, vbdPath } from "./hosts.ts";
 import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 

@@ -16,7 +16,7 @@ import {
 } from "../../node/hypervisors/read-only-volumes.ts";
 import { lvmReport } from "../../node/hypervisors/volume-commands.ts";
 import { adminPath } from "../../node/system/run.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { hasLoopDevices, loopDeviceOn } from "../loop-devices.ts";
 
 function sh(script: string): void {

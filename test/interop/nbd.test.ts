@@ -11,7 +11,7 @@ import { beforeEach, describe, expect, it, onTestFinished } from "vitest";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { NbdExport } from "../../storage/nbd/export-registry.ts";
 import { generationContextName } from "../../storage/nbd/metadata-contexts.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { exportOf, serve, temporaryDirectory } from "../storage/nbd/fixtures.ts";
 
 const MIB = 1 << 20;

@@ -18,8 +18,8 @@ import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { parseEnvironmentFile } from "../../node/cli/setup/environment-file.ts";
-import { executableOf } from "../../testnet/executable.ts";
-import { until } from "../../testnet/waiting.ts";
+import { executableOf } from "../../testnet/harness/executable.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 import { mayMount } from "../privileges.ts";
 
 const REPOSITORY = join(import.meta.dirname, "..", "..");

@@ -21,7 +21,7 @@ import { xlConfig } from "../../node/hypervisors/xen/xl-config.ts";
 import { BANNER } from "../../node/hypervisors/xen/xl-handshake.ts";
 import { importXl } from "../../node/hypervisors/xen/xl-import.ts";
 import { xlStreamHead } from "../../node/hypervisors/xen/xl-stream.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { mayMount } from "../privileges.ts";
 
 /** `XEN_ROOT` names the unpacked packages of another release. */

@@ -14,8 +14,8 @@ import { ALLOW_ALL_WRITES } from "../../node/hypervisors/read-only-volumes.ts";
 import { NO_LOG } from "../../node/system/log.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { readSysfs, sysfsOf } from "../../storage/files/device-number.ts";
-import { SLOW_HOST_SETTINGS } from "../../testnet/nested-host.ts";
-import { newBootId } from "../../testnet/week/boot-ids.ts";
+import { SLOW_HOST_SETTINGS } from "../../testnet/hosts/nested-host.ts";
+import { newBootId } from "../../testnet/labs/week/boot-ids.ts";
 import { DataHosts, type RunningHost } from "../node/data/data-hosts.ts";
 
 const FOLDER = mkdtempSync(join(tmpdir(), "volumes-"));

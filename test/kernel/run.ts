@@ -10,12 +10,12 @@ import { join } from "node:path";
 import { Command, Option } from "commander";
 import { rolldown } from "rolldown";
 import { integer } from "../../node/cli/arguments.ts";
-import { freePorts } from "../../testnet/free-ports.ts";
-import { modulesInOrder } from "../../testnet/qemu/guest-image.ts";
-import { type Dom0, xenImages } from "../../testnet/xen/dom0-image.ts";
-import { XEN_CACHE, xenPackages } from "../../testnet/xen/packages.ts";
-import { Switch } from "../../testnet/xen/switch.ts";
-import { XenHost } from "../../testnet/xen/xen-host.ts";
+import { freePorts } from "../../testnet/harness/free-ports.ts";
+import { modulesInOrder } from "../../testnet/hosts/qemu/guest-image.ts";
+import { type Dom0, xenImages } from "../../testnet/hosts/xen/dom0-image.ts";
+import { XEN_CACHE, xenPackages } from "../../testnet/hosts/xen/packages.ts";
+import { Switch } from "../../testnet/hosts/xen/switch.ts";
+import { XenHost } from "../../testnet/hosts/xen/xen-host.ts";
 
 const SUITES = {
   "dm-attachment": join(import.meta.dirname, "dm-attachment.ts"),

@@ -5,7 +5,7 @@
 
 import * as runner from "node:test";
 import { chai, JestAsymmetricMatchers, JestChaiExpect, JestExtend } from "@vitest/expect";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 
 chai.use(JestExtend);
 chai.use(JestChaiExpect);

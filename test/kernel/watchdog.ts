@@ -11,7 +11,7 @@ import { afterEach, expect, it } from "vitest";
 import { type Answer, readSaved, SAVED_NAME, SOCKET_NAME } from "../../node/fencing/orders.ts";
 import { connectUnix } from "../../node/system/connect-unix.ts";
 import { uptimeMs } from "../../node/system/uptime.ts";
-import { until } from "../../testnet/waiting.ts";
+import { until } from "../../testnet/harness/waiting.ts";
 
 let folder: string;
 let fuse: ChildProcess;

@@ -4,7 +4,7 @@
  * source that has not had the domain.
  */
 
-import { certify } from "../../node/network/certificates.ts";
+import { certify } from "../../node/transport/certificates.ts";
 import type { SignedCertificate } from "../../protocol/custody.ts";
 import { arrivalDoubtOf } from "../../protocol/custody-claim.ts";
 import { crypto, signerOf } from "./custody.ts";

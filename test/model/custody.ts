@@ -6,7 +6,7 @@
  */
 
 import { createHash } from "node:crypto";
-import { certify, countersigned } from "../../node/network/certificates.ts";
+import { certify, countersigned } from "../../node/transport/certificates.ts";
 import {
   type Certificate,
   type CustodyCrypto,

@@ -1,5 +1,5 @@
 /**
- * Tests the files and scripts of the Debian package without building it. testnet/package-check.sh installs a real
+ * Tests the files and scripts of the Debian package without building it. testnet/labs/install/package-check.sh installs a real
  * one.
  */
 
@@ -12,7 +12,7 @@ import { ALLOW_ALL_WRITES } from "../../node/hypervisors/read-only-volumes.ts";
 import { buildVersion } from "../../node/package/build-version.ts";
 import { hostFiles } from "../../node/package/host-files.ts";
 import { maintainerScripts, rpmScripts } from "../../node/package/maintainer-scripts.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 
 test("the Debian package installs the files of `setup` in the folders for packages", () => {
   const { files, formerPaths } = hostFiles();

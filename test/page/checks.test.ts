@@ -2,8 +2,8 @@
 
 import { expect, onTestFinished, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, Visitors } from "../../testnet/browser.ts";
-import { Cluster } from "../../testnet/cluster.ts";
+import { barriersOf, LACKING, Visitors } from "../../testnet/harness/browser.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { createDomain, sojourn } from "../e2e/hosts.ts";
 import { flipBit } from "../rot.ts";
 

@@ -2,8 +2,8 @@
 
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
+import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed } from "../e2e/hosts.ts";
 
 /** Limits the speed of migrations. Copying the disk then takes some seconds, so there is time to cancel. */

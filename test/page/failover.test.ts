@@ -4,11 +4,11 @@ import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
-import { Cluster, type ClusterHost } from "../../testnet/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/processes.ts";
-import { removeFuse } from "../../testnet/restarts/fuses.ts";
-import { until } from "../../testnet/waiting.ts";
+import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { createDomain, sojourn } from "../e2e/hosts.ts";
 
 const NOTICE = /web restarted on beta at \d\d:\d\d, because alpha was lost; \d+ s of writes are lost/;

@@ -2,7 +2,7 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
+import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
 import { crowdHandlers } from "../node/api/crowd.ts";
 import { startTestHttp, type TestHttp } from "../node/api/http/test-http.ts";
 import { GossipHosts } from "../node/control/peers/gossip-hosts.ts";

@@ -7,8 +7,8 @@ import { statusOf } from "../../node/api/status/status.ts";
 import type { MemberRow } from "../../node/contract/api.ts";
 import type { MaintenanceRun } from "../../node/contract/schemas/maintain.ts";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/browser.ts";
-import { Cluster } from "../../testnet/cluster.ts";
+import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { startTestHttp } from "../node/api/http/test-http.ts";
 import { hostRows } from "../node/api/samples.ts";
 

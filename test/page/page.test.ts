@@ -8,8 +8,8 @@ import { join } from "node:path";
 import { gzipSync } from "node:zlib";
 import { afterAll, afterEach, beforeAll, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, Visitors } from "../../testnet/browser.ts";
-import { Cluster } from "../../testnet/cluster.ts";
+import { barriersOf, LACKING, Visitors } from "../../testnet/harness/browser.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
 
 const FOLDER = join(import.meta.dirname, "../../dist/page");

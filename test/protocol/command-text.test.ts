@@ -1,7 +1,7 @@
 import { spawnSync } from "node:child_process";
 import { describe, expect, test } from "vitest";
 import { commandLine, shellWord, toType } from "../../protocol/command-text.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
 
 test("ordinary names and paths stand in a command line without quotes", () => {
   for (const word of [

@@ -4,7 +4,7 @@ import { createHash } from "node:crypto";
 import { generateKeyPairFromSeed } from "@libp2p/crypto/keys";
 import type { Ed25519PrivateKey } from "@libp2p/interface";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
-import { signStatement, statementCrypto } from "../../node/network/signing.ts";
+import { signStatement, statementCrypto } from "../../node/transport/signing.ts";
 import { MemberList } from "../../protocol/members/member-list.ts";
 import type { SignedStatement, Statement, StatementCrypto } from "../../protocol/members/statement.ts";
 

@@ -1,5 +1,5 @@
 import { beforeAll, describe, expect, test } from "vitest";
-import { statementCrypto } from "../../node/network/signing.ts";
+import { statementCrypto } from "../../node/transport/signing.ts";
 import { LIMITS, MemberList } from "../../protocol/members/member-list.ts";
 import {
   decodeBody,

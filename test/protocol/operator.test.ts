@@ -1,7 +1,7 @@
 /** Tests who is a member of a cluster in which an operator's key decides that. */
 
 import { beforeAll, expect, test } from "vitest";
-import { statementCrypto } from "../../node/network/signing.ts";
+import { statementCrypto } from "../../node/transport/signing.ts";
 import type { MemberList } from "../../protocol/members/member-list.ts";
 import { encodeOperatorBody, OperatorList, type OperatorStatement } from "../../protocol/members/operator.ts";
 import { seeded, shuffled } from "../seeded.ts";

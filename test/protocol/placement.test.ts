@@ -3,8 +3,8 @@
  */
 
 import { beforeAll, describe, expect, it } from "vitest";
-import { hostSigner } from "../../node/network/host-signer.ts";
-import { verifyByHost } from "../../node/network/signing.ts";
+import { hostSigner } from "../../node/transport/host-signer.ts";
+import { verifyByHost } from "../../node/transport/signing.ts";
 import {
   decodePlacement,
   joinPlacement,

@@ -5,7 +5,7 @@
 
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { Cluster } from "../../testnet/cluster.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
 import { createDomain } from "../e2e/hosts.ts";
 import { type ReleasedVersion, releasedProgram, releasedSources } from "../e2e/released-program.ts";
 import { interfaceLines, metricLines } from "./interface-lines.ts";

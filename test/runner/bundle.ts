@@ -5,7 +5,7 @@
 
 import { chmodSync, mkdirSync, mkdtempSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { buildPackage } from "../../testnet/executable.ts";
+import { buildPackage } from "../../testnet/harness/executable.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
 

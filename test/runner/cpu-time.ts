@@ -1,7 +1,7 @@
 /** Counts the CPU time of each test file, with that of its daemons, guests and commands. `file-report.ts` prints it. */
 
 import { afterAll } from "vitest";
-import { type CpuAccount, cpuAccountOf, withDescendants } from "../../testnet/processes.ts";
+import { type CpuAccount, cpuAccountOf, withDescendants } from "../../testnet/harness/processes.ts";
 
 declare module "vitest" {
   interface TaskMeta {

@@ -4,7 +4,7 @@
  * says why this simulation cannot find a mutant.
  */
 
-import { GUARD_MUTANTS } from "./guard/mutants.ts";
+import { GUARD_MUTANTS } from "./failover/mutants.ts";
 
 export type Mutant = { name: string; file: string; find: string; replace: string; survives?: string };
 

@@ -27,7 +27,7 @@ const COPIED_FOR_POINTS = [
   ...COPIED,
   "node",
   "test/storage/metadata/memory-metadata.ts",
-  "test/node/network/memory-network.ts",
+  "test/node/transport/memory-network.ts",
 ];
 const WORKERS = 2;
 /** The simulation of guards gets this many times the seeds, because its worlds are that much quicker. */
@@ -95,7 +95,7 @@ async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
     path,
     text.replace(mutant.find, () => mutant.replace),
   );
-  const fate = await runUntilFailure(copy, mutant.file.includes("/guard/"));
+  const fate = await runUntilFailure(copy, mutant.file.includes("/failover/"));
   rmSync(copy, { recursive: true, force: true });
   if (fate !== undefined) return { mutant, fate, isFine: mutant !== NOTHING };
   const { survives } = mutant;
@@ -112,7 +112,7 @@ function runUntilFailure(copy: string, isGuard: boolean): Promise<string | undef
   );
   const arguments_ = [
     `test/simulation/${values.points ? "points/" : ""}run.ts`,
-    ...(isGuard ? ["guard"] : []),
+    ...(isGuard ? ["failover"] : []),
     "--worker",
     "--until-failure",
     "--from",

@@ -5,7 +5,7 @@
  * - `npm run sim -- --seed N [--guest]` simulates one world and prints what happens in it; with `--guest`, the
  *   guest's requests too.
  * - `npm run sim -- membership [--hosts N]` simulates the membership of large clusters (`membership/run.ts`).
- * - `npm run sim -- guard [--seeds N]` simulates the leases and elections of a guarded domain (`guard/run.ts`).
+ * - `npm run sim -- failover [--seeds N]` simulates the leases and elections of a guarded domain (`failover/run.ts`).
  * - `npm run sim -- churn [--days N]` shows what hosts still keep after a week in which hosts and domains come and go
  *   (`churn/run.ts`).
  * - `npm run sim -- points [--seeds N]` simulates protected domains, their points and adoptions (`points/run.ts`).
@@ -43,8 +43,8 @@ if (process.argv[2] === "churn") {
   process.exit(runChurnSimulation(process.argv.slice(3)));
 }
 
-if (process.argv[2] === "guard") {
-  const { runGuardSimulation } = await import("./guard/run.ts");
+if (process.argv[2] === "failover" ||  process.argv[2] === "guard") {
+  const { runGuardSimulation } = await import("./failover/run.ts");
   const code = await runGuardSimulation();
   // Let a long story reach its reader before the exit.
   await new Promise((resolve) => process.stdout.write("", resolve));

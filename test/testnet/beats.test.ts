@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { Beats } from "../../testnet/beats.ts";
+import { Beats } from "../../testnet/harness/beats.ts";
 
 /** As QEMU's stream netdev sends it. */
 function frame(type: number, number: number): Buffer {

@@ -4,9 +4,9 @@ import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
-import { Cluster } from "../../testnet/cluster.ts";
-import { guestIsFilled } from "../../testnet/guest.ts";
-import { isRunning, processesOf } from "../../testnet/processes.ts";
+import { Cluster } from "../../testnet/harness/cluster.ts";
+import { guestIsFilled } from "../../testnet/harness/guest.ts";
+import { isRunning, processesOf } from "../../testnet/harness/processes.ts";
 
 const MIGRATABLE = {
   name: "web",
@@ -65,7 +65,7 @@ describe("test cluster", () => {
 
 it("a test cluster whose program is interrupted leaves no process and no folder", async () => {
   const program = `
-    const { Cluster } = await import(${JSON.stringify(join(import.meta.dirname, "../../testnet/cluster.ts"))});
+    const { Cluster } = await import(${JSON.stringify(join(import.meta.dirname, "../../testnet/harness/cluster.ts"))});
     const cluster = await Cluster.start({ names: ["A"] });
     await cluster.host("A").call("create", ${JSON.stringify(MIGRATABLE)});
     console.log(cluster.folder);

@@ -1,6 +1,6 @@
 import { execFileSync } from "node:child_process";
 import { expect, test } from "vitest";
-import { asUnit, unitSettings } from "../../testnet/daemon-unit.ts";
+import { asUnit, unitSettings } from "../../testnet/harness/daemon-unit.ts";
 
 test("a lab's daemon has the umask and the environment of the systemd unit", () => {
   const [program = "", ...args] = asUnit(["sh", "-c", "echo $(umask) $SOJOURN_HOOK_UMASK"]);

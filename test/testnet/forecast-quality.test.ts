@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
-import { forecastQuality, formatForecastQuality } from "../../testnet/forecast-quality.ts";
+import { forecastQuality, formatForecastQuality } from "../../testnet/harness/figures/forecast-quality.ts";
 import { hopReport } from "../node/api/samples.ts";
 
 /** A hop that took 1 s and paused for 100 ms. `foretoldMs`: how long it should have taken. */

@@ -1,5 +1,5 @@
 import { describe, expect, it } from "vitest";
-import { growthChecks, type Held, LOOKS_MIN } from "../../testnet/growth.ts";
+import { growthChecks, type Held, LOOKS_MIN } from "../../testnet/harness/figures/growth.ts";
 
 const MIB = 2 ** 20;
 

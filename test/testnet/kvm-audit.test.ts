@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { changesForTheWorse, type FileState } from "../../testnet/kvm/audit.ts";
+import { changesForTheWorse, type FileState } from "../../testnet/hosts/kvm/audit.ts";
 
 const folder = (mode: number, owner = "root:root"): FileState => ({ isFolder: true, mode, owner });
 const file = (mode: number, owner = "root:root"): FileState => ({ isFolder: false, mode, owner });

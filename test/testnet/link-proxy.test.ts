@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { buffer } from "node:stream/consumers";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { LinkProxy } from "../../testnet/link-proxy.ts";
+import { LinkProxy } from "../../testnet/harness/link-proxy.ts";
 
 let server: Server;
 let targetPort: number;

@@ -6,9 +6,9 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { describe, expect, onTestFinished, test } from "vitest";
 import { OthersMeter, ProcessMeter } from "../../testnet/bench/process-meter.ts";
-import { atRest, costOf, peakBytesOf } from "../../testnet/cluster/resources.ts";
-import { childrenOf, processesOf } from "../../testnet/processes.ts";
-import { until } from "../../testnet/waiting.ts";
+import { childrenOf, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { atRest, costOf, peakBytesOf } from "../../testnet/labs/cluster/resources.ts";
 
 const LOAD = join(import.meta.dirname, "known-load.ts");
 /** What the load may use beside an order: it reads the order, and starts a thread or a process. */

@@ -2,10 +2,10 @@
 
 import { expect, test } from "vitest";
 import { type CopySample, copyRows } from "../../testnet/bench/steady-points.ts";
-import { disksAfter, stepsOf as stepsOfBlocks } from "../../testnet/points/block-writer.ts";
-import { stepsOf as stepsOfDatabase } from "../../testnet/points/database.ts";
-import { breaksOf } from "../../testnet/points/point-run.ts";
-import { hopsOf, parseTourOptions } from "../../testnet/tour-options.ts";
+import { disksAfter, stepsOf as stepsOfBlocks } from "../../testnet/labs/points/block-writer.ts";
+import { stepsOf as stepsOfDatabase } from "../../testnet/labs/points/database.ts";
+import { breaksOf } from "../../testnet/labs/points/point-run.ts";
+import { hopsOf, parseTourOptions } from "../../testnet/labs/tour/options.ts";
 
 test("numbered blocks show a vbd that is ahead, and a single block of another instant", () => {
   for (const steps of [0, 1, 5000]) expect(stepsOfBlocks(disksAfter(steps))).toBe(steps);

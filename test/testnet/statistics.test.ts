@@ -1,5 +1,5 @@
 import { describe, expect, it } from "vitest";
-import { medianInterval } from "../../testnet/statistics.ts";
+import { medianInterval } from "../../testnet/harness/figures/statistics.ts";
 
 describe("confidence interval of a median", () => {
   /**

@@ -1,8 +1,8 @@
 import { describe, expect, it } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
-import type { GuestFigures } from "../../testnet/guest.ts";
-import { bytesMax, checkHop, type HopEvidence } from "../../testnet/tour-checks.ts";
-import { hopsOf, parseTourOptions } from "../../testnet/tour-options.ts";
+import type { GuestFigures } from "../../testnet/harness/guest.ts";
+import { bytesMax, checkHop, type HopEvidence } from "../../testnet/labs/tour/checks.ts";
+import { hopsOf, parseTourOptions } from "../../testnet/labs/tour/options.ts";
 
 const REPORT: HopReport = {
   migration: "m",

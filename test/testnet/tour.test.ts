@@ -5,9 +5,9 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterEach, beforeEach, expect, it } from "vitest";
-import type { HopResult, TourSummary } from "../../testnet/tour-report.ts";
+import type { HopResult, TourSummary } from "../../testnet/labs/tour/report.ts";
 
-const TOUR = join(import.meta.dirname, "..", "..", "testnet", "tour.ts");
+const TOUR = join(import.meta.dirname, "..", "..", "testnet", "labs", "tour", "run.ts");
 let folder: string;
 
 beforeEach(() => {

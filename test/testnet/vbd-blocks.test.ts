@@ -4,7 +4,12 @@ import { open } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, it } from "vitest";
-import { countDiffering, countNonZero, readBlockSums, sha256OfFile } from "../../testnet/vbd-blocks.ts";
+import {
+  countDiffering,
+  countNonZero,
+  readBlockSums,
+  sha256OfFile,
+} from "../../testnet/harness/vbd-blocks.ts";
 
 const BLOCK = 4096;
 let folder: string;

@@ -5,10 +5,10 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { describe, expect, it, onTestFinished } from "vitest";
-import { checkMorning, type Found } from "../../testnet/week/morning.ts";
-import { isWhole, type Read, ReadLog } from "../../testnet/week/read-log.ts";
-import { type Happenings, ReadReasons } from "../../testnet/week/read-reasons.ts";
-import { parseSteps } from "../../testnet/week/steps.ts";
+import { checkMorning, type Found } from "../../testnet/labs/week/morning.ts";
+import { isWhole, type Read, ReadLog } from "../../testnet/labs/week/read-log.ts";
+import { type Happenings, ReadReasons } from "../../testnet/labs/week/read-reasons.ts";
+import { parseSteps } from "../../testnet/labs/week/steps.ts";
 
 describe("the morning after a run", () => {
   const schedule = { everySeconds: 60, keep: 3 };

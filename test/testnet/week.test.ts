@@ -5,8 +5,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { isInstalled } from "../../testnet/is-installed.ts";
-import { Bystanders } from "../../testnet/week/bystanders.ts";
+import { isInstalled } from "../../testnet/harness/is-installed.ts";
+import { Bystanders } from "../../testnet/labs/week/bystanders.ts";
 import {
   bytesOf,
   type Contents,
@@ -15,14 +15,14 @@ import {
   spoiltBytesOf,
   stampsOf,
   UNREADABLE,
-} from "../../testnet/week/contents.ts";
-import { type Desk, followRemedies } from "../../testnet/week/follower.ts";
-import { History, includes } from "../../testnet/week/history.ts";
-import { checkBases, checkLayersIn, makeChain } from "../../testnet/week/layers.ts";
-import { remediesIn } from "../../testnet/week/remedies.ts";
-import { readImage } from "../../testnet/week/saved-files.ts";
-import { shrink } from "../../testnet/week/shrink.ts";
-import { lineOf, parseSteps } from "../../testnet/week/steps.ts";
+} from "../../testnet/labs/week/contents.ts";
+import { type Desk, followRemedies } from "../../testnet/labs/week/follower.ts";
+import { History, includes } from "../../testnet/labs/week/history.ts";
+import { checkBases, checkLayersIn, makeChain } from "../../testnet/labs/week/layers.ts";
+import { remediesIn } from "../../testnet/labs/week/remedies.ts";
+import { readImage } from "../../testnet/labs/week/saved-files.ts";
+import { shrink } from "../../testnet/labs/week/shrink.ts";
+import { lineOf, parseSteps } from "../../testnet/labs/week/steps.ts";
 
 function root(...stamps: number[]): Contents {
   return new Map([["root", Uint32Array.from(stamps)]]);

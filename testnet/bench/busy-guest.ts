@@ -3,7 +3,7 @@
 import { execFileSync } from "node:child_process";
 import { readFile, truncate } from "node:fs/promises";
 import { join } from "node:path";
-import { until } from "../waiting.ts";
+import { until } from "../harness/waiting.ts";
 
 /** `bytesPerSecond` counts whole pages, even if only 8 bytes of each change. */
 export type BusyWork = { hotBytes: number; bytesPerSecond: number; changes: "page" | "8 bytes" };

@@ -6,11 +6,11 @@ import { type LaunchMode, qemuArguments } from "../../node/hypervisors/qemu/comm
 import { NEW_CPU_MODEL, parseQemuConfig } from "../../node/hypervisors/qemu/config.ts";
 import { launchQemu } from "../../node/hypervisors/qemu/qemu-process.ts";
 import { QmpConnections } from "../../node/hypervisors/qmp/qmp-connections.ts";
-import { freePorts } from "../free-ports.ts";
-import { LinkProxy } from "../link-proxy.ts";
-import { killQuietly } from "../processes.ts";
-import { vbdArguments } from "../qemu/plain-guest.ts";
-import { pause } from "../waiting.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { LinkProxy } from "../harness/link-proxy.ts";
+import { killQuietly } from "../harness/processes.ts";
+import { pause } from "../harness/waiting.ts";
+import { vbdArguments } from "../hosts/qemu/plain-guest.ts";
 import { untilBooted, untilChecked } from "./busy-guest.ts";
 
 /** `pauseMs` is absent if the guest has not arrived. `cpuShare`: the least of its CPU time that the guest was left. */

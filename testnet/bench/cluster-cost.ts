@@ -1,8 +1,8 @@
 /** Measures what some work costs a cluster's daemons, and the commands that this process runs. Guests do not count. */
 
 import { readFileSync, writeFileSync } from "node:fs";
-import type { Cluster } from "../cluster.ts";
-import { cpuAccountOf } from "../processes.ts";
+import type { Cluster } from "../harness/cluster.ts";
+import { cpuAccountOf } from "../harness/processes.ts";
 
 /**
  * `readBytes`: from files and local sockets, cached or not. `sentBytes`: between the hosts. `peakBytes`: the resident

@@ -12,10 +12,10 @@ import { type Column, formatTable } from "../../node/cli/output.ts";
 import type { HopReport, MigrateOptions } from "../../node/contract/api.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { Cluster } from "../cluster.ts";
-import { guestFigures, guestIsFilled } from "../guest.ts";
-import { StatusLine } from "../status-line.ts";
-import { pause } from "../waiting.ts";
+import { Cluster } from "../harness/cluster.ts";
+import { guestFigures, guestIsFilled } from "../harness/guest.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { pause } from "../harness/waiting.ts";
 
 type Options = {
   bandwidth: number;

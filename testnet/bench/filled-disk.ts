@@ -6,7 +6,7 @@
 import { createCipheriv } from "node:crypto";
 import { truncate } from "node:fs/promises";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
-import { makeFileSystem } from "../qemu/guest-disk.ts";
+import { makeFileSystem } from "../hosts/qemu/guest-disk.ts";
 
 /** `fill`: how many bytes at the disk's end have data. */
 export type Filling = { diskSize: number; fill: number };

@@ -14,11 +14,11 @@ import type { MigrateOptions } from "../../node/contract/api.ts";
 import { nativeOptions } from "../../node/hypervisors/qmp/vbd-nodes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { dropPageCache } from "../../storage/files/page-cache.ts";
-import { Cluster, type ClusterHost } from "../cluster.ts";
-import { median } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
-import { type Check, check } from "../tour-checks.ts";
-import { until } from "../waiting.ts";
+import { Cluster, type ClusterHost } from "../harness/cluster.ts";
+import { median } from "../harness/figures/statistics.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { until } from "../harness/waiting.ts";
+import { type Check, check } from "../labs/tour/checks.ts";
 import { IoGuest, ioQemu, type Load } from "./io-guest.ts";
 
 type Options = { rounds: number; short?: boolean; json?: boolean };

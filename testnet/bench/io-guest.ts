@@ -7,9 +7,9 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import type { Readable, Writable } from "node:stream";
 import { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
-import type { ClusterHost } from "../cluster.ts";
-import { qemuPackages } from "../qemu/packages.ts";
-import { until, within } from "../waiting.ts";
+import type { ClusterHost } from "../harness/cluster.ts";
+import { until, within } from "../harness/waiting.ts";
+import { qemuPackages } from "../hosts/qemu/packages.ts";
 
 /** The 2^`bits` blocks from `first` on. */
 export type Area = { first: number; bits: number };

@@ -9,9 +9,9 @@ import { promisify } from "node:util";
 import { Command } from "commander";
 import { integer } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
-import { BRIDGE, type LabGuest, LinkLab } from "../links/link-lab.ts";
-import { median, quantile } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
+import { median, quantile } from "../harness/figures/statistics.ts";
+import { BRIDGE, type LabGuest, LinkLab } from "../harness/links/link-lab.ts";
+import { StatusLine } from "../harness/status-line.ts";
 import { ProcessMeter } from "./process-meter.ts";
 
 type Options = { seconds: number; rounds: number; json?: boolean };

@@ -15,11 +15,11 @@ import { promisify } from "node:util";
 import { Command } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
-import { costOf } from "../cluster/resources.ts";
-import { isInstalled } from "../is-installed.ts";
-import { median } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
-import { until } from "../waiting.ts";
+import { median } from "../harness/figures/statistics.ts";
+import { isInstalled } from "../harness/is-installed.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { until } from "../harness/waiting.ts";
+import { costOf } from "../labs/cluster/resources.ts";
 import { formatSettings, settingsOf } from "./settings.ts";
 
 type Options = { rounds: number; seconds: number; size: number; json?: boolean };

@@ -29,13 +29,13 @@ import { FdByteFile } from "../../storage/files/byte-file.ts";
 import { DirtyLog } from "../../storage/logs/dirty-log.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
-import { BeatListener } from "../qemu/beat-listener.ts";
-import { GuestConsole } from "../qemu/guest-console.ts";
-import { makeFileSystem } from "../qemu/guest-disk.ts";
-import { guestImage } from "../qemu/guest-image.ts";
-import { qemuPackages } from "../qemu/packages.ts";
-import { quantile } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
+import { quantile } from "../harness/figures/statistics.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { BeatListener } from "../hosts/qemu/beat-listener.ts";
+import { GuestConsole } from "../hosts/qemu/guest-console.ts";
+import { makeFileSystem } from "../hosts/qemu/guest-disk.ts";
+import { guestImage } from "../hosts/qemu/guest-image.ts";
+import { qemuPackages } from "../hosts/qemu/packages.ts";
 import { formatsOf, libvirtArguments } from "./libvirt-nodes.ts";
 
 type Options = {

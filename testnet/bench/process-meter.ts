@@ -15,7 +15,7 @@ import {
   threadNameOf,
   threadsOf,
   withDescendants,
-} from "../processes.ts";
+} from "../harness/processes.ts";
 
 const SAMPLE_EVERY_MS = 50;
 /**

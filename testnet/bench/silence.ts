@@ -14,14 +14,14 @@ import { createInterface } from "node:readline";
 import { Command } from "commander";
 import { integer } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
-import { ECHO_GUEST, echoGuestConfig, writeEchoGuest } from "../links/echo-guest.ts";
-import { inside } from "../links/inside.ts";
-import { bridgeToLan } from "../links/link-lab.ts";
-import { guestParts } from "../qemu/qemu-cluster.ts";
-import { SiteCluster } from "../sites/site-cluster.ts";
-import { median } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
-import { until } from "../waiting.ts";
+import { median } from "../harness/figures/statistics.ts";
+import { ECHO_GUEST, echoGuestConfig, writeEchoGuest } from "../harness/links/echo-guest.ts";
+import { inside } from "../harness/links/inside.ts";
+import { bridgeToLan } from "../harness/links/link-lab.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { until } from "../harness/waiting.ts";
+import { guestParts } from "../hosts/qemu/qemu-cluster.ts";
+import { SiteCluster } from "../hosts/sites/site-cluster.ts";
 
 type Options = { moves: number; lan?: boolean; json?: boolean };
 

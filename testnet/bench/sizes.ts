@@ -13,13 +13,13 @@ import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
 import { qemuImg } from "../../node/system/run.ts";
 import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { Cluster, type ClusterHost } from "../cluster.ts";
-import { sojournJson } from "../executable.ts";
-import { assembleSector } from "../qemu/boot-sector.ts";
-import { qemuPackages } from "../qemu/packages.ts";
-import { type Check, check } from "../tour-checks.ts";
-import { pause, until } from "../waiting.ts";
-import { serialWriter } from "../week/writers.ts";
+import { Cluster, type ClusterHost } from "../harness/cluster.ts";
+import { sojournJson } from "../harness/executable.ts";
+import { pause, until } from "../harness/waiting.ts";
+import { assembleSector } from "../hosts/qemu/boot-sector.ts";
+import { qemuPackages } from "../hosts/qemu/packages.ts";
+import { type Check, check } from "../labs/tour/checks.ts";
+import { serialWriter } from "../labs/week/writers.ts";
 import { type Cost, costOf } from "./cluster-cost.ts";
 
 type Options = { sizes: number[]; pieces: number; json?: boolean };
@@ -77,7 +77,7 @@ async function makeDisk(
   await file.truncate(sizeBytes + BLOCK_SIZE_BYTES);
   for (let piece = 0; piece < pieces; piece++)
     await file.write(randomBytes(shareOf(DATA_BYTES)), { position: piece * shareOf(sizeBytes) });
-  await file.write(await assembleSector(join(import.meta.dirname, "..", "week", "boot-sector.S")), {
+  await file.write(await assembleSector(join(import.meta.dirname, "..", "labs", "week", "boot-sector.S")), {
     position: 0,
   });
   await file.sync();

@@ -7,10 +7,10 @@ import { type Column, formatTable } from "../../node/cli/output.ts";
 import type { QmpClient } from "../../node/hypervisors/qmp/qmp-client.ts";
 import { vbdNode } from "../../node/hypervisors/qmp/vbd-nodes.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
-import type { ClusterHost } from "../cluster.ts";
-import type { FioFigures } from "../qemu/guest-fio.ts";
-import { median } from "../statistics.ts";
-import { pause, until } from "../waiting.ts";
+import type { ClusterHost } from "../harness/cluster.ts";
+import { median } from "../harness/figures/statistics.ts";
+import { pause, until } from "../harness/waiting.ts";
+import type { FioFigures } from "../hosts/qemu/guest-fio.ts";
 
 export const COPY_WAYS = {
   on: "sojourn, no points",

@@ -11,10 +11,10 @@
 import { Command } from "commander";
 import { duration, integer, size } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
-import { withFio } from "../qemu/guest-fio.ts";
-import { guestParts, startQemuCluster } from "../qemu/qemu-cluster.ts";
-import { type Interval, median, medianInterval } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
+import { type Interval, median, medianInterval } from "../harness/figures/statistics.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { withFio } from "../hosts/qemu/guest-fio.ts";
+import { guestParts, startQemuCluster } from "../hosts/qemu/qemu-cluster.ts";
 import { type Figures, SteadyGuests, type Turn, type Way } from "./steady-guests.ts";
 import {
   COPY_WAYS,

@@ -17,24 +17,24 @@ import { Command } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
 import { DATA_PROCESS_FLAGS } from "../../node/control/data-process.ts";
-import { freePorts } from "../free-ports.ts";
-import { isInstalled } from "../is-installed.ts";
+import { median, quantile } from "../harness/figures/statistics.ts";
+import { freePorts } from "../harness/free-ports.ts";
+import { isInstalled } from "../harness/is-installed.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { until } from "../harness/waiting.ts";
 import {
   CIPHER,
   CLIENT_KEY,
   cipherEnvironment,
   makeCertificates,
   qemuCredentials,
-} from "../qemu/tls-keys.ts";
-import { median, quantile } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
-import { End, type StreamFigures } from "../stream/ends.ts";
-import { until } from "../waiting.ts";
-import { makeContent } from "../wan/contents.ts";
-import { FarLink } from "../wan/far-link.ts";
-import { rsyncServer } from "../wan/other-ways.ts";
+} from "../hosts/qemu/tls-keys.ts";
 import { OthersMeter, ProcessMeter } from "./process-meter.ts";
 import { formatSettings, settingsOf } from "./settings.ts";
+import { End, type StreamFigures } from "./stream/ends.ts";
+import { makeContent } from "./wan/contents.ts";
+import { FarLink } from "./wan/far-link.ts";
+import { rsyncServer } from "./wan/other-ways.ts";
 
 type Options = { rounds: number; size: number; way?: string[]; far?: boolean; json?: boolean };
 
@@ -65,7 +65,7 @@ const NAIVE = "plain TLS";
 const NBDCOPY_OPTIONS = ["--connections=4", "--request-size=262144"];
 const QEMU_IMG_OPTIONS = ["-W", "-m", "16", "-t", "unsafe"];
 const RSYNC_OPTIONS = ["--whole-file", "--inplace"];
-const STREAM = join(import.meta.dirname, "..", "stream");
+const STREAM = join(import.meta.dirname, "stream");
 
 const WAYS: readonly Way[] = [
   {
@@ -194,7 +194,7 @@ async function timed<T>(
   return { result, seconds, sourceCpu, destinationCpu };
 }
 
-/** Copies with two processes of a program in `testnet/stream`. `nodeFlags`: Node's flags for both. */
+/** Copies with two processes of a program in `testnet/bench/stream`. `nodeFlags`: Node's flags for both. */
 async function between(
   program: string,
   { from, to, link }: Copy,

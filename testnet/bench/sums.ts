@@ -19,12 +19,12 @@ import { NbdClient } from "../../storage/nbd/client.ts";
 import { sumsOf } from "../../storage/sums/block-sum.ts";
 import { scan } from "../../storage/sums/scan.ts";
 import { SumFile } from "../../storage/sums/sum-file.ts";
-import { costOf, peakBytesOf } from "../cluster/resources.ts";
-import { Cluster, type ClusterHost } from "../cluster.ts";
-import { type Build, buildPackage } from "../executable.ts";
-import { guestIsFilled } from "../guest.ts";
-import { median } from "../statistics.ts";
-import { pause, until } from "../waiting.ts";
+import { Cluster, type ClusterHost } from "../harness/cluster.ts";
+import { type Build, buildPackage } from "../harness/executable.ts";
+import { median } from "../harness/figures/statistics.ts";
+import { guestIsFilled } from "../harness/guest.ts";
+import { pause, until } from "../harness/waiting.ts";
+import { costOf, peakBytesOf } from "../labs/cluster/resources.ts";
 
 type Options = { fill: number; rounds: number; before?: string };
 type Figures = Record<string, number>;

@@ -1,7 +1,7 @@
 /** The table with the results of [tracker-turns.ts](tracker-turns.ts). */
 
 import type { Column } from "../../node/cli/output.ts";
-import { type Interval, median, medianInterval } from "../statistics.ts";
+import { type Interval, median, medianInterval } from "../harness/figures/statistics.ts";
 import type { Turn, Turns } from "./tracker-turns.ts";
 
 /**

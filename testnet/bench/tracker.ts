@@ -13,8 +13,8 @@ import { Command } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
 import { formatTable } from "../../node/cli/output.ts";
 import { BPF_FOLDER, WriteTracker } from "../../node/hypervisors/kernel/write-tracker.ts";
-import { isInstalled } from "../is-installed.ts";
-import { StatusLine } from "../status-line.ts";
+import { isInstalled } from "../harness/is-installed.ts";
+import { StatusLine } from "../harness/status-line.ts";
 import { COLUMNS, rowOf } from "./tracker-report.ts";
 import type { Turns } from "./tracker-turns.ts";
 

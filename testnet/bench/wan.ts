@@ -13,17 +13,17 @@ import { formatDuration } from "../../node/cli/format.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import { formatSize } from "../../node/system/sizes.ts";
-import { Cluster } from "../cluster.ts";
-import { buildPackage } from "../executable.ts";
-import { killProcessesOf } from "../processes.ts";
-import { quantile } from "../statistics.ts";
-import { StatusLine } from "../status-line.ts";
-import { pause } from "../waiting.ts";
-import { CONTENTS, type Content, makeContent } from "../wan/contents.ts";
-import { FarLink, type FarLinkOptions, TUNED_BUFFER_BYTES } from "../wan/far-link.ts";
-import { plainTcp, qemu, rsync, type Way } from "../wan/other-ways.ts";
-import { Questioner, type Questions } from "../wan/questions.ts";
+import { Cluster } from "../harness/cluster.ts";
+import { buildPackage } from "../harness/executable.ts";
+import { quantile } from "../harness/figures/statistics.ts";
+import { killProcessesOf } from "../harness/processes.ts";
+import { StatusLine } from "../harness/status-line.ts";
+import { pause } from "../harness/waiting.ts";
 import { formatSettings, type Settings } from "./settings.ts";
+import { CONTENTS, type Content, makeContent } from "./wan/contents.ts";
+import { FarLink, type FarLinkOptions, TUNED_BUFFER_BYTES } from "./wan/far-link.ts";
+import { plainTcp, qemu, rsync, type Way } from "./wan/other-ways.ts";
+import { Questioner, type Questions } from "./wan/questions.ts";
 
 const MBIT = 1_000_000;
 /** The links, by their speed in Mbit/s. `sizeBytes` is the size of the disk that is sent over each. */

@@ -2,7 +2,7 @@
 
 import { spawnSync } from "node:child_process";
 import { totalmem } from "node:os";
-import { isInstalled } from "../is-installed.ts";
+import { isInstalled } from "../harness/is-installed.ts";
 import type { Need } from "./step.ts";
 
 /** In some containers, root may neither mount nor make namespaces. */

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { formatDuration } from "../../node/cli/format.ts";
 import { replaceFile } from "../../node/system/replace-file.ts";
 import { isPresent } from "../../storage/files/missing.ts";
-import { processesOf } from "../processes.ts";
+import { processesOf } from "../harness/processes.ts";
 import { type Commit, checkOut, versionsIn } from "./commit.ts";
 import { expectedMs, type Series } from "./order.ts";
 import type { Entry, GateRecord } from "./record.ts";

@@ -9,8 +9,8 @@ import { closeSync, openSync, readFileSync, renameSync, rmSync, writeFileSync } 
 import { join } from "node:path";
 import { killQuietly, startTimeOf } from "../../node/system/process-start.ts";
 import { isPresent } from "../../storage/files/missing.ts";
-import { groupOf, withDescendants } from "../processes.ts";
-import { until } from "../waiting.ts";
+import { groupOf, withDescendants } from "../harness/processes.ts";
+import { until } from "../harness/waiting.ts";
 
 export type Ending = { kind: "exit"; code: number | string } | { kind: "limit" } | { kind: "stopped" };
 

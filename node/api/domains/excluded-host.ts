@@ -4,7 +4,7 @@
  */
 
 import { NodeError } from "../../errors/errors.ts";
-import { NetworkError, NOT_ADMITTED } from "../../network/errors.ts";
+import { NetworkError, NOT_ADMITTED } from "../../transport/errors.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 

@@ -1,7 +1,7 @@
 /** Extends other commands with the checks and steps for a VM with automatic failover. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { majorityOf } from "../../../protocol/guard/claim.ts";
+import { majorityOf } from "../../../protocol/failover/claim.ts";
 import { labelObstacle } from "../../../protocol/labels.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { RecoverReport } from "../../contract/api.ts";

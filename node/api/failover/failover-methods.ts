@@ -4,7 +4,7 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { VOTERS_MAX } from "../../../protocol/guard/claim.ts";
+import { VOTERS_MAX } from "../../../protocol/failover/claim.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, ApiHandlers, DomainRow, Restarting } from "../../contract/api.ts";
 import { lackOfMemory } from "../../control/failover/own-copies.ts";

@@ -4,7 +4,7 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { partiesOf } from "../../../protocol/guard/claim.ts";
+import { partiesOf } from "../../../protocol/failover/claim.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { DomainRow, Want } from "../../contract/api.ts";
 import type { Acknowledgements } from "../acknowledgements.ts";

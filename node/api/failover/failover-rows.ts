@@ -1,7 +1,7 @@
 /** Builds a VM's failover summary: who votes, who would take over, what would be lost, and what the VM waits for. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { isMajority, successorsOf } from "../../../protocol/guard/claim.ts";
+import { isMajority, successorsOf } from "../../../protocol/failover/claim.ts";
 import type { DomainRow, Restart } from "../../contract/api.ts";
 import type { FailoverStatus, HolderStatus, WatcherStatus } from "../../control/failover/failover-status.ts";
 import { firstToTakeOver, lackOfMemory } from "../../control/failover/own-copies.ts";

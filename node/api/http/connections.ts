@@ -6,7 +6,7 @@
 
 import type { IncomingMessage, Server, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
-import { sourceOf } from "../../network/handshake-rooms.ts";
+import { sourceOf } from "../../transport/handshake-rooms.ts";
 
 /** Connections per address. Enough for a proxy that carries all event streams and concurrent requests. */
 export const ADDRESS_CONNECTIONS_MAX = 128;

@@ -24,8 +24,8 @@ import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { RestartRequest } from "../../ipc/control-side.ts";
-import type { Network } from "../../network/network.ts";
 import { JsonFile } from "../../system/json-file.ts";
+import type { Network } from "../../transport/network.ts";
 import type { ApiDeps } from "../deps.ts";
 
 const RESTART_PROTOCOL = "/sojourn/restart/1.0.0";

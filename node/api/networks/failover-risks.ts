@@ -1,7 +1,7 @@
 /** Finds failovers that would restart a VM where it has no LAN. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { majorityOf } from "../../../protocol/guard/claim.ts";
+import { majorityOf } from "../../../protocol/failover/claim.ts";
 import { type NetworkView, networksOfHost } from "../../../protocol/networks/records.ts";
 import { secondTieRemedy } from "../../contract/network-words.ts";
 import type { ApiDeps } from "../deps.ts";

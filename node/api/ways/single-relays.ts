@@ -1,7 +1,7 @@
 /** Finds relays that are single points of failure: without one, a VM loses its quorum and is suspended. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { majorityOf } from "../../../protocol/guard/claim.ts";
+import { majorityOf } from "../../../protocol/failover/claim.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { named } from "../words.ts";

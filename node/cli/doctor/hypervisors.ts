@@ -202,7 +202,7 @@ export async function examineXen(xl: string, { run, paths }: Deps): Promise<Find
     state: "limited",
     found,
     costs: "tested only on nested Xen hosts",
-    remedy: "testnet/xen/README.md",
+    remedy: "testnet/hosts/xen/README.md",
   };
 }
 

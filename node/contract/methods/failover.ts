@@ -1,7 +1,7 @@
 /** The RPC methods for automatic failover. */
 
 import { z } from "zod";
-import { PATIENCE_MAX, VOTERS_MAX } from "../../../protocol/guard/claim.ts";
+import { PATIENCE_MAX, VOTERS_MAX } from "../../../protocol/failover/claim.ts";
 import { domainParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
 import { Restarting } from "../schemas/failover.ts";

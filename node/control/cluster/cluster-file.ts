@@ -9,8 +9,8 @@
  */
 
 import { z } from "zod";
-import type { Invitation as OpenInvitation } from "../../network/cluster-keys.ts";
 import { replaceFile } from "../../system/replace-file.ts";
+import type { Invitation as OpenInvitation } from "../../transport/cluster-keys.ts";
 import { readPrivate } from "./private-file.ts";
 
 const FORMAT = "sojourn-cluster-v1";

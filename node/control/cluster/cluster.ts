@@ -21,12 +21,12 @@ import {
 import { hostNameOrId } from "../../../protocol/names.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { AdmissionSnapshot } from "../../network/cluster-keys.ts";
-import { type ClusterSecret, decodeSecret, SECRET_SIZE, SecretSet } from "../../network/cluster-secrets.ts";
-import type { Identity } from "../../network/identity.ts";
-import { signStatement, statementCrypto } from "../../network/signing.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
+import type { AdmissionSnapshot } from "../../transport/cluster-keys.ts";
+import { type ClusterSecret, decodeSecret, SECRET_SIZE, SecretSet } from "../../transport/cluster-secrets.ts";
+import type { Identity } from "../../transport/identity.ts";
+import { signStatement, statementCrypto } from "../../transport/signing.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import { recordMember } from "../audit/member-changes.ts";
 import type { ClusterChange, HeardBy, Learned } from "./cluster-change.ts";

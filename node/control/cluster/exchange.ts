@@ -17,9 +17,9 @@ import {
   ITEM_ID_SIZE,
   itemFrames,
 } from "../../../protocol/members/exchange.ts";
-import type { Channel, Connection, Network } from "../../network/network.ts";
-import { sha256 } from "../../network/signing.ts";
 import type { Log } from "../../system/log.ts";
+import type { Channel, Connection, Network } from "../../transport/network.ts";
+import { sha256 } from "../../transport/signing.ts";
 
 export type Topic = {
   readonly protocol: string;

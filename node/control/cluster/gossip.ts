@@ -6,17 +6,17 @@
 
 import { messageOf, ProtocolError } from "../../../protocol/errors.ts";
 import { decodeExchange, encodeExchange, itemFrames } from "../../../protocol/members/exchange.ts";
+import type { Log } from "../../system/log.ts";
 import {
   type ClusterKeys,
   MEMBERS_PROTOCOL,
   OPERATOR_PROTOCOL,
   SECRETS_PROTOCOL,
-} from "../../network/cluster-keys.ts";
-import { encodeSecret } from "../../network/cluster-secrets.ts";
-import type { GossipMessage, GossipVerdict } from "../../network/gossip.ts";
-import type { KeyedNetwork } from "../../network/key-ring.ts";
-import type { Connection } from "../../network/network.ts";
-import type { Log } from "../../system/log.ts";
+} from "../../transport/cluster-keys.ts";
+import { encodeSecret } from "../../transport/cluster-secrets.ts";
+import type { GossipMessage, GossipVerdict } from "../../transport/gossip.ts";
+import type { KeyedNetwork } from "../../transport/key-ring.ts";
+import type { Connection } from "../../transport/network.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
 import type { Cluster } from "./cluster.ts";
 import type { ClusterChange, HeardBy, Learned } from "./cluster-change.ts";

@@ -6,10 +6,10 @@
 
 import { clusterFile } from "../../config/data-folder.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { type AdmissionSnapshot, ClusterKeys } from "../../network/cluster-keys.ts";
-import type { Identity } from "../../network/identity.ts";
-import type { KeyedNetwork } from "../../network/key-ring.ts";
-import { familiesHere } from "../../network/own-addresses.ts";
+import { type AdmissionSnapshot, ClusterKeys } from "../../transport/cluster-keys.ts";
+import type { Identity } from "../../transport/identity.ts";
+import type { KeyedNetwork } from "../../transport/key-ring.ts";
+import { familiesHere } from "../../transport/own-addresses.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import type { ControlDeps } from "../deps.ts";
 import type { Peers } from "../peers/peers.ts";

@@ -3,8 +3,8 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { hexOf } from "../../../protocol/members/statement.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Invitation as InvitationKey } from "../../network/cluster-keys.ts";
-import { keyIdOf } from "../../network/key-ring.ts";
+import type { Invitation as InvitationKey } from "../../transport/cluster-keys.ts";
+import { keyIdOf } from "../../transport/key-ring.ts";
 
 /** `madeAtMs` and `madeBy` are absent if an earlier version made the invitation. */
 export type Invitation = InvitationKey & {

@@ -5,14 +5,14 @@
 
 import { setTimeout } from "node:timers/promises";
 import { NodeError } from "../../errors/errors.ts";
-import { isRefusal } from "../../network/address-memory.ts";
-import { JOIN_PROTOCOL } from "../../network/cluster-keys.ts";
-import type { Identity } from "../../network/identity.ts";
-import { type KeyRing, keyIdOf } from "../../network/key-ring.ts";
-import { dialOnlyNetwork } from "../../network/libp2p-network.ts";
-import { seatAddress } from "../../network/meeting/seat-address.ts";
-import type { Connection, Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
+import { isRefusal } from "../../transport/address-memory.ts";
+import { JOIN_PROTOCOL } from "../../transport/cluster-keys.ts";
+import type { Identity } from "../../transport/identity.ts";
+import { type KeyRing, keyIdOf } from "../../transport/key-ring.ts";
+import { dialOnlyNetwork } from "../../transport/libp2p-network.ts";
+import { seatAddress } from "../../transport/meeting/seat-address.ts";
+import type { Connection, Network } from "../../transport/network.ts";
 import type { Token } from "./token.ts";
 
 /** Delay before the next address is dialled in parallel. A failed attempt skips the delay. */

@@ -2,8 +2,8 @@
 
 import { messageOf, ProtocolError } from "../../../protocol/errors.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isRefusal } from "../../network/address-memory.ts";
-import { type Family, familiesHere, familyOf } from "../../network/own-addresses.ts";
+import { isRefusal } from "../../transport/address-memory.ts";
+import { type Family, familiesHere, familyOf } from "../../transport/own-addresses.ts";
 import { isPossibleTime } from "../membership/cluster-clock.ts";
 import { isLocal, isPrivate } from "./reachable.ts";
 import type { Token } from "./token.ts";

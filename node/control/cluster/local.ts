@@ -4,9 +4,9 @@ import { allowedHostsFile, clusterFile, keyFile } from "../../config/data-folder
 import { listenMultiaddrs, parseListen } from "../../config/listen.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
-import { type Identity, loadOrCreateIdentity } from "../../network/identity.ts";
 import { systemClock } from "../../system/clock.ts";
 import { NO_LOG } from "../../system/log.ts";
+import { type Identity, loadOrCreateIdentity } from "../../transport/identity.ts";
 import { AllowedHosts } from "./allowed-hosts.ts";
 import { Cluster, type Described } from "./cluster.ts";
 import { requestMembership } from "./join.ts";

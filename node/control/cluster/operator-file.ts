@@ -8,8 +8,8 @@
 import { z } from "zod";
 import { OperatorList } from "../../../protocol/members/operator.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { statementCrypto } from "../../network/signing.ts";
 import { replaceFile } from "../../system/replace-file.ts";
+import { statementCrypto } from "../../transport/signing.ts";
 import { readPrivate } from "./private-file.ts";
 
 const FORMAT = "sojourn-operator-v1";

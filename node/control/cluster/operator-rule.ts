@@ -7,7 +7,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { ProtocolError } from "../../../protocol/errors.ts";
 import { OperatorList, openOperatorStatement } from "../../../protocol/members/operator.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { statementCrypto } from "../../network/signing.ts";
+import { statementCrypto } from "../../transport/signing.ts";
 
 /** Finds the first statement that admits this host, and returns its signer's `OperatorList`; undefined if none. */
 export function followed(

@@ -2,7 +2,7 @@
 
 import { isPrivateIp } from "@libp2p/utils";
 import { ADDRESS_LENGTH_MAX, ADDRESSES_MAX } from "../../../protocol/members/statement.ts";
-import { ipOf, isLoopbackAddress } from "../../network/own-addresses.ts";
+import { ipOf, isLoopbackAddress } from "../../transport/own-addresses.ts";
 
 /**
  * Removes loopback addresses, unless there are no others: then the whole cluster is on one machine. Also removes the

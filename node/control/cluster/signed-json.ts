@@ -5,8 +5,8 @@
 
 import type { z } from "zod";
 import { ITEM_ID_SIZE } from "../../../protocol/members/exchange.ts";
-import { type HostSigner, hostVerifier } from "../../network/host-signer.ts";
-import { sha256, verifyByHost } from "../../network/signing.ts";
+import { type HostSigner, hostVerifier } from "../../transport/host-signer.ts";
+import { sha256, verifyByHost } from "../../transport/signing.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
 
 export const RECORD_SIZE_MAX = 64 << 10;

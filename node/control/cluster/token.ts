@@ -19,7 +19,7 @@ import {
 } from "../../../protocol/members/statement.ts";
 import { FieldReader, FieldWriter } from "../../../protocol/wire/fields.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { sha256 } from "../../network/signing.ts";
+import { sha256 } from "../../transport/signing.ts";
 
 export type Token = {
   readonly cluster: string;

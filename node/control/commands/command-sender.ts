@@ -10,7 +10,7 @@ import { explainIssues } from "../../../protocol/issue-words.ts";
 import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Channel } from "../../network/network.ts";
+import type { Channel } from "../../transport/network.ts";
 import type { Links } from "../peers/links.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
 import { type Asked, COMMANDS_PROTOCOL, type Do, Said, type TravellingMethod } from "./frames.ts";

@@ -12,7 +12,7 @@ import type { Api, ReadableMethod } from "../../contract/api.ts";
 import { API_METHODS, methodOf } from "../../contract/methods.ts";
 import { ApiError, controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Network } from "../../network/network.ts";
+import type { Network } from "../../transport/network.ts";
 import { Allowance } from "../peers/allowance.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost } from "../peers/request.ts";

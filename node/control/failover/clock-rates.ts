@@ -1,7 +1,7 @@
 /**
  * Measures how fast the voters' clocks run relative to this host's. A voter that grants a lease promises not to elect
  * another owner for some time. With a faster clock it ends that promise earlier than this host expects, and could vote
- * for another owner while the guest still runs (GUARD.md §23.2).
+ * for another owner while the guest still runs (FAILOVER.md §23.2).
  */
 
 /**

@@ -5,9 +5,9 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { compareGuards, type Guard, TIMES, timesOf } from "../../../protocol/guard/claim.ts";
-import { isGuarded, isOver, mayChange, nextGuardOf } from "../../../protocol/guard/guard.ts";
-import { isConfirmed } from "../../../protocol/guard/owner.ts";
+import { compareGuards, type Guard, TIMES, timesOf } from "../../../protocol/failover/claim.ts";
+import { isGuarded, isOver, mayChange, nextGuardOf } from "../../../protocol/failover/guard.ts";
+import { isConfirmed } from "../../../protocol/failover/owner.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { wordsOf } from "../../errors/peer-words.ts";

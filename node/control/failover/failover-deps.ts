@@ -1,11 +1,11 @@
 /** The daemon components that automatic failover depends on. */
 
-import type { Published } from "../../../protocol/guard/trust.ts";
+import type { Published } from "../../../protocol/failover/trust.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
 import type { LeaseSide } from "../../ipc/lease-side.ts";
-import { type HostSigner, hostSigner } from "../../network/host-signer.ts";
-import type { Identity } from "../../network/identity.ts";
 import { uptimeMs } from "../../system/uptime.ts";
+import { type HostSigner, hostSigner } from "../../transport/host-signer.ts";
+import type { Identity } from "../../transport/identity.ts";
 import type { ClusterView } from "../cluster-view.ts";
 import type { ControlDeps } from "../deps.ts";
 import type { HostShutdown } from "../host-shutdown.ts";

@@ -4,10 +4,10 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { type Claim, compareGuards, isMajority, timesOf } from "../../../protocol/guard/claim.ts";
-import { isOwnerSilent } from "../../../protocol/guard/election.ts";
-import { type GuardEvent, isActive, isGuarded, step } from "../../../protocol/guard/guard.ts";
-import { isHolder } from "../../../protocol/guard/owner.ts";
+import { type Claim, compareGuards, isMajority, timesOf } from "../../../protocol/failover/claim.ts";
+import { isOwnerSilent } from "../../../protocol/failover/election.ts";
+import { type GuardEvent, isActive, isGuarded, step } from "../../../protocol/failover/guard.ts";
+import { isHolder } from "../../../protocol/failover/owner.ts";
 import {
   type Answer,
   type Facts,
@@ -15,14 +15,14 @@ import {
   type Request,
   type Send,
   timesIn,
-} from "../../../protocol/guard/state.ts";
+} from "../../../protocol/failover/state.ts";
 import {
   isUnguardedOwner,
   isVouchedFor,
   type Knowledge,
   mayBeginGuard,
   mayTell,
-} from "../../../protocol/guard/trust.ts";
+} from "../../../protocol/failover/trust.ts";
 import type { Invitation } from "../../../storage/metadata/guard-repository.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { type Ballot, isVote, signVote } from "../recovery/votes.ts";
@@ -96,7 +96,7 @@ export class FailoverDomain {
 
   /**
    * Failover is paused: the guest runs without a lease because its voters have shut down, and no host would take over
-   * (GUARD.md §23.11).
+   * (FAILOVER.md §23.11).
    */
   get isPaused(): boolean {
     return this.#wantsPause && this.#state.isDisarmed;

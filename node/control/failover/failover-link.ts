@@ -1,15 +1,15 @@
-/** The failover messages between hosts, on the control network (GUARD.md §23.7). */
+/** The failover messages between hosts, on the control network (FAILOVER.md §23.7). */
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Claim } from "../../../protocol/guard/claim.ts";
-import type { Answer, Request } from "../../../protocol/guard/state.ts";
+import type { Claim } from "../../../protocol/failover/claim.ts";
+import type { Answer, Request } from "../../../protocol/failover/state.ts";
 import { withoutFileLayers } from "../../../protocol/layers.ts";
 import { FAILOVER_PROTOCOL } from "../../../protocol/limits.ts";
 import { GuardName, Ordinal, StoredClaim } from "../../../storage/metadata/guard-repository.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
-import type { Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
+import type { Network } from "../../transport/network.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/request.ts";
 import { ClockRates } from "./clock-rates.ts";

@@ -1,9 +1,9 @@
 /** Builds the failover status of a VM for users, as this host sees it now. */
 
-import type { Claim } from "../../../protocol/guard/claim.ts";
-import { isOwnerSilent } from "../../../protocol/guard/election.ts";
-import { isGuarded } from "../../../protocol/guard/guard.ts";
-import { timesIn } from "../../../protocol/guard/state.ts";
+import type { Claim } from "../../../protocol/failover/claim.ts";
+import { isOwnerSilent } from "../../../protocol/failover/election.ts";
+import { isGuarded } from "../../../protocol/failover/guard.ts";
+import { timesIn } from "../../../protocol/failover/state.ts";
 import type { FailoverDomain } from "./failover-domain.ts";
 import type { FailoverLink, Fitness, TakeoverPromise } from "./failover-link.ts";
 import type { FailoverUpkeep } from "./failover-upkeep.ts";

@@ -4,7 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Guard } from "../../../protocol/guard/claim.ts";
+import type { Guard } from "../../../protocol/failover/claim.ts";
 import { type ChangeDeps, type FailoverRequest, fitnessOf } from "./failover-changes.ts";
 import type { FailoverDomain } from "./failover-domain.ts";
 import type { Fitness } from "./failover-link.ts";

@@ -1,21 +1,21 @@
 /**
- * This host's role in automatic failover, which restarts a VM on another host when its owner is lost (GUARD.md). While
+ * This host's role in automatic failover, which restarts a VM on another host when its owner is lost (FAILOVER.md). While
  * this host is in no VM's failover group, it sends nothing, writes nothing and runs no timer.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
-import { type Claim, isMajority, partiesOf, TIMES } from "../../../protocol/guard/claim.ts";
-import { mayTakeOver } from "../../../protocol/guard/election.ts";
-import { isGuarded, repaired, start } from "../../../protocol/guard/guard.ts";
-import { isConfirmed } from "../../../protocol/guard/owner.ts";
-import { type GuardRecord, timesIn } from "../../../protocol/guard/state.ts";
+import { type Claim, isMajority, partiesOf, TIMES } from "../../../protocol/failover/claim.ts";
+import { mayTakeOver } from "../../../protocol/failover/election.ts";
+import { isGuarded, repaired, start } from "../../../protocol/failover/guard.ts";
+import { isConfirmed } from "../../../protocol/failover/owner.ts";
+import { type GuardRecord, timesIn } from "../../../protocol/failover/state.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { GuardName } from "../../../storage/metadata/guard-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { Network } from "../../network/network.ts";
+import type { Network } from "../../transport/network.ts";
 import {
   beginGuard,
   type ChangeDeps,

@@ -1,6 +1,6 @@
 /** Reads from this host's journal what the failover state machine needs to know about a VM. */
 
-import type { Facts } from "../../../protocol/guard/state.ts";
+import type { Facts } from "../../../protocol/failover/state.ts";
 import { COPIES_MAX } from "../../../storage/metadata/guard-repository.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { FailoverDeps } from "./failover-deps.ts";

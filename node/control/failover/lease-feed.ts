@@ -4,8 +4,8 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/guard/guard.ts";
-import { timesIn } from "../../../protocol/guard/state.ts";
+import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/failover/guard.ts";
+import { timesIn } from "../../../protocol/failover/state.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { LeaseStatus } from "../../ipc/lease-side.ts";
 import type { FailoverDeps } from "./failover-deps.ts";

@@ -1,7 +1,7 @@
 /** Finds out whether this host could start a VM whose owner is silent. A voter's answers never wait for that. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { type Claim, timesOf } from "../../../protocol/guard/claim.ts";
+import { type Claim, timesOf } from "../../../protocol/failover/claim.ts";
 import { adoptionOf } from "../../../protocol/recovery.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";

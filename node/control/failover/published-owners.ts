@@ -1,6 +1,6 @@
 /** Says which host has a VM according to the cluster's placement records, and whether that can be relied on. */
 
-import type { Published } from "../../../protocol/guard/trust.ts";
+import type { Published } from "../../../protocol/failover/trust.ts";
 import type { HostPlacements } from "../placement/host-placements.ts";
 
 /**

@@ -1,8 +1,8 @@
 /** Boots VMs with failover: on the host that was elected, and again on their own host after a crash or a power cut. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { electionDue, isGuarded } from "../../../protocol/guard/guard.ts";
-import type { Election } from "../../../protocol/guard/state.ts";
+import { electionDue, isGuarded } from "../../../protocol/failover/guard.ts";
+import type { Election } from "../../../protocol/failover/state.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverDomain } from "./failover-domain.ts";

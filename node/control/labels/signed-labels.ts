@@ -7,8 +7,8 @@ import { z } from "zod";
 import { quietly } from "../../../protocol/errors.ts";
 import { LABELS_MAX, type LabelRecord } from "../../../protocol/labels.ts";
 import { LabelSet, LabelWord } from "../../contract/schemas/labels.ts";
-import { type HostSigner, hostVerifier } from "../../network/host-signer.ts";
-import { verifyByHost } from "../../network/signing.ts";
+import { type HostSigner, hostVerifier } from "../../transport/host-signer.ts";
+import { verifyByHost } from "../../transport/signing.ts";
 import { itemIdOf, SIGNATURE_SIZE, type Signed, signJson } from "../cluster/signed-json.ts";
 import { decodeJson } from "../peers/request.ts";
 

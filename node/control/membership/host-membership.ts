@@ -28,10 +28,10 @@ import type { HostDescription, MemberRecord, MemberStatus } from "../../../proto
 import { areTwins } from "../../../protocol/membership/twins.ts";
 import { decodeMessage, encodeMessage } from "../../../protocol/membership/wire.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
-import type { Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
+import type { HostSigner, HostVerifier } from "../../transport/host-signer.ts";
+import type { Network } from "../../transport/network.ts";
 import type { Links } from "../peers/links.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
 import { PeerChannels } from "../peers/peer-channels.ts";

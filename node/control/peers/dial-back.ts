@@ -15,7 +15,7 @@
 
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { isPlaceholder } from "../../network/dial-back.ts";
+import { isPlaceholder } from "../../transport/dial-back.ts";
 import type { DialBack, HostAnswers } from "./host-requests.ts";
 import type { Links, Summon } from "./links.ts";
 import type { Peers } from "./peers.ts";

@@ -12,8 +12,8 @@ import { Lanes } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Candidate, HostDifference, Needy, Probe } from "../../ipc/data-side.ts";
 import { HeldPoints } from "../../ipc/held-points.ts";
-import { NONCE_LENGTH } from "../../network/dial-back.ts";
-import type { Network } from "../../network/network.ts";
+import { NONCE_LENGTH } from "../../transport/dial-back.ts";
+import type { Network } from "../../transport/network.ts";
 import type { Links } from "./links.ts";
 import { Answer, answerOf, answerOn, askHost, DomainDescribed, IdText } from "./request.ts";
 

@@ -10,11 +10,11 @@
 import { backOffMs } from "../../../protocol/back-off.ts";
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import { untilAborted } from "../../../storage/turns.ts";
-import { AddressMemory } from "../../network/address-memory.ts";
-import type { KeyedNetwork } from "../../network/key-ring.ts";
-import type { Connection } from "../../network/network.ts";
-import { ipOf } from "../../network/own-addresses.ts";
 import type { Clock } from "../../system/clock.ts";
+import { AddressMemory } from "../../transport/address-memory.ts";
+import type { KeyedNetwork } from "../../transport/key-ring.ts";
+import type { Connection } from "../../transport/network.ts";
+import { ipOf } from "../../transport/own-addresses.ts";
 
 export type LinkOptions = {
   /** How long one address may take to answer. */

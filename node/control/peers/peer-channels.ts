@@ -7,9 +7,9 @@
  */
 
 import { messageOf, toError } from "../../../protocol/errors.ts";
-import { NetworkError } from "../../network/errors.ts";
-import type { Channel, Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
+import { NetworkError } from "../../transport/errors.ts";
+import type { Channel, Network } from "../../transport/network.ts";
 import type { Links } from "./links.ts";
 
 export type PeerChannelsDeps = { network: Network; links: Links; log: Log };

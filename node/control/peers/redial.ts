@@ -5,7 +5,7 @@
  */
 
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
-import type { Network } from "../../network/network.ts";
+import type { Network } from "../../transport/network.ts";
 import type { Links } from "./links.ts";
 
 export type RedialDeps = {

@@ -5,7 +5,7 @@ import { messageOf, toError } from "../../../protocol/errors.ts";
 import { withMaskedNames } from "../../../protocol/layers.ts";
 import { NAME_LENGTH_MAX, VBDS_MAX } from "../../../protocol/limits.ts";
 import { PLAIN_NAME } from "../../../protocol/names.ts";
-import type { Channel, Network } from "../../network/network.ts";
+import type { Channel, Network } from "../../transport/network.ts";
 import type { Links } from "./links.ts";
 
 const ERROR_LENGTH_MAX = 4096;

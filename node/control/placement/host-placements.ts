@@ -22,9 +22,9 @@ import {
 import { FUTURE_MAX_MS, PlacementTable, type Verdict } from "../../../protocol/placement-table.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { HostSigner, HostVerifier } from "../../network/host-signer.ts";
-import type { KeyedNetwork } from "../../network/key-ring.ts";
 import { fitHeapTo, LARGE_HEAP_DOMAINS_MIN } from "../../system/large-heap.ts";
+import type { HostSigner, HostVerifier } from "../../transport/host-signer.ts";
+import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import type { ControlDeps } from "../deps.ts";
 import type { GossipClock } from "../membership/cluster-clock.ts";
 import type { HostMembership } from "../membership/host-membership.ts";

@@ -14,7 +14,7 @@ import {
   recordMessages,
 } from "../../../protocol/placement-messages.ts";
 import { PROVABLE, type Verdict } from "../../../protocol/placement-table.ts";
-import type { Gossip, GossipMessage, GossipVerdict } from "../../network/gossip.ts";
+import type { Gossip, GossipMessage, GossipVerdict } from "../../transport/gossip.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
 import type { OffenceLog } from "../peers/offence-log.ts";
 import type { NewsBudget } from "./news-budget.ts";

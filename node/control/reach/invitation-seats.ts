@@ -1,8 +1,8 @@
 /** Registers this host's invitations at its relays ("seats"), for joiners that cannot dial it (`seat-address.ts`). */
 
-import { seatTicket } from "../../network/meeting/seat-address.ts";
-import type { Connection } from "../../network/network.ts";
-import { ipOf } from "../../network/own-addresses.ts";
+import { seatTicket } from "../../transport/meeting/seat-address.ts";
+import type { Connection } from "../../transport/network.ts";
+import { ipOf } from "../../transport/own-addresses.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
 import type { Relays } from "./relays.ts";
 import { askOver } from "./requests.ts";

@@ -3,10 +3,10 @@
 import type { MemberStatus } from "../../../protocol/membership/messages.ts";
 import type { NodeConfig } from "../../config/config.ts";
 import type { MeetingSide } from "../../ipc/meeting-side.ts";
-import type { KeyedNetwork } from "../../network/key-ring.ts";
-import type { MeetingPoint } from "../../network/meeting/meeting-point.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
+import type { KeyedNetwork } from "../../transport/key-ring.ts";
+import type { MeetingPoint } from "../../transport/meeting/meeting-point.ts";
 import type { Links } from "../peers/links.ts";
 
 export type MeetingNetwork = KeyedNetwork & { readonly meetings: MeetingPoint };

@@ -5,10 +5,10 @@
 
 import { HOSTS_PROTOCOL, MEETING_PROTOCOL } from "../../../protocol/limits.ts";
 import type { ArrangingSide } from "../../ipc/meeting-side.ts";
-import { atRelay, nowhere } from "../../network/dial-back.ts";
-import type { Appointment } from "../../network/meeting/appointments.ts";
-import { endpointsOf } from "../../network/meeting/targets.ts";
-import type { Connection } from "../../network/network.ts";
+import { atRelay, nowhere } from "../../transport/dial-back.ts";
+import type { Appointment } from "../../transport/meeting/appointments.ts";
+import { endpointsOf } from "../../transport/meeting/targets.ts";
+import type { Connection } from "../../transport/network.ts";
 import { Allowance } from "../peers/allowance.ts";
 import { answerOn } from "../peers/request.ts";
 import { InvitationSeats, type OpenInvitation, type SeatKeeper } from "./invitation-seats.ts";

@@ -1,9 +1,9 @@
-/** Handles members' requests to use this host as a relay. `network/meeting/relay.ts` then connects them. */
+/** Handles members' requests to use this host as a relay. `transport/meeting/relay.ts` then connects them. */
 
 import { messageOf } from "../../../protocol/errors.ts";
 import { untilAborted } from "../../../storage/turns.ts";
-import { reset } from "../../network/meeting/sockets.ts";
-import type { Arrival } from "../../network/meeting/tickets.ts";
+import { reset } from "../../transport/meeting/sockets.ts";
+import type { Arrival } from "../../transport/meeting/tickets.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
 import type { RelayUsage } from "./relay-usage.ts";
 import {

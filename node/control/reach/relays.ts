@@ -1,9 +1,9 @@
 /** Chooses a relay and asks it for a rendezvous ("meeting") with a host. Remembers failed relays and hole punches. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Appointment, Arranger, Outcome, Tried } from "../../network/meeting/appointments.ts";
-import { endpointsOf } from "../../network/meeting/targets.ts";
-import type { Connection } from "../../network/network.ts";
+import type { Appointment, Arranger, Outcome, Tried } from "../../transport/meeting/appointments.ts";
+import { endpointsOf } from "../../transport/meeting/targets.ts";
+import type { Connection } from "../../transport/network.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
 import { type Arrange, Arranged, askOver, isEarlierVersion, type Lane, type Obstacle } from "./requests.ts";
 

@@ -5,8 +5,8 @@
 
 import { z } from "zod";
 import { MEETING_PROTOCOL } from "../../../protocol/limits.ts";
-import { NetworkError } from "../../network/errors.ts";
-import type { Connection } from "../../network/network.ts";
+import { NetworkError } from "../../transport/errors.ts";
+import type { Connection } from "../../transport/network.ts";
 import { askHost, IdText } from "../peers/request.ts";
 
 export const SEAT_ADDRESSES_MAX = 32;

@@ -10,12 +10,12 @@
 import { backOffMs } from "../../../protocol/back-off.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
-import { isRefusal } from "../../network/address-memory.ts";
-import { nowhere } from "../../network/dial-back.ts";
-import { NetworkError } from "../../network/errors.ts";
-import { meetAtAnyRelay } from "../../network/meeting/appointments.ts";
-import type { Connection, Way } from "../../network/network.ts";
-import { ipOf, isLoopbackAddress } from "../../network/own-addresses.ts";
+import { isRefusal } from "../../transport/address-memory.ts";
+import { nowhere } from "../../transport/dial-back.ts";
+import { NetworkError } from "../../transport/errors.ts";
+import { meetAtAnyRelay } from "../../transport/meeting/appointments.ts";
+import type { Connection, Way } from "../../transport/network.ts";
+import { ipOf, isLoopbackAddress } from "../../transport/own-addresses.ts";
 import { type Detours, isDirect, type MeetingNeed } from "../peers/links.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
 import { NoWay, type Relays } from "./relays.ts";

@@ -14,7 +14,7 @@ import { explainIssues } from "../../../protocol/issue-words.ts";
 import { CustodyRecord } from "../../../storage/metadata/records.ts";
 import type { CustodyChain } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { custodyCrypto } from "../../network/certificates.ts";
+import { custodyCrypto } from "../../transport/certificates.ts";
 import { votersOf } from "./votes.ts";
 
 /** Largest text, in characters, that is read as a chain. The longest chain that a host keeps is shorter. */

@@ -10,8 +10,8 @@ import { type CustodyCrypto, merged, type SignedCertificate } from "../../../pro
 import { arrivalDoubtOf } from "../../../protocol/custody-claim.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { custodyCrypto } from "../../network/certificates.ts";
 import type { Clock } from "../../system/clock.ts";
+import { custodyCrypto } from "../../transport/certificates.ts";
 import type { CustodyKeeper, ShownChain } from "./custody-keeper.ts";
 import { type VouchersDeps, vouchersOf } from "./vouchers.ts";
 

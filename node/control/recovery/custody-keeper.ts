@@ -16,8 +16,8 @@ import {
 import { messageOf } from "../../../protocol/errors.ts";
 import { sourceOfArrival } from "../../../storage/metadata/arrival-source.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { countersigned, custodyCrypto } from "../../network/certificates.ts";
-import type { HostSigner } from "../../network/host-signer.ts";
+import { countersigned, custodyCrypto } from "../../transport/certificates.ts";
+import type { HostSigner } from "../../transport/host-signer.ts";
 import type { ControlDeps } from "../deps.ts";
 import type { RecoveryAsker } from "./requests.ts";
 import { SignatureChecks } from "./signature-checks.ts";

@@ -1,8 +1,8 @@
 /** Wires `Recovery` to the components of a running daemon through which it asks other hosts. */
 
 import type { DataSide, RecoverySide, StatusSide } from "../../ipc/data-side.ts";
-import { hostSigner } from "../../network/host-signer.ts";
-import type { Identity } from "../../network/identity.ts";
+import { hostSigner } from "../../transport/host-signer.ts";
+import type { Identity } from "../../transport/identity.ts";
 import type { ClusterView } from "../cluster-view.ts";
 import type { ControlDeps } from "../deps.ts";
 import { FirstAnswers } from "../placement/first-answers.ts";

@@ -21,7 +21,7 @@ import type { CustodyReport, RecoverReport } from "../../contract/api.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
-import type { KeyedNetwork } from "../../network/key-ring.ts";
+import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import { withHostNames } from "../peers/host-names.ts";
 import { newerCopy, refuseAlive, refuseOlder } from "./adoption-checks.ts";
 import { ClaimChecks } from "./claim-checks.ts";

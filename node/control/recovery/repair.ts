@@ -6,7 +6,7 @@
  * another host claims it.
  */
 
-import { repaired } from "../../../protocol/guard/guard.ts";
+import { repaired } from "../../../protocol/failover/guard.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import { SpaceReserve } from "../../../storage/files/space-reserve.ts";
 import { LevelMetadata, type Metadata } from "../../../storage/metadata/metadata.ts";
@@ -16,7 +16,7 @@ import { keyFile } from "../../config/data-folder.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
-import { loadIdentity } from "../../network/identity.ts";
+import { loadIdentity } from "../../transport/identity.ts";
 
 export type RepairReport = {
   /** The folder that holds a copy of the data as it was before the repair. */

@@ -12,7 +12,7 @@ import type { Testimony } from "../../../protocol/recovery.ts";
 import { CustodyRecord } from "../../../storage/metadata/records.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
-import type { Network } from "../../network/network.ts";
+import type { Network } from "../../transport/network.ts";
 import type { Links } from "../peers/links.ts";
 import { answerOn, askHost, DomainDescribed, IdText } from "../peers/request.ts";
 

@@ -6,8 +6,8 @@
 
 import type { CustodyCrypto, SignedCertificate } from "../../../protocol/custody.ts";
 import { encodeCertificate, hex } from "../../../protocol/custody.ts";
-import { sha256, verifyAside } from "../../network/signing.ts";
 import type { Log } from "../../system/log.ts";
+import { sha256, verifyAside } from "../../transport/signing.ts";
 import { Allowance } from "../peers/allowance.ts";
 import { OffenceLog } from "../peers/offence-log.ts";
 

@@ -1,14 +1,14 @@
 /**
- * Signs and verifies failover votes, and reads them from the certificates in a VM's ownership history (GUARD.md §23.6).
+ * Signs and verifies failover votes, and reads them from the certificates in a VM's ownership history (FAILOVER.md §23.6).
  */
 
 import { z } from "zod";
 import { type Certificate, hex } from "../../../protocol/custody.ts";
 import { quietly } from "../../../protocol/errors.ts";
-import type { Election, Vote } from "../../../protocol/guard/state.ts";
+import type { Election, Vote } from "../../../protocol/failover/state.ts";
 import { Ordinal, StoredVotes } from "../../../storage/metadata/guard-repository.ts";
-import type { HostSigner } from "../../network/host-signer.ts";
-import { verifyByHost } from "../../network/signing.ts";
+import type { HostSigner } from "../../transport/host-signer.ts";
+import { verifyByHost } from "../../transport/signing.ts";
 
 /** The fields that a voter signs when it votes to give the VM to the host `to`. */
 export type Ballot = Pick<Election, "term" | "generation" | "from"> & { domain: string; to: string };

@@ -4,8 +4,6 @@ import { Socket } from "node:net";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { untilAborted } from "../../../storage/turns.ts";
-import { setUnsentMax } from "../../network/socket-options.ts";
-import { sendSteadily } from "../../network/steady-sending.ts";
 import {
   firstLine,
   HANDOVER_SOCKET,
@@ -25,6 +23,8 @@ import { descriptorCalls, descriptorOf } from "../../system/descriptors.ts";
 import type { Log } from "../../system/log.ts";
 import { Rpc } from "../../system/rpc.ts";
 import { makeRunFolder } from "../../system/run-folder.ts";
+import { setUnsentMax } from "../../transport/socket-options.ts";
+import { sendSteadily } from "../../transport/steady-sending.ts";
 import { closeTap, makeTap } from "./taps.ts";
 
 const CONNECT_EVERY_MS = 20;

@@ -4,7 +4,7 @@ import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { KeyedLock, untilAborted } from "../../../storage/turns.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
-import type { Channel, Network } from "../../network/network.ts";
+import type { Channel, Network } from "../../transport/network.ts";
 import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
 import {
   type Answer,

@@ -15,7 +15,7 @@ import type {
   ResolvedConflicts,
 } from "../../contract/schemas/checks.ts";
 import type { CheckSide, DoubtedBlocks, Holders } from "../../ipc/check-side.ts";
-import type { Network } from "../../network/network.ts";
+import type { Network } from "../../transport/network.ts";
 import type { DataDeps } from "../deps.ts";
 import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";

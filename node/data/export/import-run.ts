@@ -15,7 +15,7 @@ import {
 } from "../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { digestOf } from "../../../storage/blocks/digests.ts";
-import { channelPair } from "../../network/channel-pair.ts";
+import { channelPair } from "../../transport/channel-pair.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
 import { PointTalk } from "../replication/point-talk.ts";
 import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";

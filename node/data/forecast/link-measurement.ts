@@ -6,8 +6,8 @@
 import { randomBytes } from "node:crypto";
 import { MEASURE_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Transfer } from "../../../storage/metadata/forecast-repository.ts";
-import type { Network } from "../../network/network.ts";
 import type { Clock } from "../../system/clock.ts";
+import type { Network } from "../../transport/network.ts";
 
 const BYTES_MAX = 16 << 20;
 const TIME_MS_MAX = 2_000;

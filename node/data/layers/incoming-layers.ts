@@ -13,8 +13,8 @@ import { type LayerWriter, partOf, WrongLayer } from "../../../storage/blocks/la
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
-import type { Channel, Network } from "../../network/network.ts";
 import type { Log } from "../../system/log.ts";
+import type { Channel, Network } from "../../transport/network.ts";
 import { type CopiesDeps, examineCopies, refuseUnsafeNames } from "../domains/copies/copies.ts";
 import { fileAtDepth } from "../domains/copies/other-forms.ts";
 import type { HostDomains } from "../domains/host-domains.ts";

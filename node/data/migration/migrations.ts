@@ -14,7 +14,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
-import type { Network } from "../../network/network.ts";
+import type { Network } from "../../transport/network.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
 import { awaitDisks } from "../domains/disks/answering-disks.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";

@@ -9,7 +9,7 @@ import { messageOf, ProtocolError, toError } from "../../../protocol/errors.ts";
 import type { Message } from "../../../protocol/messages.ts";
 import type { Decoder, Frame } from "../../../protocol/wire.ts";
 import { Turns } from "../../../storage/turns.ts";
-import type { Channel } from "../../network/network.ts";
+import type { Channel } from "../../transport/network.ts";
 import { codec } from "../transfer/codec.ts";
 import { Outbox, type Precedence } from "../transfer/outbox.ts";
 import type { PackOptions } from "../transfer/packing/packer.ts";

@@ -15,8 +15,8 @@ import type {
 } from "../../../storage/metadata/records.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
-import { certify } from "../../network/certificates.ts";
-import type { HostSigner } from "../../network/host-signer.ts";
+import { certify } from "../../transport/certificates.ts";
+import type { HostSigner } from "../../transport/host-signer.ts";
 import type { DataDeps } from "../deps.ts";
 import { refuseOtherFile, withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/disks/stored-log.ts";

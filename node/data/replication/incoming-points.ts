@@ -16,7 +16,7 @@ import { refusalOf } from "../../errors/peer-words.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
-import type { Channel, Network } from "../../network/network.ts";
+import type { Channel, Network } from "../../transport/network.ts";
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";

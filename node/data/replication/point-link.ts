@@ -7,7 +7,7 @@ import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/p
 import { createPointCodec } from "../../../protocol/points/wire.ts";
 import type { Decoder } from "../../../protocol/wire.ts";
 import { crc32 } from "../../../storage/sums/block-sum.ts";
-import type { Channel } from "../../network/network.ts";
+import type { Channel } from "../../transport/network.ts";
 import { unpack } from "../transfer/packing/zstd.ts";
 
 export const pointCodec = createPointCodec({ crc32 });

@@ -27,7 +27,7 @@ import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
-import type { Channel } from "../../network/network.ts";
+import type { Channel } from "../../transport/network.ts";
 import { type CopiesDeps, describedFields, examineCopies, ownedHere } from "../domains/copies/copies.ts";
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
 import { restoreFormerCopies } from "../domains/copies/former-copies.ts";

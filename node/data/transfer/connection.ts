@@ -10,7 +10,7 @@
 import { backOffMs } from "../../../protocol/back-off.ts";
 import { takeBuffer } from "../../../storage/blocks/lane-buffers.ts";
 import { untilAborted } from "../../../storage/turns.ts";
-import type { Channel, Connection, Network, Pace } from "../../network/network.ts";
+import type { Channel, Connection, Network, Pace } from "../../transport/network.ts";
 import type { HostLanes } from "./lanes/host-lanes.ts";
 import type { SendingChannel, Transfer } from "./lanes/sending-channel.ts";
 import { lengthOf } from "./outbox.ts";

@@ -5,7 +5,7 @@
  * Lanes take messages faster than one thread reads them, so `aheadMax` may allow more.
  */
 
-import type { Channel } from "../../network/network.ts";
+import type { Channel } from "../../transport/network.ts";
 import type { RateLimiter } from "./rate-limiter.ts";
 
 type Frames = readonly (Uint8Array | readonly Uint8Array[])[];

@@ -1,7 +1,7 @@
 /** Says whether the link is so slow that it saves time to ask which data the destination already has. */
 
-import type { Pace } from "../../network/network.ts";
 import { coreSlowness } from "../../system/core-speed.ts";
+import type { Pace } from "../../transport/network.ts";
 import type { RateLimiter } from "./rate-limiter.ts";
 
 /**

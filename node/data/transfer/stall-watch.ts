@@ -1,6 +1,6 @@
 /** Detects a peer that no longer answers although its socket is still open. */
 
-import type { Connection } from "../../network/network.ts";
+import type { Connection } from "../../transport/network.ts";
 
 /** Less data than this does not count as progress: the kernel of a hung peer still acknowledges our pings. */
 const PROGRESS_BYTES_MIN = 4096;

@@ -7,7 +7,7 @@ import { migrationHandlers } from "../../../node/api/migrations/migration-method
 import type { ApiMethod, AuditEntry, Caller } from "../../../node/contract/api.ts";
 import { callerName } from "../../../node/contract/caller-name.ts";
 import { ApiError, controlError } from "../../../node/errors/control-errors.ts";
-import { CheckedClient } from "../../../testnet/checked-client.ts";
+import { CheckedClient } from "../../../testnet/harness/checked-client.ts";
 import { hopReport, hostInfo } from "./samples.ts";
 import { handlersOf, startTestDaemon } from "./test-daemon.ts";
 

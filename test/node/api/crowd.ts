@@ -12,9 +12,9 @@ import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import type { ApiHandlers } from "../../../node/contract/api.ts";
 import { ClusterClock } from "../../../node/control/membership/cluster-clock.ts";
 import { Peers } from "../../../node/control/peers/peers.ts";
-import { hostSigner } from "../../../node/network/host-signer.ts";
 import { systemClock } from "../../../node/system/clock.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
+import { hostSigner } from "../../../node/transport/host-signer.ts";
 import { joinPlacement, type Placement, placementBytes } from "../../../protocol/placement.ts";
 import type { GossipHosts } from "../control/peers/gossip-hosts.ts";
 

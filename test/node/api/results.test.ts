@@ -1,7 +1,7 @@
 import { describe, expect, test } from "vitest";
 import { z } from "zod";
 import { API_METHODS, METHODS, methodOf } from "../../../node/contract/methods.ts";
-import { CheckedClient } from "../../../testnet/checked-client.ts";
+import { CheckedClient } from "../../../testnet/harness/checked-client.ts";
 import * as samples from "./samples.ts";
 import { startTestDaemon } from "./test-daemon.ts";
 

@@ -1,6 +1,6 @@
 /** Measures the CPU time of `status` on a host that knows 1000 hosts and 10,000 domains. Run it on an idle machine. */
 
-import { median } from "../../../testnet/statistics.ts";
+import { median } from "../../../testnet/harness/figures/statistics.ts";
 import { GossipHosts } from "../control/peers/gossip-hosts.ts";
 import { crowdHandlers, USER_CALL } from "./crowd.ts";
 

@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { expect, test } from "vitest";
 import type { CustodyReport, MemberRow, RecoverReport } from "../../../node/contract/api.ts";
-import { environmentOf } from "../../../testnet/executable.ts";
+import { environmentOf } from "../../../testnet/harness/executable.ts";
 import { hostInfo } from "../api/samples.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE, runSojourn, spawnSojourn } from "./run-sojourn.ts";

@@ -8,7 +8,7 @@ import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { completionScript } from "../../../node/cli/completion.ts";
 import { buildProgram } from "../../../node/cli/main.ts";
 import { commandLine, shellWord } from "../../../protocol/command-text.ts";
-import { isInstalled } from "../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../testnet/harness/is-installed.ts";
 
 /** The answers of `sojourn list` and `sojourn hosts` in this test. */
 const NAMES = {

@@ -9,7 +9,7 @@ import { controlError } from "../../../node/errors/control-errors.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { environmentOf } from "../../../testnet/executable.ts";
+import { environmentOf } from "../../../testnet/harness/executable.ts";
 import { domainDetail, domainRow, progress, readyRestart } from "../api/samples.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE, runSojourn } from "./run-sojourn.ts";

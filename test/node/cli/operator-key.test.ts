@@ -11,9 +11,9 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import type { MemberRow } from "../../../node/contract/api.ts";
-import { statementCrypto } from "../../../node/network/signing.ts";
+import { statementCrypto } from "../../../node/transport/signing.ts";
 import { openOperatorStatement } from "../../../protocol/members/operator.ts";
-import { environmentOf } from "../../../testnet/executable.ts";
+import { environmentOf } from "../../../testnet/harness/executable.ts";
 import { startTestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE } from "./run-sojourn.ts";
 

@@ -52,7 +52,7 @@ test("the search for commands in messages finds one that does not exist, and its
 });
 
 test("the commands in getting-started.md can be pasted as they are, and are those that CI runs", () => {
-  const script = readFileSync(join(ROOT, "testnet/quick-start.sh"), "utf8");
+  const script = readFileSync(join(ROOT, "testnet/labs/install/quick-start.sh"), "utf8");
   const [, session] = /^# ---- session\n(.*)^# ---- end$/ms.exec(script)!;
   expect(readFileSync(join(ROOT, "docs/getting-started.md"), "utf8")).toContain(
     `\n\`\`\`sh\n${session}\`\`\`\n`,

@@ -3,8 +3,8 @@
 import { spawn } from "node:child_process";
 import { expect, test } from "vitest";
 import type { Api } from "../../../node/contract/api.ts";
-import { environmentOf } from "../../../testnet/executable.ts";
-import { isInstalled } from "../../../testnet/is-installed.ts";
+import { environmentOf } from "../../../testnet/harness/executable.ts";
+import { isInstalled } from "../../../testnet/harness/is-installed.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE, runSojourn } from "./run-sojourn.ts";
 

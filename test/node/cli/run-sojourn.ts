@@ -4,7 +4,7 @@ import { type ChildProcessByStdio, spawn } from "node:child_process";
 import { once } from "node:events";
 import type { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
-import { environmentOf, executableOf } from "../../../testnet/executable.ts";
+import { environmentOf, executableOf } from "../../../testnet/harness/executable.ts";
 
 export type Outcome = { code: number | null; stdout: string; stderr: string };
 

@@ -10,9 +10,9 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { allowedHostsFile, clusterFile, keyFile } from "../../../node/config/data-folder.ts";
 import { AllowedHosts } from "../../../node/control/cluster/allowed-hosts.ts";
 import { HostCluster } from "../../../node/control/cluster/host-cluster.ts";
-import { loadOrCreateIdentity } from "../../../node/network/identity.ts";
 import { systemClock } from "../../../node/system/clock.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
+import { loadOrCreateIdentity } from "../../../node/transport/identity.ts";
 
 let dataDir: string;
 beforeEach(() => {

@@ -29,7 +29,7 @@ import type { Holders } from "../../../node/ipc/check-side.ts";
 import type { AdoptionWord, ReplicationRequest } from "../../../node/ipc/data-side.ts";
 import { type Clock, systemClock } from "../../../node/system/clock.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { type MemoryConnection, MemoryHub } from "../network/memory-network.ts";
+import { type MemoryConnection, MemoryHub } from "../transport/memory-network.ts";
 import { HostProcess, type ProcessOptions } from "./host-process.ts";
 import { StillHypervisor } from "./still-hypervisor.ts";
 

@@ -7,8 +7,8 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "vitest";
 import { lookAtSizes } from "../../../node/data/domains/disks/size-watch.ts";
 import { watchDisks } from "../../../storage/files/hanging-disks.ts";
-import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../../testnet/hanging-disk.ts";
-import { isInstalled } from "../../../testnet/is-installed.ts";
+import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../../testnet/harness/hanging-disk.ts";
+import { isInstalled } from "../../../testnet/harness/is-installed.ts";
 import { mayMount } from "../../privileges.ts";
 import { DataHosts, type RunningHost } from "./data-hosts.ts";
 

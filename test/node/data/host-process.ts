@@ -19,7 +19,7 @@ import { type Log, NO_LOG } from "../../../node/system/log.ts";
 import { WasmHypervisor } from "../../../node/test-guest/wasm-hypervisor.ts";
 import type { WriteOperation } from "../../../storage/metadata/key-value-store.ts";
 import { MemoryMetadata, MemoryStore } from "../../storage/metadata/memory-metadata.ts";
-import type { MemoryHub, MemoryNetwork } from "../network/memory-network.ts";
+import type { MemoryHub, MemoryNetwork } from "../transport/memory-network.ts";
 
 export type Contents = ReturnType<MemoryStore["durable"]>;
 

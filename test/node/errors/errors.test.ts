@@ -12,8 +12,8 @@ import {
 import { nodeErrorOf } from "../../../node/errors/told-errors.ts";
 import { HypervisorError } from "../../../node/hypervisors/errors.ts";
 import { DeviceError } from "../../../node/hypervisors/kernel/errors.ts";
-import { NetworkError } from "../../../node/network/errors.ts";
 import { RpcError } from "../../../node/system/rpc.ts";
+import { NetworkError } from "../../../node/transport/errors.ts";
 import { ProtocolError } from "../../../protocol/errors.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { MetadataError, type MetadataErrorDetail } from "../../../storage/metadata/metadata-errors.ts";

@@ -12,8 +12,8 @@ import { type Answer, type Deadline, type GuestPlace, SOCKET_NAME } from "../../
 import { connectUnix } from "../../../node/system/connect-unix.ts";
 import { startTimeOf } from "../../../node/system/process-start.ts";
 import { uptimeMs } from "../../../node/system/uptime.ts";
-import { isInstalled } from "../../../testnet/is-installed.ts";
-import { until } from "../../../testnet/waiting.ts";
+import { isInstalled } from "../../../testnet/harness/is-installed.ts";
+import { until } from "../../../testnet/harness/waiting.ts";
 import { mayMount } from "../../privileges.ts";
 
 const FUSE = join(import.meta.dirname, "../../../node/fencing/fuse.ts");

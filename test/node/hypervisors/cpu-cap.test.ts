@@ -20,8 +20,8 @@ import {
 } from "../../../node/hypervisors/thread-cgroup.ts";
 import { xenCpuCap } from "../../../node/hypervisors/xen/cpu-cap.ts";
 import { Xl } from "../../../node/hypervisors/xen/xl.ts";
-import { childrenOf } from "../../../testnet/processes.ts";
-import { until } from "../../../testnet/waiting.ts";
+import { childrenOf } from "../../../testnet/harness/processes.ts";
+import { until } from "../../../testnet/harness/waiting.ts";
 import { mayCapThreads } from "./capped-threads.ts";
 import { StandInLibvirt } from "./libvirt/stand-in-libvirt.ts";
 

@@ -6,8 +6,8 @@ import { MemoryRelay } from "../../../node/data/migration/source/memory-relay.ts
 import { RateLimiter } from "../../../node/data/transfer/rate-limiter.ts";
 import { longFrameBuffer } from "../../../node/hypervisors/frame-buffers.ts";
 import type { OutgoingMemory } from "../../../node/hypervisors/hypervisor.ts";
-import type { Channel } from "../../../node/network/network.ts";
 import { systemClock } from "../../../node/system/clock.ts";
+import type { Channel } from "../../../node/transport/network.ts";
 import type { Frame } from "../../../protocol/wire.ts";
 
 const MIB = 1 << 20;

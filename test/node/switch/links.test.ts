@@ -11,11 +11,11 @@ import { FLOODS_PER_SECOND } from "../../../node/switch/floods.ts";
 import { RECORD, record, VNET_BYTES } from "../../../node/switch/records.ts";
 import { secure } from "../../../node/switch/secure.ts";
 import { switchFolder } from "../../../node/switch/switch-folder.ts";
-import { inside } from "../../../testnet/links/inside.ts";
-import { BRIDGE, claimOf, type LabGuest, LinkLab } from "../../../testnet/links/link-lab.ts";
-import { UdpProbe } from "../../../testnet/links/udp-probe.ts";
-import { isRunning } from "../../../testnet/processes.ts";
-import { openTap } from "../../../testnet/wan/far-link.ts";
+import { openTap } from "../../../testnet/bench/wan/far-link.ts";
+import { inside } from "../../../testnet/harness/links/inside.ts";
+import { BRIDGE, claimOf, type LabGuest, LinkLab } from "../../../testnet/harness/links/link-lab.ts";
+import { UdpProbe } from "../../../testnet/harness/links/udp-probe.ts";
+import { isRunning } from "../../../testnet/harness/processes.ts";
 import { maySites } from "../../privileges.ts";
 
 const EVERYONE = "192.168.1.255";

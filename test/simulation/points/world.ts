@@ -18,7 +18,7 @@ import type { HeldPoint } from "../../../node/ipc/held-points.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { MemoryHub } from "../../node/network/memory-network.ts";
+import { MemoryHub } from "../../node/transport/memory-network.ts";
 import { Prng } from "../prng.ts";
 import type { TrackerKind } from "./direct-guest.ts";
 import { Host, ID, VBDS } from "./host.ts";

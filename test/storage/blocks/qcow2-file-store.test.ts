@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { afterAll, describe, expect, test } from "vitest";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { otherFileOf, readLayout, roomOf, shorten } from "../../../storage/blocks/qcow2-layout.ts";
-import { isInstalled } from "../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../testnet/harness/is-installed.ts";
 
 const MIB = 1 << 20;
 

@@ -1,5 +1,5 @@
 import { expect, it } from "vitest";
-import { partitionOf } from "../../../testnet/cluster/shapes.ts";
+import { partitionOf } from "../../../testnet/labs/cluster/shapes.ts";
 
 const NAMES = ["a", "b", "c", "d", "e", "f"];
 

@@ -1,5 +1,5 @@
 import { describe, expect, it } from "vitest";
-import { offencesIn, type Resume, type Sight } from "../../../testnet/cluster/witness.ts";
+import { offencesIn, type Resume, type Sight } from "../../../testnet/labs/cluster/witness.ts";
 
 const resume = (host: string, generation: number, atMs: number): Resume => ({
   host,

@@ -6,8 +6,8 @@ import { appendFileSync, existsSync, readFileSync, rmSync, writeFileSync } from 
 import { join } from "node:path";
 import { expect, test } from "vitest";
 import { programs } from "../../../testnet/gate/needs.ts";
-import { isRunning, killProcessesOf, processesOf } from "../../../testnet/processes.ts";
-import { until } from "../../../testnet/waiting.ts";
+import { isRunning, killProcessesOf, processesOf } from "../../../testnet/harness/processes.ts";
+import { until } from "../../../testnet/harness/waiting.ts";
 import { Repository, type SmallStep } from "./repository.ts";
 
 /** A command that stays until it is killed, with a path in `folder` on its command line. */

@@ -7,7 +7,7 @@ import { dirname, join } from "node:path";
 import { releaseCheck } from "../../../testnet/gate/check.ts";
 import type { Entry } from "../../../testnet/gate/record.ts";
 import type { Step } from "../../../testnet/gate/step.ts";
-import { killProcessesOf } from "../../../testnet/processes.ts";
+import { killProcessesOf } from "../../../testnet/harness/processes.ts";
 
 export type SmallStep = Partial<Step> & { name: string };
 

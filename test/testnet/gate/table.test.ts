@@ -3,19 +3,19 @@
 import { globSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
-import { killCases } from "../../../testnet/faults/kill-cases.ts";
-import { controlLinkCases, laneCases, linkCases } from "../../../testnet/faults/link-cases.ts";
 import { stepsNamed } from "../../../testnet/gate/order.ts";
 import { type GateStep, STEPS } from "../../../testnet/gate.ts";
-import { STEPS as KVM_STEPS, SELINUX_STEPS } from "../../../testnet/kvm/steps.ts";
+import { STEPS as KVM_STEPS, SELINUX_STEPS } from "../../../testnet/hosts/kvm/steps.ts";
+import { FAULT_NAMES } from "../../../testnet/hosts/libvirt/breaks.ts";
+import { BREAKS } from "../../../testnet/hosts/xen/breaks.ts";
+import { SINGLE_GUESTS } from "../../../testnet/hosts/xen/single-guests.ts";
+import { VOLUME_STEPS } from "../../../testnet/hosts/xen/volumes.ts";
+import { parseXenOptions } from "../../../testnet/hosts/xen/xen-options.ts";
+import { killCases } from "../../../testnet/labs/faults/kill-cases.ts";
+import { controlLinkCases, laneCases, linkCases } from "../../../testnet/labs/faults/link-cases.ts";
+import { breaksOf, nameOf } from "../../../testnet/labs/points/point-run.ts";
+import { parseTourOptions } from "../../../testnet/labs/tour/options.ts";
 import { LABS, type Lab } from "../../../testnet/labs.ts";
-import { FAULT_NAMES } from "../../../testnet/libvirt/breaks.ts";
-import { breaksOf, nameOf } from "../../../testnet/points/point-run.ts";
-import { parseTourOptions } from "../../../testnet/tour-options.ts";
-import { BREAKS } from "../../../testnet/xen/breaks.ts";
-import { SINGLE_GUESTS } from "../../../testnet/xen/single-guests.ts";
-import { VOLUME_STEPS } from "../../../testnet/xen/volumes.ts";
-import { parseXenOptions } from "../../../testnet/xen/xen-options.ts";
 import { ROOT } from "../../sources.ts";
 
 const read = (path: string): string => readFileSync(join(ROOT, path), "utf8");
@@ -39,7 +39,10 @@ function parserOf(command: string): { file: string; words: string[] } | undefine
     /(?:testnet\/main\.ts (\S+)|npm run (\S+)(?: --)?)(.*)/.exec(command) ?? [];
   const words = rest.split(" ").filter(Boolean);
   if (lab === "xen" || lab === "tour")
-    return { file: `testnet/${lab === "xen" ? "xen/xen" : lab}-options.ts`, words };
+    return {
+      file: lab === "xen" ? "testnet/hosts/xen/xen-options.ts" : "testnet/labs/tour/options.ts",
+      words,
+    };
   if (lab !== undefined) return { file: `testnet/${LABS[lab as keyof typeof LABS].file}`, words };
   if (script === undefined) return undefined;
   expect(scripts, command).toHaveProperty([script]);

@@ -1,5 +1,5 @@
 import { describe, expect, it } from "vitest";
-import { ofRelease, withBackports } from "../../../testnet/qemu/packages.ts";
+import { ofRelease, withBackports } from "../../../testnet/hosts/qemu/packages.ts";
 
 const suite = "bookworm";
 

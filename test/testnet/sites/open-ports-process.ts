@@ -1,8 +1,8 @@
 /** Runs `OpenPorts` inside a network namespace. Answers each message with its state; `stop` closes the ports first. */
 
 import { createServer } from "node:net";
-import { OpenPorts } from "../../../node/network/upnp/open-ports.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
+import { OpenPorts } from "../../../node/transport/upnp/open-ports.ts";
 
 const listen = { control: { host: "0.0.0.0", port: 4701 }, data: { host: "0.0.0.0", port: 4702 } };
 for (const [role, at] of Object.entries(listen)) {

@@ -4,8 +4,8 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
-import { miniupnpdPath, openedPorts, startMiniupnpd } from "../../../testnet/sites/miniupnpd.ts";
-import { type Site, Sites } from "../../../testnet/sites/sites.ts";
+import { miniupnpdPath, openedPorts, startMiniupnpd } from "../../../testnet/hosts/sites/miniupnpd.ts";
+import { type Site, Sites } from "../../../testnet/hosts/sites/sites.ts";
 import { maySites } from "../../privileges.ts";
 
 type State = { control?: string; data?: string; problem?: string };

@@ -5,7 +5,7 @@
 
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { parseToken } from "../../../node/control/cluster/token.ts";
-import { miniupnpdPath, openedPorts, startMiniupnpd } from "../../../testnet/sites/miniupnpd.ts";
+import { miniupnpdPath, openedPorts, startMiniupnpd } from "../../../testnet/hosts/sites/miniupnpd.ts";
 import {
   beginSlowly,
   createGuest,
@@ -14,8 +14,8 @@ import {
   MIB,
   secondsUntilDataArrives,
   verifies,
-} from "../../../testnet/sites/moves.ts";
-import { SiteCluster } from "../../../testnet/sites/site-cluster.ts";
+} from "../../../testnet/hosts/sites/moves.ts";
+import { SiteCluster } from "../../../testnet/hosts/sites/site-cluster.ts";
 import { maySites } from "../../privileges.ts";
 
 let cluster: SiteCluster;

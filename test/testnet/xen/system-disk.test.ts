@@ -3,7 +3,7 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, expect, test } from "vitest";
-import { makeSystemDisk } from "../../../testnet/xen/system-disk.ts";
+import { makeSystemDisk } from "../../../testnet/hosts/xen/system-disk.ts";
 
 const folder = mkdtempSync(join(tmpdir(), "sojourn-system-disk-"));
 afterEach(() => rmSync(folder, { recursive: true }));

@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
-import { VolatileDisk } from "../../../testnet/xen/volatile-disk.ts";
+import { VolatileDisk } from "../../../testnet/hosts/xen/volatile-disk.ts";
 
 const SIZE_BYTES = 1 << 20;
 let folder: string;

@@ -6,7 +6,6 @@
 import { existsSync, writeFileSync } from "node:fs";
 import { commandLine, toType } from "../../../../protocol/command-text.ts";
 import type { Lan } from "../../../../protocol/networks/records.ts";
-import { sha256 } from "../../../network/signing.ts";
 import {
   ALIAS_BEGINNING,
   blockingMs,
@@ -17,6 +16,7 @@ import {
   neighbourMac,
   routes,
 } from "../../../system/interfaces.ts";
+import { sha256 } from "../../../transport/signing.ts";
 import { SUBNETS_MAX } from "../signed-record.ts";
 import { portMtuOn } from "./cables.ts";
 import { Hindered, ip } from "./programs.ts";

@@ -12,8 +12,8 @@ import { isOffState, unpacked, withPause } from "../../../../protocol/travelling
 import type { JournalEntry } from "../../../../storage/metadata/journal-records.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { refusalOf } from "../../../errors/peer-words.ts";
-import type { Channel } from "../../../network/network.ts";
 import type { Log } from "../../../system/log.ts";
+import type { Channel } from "../../../transport/network.ts";
 import { type CopiesDeps, type ExaminedCopies, examineCopies } from "../../domains/copies/copies.ts";
 import { changeChoices } from "../../replication/choices.ts";
 import type { IncomingPoints } from "../../replication/incoming-points.ts";

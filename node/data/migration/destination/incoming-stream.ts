@@ -8,7 +8,7 @@ import { BANK_PAGES } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { recycle } from "../../../../storage/blocks/lane-buffers.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Channel } from "../../../network/network.ts";
+import type { Channel } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { UnpackingStream } from "../../transfer/packing/zstd-stream.ts";
 import { PageCache } from "../page-cache.ts";

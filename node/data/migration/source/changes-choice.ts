@@ -3,7 +3,7 @@
  * and a digest of every message, also while the guest is frozen. So it is only worth it on a link that is really slow.
  */
 
-import type { Pace } from "../../../network/network.ts";
+import type { Pace } from "../../../transport/network.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { isSlow, isSlowerThanComparing } from "../../transfer/slow-link.ts";
 

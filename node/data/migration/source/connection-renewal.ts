@@ -6,7 +6,7 @@
  */
 
 import type { SourceState } from "../../../../protocol/source.ts";
-import type { Connection } from "../../../network/network.ts";
+import type { Connection } from "../../../transport/network.ts";
 
 const GUEST_RUNS: ReadonlySet<SourceState["phase"]> = new Set([
   "negotiating",

@@ -18,7 +18,7 @@ import {
   TAKES_NO_QCOW2,
   wordsOf,
 } from "../../../errors/peer-words.ts";
-import type { Pace } from "../../../network/network.ts";
+import type { Pace } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
 import type { Transfer } from "../../transfer/lanes/sending-channel.ts";

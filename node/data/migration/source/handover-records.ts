@@ -9,7 +9,7 @@ import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { SourceContext, SourceRecord } from "../../../../protocol/source.ts";
 import type { RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
 import type { CustodyRecord, DomainRecord } from "../../../../storage/metadata/records.ts";
-import { certify } from "../../../network/certificates.ts";
+import { certify } from "../../../transport/certificates.ts";
 import { Records } from "../records.ts";
 import type { OutgoingDeps } from "./outgoing-deps.ts";
 import { sourceCommit } from "./source-commits.ts";

@@ -2,7 +2,7 @@
 
 import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import type { Channel, Connection, Pace } from "../../../network/network.ts";
+import type { Channel, Connection, Pace } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import type { BulkConnection } from "../../transfer/connection.ts";
 import type { Transfer } from "../../transfer/lanes/sending-channel.ts";

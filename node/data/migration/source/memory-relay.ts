@@ -12,7 +12,7 @@ import {
 import { takeBuffer } from "../../../../storage/blocks/lane-buffers.ts";
 import { freeFrame, lasting } from "../../../hypervisors/frame-buffers.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Channel } from "../../../network/network.ts";
+import type { Channel } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { PackingStream } from "../../transfer/packing/zstd-stream.ts";

@@ -9,7 +9,7 @@ import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES } from "../../../../protocol/
 import type { Ability, DestinationMessage, SourceMessage, VbdIndex } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
-import type { Pace } from "../../../network/network.ts";
+import type { Pace } from "../../../transport/network.ts";
 import { blocksIn, runsOf } from "../../transfer/block-runs.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import { isSlow } from "../../transfer/slow-link.ts";

@@ -13,8 +13,8 @@ import type {
   SourceState,
 } from "../../../../protocol/source.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
-import type { Network } from "../../../network/network.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
+import type { Network } from "../../../transport/network.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";

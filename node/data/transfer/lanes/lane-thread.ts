@@ -8,7 +8,7 @@ import { connect, createServer, type TLSSocket } from "node:tls";
 import { parentPort, workerData } from "node:worker_threads";
 import { addSpare, bufferFor, DATA_AT, DATA_BYTES_MAX } from "../../../../storage/blocks/lane-buffers.ts";
 import { crc32, encodeSums, sumsOf } from "../../../../storage/sums/block-sum.ts";
-import { readInto } from "../../../network/tls-reading.ts";
+import { readInto } from "../../../transport/tls-reading.ts";
 import {
   bytesOf,
   type FromThread,

@@ -6,12 +6,12 @@ import type { EventLoopUtilization } from "node:perf_hooks";
 import type { Worker } from "node:worker_threads";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { threadProgram } from "../../../../storage/blocks/thread-program.ts";
-import { renewed } from "../../../network/meeting/sockets.ts";
-import type { Pace } from "../../../network/network.ts";
-import { PaceMeter } from "../../../network/pace.ts";
-import { tcpInfo } from "../../../network/socket-options.ts";
-import { sendSteadily } from "../../../network/steady-sending.ts";
 import { descriptorCalls, descriptorOf } from "../../../system/descriptors.ts";
+import { renewed } from "../../../transport/meeting/sockets.ts";
+import type { Pace } from "../../../transport/network.ts";
+import { PaceMeter } from "../../../transport/pace.ts";
+import { tcpInfo } from "../../../transport/socket-options.ts";
+import { sendSteadily } from "../../../transport/steady-sending.ts";
 import type { FromThread, ThreadStart, ToThread } from "./wire.ts";
 
 const startThread = threadProgram("lane-thread", import.meta.url);

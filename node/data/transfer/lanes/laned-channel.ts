@@ -4,8 +4,8 @@
  */
 
 import { toError } from "../../../../protocol/errors.ts";
-import { NetworkError } from "../../../network/errors.ts";
-import type { Channel, Connection, FrameSource, HostId } from "../../../network/network.ts";
+import { NetworkError } from "../../../transport/errors.ts";
+import type { Channel, Connection, FrameSource, HostId } from "../../../transport/network.ts";
 import type { Lane } from "./lane.ts";
 
 /** Length of the sender's random marker. It starts each "skip" frame, which says that frames were sent on lanes. */

@@ -14,9 +14,9 @@ import {
 } from "../../../../storage/blocks/lane-buffers.ts";
 import { Turns, untilAborted } from "../../../../storage/turns.ts";
 import type { FaultPoints } from "../../../errors/fault-points.ts";
-import { sizeOf } from "../../../network/framing.ts";
-import type { Channel, Connection, Pace } from "../../../network/network.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
+import { sizeOf } from "../../../transport/framing.ts";
+import type { Channel, Connection, Pace } from "../../../transport/network.ts";
 import { compressionFor } from "../packing/level.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
 import { cutFrame, STREAM_FRAME_BYTES_MAX } from "./cut-frames.ts";

@@ -7,8 +7,8 @@
  * this while the measured speed grows.
  */
 
-import type { Pace } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
+import type { Pace } from "../../../transport/network.ts";
 
 /** The link counts as waiting if the reading and compression of frames take more than this share of the time. */
 const SHARE_MAX = 0.65;

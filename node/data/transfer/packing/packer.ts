@@ -6,10 +6,10 @@
 import { FRAME_BODY_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { Ability } from "../../../../protocol/messages.ts";
 import type { Codec, Frame } from "../../../../protocol/wire.ts";
-import type { Connection, Pace } from "../../../network/network.ts";
 import type { Clock } from "../../../system/clock.ts";
 import { coreSlowness } from "../../../system/core-speed.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
+import type { Connection, Pace } from "../../../transport/network.ts";
 import { lengthOf } from "../outbox.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
 import { isSlow } from "../slow-link.ts";

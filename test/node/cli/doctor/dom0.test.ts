@@ -20,7 +20,7 @@ import { examineDom0, examineDom0Memory, examineLvmFilter } from "../../../../no
 import type { Finding, Run } from "../../../../node/cli/doctor/finding.ts";
 import { stepsToSetUp, takeSteps } from "../../../../node/cli/setup/host-entries.ts";
 import { xenEntries } from "../../../../node/cli/setup/xen.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 
 const UNITS = { program: ["/opt/sojourn"], dataDir: "/srv/sojourn" };
 const hasLvm = isInstalled("lvmconfig");

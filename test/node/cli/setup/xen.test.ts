@@ -22,7 +22,7 @@ import {
 import { xenEntries } from "../../../../node/cli/setup/xen.ts";
 import { DEVICES_FOLDER } from "../../../../node/hypervisors/kernel/udev-rules.ts";
 import { installBlockScript } from "../../../../node/hypervisors/xen/block-script.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { runSojourn } from "../run-sojourn.ts";
 
 const DAEMON_UNIT = "etc/systemd/system/sojourn.service";

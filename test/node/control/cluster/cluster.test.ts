@@ -9,12 +9,12 @@ import { afterEach, expect, test } from "vitest";
 import { readClusterFile } from "../../../../node/control/cluster/cluster-file.ts";
 import { ALL_INVITATIONS, invitationId } from "../../../../node/control/cluster/invitations.ts";
 import { parseToken } from "../../../../node/control/cluster/token.ts";
-import { MEMBERS_PROTOCOL, SECRETS_PROTOCOL } from "../../../../node/network/cluster-keys.ts";
-import type { Connection } from "../../../../node/network/network.ts";
-import { signStatement } from "../../../../node/network/signing.ts";
+import { MEMBERS_PROTOCOL, SECRETS_PROTOCOL } from "../../../../node/transport/cluster-keys.ts";
+import type { Connection } from "../../../../node/transport/network.ts";
+import { signStatement } from "../../../../node/transport/signing.ts";
 import { encodeExchange } from "../../../../protocol/members/exchange.ts";
 import type { SignedStatement } from "../../../../protocol/members/statement.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 import { ClusterNode, changed } from "./hosts.ts";
 
 const nodes: ClusterNode[] = [];

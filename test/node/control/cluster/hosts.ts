@@ -11,13 +11,13 @@ import { Cluster } from "../../../../node/control/cluster/cluster.ts";
 import { ClusterGossip } from "../../../../node/control/cluster/gossip.ts";
 import { requestMembership, serveJoins } from "../../../../node/control/cluster/join.ts";
 import { parseToken } from "../../../../node/control/cluster/token.ts";
-import { ClusterKeys } from "../../../../node/network/cluster-keys.ts";
-import type { Identity } from "../../../../node/network/identity.ts";
-import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
-import { Libp2pNetwork } from "../../../../node/network/libp2p-network.ts";
-import { signStatement } from "../../../../node/network/signing.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { createLog, type Log } from "../../../../node/system/log.ts";
+import { ClusterKeys } from "../../../../node/transport/cluster-keys.ts";
+import type { Identity } from "../../../../node/transport/identity.ts";
+import { loadOrCreateIdentity } from "../../../../node/transport/identity.ts";
+import { Libp2pNetwork } from "../../../../node/transport/libp2p-network.ts";
+import { signStatement } from "../../../../node/transport/signing.ts";
 
 export class ClusterNode {
   readonly name: string;

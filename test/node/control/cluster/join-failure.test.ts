@@ -2,7 +2,7 @@
 
 import { expect, test } from "vitest";
 import { joinFailure, whyUnreachable } from "../../../../node/control/cluster/join-failure.ts";
-import { NetworkError } from "../../../../node/network/errors.ts";
+import { NetworkError } from "../../../../node/transport/errors.ts";
 
 test.each([
   [

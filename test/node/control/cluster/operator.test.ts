@@ -6,8 +6,8 @@
 import { join } from "node:path";
 import { afterEach, expect, test } from "vitest";
 import { createOperatorKey, OperatorKey } from "../../../../node/control/cluster/operator-signing.ts";
-import type { Connection } from "../../../../node/network/network.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import type { Connection } from "../../../../node/transport/network.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 import { ClusterNode, changed } from "./hosts.ts";
 
 const nodes: ClusterNode[] = [];

@@ -24,14 +24,14 @@ import { AllowedHosts } from "../../../../node/control/cluster/allowed-hosts.ts"
 import { CommandSender } from "../../../../node/control/commands/command-sender.ts";
 import { CommandTaker } from "../../../../node/control/commands/command-taker.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
-import type { ChannelHandler } from "../../../../node/network/network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import type { ChannelHandler } from "../../../../node/transport/network.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { published } from "../../api/published.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
-import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
+import { type MemoryConnection, MemoryHub, type MemoryNetwork } from "../../transport/memory-network.ts";
 
 export const ANNA: Caller = { kind: "user", name: "anna", uid: 1000 };
 

@@ -5,9 +5,9 @@ import { Links } from "../../../../node/control/peers/links.ts";
 import { answerOn, askHost } from "../../../../node/control/peers/request.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { FAILOVER_PROTOCOL } from "../../../../protocol/limits.ts";
-import { freePorts } from "../../../../testnet/free-ports.ts";
-import { LinkProxy } from "../../../../testnet/link-proxy.ts";
-import { Hosts } from "../../network/hosts.ts";
+import { freePorts } from "../../../../testnet/harness/free-ports.ts";
+import { LinkProxy } from "../../../../testnet/harness/link-proxy.ts";
+import { Hosts } from "../../transport/hosts.ts";
 
 const LEASE_MS = 20_000;
 

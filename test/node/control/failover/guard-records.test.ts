@@ -12,10 +12,10 @@ import { bestFirst } from "../../../../node/control/failover/journal-facts.ts";
 import { reportOf } from "../../../../node/control/recovery/chain-report.ts";
 import { repairHost } from "../../../../node/control/recovery/repair.ts";
 import { signVote } from "../../../../node/control/recovery/votes.ts";
-import { certify, custodyCrypto } from "../../../../node/network/certificates.ts";
-import { hostSigner } from "../../../../node/network/host-signer.ts";
-import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
-import type { Claim } from "../../../../protocol/guard/claim.ts";
+import { certify, custodyCrypto } from "../../../../node/transport/certificates.ts";
+import { hostSigner } from "../../../../node/transport/host-signer.ts";
+import { loadOrCreateIdentity } from "../../../../node/transport/identity.ts";
+import type { Claim } from "../../../../protocol/failover/claim.ts";
 import { LevelMetadata, type Metadata } from "../../../../storage/metadata/metadata.ts";
 
 let folder: string;

@@ -2,7 +2,7 @@
 
 import { expect, test } from "vitest";
 import { firstToTakeOver, OwnCopies, type OwnCopy } from "../../../../node/control/failover/own-copies.ts";
-import type { Claim } from "../../../../protocol/guard/claim.ts";
+import type { Claim } from "../../../../protocol/failover/claim.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
 import { NO_LABELS } from "../labels/no-labels.ts";
 

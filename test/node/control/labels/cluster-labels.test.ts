@@ -5,8 +5,8 @@ import { Exchange } from "../../../../node/control/cluster/exchange.ts";
 import { bestFirst } from "../../../../node/control/failover/journal-facts.ts";
 import { HOST_BYTES_MAX } from "../../../../node/control/labels/label-records.ts";
 import { LABELS_PURPOSE, signLabels } from "../../../../node/control/labels/signed-labels.ts";
-import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { hostSigner } from "../../../../node/transport/host-signer.ts";
 import {
   type DomainLabels,
   LABELS_PROTOCOL,

@@ -17,9 +17,9 @@ import { newFindings } from "../../../../node/control/maintain/doctor-check.ts";
 import { HostMachine } from "../../../../node/control/maintain/host-machine.ts";
 import { inhibitorsIn } from "../../../../node/control/maintain/inhibitors.ts";
 import { guestNameIn } from "../../../../node/control/maintain/running-guests.ts";
-import { hookOfGuide } from "../../../../testnet/kvm/night-update.ts";
-import { processesOf } from "../../../../testnet/processes.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { processesOf } from "../../../../testnet/harness/processes.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
+import { hookOfGuide } from "../../../../testnet/hosts/kvm/night-update.ts";
 
 const TURN = { attempt: "first", run: "r" };
 

@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { run } from "../../../../node/cli/doctor/finding.ts";
 import { examineNetworks, type OwnNetwork } from "../../../../node/cli/doctor/networks.ts";
 import { RawSocket } from "../../../../node/system/raw-socket.ts";
-import { inside } from "../../../../testnet/links/inside.ts";
+import { inside } from "../../../../testnet/harness/links/inside.ts";
 import { machine, newSetup, sh, tell } from "./in-namespace.ts";
 import { LAB, viewOf } from "./parts.ts";
 

@@ -9,7 +9,7 @@ import {
   readRecord,
   signRecord,
 } from "../../../../node/control/networks/signed-record.ts";
-import { hostSigner } from "../../../../node/network/host-signer.ts";
+import { hostSigner } from "../../../../node/transport/host-signer.ts";
 import type { HostRecord, NetworkDefinition } from "../../../../protocol/networks/records.ts";
 
 const [key, otherKey] = [await generateKeyPair("Ed25519"), await generateKeyPair("Ed25519")];

@@ -7,7 +7,7 @@ import { answerReading, FarReader, TellsNothing } from "../../../../node/control
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 
 const TIMEOUT_MS = 10_000;
 

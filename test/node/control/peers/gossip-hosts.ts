@@ -13,12 +13,12 @@ import { HostMembership } from "../../../../node/control/membership/host-members
 import { Links } from "../../../../node/control/peers/links.ts";
 import { OffenceLog } from "../../../../node/control/peers/offence-log.ts";
 import { HostPlacements } from "../../../../node/control/placement/host-placements.ts";
-import type { GossipOptions } from "../../../../node/network/gossipsub.ts";
-import { type HostSigner, hostSigner, hostVerifier } from "../../../../node/network/host-signer.ts";
-import { Libp2pNetwork } from "../../../../node/network/libp2p-network.ts";
-import { verifyByHost } from "../../../../node/network/signing.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { createLog, type Log } from "../../../../node/system/log.ts";
+import type { GossipOptions } from "../../../../node/transport/gossipsub.ts";
+import { type HostSigner, hostSigner, hostVerifier } from "../../../../node/transport/host-signer.ts";
+import { Libp2pNetwork } from "../../../../node/transport/libp2p-network.ts";
+import { verifyByHost } from "../../../../node/transport/signing.ts";
 import { LAN, type MembershipConfig } from "../../../../protocol/membership/config.ts";
 import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
 

@@ -2,8 +2,8 @@
 
 import { expect, it } from "vitest";
 import { Links } from "../../../../node/control/peers/links.ts";
-import type { KeyedNetwork } from "../../../../node/network/key-ring.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
+import type { KeyedNetwork } from "../../../../node/transport/key-ring.ts";
 
 it("no host is dialled for a caller that has already given up", async () => {
   // If such a dial failed, no caller would handle its error, and that would end the process.

@@ -3,9 +3,9 @@
 import { expect, test } from "vitest";
 import { Links } from "../../../../node/control/peers/links.ts";
 import { Peers } from "../../../../node/control/peers/peers.ts";
-import type { KeyedNetwork } from "../../../../node/network/key-ring.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import type { KeyedNetwork } from "../../../../node/transport/key-ring.ts";
 
 const [BETA, GAMMA] = ["B", "C"].map((letter) => `12D3KooW${letter.repeat(44)}`) as [string, string];
 

@@ -9,11 +9,11 @@ import { serveRequests } from "../../../../node/control/peers/host-requests.ts";
 import { Links } from "../../../../node/control/peers/links.ts";
 import { Peers } from "../../../../node/control/peers/peers.ts";
 import { Redial } from "../../../../node/control/peers/redial.ts";
-import type { Libp2pNetwork } from "../../../../node/network/libp2p-network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import type { Libp2pNetwork } from "../../../../node/transport/libp2p-network.ts";
 import { HOSTS_PROTOCOL } from "../../../../protocol/limits.ts";
-import { Hosts } from "../../network/hosts.ts";
+import { Hosts } from "../../transport/hosts.ts";
 
 const hosts = new Hosts();
 const redials: Redial[] = [];

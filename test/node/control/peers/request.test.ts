@@ -1,6 +1,6 @@
 import { afterEach, expect, it } from "vitest";
 import { askHost } from "../../../../node/control/peers/request.ts";
-import { Hosts } from "../../network/hosts.ts";
+import { Hosts } from "../../transport/hosts.ts";
 
 const hosts = new Hosts();
 afterEach(() => hosts.stop());

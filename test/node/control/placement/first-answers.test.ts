@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 import { FirstAnswers } from "../../../../node/control/placement/first-answers.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 
 /** Long enough that only an answer can end the wait. */
 const NEVER_MS = 1e9;

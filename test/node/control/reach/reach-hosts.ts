@@ -1,7 +1,7 @@
 /**
  * Hosts in one process, each with a control and a data network on loopback and all parts that make meetings. A host
  * that announces no address stands for one behind a NAT. No host punches to a loopback address, so all meetings here end
- * at the relay; `testnet/sites` has real routers.
+ * at the relay; `testnet/hosts/sites` has real routers.
  */
 
 import { randomBytes } from "node:crypto";
@@ -16,12 +16,12 @@ import { Links } from "../../../../node/control/peers/links.ts";
 import { Peers } from "../../../../node/control/peers/peers.ts";
 import { Reach } from "../../../../node/control/reach/reach.ts";
 import { reachingHiddenHosts } from "../../../../node/data/hidden-hosts.ts";
-import { ClusterKeys, type Invitation } from "../../../../node/network/cluster-keys.ts";
-import type { DialBackNetwork } from "../../../../node/network/dial-back.ts";
-import { Libp2pNetwork } from "../../../../node/network/libp2p-network.ts";
-import type { Connection } from "../../../../node/network/network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { ClusterKeys, type Invitation } from "../../../../node/transport/cluster-keys.ts";
+import type { DialBackNetwork } from "../../../../node/transport/dial-back.ts";
+import { Libp2pNetwork } from "../../../../node/transport/libp2p-network.ts";
+import type { Connection } from "../../../../node/transport/network.ts";
 import { HOSTS_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { MemberStatus } from "../../../../protocol/membership/messages.ts";
 

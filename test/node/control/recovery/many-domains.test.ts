@@ -9,9 +9,9 @@ import {
   type RecoveryAnswers,
 } from "../../../../node/control/recovery/requests.ts";
 import type { DataSide } from "../../../../node/ipc/data-side.ts";
-import { certify, countersigned } from "../../../../node/network/certificates.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { certify, countersigned } from "../../../../node/transport/certificates.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { CountingStore } from "../../../storage/blocks/counting-store.ts";

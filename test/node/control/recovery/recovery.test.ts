@@ -8,8 +8,8 @@ import type { CustodyKeeper } from "../../../../node/control/recovery/custody-ke
 import { Recovery } from "../../../../node/control/recovery/recovery.ts";
 import type { RecoveryAsker } from "../../../../node/control/recovery/requests.ts";
 import type { AdoptionWord } from "../../../../node/ipc/data-side.ts";
-import { custodyCrypto } from "../../../../node/network/certificates.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { custodyCrypto } from "../../../../node/transport/certificates.ts";
 import type { Placement } from "../../../../protocol/placement.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";

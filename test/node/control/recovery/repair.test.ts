@@ -11,7 +11,7 @@ import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { repairHost } from "../../../../node/control/recovery/repair.ts";
 import { elsewhereFolder } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
-import { loadOrCreateIdentity } from "../../../../node/network/identity.ts";
+import { loadOrCreateIdentity } from "../../../../node/transport/identity.ts";
 import { decide, NOBODY, type Testimony } from "../../../../protocol/recovery.ts";
 import { LevelMetadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";

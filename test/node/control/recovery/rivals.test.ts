@@ -10,9 +10,9 @@ import { type ArrivalDeps, doubtOfArrival } from "../../../../node/control/recov
 import type { Custody } from "../../../../node/control/recovery/requests.ts";
 import { type Claim, Rivals } from "../../../../node/control/recovery/rivals.ts";
 import { signVote } from "../../../../node/control/recovery/votes.ts";
-import { certify, custodyCrypto } from "../../../../node/network/certificates.ts";
-import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { certify, custodyCrypto } from "../../../../node/transport/certificates.ts";
+import { hostSigner } from "../../../../node/transport/host-signer.ts";
 import type { SignedCertificate } from "../../../../protocol/custody.ts";
 import type { Placement } from "../../../../protocol/placement.ts";
 import { NOBODY, type Testimony } from "../../../../protocol/recovery.ts";

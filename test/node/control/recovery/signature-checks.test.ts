@@ -7,9 +7,9 @@ import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
 import { beforeAll, expect, test } from "vitest";
 import { SignatureChecks } from "../../../../node/control/recovery/signature-checks.ts";
-import { certify } from "../../../../node/network/certificates.ts";
-import { hostSigner } from "../../../../node/network/host-signer.ts";
 import { createLog } from "../../../../node/system/log.ts";
+import { certify } from "../../../../node/transport/certificates.ts";
+import { hostSigner } from "../../../../node/transport/host-signer.ts";
 import { type SignedCertificate, verifyChain } from "../../../../protocol/custody.ts";
 
 const LENGTH = 256;

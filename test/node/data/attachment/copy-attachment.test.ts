@@ -7,7 +7,7 @@ import { CopyAttachment, openUngated } from "../../../../node/data/attachment/co
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
 import { linuxCalls } from "../../../../storage/files/linux.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { pattern } from "../../../contract/block-store.contract.ts";
 
 const SIZE_BYTES = 16 << 20;

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { expect, test, vi } from "vitest";
 import { reportOn } from "../../../../node/archive/backup/folder-report.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
-import { writeSilently } from "../../../../testnet/week/rot.ts";
+import { writeSilently } from "../../../../testnet/labs/week/rot.ts";
 import { flipBit } from "../../../rot.ts";
 import { type RunningHost, startHosts } from "../data-hosts.ts";
 

@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 import { Forecasts, type ForecastsDeps } from "../../../../node/data/forecast/forecasts.ts";
-import { NetworkError } from "../../../../node/network/errors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
+import { NetworkError } from "../../../../node/transport/errors.ts";
 import { ToldMove } from "../../../../storage/metadata/forecast-repository.ts";
 import { keyOf } from "../../../../storage/metadata/keyspaces.ts";
 import { domainRecord, historyRecord } from "../../../contract/metadata-records.ts";

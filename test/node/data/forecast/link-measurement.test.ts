@@ -2,7 +2,7 @@ import { afterEach, expect, test } from "vitest";
 import { answerMeasurements, measureLink } from "../../../../node/data/forecast/link-measurement.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { MEASURE_PROTOCOL } from "../../../../protocol/limits.ts";
-import { MemoryHub, type MemoryNetwork } from "../../network/memory-network.ts";
+import { MemoryHub, type MemoryNetwork } from "../../transport/memory-network.ts";
 
 const MIB = 2 ** 20;
 const hosts: MemoryNetwork[] = [];

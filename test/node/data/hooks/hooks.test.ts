@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { type HookFacts, Hooks } from "../../../../node/data/hooks/hooks.ts";
 import { createLog } from "../../../../node/system/log.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 import { mayMount } from "../../../privileges.ts";
 
 const FACTS: HookFacts = {

@@ -15,9 +15,9 @@ import { storeLayer } from "../../../../node/data/layers/stored-layers.ts";
 import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
 import { layerName, layersOf } from "../../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { flipBit } from "../../../rot.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 import { LayerHost, layersAt, qemuImg, sha256Of } from "./layer-host.ts";
 
 const MIB = 1 << 20;

@@ -28,7 +28,7 @@ import { NO_LOG } from "../../../../node/system/log.ts";
 import { withLayers } from "../../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { MemoryMetadata, MemoryStore } from "../../../storage/metadata/memory-metadata.ts";
-import type { MemoryHub, MemoryNetwork } from "../../network/memory-network.ts";
+import type { MemoryHub, MemoryNetwork } from "../../transport/memory-network.ts";
 import { withGate } from "../domains/disks/gate/lone-gate.ts";
 
 export function qemuImg(...words: string[]): string {

@@ -35,9 +35,9 @@ import { Qcow2FileStore } from "../../../../storage/blocks/qcow2-file-store.ts";
 import { otherFileOf, readHead } from "../../../../storage/blocks/qcow2-layout.ts";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
-import { type MemoryConnection, MemoryHub } from "../../network/memory-network.ts";
+import { type MemoryConnection, MemoryHub } from "../../transport/memory-network.ts";
 import { withGate } from "../domains/disks/gate/lone-gate.ts";
 import { LayerHost, layersAt, qemuImg, recordOf, sha256Of } from "./layer-host.ts";
 

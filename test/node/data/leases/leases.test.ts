@@ -20,8 +20,8 @@ import { NO_LOG } from "../../../../node/system/log.ts";
 import { startTimeOf } from "../../../../node/system/process-start.ts";
 import { uptimeMs } from "../../../../node/system/uptime.ts";
 import { WasmHypervisor } from "../../../../node/test-guest/wasm-hypervisor.ts";
-import { fusesOf, removeFuse } from "../../../../testnet/restarts/fuses.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
+import { fusesOf, removeFuse } from "../../../../testnet/labs/failover/fuses.ts";
 import {
   bootSector,
   HAS_ASSEMBLER,

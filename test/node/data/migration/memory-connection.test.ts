@@ -3,9 +3,9 @@ import type { DestinationLink } from "../../../../node/data/migration/source/des
 import { MemoryDial } from "../../../../node/data/migration/source/memory-connection.ts";
 import { MemoryCopy } from "../../../../node/data/migration/source/memory-copy.ts";
 import type { SourceRun } from "../../../../node/data/migration/source/source-deps.ts";
-import type { Connection } from "../../../../node/network/network.ts";
+import type { Connection } from "../../../../node/transport/network.ts";
 import type { SourceState } from "../../../../protocol/source.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 
 async function dialOf(): Promise<{ dial: MemoryDial; dialled: Connection[] }> {
   const hub = new MemoryHub();

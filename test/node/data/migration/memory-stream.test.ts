@@ -4,8 +4,8 @@ import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
-import type { Channel } from "../../../../node/network/network.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import type { Channel } from "../../../../node/transport/network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 
 const limiter = new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []);
 

@@ -14,12 +14,12 @@ import type { PackOptions } from "../../../../node/data/transfer/packing/packer.
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";
 import type { ExtentFinder } from "../../../../node/hypervisors/memory-extents.ts";
-import type { Channel } from "../../../../node/network/network.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
+import type { Channel } from "../../../../node/transport/network.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { Frame } from "../../../../protocol/wire.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 
 export const limiter = new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []);
 

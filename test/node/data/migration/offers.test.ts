@@ -15,7 +15,7 @@ import {
 import { Offers } from "../../../../node/data/migration/source/offers.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
 

@@ -25,7 +25,7 @@ import { digestOf } from "../../../../storage/blocks/digests.ts";
 import { seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 import { limiter, link, outgoing, send } from "./memory-way.ts";
 
 const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31));

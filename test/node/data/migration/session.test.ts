@@ -4,10 +4,10 @@ import { Session } from "../../../../node/data/migration/session.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { Packer } from "../../../../node/data/transfer/packing/packer.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
-import type { Channel } from "../../../../node/network/network.ts";
 import { SpareCores } from "../../../../node/system/spare-cores.ts";
+import type { Channel } from "../../../../node/transport/network.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 
 const clock = { nowMs: () => 0, wallMs: () => 0 };
 const SLOW = { pace: () => ({ bytesPerSecond: 2_500_000 }) };

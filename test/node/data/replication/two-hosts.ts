@@ -17,7 +17,7 @@ import { systemClock } from "../../../../node/system/clock.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { FileBlockStore } from "../../../../storage/blocks/file-block-store.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../../storage/metadata/records.ts";
-import { type MemoryConnection, MemoryHub } from "../../network/memory-network.ts";
+import { type MemoryConnection, MemoryHub } from "../../transport/memory-network.ts";
 import { type Contents, HostProcess, type ProcessOptions, type Step } from "../host-process.ts";
 
 export const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";

@@ -9,12 +9,12 @@ import {
   unpackPiece,
 } from "../../../../node/data/restore/restore-source.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
-import type { Connection, Network } from "../../../../node/network/network.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { type CloseLater, closing } from "../../../../node/system/closing.ts";
+import type { Connection, Network } from "../../../../node/transport/network.ts";
 import { RESTORE_PROTOCOL } from "../../../../protocol/limits.ts";
 import { THREAD_BYTES_MIN } from "../../../../storage/blocks/hashing.ts";
-import type { MemoryConnection } from "../../network/memory-network.ts";
+import type { MemoryConnection } from "../../transport/memory-network.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
 let hosts: TwoHosts;

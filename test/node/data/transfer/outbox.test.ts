@@ -1,8 +1,8 @@
 import { describe, expect, it } from "vitest";
 import { Outbox } from "../../../../node/data/transfer/outbox.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
-import type { Channel } from "../../../../node/network/network.ts";
-import { MemoryHub } from "../../network/memory-network.ts";
+import type { Channel } from "../../../../node/transport/network.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
 
 async function channelPair(): Promise<{ here: Channel; there: Channel }> {
   const hub = new MemoryHub();

@@ -20,7 +20,7 @@ import { removeRemains, watchOver } from "../../../../node/data/trials/trial-rem
 import { PtyConsole } from "../../../../node/hypervisors/xen/pty-console.ts";
 import { xenTrialName } from "../../../../node/hypervisors/xen/trial-guest.ts";
 import { isXenName } from "../../../../node/hypervisors/xen/xl-config.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 
 function newFolder() {
   const folder = mkdtempSync(join(tmpdir(), "sojourn-xen-trial-"));

@@ -12,7 +12,7 @@ import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { withNvram } from "../../../../node/hypervisors/libvirt/firmware.ts";
 import { forThisHost } from "../../../../node/hypervisors/libvirt/host-parts.ts";
 import { parseXml } from "../../../../node/hypervisors/libvirt/xml.ts";
-import { SCHEMAS } from "../../../../testnet/libvirt/newest-schema.ts";
+import { SCHEMAS } from "../../../../testnet/hosts/libvirt/newest-schema.ts";
 import { expanded, namesIn, type Part, partsOf } from "./allow-list-parts.ts";
 import { readSchema } from "./relax-ng.ts";
 

@@ -48,8 +48,8 @@ import { NO_LOG } from "../../../../node/system/log.ts";
 import { layerName } from "../../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
-import { removeFuse } from "../../../../testnet/restarts/fuses.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
+import { removeFuse } from "../../../../testnet/labs/failover/fuses.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { RecordedHost } from "./recorded-host.ts";
 

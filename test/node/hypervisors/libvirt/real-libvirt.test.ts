@@ -41,7 +41,7 @@ import {
 import { selfTest } from "../../../../node/hypervisors/libvirt/self-test.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
-import { LibvirtHosts, libvirtLacks } from "../../../../testnet/libvirt/libvirt-hosts.ts";
+import { LibvirtHosts, libvirtLacks } from "../../../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 
 const LACK = libvirtLacks();

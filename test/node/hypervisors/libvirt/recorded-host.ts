@@ -1,5 +1,5 @@
 /**
- * A host whose libvirt gives the answers that a real one gave for a domain that `virt-install` had made (testnet/libvirt).
+ * A host whose libvirt gives the answers that a real one gave for a domain that `virt-install` had made (testnet/hosts/libvirt).
  * Each answer is a file in recorded/, named after the `virsh` command that printed it. Left out are the lists of CPU models.
  * The answer `asked` lists the calls that libvirt has got, as such commands.
  */

@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { expect, it, onTestFinished } from "vitest";
 import { createPipe, removePipe, servePipe } from "../../../../node/hypervisors/libvirt/restore-pipe.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 
 const XML = "<domain/>";
 const HEAD_BYTES = 92 + XML.length + 1;

@@ -7,7 +7,7 @@ import { expect, onTestFinished, test } from "vitest";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import { statusOf } from "../../../../node/hypervisors/qemu/full-disk.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 import { bootSector, HAS_ASSEMBLER, QEMU_EXECUTABLE } from "./sector-guest.ts";
 
 test.skipIf(QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER)(

@@ -8,7 +8,7 @@ import { createServer, type Socket } from "node:net";
 import { join } from "node:path";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
-import { until } from "../../../../testnet/waiting.ts";
+import { until } from "../../../../testnet/harness/waiting.ts";
 import { serveVbds } from "../../test-guest/nbd-vbds.ts";
 import { QEMU_EXECUTABLE } from "./sector-guest.ts";
 

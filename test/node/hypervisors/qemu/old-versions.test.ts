@@ -16,7 +16,7 @@ import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hyperviso
 import { stopLimit } from "../../../../node/hypervisors/qemu/stop-limit.ts";
 import { versionIn, whyTooOld } from "../../../../node/hypervisors/qemu/version.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import { qemuAsWithKvm } from "./as-with-kvm.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "./sector-guest.ts";

@@ -5,8 +5,8 @@ import { once } from "node:events";
 import { readFile } from "node:fs/promises";
 import { connect } from "node:net";
 import { join } from "node:path";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
-import { assembleSector } from "../../../../testnet/qemu/boot-sector.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
+import { assembleSector } from "../../../../testnet/hosts/qemu/boot-sector.ts";
 
 const SOURCE = join(import.meta.dirname, "boot-sector.S");
 /** The path at which `npm run qemu` has unpacked QEMU, if someone has run it. */

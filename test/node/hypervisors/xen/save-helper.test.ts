@@ -11,7 +11,7 @@ import { XenOutgoingMemory } from "../../../../node/hypervisors/xen/outgoing-mem
 import { saveHelperEnv } from "../../../../node/hypervisors/xen/own-programs.ts";
 import { SteeredPasses } from "../../../../node/hypervisors/xen/steered-passes.ts";
 import { XlMigrate } from "../../../../node/hypervisors/xen/xl-migrate.ts";
-import { isInstalled } from "../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { xlStream } from "./xl-streams.ts";
 
 const PAGE_BYTES = 4096;

@@ -9,7 +9,7 @@ import { connectVbds } from "../../../../../node/hypervisors/qmp/libvirt-switch.
 import type { QmpClient } from "../../../../../node/hypervisors/qmp/qmp-client.ts";
 import { nativeOptions } from "../../../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { blockCountOf } from "../../../../../protocol/units.ts";
-import { until } from "../../../../../testnet/waiting.ts";
+import { until } from "../../../../../testnet/harness/waiting.ts";
 import { VBD_BYTES } from "../../../../contract/attachment.contract.ts";
 import { hasQemu } from "../../../hypervisors/qmp/qemu.ts";
 import { QemuStage } from "./qemu-stage.ts";

@@ -16,7 +16,7 @@ import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../../node
 import type { VbdRequest } from "../../../../../node/contract/api.ts";
 import { newVbds } from "../../../../../node/data/domains/changes/new-vbd.ts";
 import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
-import { isInstalled } from "../../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../../testnet/harness/is-installed.ts";
 
 const DOMAIN = "3f2a";
 let paths: HostPaths;

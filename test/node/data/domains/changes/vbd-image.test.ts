@@ -17,7 +17,7 @@ import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { copyImage, refuseImage } from "../../../../../node/data/domains/changes/vbd-image.ts";
 import { isZero } from "../../../../../storage/blocks/digests.ts";
 import { readQcow2Header } from "../../../../../storage/blocks/qcow2-header.ts";
-import { isInstalled } from "../../../../../testnet/is-installed.ts";
+import { isInstalled } from "../../../../../testnet/harness/is-installed.ts";
 
 const SIZE_BYTES = 1 << 20;
 const hasQemuTools = isInstalled("qemu-img");

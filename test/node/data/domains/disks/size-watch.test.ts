@@ -2,8 +2,8 @@ import { expect, onTestFinished, test } from "vitest";
 import { qcow2SizeOf } from "../../../../../node/data/domains/disks/qcow2-vbds.ts";
 import { watchSizes } from "../../../../../node/data/domains/disks/size-watch.ts";
 import { withQcow2Names } from "../../../../../protocol/qcow2-names.ts";
-import { isInstalled } from "../../../../../testnet/is-installed.ts";
-import { until } from "../../../../../testnet/waiting.ts";
+import { isInstalled } from "../../../../../testnet/harness/is-installed.ts";
+import { until } from "../../../../../testnet/harness/waiting.ts";
 import { qemuImg } from "../../../../e2e/qcow2-images.ts";
 import { ID, TwoHosts } from "../../replication/two-hosts.ts";
 

@@ -11,8 +11,8 @@ import type { DataParts } from "../../../../../node/data/parts.ts";
 import type { Manager } from "../../../../../node/hypervisors/hypervisor.ts";
 import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
 import type { DomainRecord } from "../../../../../storage/metadata/records.ts";
-import { until } from "../../../../../testnet/waiting.ts";
-import { MemoryHub } from "../../../network/memory-network.ts";
+import { until } from "../../../../../testnet/harness/waiting.ts";
+import { MemoryHub } from "../../../transport/memory-network.ts";
 import { HostProcess } from "../../host-process.ts";
 
 /** Its domains are also started by others, as libvirt's are. Here the test does that. */

@@ -18,9 +18,9 @@ import type { DestinationState } from "../../../../../protocol/destination.ts";
 import type { Reception } from "../../../../../protocol/destination-state.ts";
 import type { DestinationMessage, SourceMessage } from "../../../../../protocol/messages.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
-import { until } from "../../../../../testnet/waiting.ts";
+import { until } from "../../../../../testnet/harness/waiting.ts";
 import { BLOCK_COUNT, blocks, DestinationStory, DOMAIN } from "../../../../protocol/destination-story.ts";
-import { MemoryHub } from "../../../network/memory-network.ts";
+import { MemoryHub } from "../../../transport/memory-network.ts";
 
 const CHOICES = [{ rung: "allocated", reason: "none" }] as const;
 const CONTEXT = { source: "A", session: "s1" };

@@ -8,10 +8,10 @@ import type { DestinationLink } from "../../../../../node/data/migration/source/
 import { MemoryCopy } from "../../../../../node/data/migration/source/memory-copy.ts";
 import type { SourceRun } from "../../../../../node/data/migration/source/source-deps.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
-import type { Channel } from "../../../../../node/network/network.ts";
+import type { Channel } from "../../../../../node/transport/network.ts";
 import { MEMORY_PROTOCOL } from "../../../../../protocol/limits.ts";
 import { type Frame, SPARSE } from "../../../../../protocol/wire.ts";
-import { MemoryHub } from "../../../network/memory-network.ts";
+import { MemoryHub } from "../../../transport/memory-network.ts";
 
 const FAST = 200e6;
 const SLOW = 2e6;

@@ -9,9 +9,9 @@ import { SourceDriver } from "../../../../../node/data/migration/source/source-d
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import { FaultPoints } from "../../../../../node/errors/fault-points.ts";
-import type { Channel } from "../../../../../node/network/network.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
 import { SpareCores } from "../../../../../node/system/spare-cores.ts";
+import type { Channel } from "../../../../../node/transport/network.ts";
 import { BlockBitmap } from "../../../../../protocol/block-bitmap.ts";
 import { BlockSender, countOf } from "../../../../../protocol/block-sender.ts";
 import { GenerationLog } from "../../../../../protocol/generation-log.ts";
@@ -21,9 +21,9 @@ import type { SourceState } from "../../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
 import { SPARSE } from "../../../../../protocol/wire.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
-import { within } from "../../../../../testnet/waiting.ts";
+import { within } from "../../../../../testnet/harness/waiting.ts";
 import { SourceStory } from "../../../../protocol/source-story.ts";
-import { MemoryHub } from "../../../network/memory-network.ts";
+import { MemoryHub } from "../../../transport/memory-network.ts";
 
 const BLOCK_COUNT = 1024;
 /** So many blocks are pushed before the destination has stored any. */

@@ -13,11 +13,11 @@ import { type LanePolicy, lanePolicy } from "../../../../../node/data/transfer/l
 import type { Transfer } from "../../../../../node/data/transfer/lanes/sending-channel.ts";
 import { HEADER_BYTES, writeHeader } from "../../../../../node/data/transfer/lanes/wire.ts";
 import { FaultPoints } from "../../../../../node/errors/fault-points.ts";
-import type { Channel, Connection } from "../../../../../node/network/network.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
+import type { Channel, Connection } from "../../../../../node/transport/network.ts";
 import { laneSumsOf, takeBuffer } from "../../../../../storage/blocks/lane-buffers.ts";
 import { sumsOf } from "../../../../../storage/sums/block-sum.ts";
-import { Hosts } from "../../../network/hosts.ts";
+import { Hosts } from "../../../transport/hosts.ts";
 
 const MIB = 1 << 20;
 const DATA = randomBytes(MIB);

@@ -1,0 +1,133 @@
+/** Finds out what a host's copy of the VM contains. */
+
+import { existsSync, rmSync } from "node:fs";
+import type { DomainDetail } from "../../../node/contract/api.ts";
+import type { Contents } from "./contents.ts";
+import { eventually, Fault } from "./fault.ts";
+import type { State } from "./history.ts";
+import type { Operator } from "./operator.ts";
+import { readBackup, readImages, type SavedFiles } from "./saved-files.ts";
+import { command, optionOf, type Step } from "./steps.ts";
+
+/** A failed recovery point is tried again after up to 15 s, and the next regular one comes after 10 s. */
+const POINT_WITHIN_MS = 45_000;
+
+/** Returns the contents of the files that `show` names on this host; undefined if it has none. */
+export async function filesOn(operator: Operator, host: string): Promise<Contents | undefined> {
+  return filesOf(await operator.show(host));
+}
+
+export function filesOf({ vbdFiles = [] }: DomainDetail): Contents | undefined {
+  const files = vbdFiles.filter(({ path }) => existsSync(path));
+  return files.length === 0 ? undefined : readImages(files);
+}
+
+/** Reads a recovery point with `sojourn backup`. */
+export async function readPoint(operator: Operator, host: string, point: string): Promise<SavedFiles> {
+  const { site, model } = operator;
+  const folder = site.path("scratch");
+  rmSync(folder, { recursive: true, force: true });
+  // A printed remedy may have named this folder, as that of the host's last backup.
+  model.backups.delete("scratch");
+  await operator.type(command(host, `backup ${model.vm.name} --point ${point} --to scratch`), {
+    mustWork: true,
+  });
+  return readBackup(folder);
+}
+
+/** Each recovery point that the host lists equals the disks at its time. */
+export async function readAllPoints(operator: Operator, host: string): Promise<void> {
+  const { history } = operator.model;
+  for (const { name } of await operator.keptOn(host)) {
+    const { contents, at } = await readPoint(operator, host, name);
+    history.expect(`point ${name} on ${host}`, contents, history.at(at));
+  }
+}
+
+/**
+ * Returns the states that the host's newest whole copy may have. Its recovery point's time decides. Without a point, its
+ * files and `leftOn` decide.
+ */
+export async function statesOn(operator: Operator, host: string): Promise<State[]> {
+  const { history, leftOn } = operator.model;
+  const point = (await operator.replicaOn(host))?.point;
+  const contents = await filesOn(operator, host);
+  const found = contents && history.find(contents);
+  if (point === undefined) {
+    // The files may have some or all blocks of a first point that was cut short. The host undoes those before any use.
+    const left = contents && leftOn.get(host);
+    return [...new Set([left, found])].filter((state) => state !== undefined);
+  }
+  const named = history.at(point.at);
+  return found !== undefined && named.includes(found) ? [found] : named;
+}
+
+/** Returns the hosts that have to get recovery points now. */
+export function receivers({ model }: Operator): string[] {
+  if (!model.isWellOwner(model.vm.owner)) return [];
+  return [...model.vm.schedules]
+    .filter(([host, { isThrottled }]) => model.isWell(host) && !isThrottled)
+    .map(([host]) => host);
+}
+
+/** Waits until the host has a recovery point of `sinceMs` or later, or the last one of a VM that is off. */
+export async function untilPoint(operator: Operator, host: string, sinceMs: number): Promise<void> {
+  const { vm } = operator.model;
+  await eventually(async () => {
+    const copy = (await operator.show(vm.owner)).protection?.find(({ hostName }) => hostName === host);
+    const isNew = copy?.point !== undefined && Date.parse(copy.point.at) >= sinceMs;
+    if (vm.state === "running" ? isNew : copy?.isLast) return;
+    const late = copy?.late ?? "";
+    if (operator.model.meetsLargerCopy(late) || operator.model.meetsUnprovedCopy(late)) return;
+    throw new Fault("no-point", `${host} gets no recovery point; ${vm.owner} says ${JSON.stringify(copy)}`);
+  }, POINT_WITHIN_MS);
+}
+
+/** Takes the VM's settings from its host, after they have come from a copy or from a restored folder. */
+export async function adoptSettings(operator: Operator): Promise<void> {
+  const { vm, wasThrottled } = operator.model;
+  const { name, generation, memoryBytes, protection = [], restart } = await operator.show(vm.owner);
+  await operator.model.choices.adopt(operator.site.host(vm.owner), { id: operator.domain, generation });
+  // Only `list` has the size that the guest sees of a qcow2 image.
+  const rows = await operator.site.call(vm.owner, "list", {});
+  const { vbds } = rows.find(({ id }) => id === operator.domain)!;
+  vm.name = name;
+  vm.memoryBytes = memoryBytes;
+  vm.disks = new Map(vbds.map((vbd) => [vbd.name, vbd.guestBytes ?? vbd.sizeBytes]));
+  vm.schedules = new Map(
+    protection.map(({ hostName, everySeconds }) => [
+      hostName,
+      { everySeconds: everySeconds!, isThrottled: wasThrottled },
+    ]),
+  );
+  vm.hasFailover = restart !== undefined;
+}
+
+export type StepWithPoint<S> = {
+  step: S;
+  /** The times of the host's recovery points with the name that the step has. */
+  times: string[];
+  /** Whether a newer recovery point has replaced that one since. */
+  isReplaced(): Promise<boolean>;
+};
+
+/** Replaces `--point @N` with the name of the host's recovery point N, where 0 is the newest. Names differ between runs. */
+export async function withPoint<S extends Step>(
+  operator: Operator,
+  given: S,
+  host: string,
+): Promise<StepWithPoint<S>> {
+  const wanted = optionOf(given, "--point");
+  if (wanted === undefined) return { step: given, times: [], isReplaced: async () => false };
+  const kept = await operator.keptOn(host);
+  const name = wanted.startsWith("@")
+    ? ((kept[Number(wanted.slice(1))] ?? kept.at(-1))?.name ?? "1.1")
+    : wanted;
+  const times = kept.filter((point) => point.name === name).map(({ at }) => at);
+  return {
+    step: { ...given, words: given.words.map((word) => (word === wanted ? name : word)) },
+    times,
+    isReplaced: async () =>
+      times.length > 0 && !(await operator.keptOn(host)).some(({ at }) => times.includes(at)),
+  };
+}

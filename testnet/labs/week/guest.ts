@@ -1,0 +1,95 @@
+/** Decides what the guest writes. So the model knows every byte, and when it was written. */
+
+import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
+import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import { pause, within } from "../../harness/waiting.ts";
+import type { Dice } from "./dice.ts";
+import { type Model, ROOT_DISK } from "./model.ts";
+import { RESTING } from "./read-log.ts";
+import type { Site } from "./site.ts";
+import { nbdWriter, type Run, serialWriter, type Writer } from "./writers.ts";
+
+export const IDLE_GUEST: string = JSON.stringify({
+  fillBytes: 0,
+  opsPerSecond: 0,
+  imageOpsPerSecond: 0,
+  memoryPagesPerSecond: 0,
+  touchedMemoryBytes: 0,
+});
+
+const WRITE_TIMEOUT_MS = 30_000;
+const BUSY_PAUSE_MS = 40;
+
+export type GuestParts = { site: Site; model: Model; dice: Dice };
+
+export class Guest {
+  readonly #deps: GuestParts;
+  #stamp = 0;
+
+  constructor(deps: GuestParts) {
+    this.#deps = deps;
+  }
+
+  /** Writes once to each disk. */
+  write(): Promise<void> {
+    return this.#connected((round) => round());
+  }
+
+  /** Writes again and again while `work` runs. */
+  async writeDuring<T>(work: Promise<T>): Promise<T> {
+    let isOver = false;
+    const writing = this.#connected(async (round) => {
+      while (!isOver) await Promise.all([round(), pause(BUSY_PAUSE_MS)]);
+    });
+    const [result] = await Promise.all([work.finally(() => (isOver = true)), writing]);
+    return result;
+  }
+
+  /** Writes nothing while the VM is off or paused, or its host's disk is full: its writes would wait there. */
+  async #connected(use: (round: () => Promise<void>) => Promise<void>): Promise<void> {
+    const { site, model } = this.#deps;
+    const { id, owner } = model.vm;
+    const [isFull, isOnQemu] = [model.full.has(owner), model.bases !== undefined];
+    // A guest on QEMU ignores its power button until it has booted, so wait for its answer in any case.
+    if (!model.isRunning || model.vm.isPaused || model.lacksQuorum || (isFull && !isOnQemu)) return;
+    const folder = new DomainFolder({ runDir: site.path(owner, "run"), id });
+    const connecting = isOnQemu ? serialWriter(folder) : nbdWriter(folder);
+    const writer = await within("the guest's answer", connecting, WRITE_TIMEOUT_MS);
+    try {
+      if (isFull) return;
+      await use(async () => {
+        for (const disk of writer.disks)
+          await within(`a write to ${disk}`, this.#writeRun(disk, writer), WRITE_TIMEOUT_MS);
+      });
+    } finally {
+      writer.close();
+    }
+  }
+
+  /** The guest spares the resting blocks. It spares a spoilt one, because a write would end the damage. */
+  #draw(disk: string, blocks: number, writer: Writer): Run {
+    const { model, dice } = this.#deps;
+    const spared = disk === ROOT_DISK ? (model.spoilt?.block ?? -1) : -1;
+    const hasResting = disk === ROOT_DISK && model.bases === undefined;
+    if (hasResting && model.history.present.number === 0) return RESTING;
+    for (;;) {
+      const run = writer.draw(disk, blocks, dice);
+      if (hasResting && run.first < RESTING.first + RESTING.count) continue;
+      if (spared < run.first || spared >= run.first + run.count) return run;
+    }
+  }
+
+  async #writeRun(disk: string, writer: Writer): Promise<void> {
+    const { model, dice } = this.#deps;
+    const { contents } = model.history.present;
+    const stamps = new Uint32Array(model.vm.disks.get(disk)! / BLOCK_SIZE_BYTES);
+    stamps.set(contents.get(disk)?.subarray(0, stamps.length) ?? []);
+    const { first, count } = this.#draw(disk, stamps.length, writer);
+    const run = stamps.subarray(first, first + count);
+    const isZeroing = dice.chance(0.15) && run.some((stamp) => stamp !== 0);
+    for (const block of run.keys()) run[block] = isZeroing ? 0 : ++this.#stamp;
+    const sinceMs = Date.now();
+    await writer.write(disk, first, run);
+    model.history.wrote(new Map([...contents, [disk, stamps]]), sinceMs);
+  }
+}
