@@ -23,8 +23,13 @@ it.each([
 });
 
 it("every point is as its instant was, whatever dies, and the protection goes on after adoptions", async () => {
-  const { failures, counts } = await simulate(1, 16);
-  expect(failures).toEqual([]);
-  // The worlds would prove nothing if one of these never happened.
-  expect(Object.entries(counts).filter(([, count]) => count === 0)).toEqual([]);
-}, 240_000);
+  // The worlds would prove nothing if one kind of event never happened. A seed does not fix where a crash hits, and only one
+  // world in 16 adopts an older point. So worlds are added until each kind has happened; every one of them has to pass.
+  let unseen: string[] | undefined;
+  for (let from = 1; from < 160 && unseen?.length !== 0; from += 16) {
+    const { failures, counts } = await simulate(from, 16);
+    expect(failures).toEqual([]);
+    unseen = (unseen ?? Object.keys(counts)).filter((kind) => counts[kind as keyof typeof counts] === 0);
+  }
+  expect(unseen).toEqual([]);
+}, 600_000);
