@@ -43,7 +43,7 @@ if (process.argv[2] === "churn") {
   process.exit(runChurnSimulation(process.argv.slice(3)));
 }
 
-if (process.argv[2] === "failover" ||  process.argv[2] === "guard") {
+if (process.argv[2] === "failover" || process.argv[2] === "guard") {
   const { runGuardSimulation } = await import("./failover/run.ts");
   const code = await runGuardSimulation();
   // Let a long story reach its reader before the exit.
