@@ -18,7 +18,7 @@ import { allDone } from "../turns.ts";
 import { currentBootId } from "./boot-id.ts";
 import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
 import { diskIdOf } from "./disk-id.ts";
-import { statOrLast } from "./hanging-disks.ts";
+import { statOrCached } from "./hanging-disks.ts";
 import { linuxCalls } from "./linux.ts";
 import { stateBelow } from "./lower-layers.ts";
 import { unlessMissing } from "./missing.ts";
@@ -288,9 +288,9 @@ export function nodeOfPath(path: string): string | undefined {
   return info && nodeOf(info);
 }
 
-/** Like `nodeOfPath`, for another VM's disk, which may hang. See `statOrLast`. */
+/** Like `nodeOfPath`, for another VM's disk, which may hang. See `statOrCached`. */
 export async function lastNodeOf(path: string): Promise<string | undefined> {
-  const info = await statOrLast(path).catch(unlessMissing);
+  const info = await statOrCached(path, cachedStat).catch(unlessMissing);
   return info && nodeOf(info);
 }
 

@@ -95,6 +95,18 @@ export async function statOrLast(path: string): Promise<BigIntStats> {
   return last === undefined || (await call.ends(watch.patienceMs)) ? call.result : last;
 }
 
+/**
+ * Like `statOrLast`, but a path that has hung since this process first asked gets the answer of `cachedStat`. The kernel
+ * still knows a file that a guest has open. Waits only if that call does too.
+ */
+export async function statOrCached<Cached>(
+  path: string,
+  cachedStat: (path: string) => Promise<Cached>,
+): Promise<BigIntStats | Cached> {
+  const isUnknown = !lastStats.has(path) && (await hangs(path)) && !lastStats.has(path);
+  return isUnknown ? sharedCall(path, "cached", () => cachedStat(path)).result : statOrLast(path);
+}
+
 /** Returns the paths that lead to something. A path that hangs is not known to be gone, so it is among them. */
 export async function presentAmong(paths: readonly string[]): Promise<string[]> {
   const isPresent = async (path: string): Promise<boolean> =>

@@ -14,6 +14,7 @@ export const LONG_TESTS = [
   "test/node/hypervisors/qemu/*.test.ts",
   "test/node/hypervisors/libvirt/{contract,real-libvirt}.test.ts",
   "test/node/data/hanging-disk.test.ts",
+  "test/storage/files/hanging-disks.test.ts",
   "test/node/data/domains/job-pairs.test.ts",
   "test/node/data/{changes-only,own-storage}.test.ts",
   "test/node/data/migration/point-first.test.ts",
