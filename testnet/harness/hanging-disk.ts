@@ -40,14 +40,20 @@ export class HangingDisk {
 
   /**
    * Shows the contents of the file `image` at `path`, which is created if it is missing. `isPrivate`: processes with
-   * another user or group get an error at once.
+   * another user or group get an error at once. `seenBy`: the process in whose mount namespace the disk appears.
    */
-  static async mount(image: string, path: string, { isPrivate = false } = {}): Promise<HangingDisk> {
+  static async mount(
+    image: string,
+    path: string,
+    { isPrivate = false, seenBy = process.pid } = {},
+  ): Promise<HangingDisk> {
     await writeFile(path, "", { flag: "a" });
     const { dev } = await stat(path);
-    const keeper = startKeeper(KEEPER, image, path, isPrivate ? "off" : "on");
+    const within = seenBy === process.pid ? [] : ["nsenter", `--target=${seenBy}`, "--mount"];
+    const keeper = startKeeper(KEEPER, [image, path, isPrivate ? "off" : "on"], within);
+    const seen = within.length === 0 ? path : `/proc/${seenBy}/root${path}`;
     const [pid] = await once(keeper.stdout, "data");
-    await until(`${path} is mounted`, async () => (await stat(path)).dev !== dev || undefined);
+    await until(`${path} is mounted`, async () => (await stat(seen)).dev !== dev || undefined);
     return new HangingDisk(path, keeper, Number(String(pid)));
   }
 
@@ -82,7 +88,7 @@ export function takeOwnGroup(): void {
 
 /** Freezes the file system that is mounted at `path`. It thaws when the returned function is called. */
 export async function freeze(path: string): Promise<() => Promise<void>> {
-  const keeper = startKeeper('fsfreeze -f "$0"; echo $?; read -r; fsfreeze -u "$0"', path);
+  const keeper = startKeeper('fsfreeze -f "$0"; echo $?; read -r; fsfreeze -u "$0"', [path]);
   const [status] = await once(keeper.stdout, "data");
   if (Number(String(status)) === 0) return () => endKeeper(keeper);
   await endKeeper(keeper);
@@ -90,8 +96,9 @@ export async function freeze(path: string): Promise<() => Promise<void>> {
 }
 
 /** Starts a script that cleans up when its input ends. Detached, so that Ctrl-C does not kill it first. */
-function startKeeper(script: string, ...args: string[]): Keeper {
-  return spawn("bash", ["-c", script, ...args], { stdio: ["pipe", "pipe", "inherit"], detached: true });
+function startKeeper(script: string, args: readonly string[], within: readonly string[] = []): Keeper {
+  const [program = "", ...words] = [...within, "bash", "-c", script, ...args];
+  return spawn(program, words, { stdio: ["pipe", "pipe", "inherit"], detached: true });
 }
 
 async function endKeeper(keeper: Keeper): Promise<void> {

@@ -4,6 +4,7 @@ import type { Action } from "./action.ts";
 import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
 import { CHECK_ACTIONS } from "./actions/checks.ts";
 import { DAMAGE_ACTIONS } from "./actions/damage.ts";
+import { HANGING_ACTIONS } from "./actions/hanging.ts";
 import { MAINTENANCE_ACTIONS } from "./actions/maintenance.ts";
 import { MISHAP_ACTIONS } from "./actions/mishaps.ts";
 import { ACTIONS } from "./actions.ts";
@@ -35,7 +36,7 @@ const BAD_DAYS = ["none", "owner lost", "two down", "all lost", "one lost", "two
  * so that no earlier check has renewed a wrong checksum.
  */
 const DAMAGED_WEEKS = [0, 4];
-/** With one of these remainders, the week has bystanders, mishaps that stay, and scheduled checks. */
+/** With one of these remainders, the week has bystanders, mishaps that stay, hanging disks, and scheduled checks. */
 const CROWDED_WEEKS = [2, 3];
 /** With this remainder, the week has much maintenance, and many labels and pauses. */
 const SERVICE_WEEK = 1;
@@ -86,6 +87,7 @@ function* ordinaryDays(
     ...(hasDamage ? [] : DAMAGE_ACTIONS),
     ...(hasDamage || isCrowded(drawing) ? [] : CHECK_ACTIONS),
     ...(isCrowded(drawing) ? [] : [...BYSTANDER_ACTIONS, ...MISHAP_ACTIONS]),
+    ...(isCrowded(drawing) && !without.includes("hang") ? [] : HANGING_ACTIONS),
   ];
   for (const action of unwanted) tastes.set(action, 0);
   if (seed % 5 === SERVICE_WEEK) for (const action of MAINTENANCE_ACTIONS) tastes.set(action, 4);

@@ -71,7 +71,7 @@ const program = new Command("week")
   .option("--checkout <folder>", "test the program of another checkout")
   .option(
     "--without <command...>",
-    "do not draw these commands, which that program may lack; rot: no damage",
+    "do not draw these commands, which that program may lack; rot: no damage; hang: no hanging disk",
     [],
   )
   .addOption(
