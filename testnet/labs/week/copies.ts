@@ -38,9 +38,15 @@ export async function readPoint(operator: Operator, host: string, point: string)
 /** Each recovery point that the host lists equals the disks at its time. */
 export async function readAllPoints(operator: Operator, host: string): Promise<void> {
   const { history } = operator.model;
-  for (const { name } of await operator.keptOn(host)) {
-    const { contents, at } = await readPoint(operator, host, name);
-    history.expect(`point ${name} on ${host}`, contents, history.at(at));
+  const listed = async (): Promise<string[]> => (await operator.keptOn(host)).map(({ name }) => name);
+  const before = await listed();
+  for (const name of before) {
+    const read = await readPoint(operator, host, name).catch(async (error: unknown) => {
+      const now = await listed();
+      const isReplaced = !now.includes(name) && now.some((each) => !before.includes(each));
+      if (!isReplaced) throw error;
+    });
+    if (read) history.expect(`point ${name} on ${host}`, read.contents, history.at(read.at));
   }
 }
 
