@@ -21,8 +21,8 @@ export const ALLOWED_SKIPS: readonly AllowedSkip[] = [
 ];
 
 /**
- * The tests that only the release gate runs, by a part of their title: all tests together take two slow cores more than
- * 90 minutes. Each file still runs in CI. List no test on whose effects a later one builds.
+ * The tests that only the release gate runs, by a part of their title: all tests together take two slow cores far more than
+ * 70 minutes. Each file still runs in CI. List no test on whose effects a later one builds.
  */
 export const LEFT_TO_GATE: readonly { reason: string; titles: readonly string[] }[] = [
   {
