@@ -103,6 +103,7 @@ export async function statOrCached<Cached>(
   path: string,
   cachedStat: (path: string) => Promise<Cached>,
 ): Promise<BigIntStats | Cached> {
+  // Look again after `hangs`: it notes the state if `stat` still answers.
   const isUnknown = !lastStats.has(path) && (await hangs(path)) && !lastStats.has(path);
   return isUnknown ? sharedCall(path, "cached", () => cachedStat(path)).result : statOrLast(path);
 }

@@ -17,7 +17,7 @@ export const FILL_BYTES = 8 * 2 ** 20;
 /** At the workload's own rates, each guest takes a twelfth of a core for as long as its test waits. */
 const CALM_RATES = { opsPerSecond: 40, memoryPagesPerSecond: 20 };
 
-/** Tests of signals, of input and of the process itself use `runSojourn`. */
+/** May run the command in a process that is used again. Tests of signals, of input and of the process itself use `runSojourn`. */
 export async function sojourn(host: ClusterHost, ...args: string[]): Promise<Outcome> {
   const { code, stdout, stderr } = await sharedTerminal().type({ args, address: host.socketPath });
   return { code, stdout, stderr };

@@ -4,7 +4,7 @@ import { globSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { LONG_TESTS } from "./long-tests.ts";
 
-export type Project = { name: string; include: string[]; isolate: boolean; sequence: { groupOrder: number } };
+type Project = { name: string; include: string[]; isolate: boolean; sequence: { groupOrder: number } };
 
 const ROOT = join(import.meta.dirname, "..", "..");
 
