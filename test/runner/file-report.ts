@@ -1,30 +1,50 @@
 /**
- * The reporter of `.ci/run`. It prints each file's wall time and CPU time, and each skipped test with its reason. A skip that
+ * The reporter of `.ci/run`. It prints each file's wall time and CPU time, each skipped test with its reason, and each failure. A skip that
  * `allowed-skips.ts` does not list fails the run.
  */
 
-import type { Reporter, TestCase, TestModule } from "vitest/node";
+import type { Reporter, SerializedError, TestCase, TestModule } from "vitest/node";
 import { ALLOWED_SKIPS, LEAVES_TO_GATE, LEFT_TO_GATE } from "./allowed-skips.ts";
+
+const FAILURE_CHARS = 300;
+
+type Failure = { where: string; error: SerializedError };
 
 export class FileReport implements Reporter {
   /** A run that is cut off prints no summary, so each file's time and errors also appear at once. */
   onTestModuleEnd(module: TestModule): void {
     console.log(`   ${(module.meta().cpuSeconds ?? 0).toFixed(1)} CPU s: ${module.relativeModuleId}`);
-    const errors = [
-      ...[module, ...module.children.allSuites()].flatMap((suite) => suite.errors()),
-      ...[...module.children.allTests("failed")].flatMap((test) => test.result().errors ?? []),
-    ];
-    for (const { stack, message, diff } of errors) console.log(`${stack ?? message}\n${diff ?? ""}`);
+    for (const { error } of failuresOf(module))
+      console.log(`${error.stack ?? error.message}\n${error.diff ?? ""}`);
   }
 
-  onTestRunEnd(modules: readonly TestModule[]): void {
+  onTestRunEnd(modules: readonly TestModule[], unhandled: readonly SerializedError[]): void {
     console.log(timeTable(modules));
     for (const test of modules.flatMap((module) => [...module.children.allTests("skipped")])) {
       const reason = allowedReason(test);
       if (reason === undefined) process.exitCode = 1;
       console.log(`skipped: ${test.module.relativeModuleId}: ${test.fullName}\n  ${reason ?? refusal(test)}`);
     }
+    // Failures come last, one line each: often only the end of a run's output is kept.
+    const stray = unhandled.map((error) => ({ where: `unhandled, in ${error.VITEST_TEST_PATH}`, error }));
+    for (const failure of [...stray, ...modules.flatMap(failuresOf)]) console.log(failureLine(failure));
   }
+}
+
+function failuresOf(module: TestModule): Failure[] {
+  const file = module.relativeModuleId;
+  const ofSuites = [module, ...module.children.allSuites()].flatMap((suite) =>
+    suite.errors().map((error) => ({ where: file, error })),
+  );
+  const ofTests = [...module.children.allTests("failed")].flatMap((test) =>
+    (test.result().errors ?? []).map((error) => ({ where: `${file}: ${test.name}`, error })),
+  );
+  return [...ofSuites, ...ofTests];
+}
+
+function failureLine({ where, error }: Failure): string {
+  const place = error.stack?.match(/[\w.-]+\.ts:\d+/)?.[0] ?? "";
+  return `FAILED ${where}: ${String(error.message).replace(/\s+/g, " ").slice(0, FAILURE_CHARS)} ${place}`;
 }
 
 function timeTable(modules: readonly TestModule[]): string {
