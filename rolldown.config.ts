@@ -26,6 +26,7 @@ export const program = defineConfig({
     bin: "node/bin.ts",
     main: "node/data/main.ts",
     fuse: "node/fencing/fuse.ts",
+    spawner: "node/system/spawner/spawner.ts",
     switch: "node/switch/switch.ts",
     "guest-process": "node/test-guest/guest-process.ts",
     "libxl-resume": "node/hypervisors/xen/libxl-resume.ts",

@@ -16,7 +16,7 @@ import type { DataSide } from "../ipc/data-side.ts";
 import type { LeaseSide } from "../ipc/lease-side.ts";
 import type { Log } from "../system/log.ts";
 import { asDiskServer } from "../system/memory-pressure.ts";
-import { Rpc, RpcError, type RpcPort } from "../system/rpc.ts";
+import { childPort, Rpc, RpcError } from "../system/rpc.ts";
 import type { AdmissionSnapshot } from "../transport/cluster-keys.ts";
 import { type OuterAddress, withOuter } from "../transport/own-addresses.ts";
 import { DataReads } from "./data-reads.ts";
@@ -220,14 +220,4 @@ export class DataProcess {
     // attempt.
     if (this.#child === before) this.#ended(before, "it could not be started");
   }
-}
-
-function childPort(child: ChildProcess): RpcPort {
-  return {
-    post: (message) => {
-      if (child.connected) child.send(message as object);
-    },
-    onMessage: (listener) => child.on("message", listener),
-    onClose: (listener) => child.on("disconnect", listener),
-  };
 }

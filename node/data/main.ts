@@ -30,6 +30,7 @@ import { reachingHiddenHosts } from "./hidden-hosts.ts";
 import { hypervisorsOf } from "./hypervisors.ts";
 import type { Leases } from "./leases/leases.ts";
 import { buildParts, buildService, type DataHost, startParts } from "./parts.ts";
+import { useSpawnerWhenNeeded } from "./spawning.ts";
 
 /**
  * With `wan` timings a handshake may take this long: on a full line, each of its round trips waits behind disk data.
@@ -46,6 +47,7 @@ async function main(): Promise<void> {
   watchDisks({ home: config.dataDir, threads: DATA_PROBE_THREADS });
   // The pool runs by now. Guests and hooks must not inherit its settings.
   for (const name of Object.keys(DATA_THREADS_ENVIRONMENT)) delete process.env[name];
+  useSpawnerWhenNeeded(host.log);
   const parts = buildParts(host);
   const service = buildService(parts);
   served.leases = parts.leases;

@@ -6,7 +6,6 @@
  * - A note in the VM's folder, written before the cap is set, lets the next daemon lift it if that shell was killed too.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
 import { readFile, rm } from "node:fs/promises";
 import type { Socket } from "node:net";
 import { join } from "node:path";
@@ -14,7 +13,7 @@ import type { z } from "zod";
 import { quietly } from "../../protocol/errors.ts";
 import { unlessMissing } from "../../storage/files/missing.ts";
 import { KeyedLock } from "../../storage/turns.ts";
-import { begun } from "../system/child-process.ts";
+import { type Child, startChild } from "../system/child-process.ts";
 import { replaceFile } from "../system/replace-file.ts";
 import { adminPath } from "../system/run.ts";
 import { DomainFolder } from "./domain-folder.ts";
@@ -34,7 +33,7 @@ export type CapMeans<Note> = {
   undoScript(note: Note): { script: string; values: readonly string[] };
 };
 
-type Cap<Note> = { note: Note; guard?: ChildProcess; wish?: CapWish; retry?: NodeJS.Timeout };
+type Cap<Note> = { note: Note; guard?: Child; wish?: CapWish; retry?: NodeJS.Timeout };
 
 const NOTE_FILE = "cpu-cap.json";
 const RETRY_MS = 2_000;
@@ -125,17 +124,13 @@ export class GuardedCap<Note> implements CpuCap {
   }
 }
 
-async function startGuard({
-  script,
-  values,
-}: ReturnType<CapMeans<unknown>["undoScript"]>): Promise<ChildProcess> {
-  const guard = spawn("sh", ["-c", `${GUARD}; ${script}`, "sojourn-cap-guard", ...values], {
+async function startGuard({ script, values }: ReturnType<CapMeans<unknown>["undoScript"]>): Promise<Child> {
+  const guard = await startChild("sh", ["-c", `${GUARD}; ${script}`, "sojourn-cap-guard", ...values], {
     // Give the shell its own session, so that it survives a signal to the daemon's process group.
     detached: true,
     stdio: ["pipe", "ignore", "ignore"],
     env: { PATH: adminPath() },
   });
-  await begun(guard);
   guard.unref();
   (guard.stdin as Socket).on("error", () => {}).unref();
   return guard;

@@ -1,5 +1,5 @@
 /**
- * Calls between the daemon's two processes, over the channel that Node makes between a parent and its child.
+ * Calls between the daemon's processes, over the channel that Node makes between a parent and its child.
  *
  * Each process can call methods of an object that the other one offers. A method is named by its path in that object,
  * such as `metadata.domains.get`. Parameters and results are copied by the structured clone, so bitmaps are sent as
@@ -7,6 +7,7 @@
  * have been done. Later calls fail with RPC_CLOSED: they were never sent.
  */
 
+import type { ChildProcess } from "node:child_process";
 import { messageOf } from "../../protocol/errors.ts";
 
 export type RpcPort = {
@@ -156,5 +157,16 @@ export function parentPort(): RpcPort {
     post: (message) => process.send?.(message),
     onMessage: (listener) => process.on("message", listener),
     onClose: (listener) => process.on("disconnect", listener),
+  };
+}
+
+/** Returns the channel between this process and its child. */
+export function childPort(child: ChildProcess): RpcPort {
+  return {
+    post: (message) => {
+      if (child.connected) child.send(message as object);
+    },
+    onMessage: (listener) => child.on("message", listener),
+    onClose: (listener) => child.on("disconnect", listener),
   };
 }

@@ -1,8 +1,10 @@
-/** Runs another program to completion, with a time limit. Use `spawn` for long-lived programs. */
+/** Runs another program to completion, with a time limit. Use `startChild` for long-lived programs. */
 
-import { type ExecFileOptions, execFile } from "node:child_process";
+import { execFile } from "node:child_process";
 import { withStandardStreamsOnly } from "../../storage/files/inherited-descriptors.ts";
+import { spawner } from "./child-process.ts";
 import { shortageOf } from "./shortage.ts";
+import type { RunOptions } from "./spawner/spawner-calls.ts";
 
 /** The limit for a program that usually ends at once. It allows for a host whose disks are busy. */
 export const QUICK_MS = 60_000;
@@ -10,14 +12,6 @@ export const QUICK_MS = 60_000;
 export const SLOW_MS = 10 * 60_000;
 const OUTPUT_BYTES_MAX = 4 << 20;
 const SHELL_NOT_FOUND = 127;
-
-export type RunOptions = Pick<ExecFileOptions, "cwd" | "uid" | "gid" | "env"> & {
-  /** The program gets SIGTERM after this time, and SIGKILL after twice this time. */
-  timeoutMs: number;
-  input?: string;
-  /** Set this in a process that may have LevelDB open: see `inherited-descriptors.ts`. */
-  closesDescriptors?: boolean;
-};
 
 /** A program has failed. The message is its own error output, unless it printed none or timed out. */
 export class ProgramFailed extends Error {
@@ -33,7 +27,19 @@ export function adminPath(): string {
 }
 
 /** Returns the program's output. Throws ProgramFailed, or the system's error if the host lacks memory or processes. */
-export function runProgram(program: string, args: readonly string[], options: RunOptions): Promise<string> {
+export async function runProgram(
+  program: string,
+  args: readonly string[],
+  options: RunOptions,
+): Promise<string> {
+  const far = spawner && (await spawner);
+  if (far === undefined) return runHere(program, args, options);
+  const result = await far.run(program, args, options);
+  if (typeof result === "string") return result;
+  throw Object.assign(new ProgramFailed(result.message), result);
+}
+
+function runHere(program: string, args: readonly string[], options: RunOptions): Promise<string> {
   const { timeoutMs, input, closesDescriptors = false, env = process.env, ...rest } = options;
   const [file, words] = closesDescriptors ? withStandardStreamsOnly(program, args) : [program, args];
   const settings = {

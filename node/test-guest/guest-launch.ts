@@ -1,13 +1,12 @@
 /** Starts a guest process that outlives the daemon, and waits until it reports that it is ready. */
 
-import { type ChildProcess, spawn } from "node:child_process";
 import { open, readFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import type { Readable } from "node:stream";
 import { fileURLToPath } from "node:url";
 import type { DomainFolder } from "../hypervisors/domain-folder.ts";
 import { HypervisorError, type HypervisorErrorDetail } from "../hypervisors/errors.ts";
-import { begun } from "../system/child-process.ts";
+import { type Child, startChild } from "../system/child-process.ts";
 
 export type Launched = { pid: number; streamPath?: string };
 
@@ -28,9 +27,9 @@ export async function launchGuest(
   // Run the same kind of file as this one: TypeScript in a checkout, JavaScript in a build.
   const extension = import.meta.url.endsWith(".ts") ? "ts" : "js";
   const script = fileURLToPath(new URL(`./guest-process.${extension}`, import.meta.url));
-  let child: ChildProcess;
+  let child: Child;
   try {
-    child = spawn(process.execPath, [script, folder.path], {
+    child = await startChild(process.execPath, [script, folder.path], {
       // Run the guest in a session of its own, so that neither a terminal's signals nor the end of the daemon reach
       // it.
       detached: true,
@@ -38,7 +37,6 @@ export async function launchGuest(
       stdio: ["ignore", log.fd, log.fd, "pipe"],
       env: environment(folder),
     });
-    await begun(child);
     child.once("exit", (code, signal) => onExit({ code, signal }));
     child.unref();
   } finally {

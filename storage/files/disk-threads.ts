@@ -25,10 +25,16 @@ type FileFacts = { dev: number | bigint; rdev: number | bigint; isBlockDevice():
 const disks = new Map<string, DiskThreads>();
 let home: DiskThreads | undefined;
 let externalThreads = 0;
+let onFileSystem: ((device: number) => void) | undefined;
 
 /** Without a home, as in a command, nothing is external, and only bulk work is limited. */
 export function setHome(folder: string): void {
   home = threadsOf(statSync(folder));
+}
+
+/** Calls `listener` when an external file system answers for the first time. Call it after `setHome`. */
+export function onExternalFileSystem(listener: (device: number) => void): void {
+  onFileSystem = listener;
 }
 
 export function hasHome(): boolean {
@@ -38,6 +44,7 @@ export function hasHome(): boolean {
 /** Returns the threads of a block device, or of a file's file system. */
 export function threadsOf(file: FileFacts): DiskThreads {
   const key = file.isBlockDevice() ? `device ${file.rdev}` : `file system ${file.dev}`;
+  if (!disks.has(key) && !file.isBlockDevice()) onFileSystem?.(Number(file.dev));
   const threads = disks.get(key) ?? new DiskThreads();
   disks.set(key, threads);
   return threads;

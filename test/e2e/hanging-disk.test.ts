@@ -55,6 +55,9 @@ describe.skipIf(!mayMount() || !existsSync("/dev/fuse") || !isInstalled(STORAGE_
       }
       await expectUnharmed(alpha, "web");
       await alpha.call("migrate", { domain: "web", to: "beta" });
+      // Now alpha has to start a program, with the hanging file open.
+      await cluster.host("beta").call("migrate", { domain: "web", to: "alpha" });
+      await expectUnharmed(alpha, "web");
       expect(disk.isHanging).toBe(true);
       await disk.resume();
       await expect.poll(() => hangingOn(alpha)).toEqual([]);

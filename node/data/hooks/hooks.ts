@@ -6,12 +6,10 @@
  * nothing, except that a failing `pre-migrate` prevents the migration.
  */
 
-import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { lstat } from "node:fs/promises";
-import type { Socket } from "node:net";
 import { join } from "node:path";
 import { type HookName, strayFiles } from "../../config/hooks-folder.ts";
-import { begun } from "../../system/child-process.ts";
+import { type Child, startChild } from "../../system/child-process.ts";
 import type { Log } from "../../system/log.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { whyEnded, whyNotBegun } from "./hook-files.ts";
@@ -93,18 +91,17 @@ export class Hooks {
     const { promise, resolve } = Promise.withResolvers<{ reason?: string; output: string }>();
     let output = "";
     let isLate = false;
-    let child: ChildProcessWithoutNullStreams;
+    let child: Child;
     try {
-      child = withHookMask(() =>
-        spawn(path, [], {
-          // Give the hook its own process group, so that a timeout also ends the processes that the hook has started.
-          detached: true,
-          cwd: "/",
-          env: { PATH: process.env.PATH ?? "", SOJOURN_HOOK: facts.hook },
-          stdio: ["pipe", "pipe", "pipe"],
-        }),
-      );
-      await begun(child);
+      child = await startChild(path, [], {
+        // Give the hook its own process group, so that a timeout also ends the processes that the hook has started.
+        detached: true,
+        cwd: "/",
+        env: { PATH: process.env.PATH ?? "", SOJOURN_HOOK: facts.hook },
+        stdio: ["pipe", "pipe", "pipe"],
+        // The systemd unit may set another mask for hooks.
+        umask: process.env.SOJOURN_HOOK_UMASK,
+      });
     } catch (error) {
       return { output, reason: await whyNotBegun(path, error) };
     }
@@ -115,7 +112,7 @@ export class Hooks {
     const settle = (reason: string | undefined): void => {
       resolve({ output: output.trim(), ...(reason !== undefined && { reason }) });
     };
-    for (const stream of [child.stdout, child.stderr]) {
+    for (const stream of [child.stdout!, child.stderr!]) {
       stream.setEncoding("utf8").on("data", (text: string) => {
         output = (output + text).slice(0, OUTPUT_CHARS_MAX);
       });
@@ -128,8 +125,8 @@ export class Hooks {
       else settle(code === 0 ? undefined : await whyEnded(path, code));
     });
     // Ignore the error: a hook need not read its stdin.
-    child.stdin.on("error", () => {});
-    child.stdin.end(`${JSON.stringify(facts)}\n`);
+    child.stdin!.on("error", () => {});
+    child.stdin!.end(`${JSON.stringify(facts)}\n`);
     return promise;
   }
 }
@@ -138,28 +135,13 @@ export class Hooks {
  * Waits for the output of a hook that has just ended. Pipes that stay open are still read afterwards, because closing
  * them would kill the next process that writes to them. They do not keep this process alive.
  */
-async function lastOutputOf(child: ChildProcessWithoutNullStreams): Promise<void> {
+async function lastOutputOf(child: Child): Promise<void> {
   const { promise, resolve } = Promise.withResolvers<void>();
   const timer = setTimeout(resolve, LAST_OUTPUT_MS);
   child.once("close", () => resolve());
   await promise;
   clearTimeout(timer);
-  for (const stream of [child.stdout, child.stderr]) if (!stream.destroyed) (stream as Socket).unref();
-}
-
-/**
- * Runs `start` with the file mode mask that the systemd unit sets for hooks. If the unit sets none, this process's
- * mask stays.
- */
-function withHookMask<T>(start: () => T): T {
-  const mask = process.env.SOJOURN_HOOK_UMASK;
-  if (mask === undefined) return start();
-  const before = process.umask(mask);
-  try {
-    return start();
-  } finally {
-    process.umask(before);
-  }
+  for (const stream of [child.stdout!, child.stderr!]) if (!stream.destroyed) stream.unref();
 }
 
 /** Also true for a broken link and for a file that cannot be reached, because the operator meant to have this hook. */

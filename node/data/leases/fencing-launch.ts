@@ -1,9 +1,9 @@
 /** Starts the host's fencing process (`sojourn-fuse`), and says where it keeps its socket and its deadlines. */
 
-import { spawn } from "node:child_process";
-import type { Socket } from "node:net";
+import { once } from "node:events";
 import { fileURLToPath } from "node:url";
 import { messageOf } from "../../../protocol/errors.ts";
+import { startChild } from "../../system/child-process.ts";
 import { isService } from "../../system/own-unit.ts";
 import { adminPath, runProgram, SLOW_MS } from "../../system/run.ts";
 import { runFolder } from "../../system/run-folder.ts";
@@ -58,22 +58,21 @@ function asUnit(args: readonly string[]): Promise<string | undefined> {
   return runProgram("systemd-run", words, { timeoutMs: SLOW_MS }).then(() => undefined, messageOf);
 }
 
-function asChild(args: readonly string[]): Promise<string | undefined> {
+async function asChild(args: readonly string[]): Promise<string | undefined> {
   const { LD_LIBRARY_PATH } = process.env;
-  const child = spawn(process.execPath, args, {
+  const child = await startChild(process.execPath, args, {
     // Detach the process, so that it survives terminal signals and the daemon's exit.
     detached: true,
     cwd: "/",
     stdio: ["ignore", "ignore", "pipe"],
     env: { PATH: adminPath(), ...(LD_LIBRARY_PATH && { LD_LIBRARY_PATH }) },
-  });
+  }).catch(messageOf);
+  if (typeof child === "string") return child;
   child.unref();
   let words = "";
-  (child.stderr as Socket | null)?.unref().on("data", (chunk) => {
+  child.stderr!.unref().on("data", (chunk) => {
     words += chunk;
   });
-  return new Promise((resolve) => {
-    child.on("error", (error) => resolve(error.message));
-    child.once("close", (code) => resolve(code ? /^\w*Error.*/m.exec(words)?.[0] : undefined));
-  });
+  const [code] = await once(child, "close");
+  return code ? /^\w*Error.*/m.exec(words)?.[0] : undefined;
 }

@@ -5,7 +5,6 @@
  * only ends the guest, and the next daemon always removes its devices.
  */
 
-import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
@@ -13,7 +12,7 @@ import { join } from "node:path";
 import { isMissing } from "../../../storage/files/missing.ts";
 import { DomainFolder, isAlive } from "../../hypervisors/domain-folder.ts";
 import { removeLogs } from "../../hypervisors/xen/trial-guest.ts";
-import { begun } from "../../system/child-process.ts";
+import { startChild } from "../../system/child-process.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 
@@ -62,19 +61,18 @@ export async function watchOver(
     xenName === undefined
       ? [CLEAN_UP, path, marker, filesFolderOf(places, guest)]
       : [END_ON_XEN, places.xl, xenName];
-  const shell = spawn("sh", ["-c", script, "sojourn-try", ...words], {
+  const shell = await startChild("sh", ["-c", script, "sojourn-try", ...words], {
     // In a session of its own, so that a signal for the daemon does not end it.
     detached: true,
     cwd: "/",
     env: { PATH: adminPath() },
     stdio: ["pipe", "ignore", "ignore"],
   });
-  await begun(shell);
   const exited = once(shell, "exit").catch(() => undefined);
   const end = async (): Promise<void> => {
     // An adapter removes the guest's folder last. If a Xen guest's folder is left, so are its devices.
     const isLeft = xenName !== undefined && existsSync(path);
-    shell.stdin.on("error", () => undefined).end(isLeft ? "" : "\n");
+    shell.stdin!.on("error", () => undefined).end(isLeft ? "" : "\n");
     await exited;
     if (!isLeft) await rm(marker, { recursive: true, force: true });
   };

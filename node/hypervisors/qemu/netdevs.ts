@@ -1,10 +1,9 @@
 /** Opens the host's side of a network card for a QEMU in a sandbox, which cannot do that itself. */
 
-import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, existsSync, openSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
-import { begun } from "../../system/child-process.ts";
+import { startChild } from "../../system/child-process.ts";
 import { descriptorCalls } from "../../system/descriptors.ts";
 import { interfaceCalled, isNetworkInterface, tapMacOf } from "../../system/interfaces.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
@@ -112,10 +111,9 @@ async function tapOnBridge(bridge: string, executable: string): Promise<number> 
   const { pair, receive } = descriptorCalls()!;
   const [ours, theirs] = pair();
   try {
-    const child = spawn(helper, ["--use-vnet", "--fd=3", `--br=${bridge}`], {
+    const child = await startChild(helper, ["--use-vnet", "--fd=3", `--br=${bridge}`], {
       stdio: ["ignore", "ignore", "pipe", theirs],
     });
-    await begun(child);
     let said = "";
     child.stderr!.setEncoding("utf8").on("data", (text: string) => {
       said += text;

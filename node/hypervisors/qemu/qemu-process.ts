@@ -1,8 +1,8 @@
 /** Starts a QEMU that outlives the daemon, and waits until it accepts commands. */
 
-import { spawn } from "node:child_process";
 import { open } from "node:fs/promises";
 import { setTimeout as pause } from "node:timers/promises";
+import { startChild } from "../../system/child-process.ts";
 import { shortageOf } from "../../system/shortage.ts";
 import type { DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
@@ -46,26 +46,25 @@ export async function launchQemu(
     const limited = ["--signal=KILL", String(secondsMax), executable, ...args];
     const command =
       secondsMax === undefined ? ([executable, args] as const) : (["timeout", limited] as const);
-    const child = spawn(...command, {
+    const child = await startChild(...command, {
       // Run QEMU in a session of its own, so that neither a terminal's signals nor the end of the daemon reach it.
       detached: true,
       cwd: "/",
       stdio: ["ignore", log.fd, log.fd, ...(guarded?.opened.fds ?? [])],
       ...guarded?.ids,
       env: { PATH: process.env.PATH ?? "" },
-    });
-    child.once("error", (error) => ended.resolve(error));
-    child.once("exit", (code, signal) => {
+    }).catch((error: Error) => void ended.resolve(error));
+    child?.once("exit", (code, signal) => {
       ended.resolve({ code, signal });
       onExit({ code, signal });
     });
-    child.unref();
-    if (child.pid !== undefined) folder.writeProcess(child.pid, { isGuarded: guarded !== undefined });
+    child?.unref();
+    if (child !== undefined) folder.writeProcess(child.pid, { isGuarded: guarded !== undefined });
     // QEMU has its own copies of the descriptors now. If QEMU ended while this process kept the sockets open, clients
     // could still connect to them.
     guarded?.opened.close();
     const lease = await Promise.race([connected(qmp, folder.controlPath, ended.promise), ended.promise]);
-    if ("client" in lease) return { pid: child.pid!, lease };
+    if ("client" in lease) return { pid: child!.pid, lease };
     // Rethrow if the host has run out of a resource: that is not QEMU's fault.
     if (shortageOf(lease) !== undefined) throw lease;
     const words = lease instanceof Error ? lease.message : await folder.logTail();

@@ -4,10 +4,9 @@
  * If the stream is cut earlier, xl itself removes what it has built, so it is not killed then.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
 import { open } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
-import { begun } from "../../system/child-process.ts";
+import { type Child, startChild } from "../../system/child-process.ts";
 import { adminPath } from "../../system/run.ts";
 import { badStream } from "../errors.ts";
 import { FramedIncomingMemory, type StreamTaker } from "../framed-memory.ts";
@@ -108,10 +107,10 @@ class XlTaker implements StreamTaker {
 class Receiver {
   /** Resolves when xl has received the whole VM; rejects if it ends before that. */
   readonly received: Promise<void>;
-  readonly #child: ChildProcess;
+  readonly #child: Child;
   readonly #exited: Promise<void>;
 
-  private constructor(child: ChildProcess) {
+  private constructor(child: Child) {
     this.#child = child;
     this.#exited = new Promise((resolve) => child.once("exit", () => resolve()));
     const words = new ReceiverWords();
@@ -133,13 +132,12 @@ class Receiver {
   static async begin({ xl, logPath }: IncomingDeps): Promise<Receiver> {
     const log = await open(logPath, "a");
     try {
-      const child = spawn(xl, ["migrate-receive"], {
+      const child = await startChild(xl, ["migrate-receive"], {
         // Run xl in a session of its own, so that signals to the daemon do not reach it.
         detached: true,
         stdio: ["pipe", "pipe", log.fd],
         env: { PATH: adminPath() },
       });
-      await begun(child);
       return new Receiver(child);
     } finally {
       await log.close();
@@ -153,7 +151,7 @@ class Receiver {
 
   /** Call this only when xl has received everything and waits for the sender's next message. */
   async kill(): Promise<void> {
-    if (!this.#hasEnded()) process.kill(this.#child.pid!, "SIGKILL");
+    if (!this.#hasEnded()) process.kill(this.#child.pid, "SIGKILL");
     await this.#exited;
   }
 

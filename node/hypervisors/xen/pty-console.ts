@@ -3,10 +3,10 @@
  * does the reading, because a blocking read would occupy one of Node's few file I/O threads.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, constants, openSync, writeSync } from "node:fs";
 import { createServer, type Socket } from "node:net";
+import { type Child, startChild } from "../../system/child-process.ts";
 
 const { O_RDONLY, O_WRONLY, O_NOCTTY, O_NONBLOCK } = constants;
 
@@ -18,7 +18,8 @@ export class PtyConsole {
     socket.on("data", (keys: Buffer) => this.#type(keys));
     socket.on("error", () => undefined).on("close", () => this.#typists.delete(socket));
   });
-  #terminal: { reader: ChildProcess; keysFd: number } | undefined;
+  #terminal: { reader: Child; keysFd: number } | undefined;
+  #isOpening = false;
   #isClosed = false;
 
   constructor(onText: (text: string) => void) {
@@ -35,16 +36,17 @@ export class PtyConsole {
   }
 
   /** Begins to read the terminal at `path`. Does nothing if it is gone already. */
-  open(path: string): void {
-    if (this.#isClosed || this.isOpen) return;
+  async open(path: string): Promise<void> {
+    if (this.#isClosed || this.#isOpening || this.isOpen) return;
+    this.#isOpening = true;
     const fds: number[] = [];
     try {
       for (const flags of [O_RDONLY, O_WRONLY | O_NONBLOCK]) fds.push(openSync(path, flags | O_NOCTTY));
-      const reader = spawn("cat", { stdio: [fds[0]!, "pipe", "ignore"] });
+      const reader = await startChild("cat", [], { stdio: [fds[0]!, "pipe", "ignore"] });
       const keysFd = fds.pop()!;
       this.#terminal = { reader, keysFd };
       reader.stdout?.setEncoding("utf8").on("data", this.#onText);
-      reader.on("error", () => undefined);
+      if (this.#isClosed) reader.kill();
       reader.once("close", () => {
         this.#terminal = undefined;
         closeSync(keysFd);
@@ -52,6 +54,7 @@ export class PtyConsole {
     } catch (error) {
       if (!["ENOENT", "EIO"].includes((error as NodeJS.ErrnoException).code ?? "")) throw error;
     } finally {
+      this.#isOpening = false;
       for (const fd of fds) closeSync(fd);
     }
   }

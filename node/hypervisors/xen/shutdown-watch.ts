@@ -3,8 +3,7 @@
  * xenstore does not say which VM or why; xl does.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
-import { begun } from "../../system/child-process.ts";
+import { type Child, startChild } from "../../system/child-process.ts";
 import { adminPath } from "../../system/run.ts";
 
 const COMMAND = "xenstore-watch";
@@ -17,7 +16,8 @@ const AGAIN_MS = 10_000;
 
 export class ShutdownWatch {
   readonly #onShutdown: () => void;
-  #child: ChildProcess | undefined;
+  #child: Child | undefined;
+  #hasBegun = false;
   #isStopped = false;
   #lastAtMs: number | undefined;
   #isWatching = false;
@@ -41,25 +41,9 @@ export class ShutdownWatch {
 
   /** Starts the watch, which does not keep this process alive. Idempotent. */
   begin(): void {
-    if (this.#child !== undefined || this.#isStopped) return;
-    const child = spawn(COMMAND, [EVENT], {
-      stdio: ["ignore", "pipe", "ignore"],
-      env: { PATH: adminPath() },
-    });
-    this.#child = child;
-    child.once("exit", () => this.#again(child));
-    begun(child).then(
-      () => {
-        child.stdout.on("data", () => {
-          this.#isWatching = true;
-          this.#lastAtMs = performance.now();
-          this.#onShutdown();
-        });
-        child.unref();
-        (child.stdout as unknown as { unref(): void }).unref();
-      },
-      () => this.#again(child),
-    );
+    if (this.#hasBegun) return;
+    this.#hasBegun = true;
+    this.#start();
   }
 
   stop(): void {
@@ -68,12 +52,26 @@ export class ShutdownWatch {
     this.#child?.kill();
   }
 
-  #again(child: ChildProcess): void {
+  #start(): void {
+    if (this.#isStopped) return;
+    startChild(COMMAND, [EVENT], { stdio: ["ignore", "pipe", "ignore"], env: { PATH: adminPath() } }).then(
+      (child) => {
+        this.#child = child;
+        if (this.#isStopped) child.kill();
+        child.once("exit", () => this.#again());
+        child.stdout!.unref().on("data", () => {
+          this.#isWatching = true;
+          this.#lastAtMs = performance.now();
+          this.#onShutdown();
+        });
+        child.unref();
+      },
+      () => this.#again(),
+    );
+  }
+
+  #again(): void {
     this.#isWatching = false;
-    if (this.#child !== child || this.#isStopped) return;
-    setTimeout(() => {
-      this.#child = undefined;
-      this.begin();
-    }, AGAIN_MS).unref();
+    if (!this.#isStopped) setTimeout(() => this.#start(), AGAIN_MS).unref();
   }
 }

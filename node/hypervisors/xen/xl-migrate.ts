@@ -4,12 +4,11 @@
  * xl-handshake.ts.
  */
 
-import { type ChildProcess, spawn } from "node:child_process";
 import { constants, openSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { Socket } from "node:net";
 import type { Readable } from "node:stream";
-import { begun } from "../../system/child-process.ts";
+import { type Child, startChild } from "../../system/child-process.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
@@ -47,8 +46,8 @@ export class XlMigrate {
   readonly #exited: Promise<void>;
   readonly #orders: Socket | undefined;
 
-  private constructor(child: ChildProcess, logFrom: number, stream: Readable, exited: Promise<void>) {
-    this.pid = child.pid!;
+  private constructor(child: Child, logFrom: number, stream: Readable, exited: Promise<void>) {
+    this.pid = child.pid;
     this.#orders = child.stdio[ORDERS_FD] as Socket | undefined;
     this.logFrom = logFrom;
     this.stream = stream;
@@ -70,18 +69,17 @@ export class XlMigrate {
     const log = await open(logPath, "a");
     try {
       const { size } = await log.stat();
-      const child = spawn(xl, ["migrate", "-s", "", String(domid), TRANSPORT], {
+      const child = await startChild(xl, ["migrate", "-s", "", String(domid), TRANSPORT], {
         // Run xl in a process group of its own, so that all its processes can be killed at once.
         detached: true,
         stdio: ["ignore", log.fd, log.fd, "pipe", ...(helperEnv ? ["pipe" as const] : [])],
         env: { PATH: adminPath(), ...helperEnv },
       });
       const exited = new Promise<void>((resolve) => child.once("exit", () => resolve()));
-      await begun(child);
       // The helper may end at any time. The reader of the stream notices that.
       child.stdio[ORDERS_FD]?.on("error", () => undefined);
       // Our helper would not notice that xl was killed, and would go on with its passes.
-      if (helperEnv) child.once("exit", () => killQuietly(-child.pid!));
+      if (helperEnv) child.once("exit", () => killQuietly(-child.pid));
       // The next xl starts only after this, because a guest has only one dirty page log.
       const ended = exited.then(() => helperEnv && stopDirtyPageLog(domid, helperEnv));
       return new XlMigrate(child, size, await streamOf(child.stdio[SOCKET_FD] as Socket), ended);

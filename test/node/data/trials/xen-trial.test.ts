@@ -45,9 +45,9 @@ test("a console's text is read, keys reach it, and its end is noticed", async ()
   const pty = new PtyConsole((text) => (shown += text));
   onTestFinished(() => pty.close());
   await pty.listen(socketPath);
-  pty.open("/dev/pts/gone");
+  await pty.open("/dev/pts/gone");
   expect(pty.isOpen).toBe(false);
-  pty.open(terminal);
+  await pty.open(terminal);
   guest.stdin.write("登录: ");
   await until("the text", () => shown === "登录: " || undefined);
   const typist = connect(socketPath).end("root\r");

@@ -17,11 +17,6 @@ const WRITING_GUEST = JSON.stringify({ workload: "web", fillBytes: 1 << 16, opsP
 const MEANWHILE = [...VM_ACTIONS, ...REPLICATION_ACTIONS, ...BACKUP_ACTIONS].filter(({ verb }) =>
   /^sojourn (migrate|protect|backup|stop|start)$/.test(verb),
 );
-/**
- * The other VM is off for these commands. The daemon has a test guest's disk open while that runs, and can start no program
- * while an open file on FUSE hangs (docs/guides/recovery.md).
- */
-const STARTS_PROGRAM = /migrate|start/;
 
 /** `beta: hang a disk during sojourn migrate web beta`: the disk is on beta, and the command is typed on the VM's host. */
 const hang: Action = {
@@ -40,7 +35,7 @@ const hang: Action = {
     const { action, typed } = commandIn(given, operator.model);
     const work = (): Promise<void> => action!.run(operator, typed);
     if (operator.site.canFill && existsSync("/dev/fuse") && isInstalled(STORAGE_DAEMON))
-      return whileHanging(operator, { host: given.host, runs: !STARTS_PROGRAM.test(verbOf(typed)) }, work);
+      return whileHanging(operator, given.host, work);
     operator.note(`no disk hangs: that needs root, FUSE and ${STORAGE_DAEMON}`);
     await work();
   },
@@ -53,11 +48,7 @@ function commandIn({ words }: Step, { vm }: Model): { action: Action | undefined
 }
 
 /** Creates another VM on the host, lets its disk hang during `work`, checks that VM, and deletes it. */
-async function whileHanging(
-  operator: Operator,
-  { host, runs }: { host: string; runs: boolean },
-  work: () => Promise<void>,
-): Promise<void> {
+async function whileHanging(operator: Operator, host: string, work: () => Promise<void>): Promise<void> {
   const { site, model } = operator;
   const name = `${NEIGHBOUR}-hung-${operator.commands.length}`;
   const [image, path] = [site.path(`${name}.image`), site.path(`${name}.img`)];
@@ -78,7 +69,6 @@ async function whileHanging(
       `create ${name} --hypervisor wasm --memory 8MiB --config ${WRITING_GUEST} --disk root=${path}`,
     );
     await type(`verify ${name}`);
-    if (!runs) await type(`stop ${name}`);
     // A command that waits for this disk has to reach its limit first.
     await disk.hang({ secondsMax: (3 * COMMAND_LIMIT.ms) / 1000 });
     await untilNamed(true);
@@ -86,7 +76,6 @@ async function whileHanging(
     await work();
     await disk.resume();
     await untilNamed(false);
-    if (!runs) await type(`start ${name}`);
     for (const args of [`verify ${name}`, `stop ${name}`, `destroy ${name} --purge --only-copy`])
       await type(args);
   } finally {
