@@ -1,6 +1,6 @@
 /** Makes the warning of each command that copies or boots disks with blocks in doubt (CHECKS.md §24.9). */
 
-import { doubtNotesOf } from "../contract/check-words.ts";
+import { doubtNote } from "../contract/check-words.ts";
 import type { ApiDeps } from "./deps.ts";
 
 const ANSWER_MS = 3_000;
@@ -20,5 +20,9 @@ export async function farDoubtNotes(
   const copies = await reader
     .read(host, { method: "checks", params: { domain: id } }, ANSWER_MS)
     .catch(() => []);
-  return doubtNotesOf(name, copies);
+  const findings = copies
+    .filter(({ kind }) => kind === "live")
+    .flatMap((copy) => copy.findings)
+    .filter(({ kind }) => kind === "conflict" || kind === "live-damaged" || kind === "damaged");
+  return findings.length === 0 ? [] : [doubtNote(name, findings.slice(0, 1))];
 }

@@ -4,8 +4,6 @@
  */
 
 import type { Command } from "commander";
-import { untilAborted } from "../../storage/turns.ts";
-import { doubtNotesOf } from "../contract/check-words.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type DrainPlan, HostDrain, setMaintenance } from "../contract/drain.ts";
 import { namedHost } from "../contract/named-host.ts";
@@ -40,7 +38,6 @@ export type DrainOptions = ApiOptions &
  * limit per connection.
  */
 const MOVES_AT_ONCE = 40;
-const CHECKS_ANSWER_MS = 3_000;
 
 export function addDrain(program: Command): void {
   const command = addApiCommand(program, "drain", {
@@ -154,7 +151,6 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
   const undone = inTurn
     ? [`a rolling maintenance is at ${from.hostName}: it ends this drain, and fetches the VMs`]
     : [];
-  const doubted = await doubtNotes(plan, work.vms);
   await tellingWhatGoesOn(
     () =>
       "the daemon goes on with the VMs that it was asked to move or to shut down, and the others stay as they are: " +
@@ -163,7 +159,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
   );
   printRows(options, work.vms, {
     none: from.none,
-    notes: [...unmarked, ...undone, ...doubted, ...(await networkNotes(plan))],
+    notes: [...unmarked, ...undone, ...(await networkNotes(plan))],
   });
 }
 
@@ -171,17 +167,6 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
 async function isInTurn(client: ControlClient): Promise<boolean> {
   const members = await client.call("members", {}).catch(() => []);
   return members.some(({ self, maintenance }) => self && maintenance?.run !== undefined);
-}
-
-/** Names the VMs of this host that have blocks in doubt: a move may copy these over a replica's (CHECKS.md §24.9). */
-async function doubtNotes({ call, from }: DrainPlan, vms: readonly { name: string }[]): Promise<string[]> {
-  if (!from.self || vms.length === 0) return [];
-  // Go on without an answer: a daemon of an earlier version has no checks, and a shutdown must not wait.
-  const copies = await untilAborted(call("checks", {}), AbortSignal.timeout(CHECKS_ANSWER_MS)).catch(
-    () => [],
-  );
-  const byName = Map.groupBy(copies, ({ name }) => name);
-  return vms.flatMap(({ name }) => doubtNotesOf(name, byName.get(name) ?? []));
 }
 
 /** Names the networks that suffer when the host goes down. A daemon of an earlier version has none. */

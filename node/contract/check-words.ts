@@ -141,12 +141,3 @@ function placeOf({ disk, bytes, ranges }: Finding): string {
   const more = ranges.length > RANGES_SHOWN ? ", …" : "";
   return ` (${formatSize(bytes)} of ${disk}, at byte ${offsets.join(", ")}${more})`;
 }
-
-/** Returns the warning about a VM's disks, if there is one. `copies`: the last checks on its host. */
-export function doubtNotesOf(name: string, copies: readonly CopyCheck[]): string[] {
-  const findings = copies
-    .filter(({ kind }) => kind === "live")
-    .flatMap((copy) => copy.findings)
-    .filter(({ kind }) => kind === "conflict" || kind === "live-damaged" || kind === "damaged");
-  return findings.length === 0 ? [] : [doubtNote(name, findings.slice(0, 1))];
-}

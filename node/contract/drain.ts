@@ -312,11 +312,11 @@ export class HostDrain {
       if (!isPatient || code !== "MIGRATION_FAILED" || !(await this.#isSilent(row, to.hostName))) throw error;
       throw new NodeError("PEER_UNREACHABLE", { host: to.hostName, reason }, { cause: error });
     });
-    const { wasRestarted, bootNotes = [] } = report;
+    const { wasRestarted, bootNotes = [], doubts = [] } = report;
     const restart = wasRestarted
       ? ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes]
       : [];
-    return [...restart, ...replicationNotes(report)].join("; ") || undefined;
+    return [...restart, ...replicationNotes(report), ...doubts].join("; ") || undefined;
   }
 
   /** Whether the VM's host cannot reach `hostName` right now. Gossip would take some seconds to notice. */

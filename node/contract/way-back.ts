@@ -76,7 +76,11 @@ export function putBack(way: WayBack, vms: readonly Absence[]): Promise<Returned
     if (error !== undefined) return { ...row, outcome: "failed", reason: reasonOf(error, way.home) };
     try {
       const restart = report === undefined || report.wasOff ? await lanes.run(() => startIfDue(way, vm)) : [];
-      const notes = [...restart, ...(report === undefined ? [] : replicationNotes(report))];
+      const notes = [
+        ...restart,
+        ...(report === undefined ? [] : replicationNotes(report)),
+        ...(report?.doubts ?? []),
+      ];
       return { ...row, outcome: "returned", ...(notes.length > 0 && { reason: notes.join("; ") }) };
     } catch (cause) {
       const reason = `it is on ${way.home.hostName}, but does not start: ${nodeErrorOf(cause).message}`;

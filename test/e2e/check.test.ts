@@ -155,6 +155,13 @@ test.skipIf(whyMissing("b772e3d4") !== undefined)(
     await expect
       .poll(async () => (await alpha.call("check", { domain })).ok, { timeout: 40_000 })
       .toBe(false);
+    await alpha.call("allow", { host: "gamma" });
+    await expectDoubtNamed(gamma, "drain", "alpha", "--to", "gamma");
+    const doubt = { text: expect.stringContaining("found a conflict"), isFatal: false };
+    // The new owner learns of the doubt a moment after the handover.
+    await expect.poll(() => gamma.call("differences", { domain, to: "alpha" })).toContainEqual(doubt);
+    await expectDoubtNamed(gamma, "undrain", "alpha", "--back");
+    await expect.poll(() => alpha.call("differences", { domain, to: "gamma" })).toContainEqual(doubt);
     await sojournJson(alpha, "stop", domain);
     await expectDoubtNamed(alpha, "start", domain);
   },

@@ -103,7 +103,7 @@ export class HostWork implements TurnWork {
       });
     const work: HostDrain = new HostDrain(
       {
-        call: this.#sparingReaders(waits),
+        call: this.#notingDoubts(run, this.#sparingReaders(waits)),
         from: this.#home,
         to: undefined,
         nearest: true,
@@ -178,7 +178,7 @@ export class HostWork implements TurnWork {
     const waits = new Map<string, Objection>();
     const results = await putBack(
       {
-        call: this.#sparingReaders(waits),
+        call: this.#notingDoubts(run, this.#sparingReaders(waits)),
         home: this.#home,
         busy: neverRestarting(this.#deps, order?.busy ?? {}),
         onProgress: whenAdvancing(() =>
@@ -261,6 +261,17 @@ export class HostWork implements TurnWork {
       wasRunning: domains.includes(vm.id) ? running.includes(vm.id) : vm.wasRunning,
       wasDrained: drained.includes(vm.id),
     }));
+  }
+
+  /** Returns a `call` that adds its migrations' doubts to the run's notes: a check may have raised them after the plan. */
+  #notingDoubts(run: string, call: Call): Call {
+    return async (method, params, how) => {
+      const result = await call(method, params, how);
+      const doubts = method === "migrate" ? (result as Api["migrate"]["result"]).doubts : undefined;
+      if (doubts !== undefined)
+        await this.#vms.change(run, ({ notes }) => ({ notes: [...new Set([...notes, ...doubts])] }));
+      return result;
+    };
   }
 
   /** Returns a `call` that begins no migration which would end a backup. It notes in `waits` why the VM stays. */

@@ -6,7 +6,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { refuseUnchecked } from "../checks/check-methods.ts";
 import type { ApiDeps } from "../deps.ts";
-import { farDoubtNotes } from "../doubt-notes.ts";
+import { doubtNotes, farDoubtNotes } from "../doubt-notes.ts";
 import { recoverGuarded, refuseLeaseless } from "../failover/failover-commands.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import { differencesOf } from "./host-differences.ts";
@@ -67,7 +67,9 @@ async function migrate(
     await refuseUnfit(deps, id, { ...host, forceCpu });
     await refuseLeaseless(deps, id, host);
     const to = { host: host.host, name: host.hostName };
-    const report = await deps.data().migrations.migrate(id, to, { ...options, first });
+    const doubts = await doubtNotes(deps, id);
+    const moved = await deps.data().migrations.migrate(id, to, { ...options, first });
+    const report = { ...moved, ...(doubts.length > 0 && { doubts }) };
     deps.migrations.completed(report);
     return report;
   } catch (error) {

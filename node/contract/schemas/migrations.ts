@@ -207,6 +207,13 @@ export const HopReport = z.strictObject({
     .readonly()
     .describe("warnings from the boot of a restarted guest, such as that its failover is still off")
     .exactOptional(),
+  doubts: z
+    .array(z.string())
+    .readonly()
+    .describe(
+      "warnings that the disks had blocks in doubt, which the migration may have copied; the history does not keep them",
+    )
+    .exactOptional(),
   downtimeMaxMs: Milliseconds.describe("the limit that was set for the downtime").exactOptional(),
   blocksLeft: Count.describe(
     "blocks unsent when the VM was frozen: sent in post-copy, or overwritten by the guest first",

@@ -3,7 +3,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import type { CopyCheck, DomainRow } from "../../../node/contract/api.ts";
+import type { DomainRow } from "../../../node/contract/api.ts";
 import { DrainNotes } from "../../../node/data/domains/guests/drain-notes.ts";
 import { controlError } from "../../../node/errors/control-errors.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
@@ -47,8 +47,6 @@ let more: DomainRow[];
 let linkLost: PromiseWithResolvers<never> | undefined;
 /** The warnings with which `stop` answers. */
 let warnings: string[];
-/** The last checks of this host's disks. */
-let checks: CopyCheck[];
 
 const record: DomainRecord = {
   id: domainRow.id,
@@ -73,7 +71,6 @@ function badParams(method: string): Error {
 
 beforeEach(async () => {
   isOld = false;
-  checks = [];
   hasQueue = false;
   endTogether = false;
   isGuarded = false;
@@ -122,7 +119,6 @@ beforeEach(async () => {
       if (endTogether) await bothWait.promise;
       return { ...done, ...(warnings.length > 0 && { notes: warnings }) };
     },
-    checks: () => checks,
     start: ({ domain }) => act("start", domain),
     // A domain that is looked at still migrates at the first time, and has arrived at the second.
     show: ({ domain }) => {
@@ -174,27 +170,6 @@ function noted(): string[] {
 }
 
 describe("with `sojourn drain`", () => {
-  test("`drain` names a VM that it has moved with a block in doubt", async () => {
-    const ranges = [{ offset: 8192, length: 4096 }];
-    const findings = [{ kind: "conflict", disk: "root", bytes: 4096, ranges }] as const;
-    const read = { readBytes: 0, comparedBytes: 0, unknownBytes: 0 };
-    checks = [
-      {
-        domain: domainRow.id,
-        name: "web",
-        hostName: "alpha",
-        kind: "live",
-        verdict: "conflict",
-        findings,
-        ...read,
-      },
-    ];
-    const { code, stderr } = await runSojourn(["drain", "--to", "beta"], daemon);
-    expect(code).toBe(0);
-    expect(stderr).toContain("a check has found a conflict in the disks of web (4KiB of root, at byte 8192)");
-    expect(stderr).not.toContain("disks of mail");
-  });
-
   test("`drain --if-busy restart` says which domains were restarted", async () => {
     const { code, stdout, stderr } = await runSojourn(
       ["drain", "--to", "beta", "--if-busy", "restart"],
