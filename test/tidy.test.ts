@@ -409,17 +409,8 @@ describe("other programs", () => {
     "node/cli/logs.ts",
     "node/cli/ui.ts",
     "node/control/data-process.ts",
-    "node/data/hooks/hooks.ts",
-    "node/data/leases/fencing-launch.ts",
-    "node/data/trials/trial-remains.ts",
-    "node/hypervisors/guarded-cap.ts",
-    "node/hypervisors/qemu/netdevs.ts",
-    "node/hypervisors/qemu/qemu-process.ts",
-    "node/test-guest/guest-launch.ts",
-    "node/hypervisors/xen/incoming-memory.ts",
-    "node/hypervisors/xen/pty-console.ts",
-    "node/hypervisors/xen/shutdown-watch.ts",
-    "node/hypervisors/xen/xl-migrate.ts",
+    "node/system/child-process.ts",
+    "node/system/spawner/spawner-client.ts",
     "node/old-node.ts",
     "node/switch/switch-folder.ts",
   ];
@@ -443,7 +434,7 @@ describe("other programs", () => {
       return [...text.matchAll(/\bimport(?! type)([^;"]*)"(?:node:)?child_process"/g)]
         .flatMap(([, names]) => names!.replaceAll(/[{}]| from /g, "").split(","))
         .filter((name) => name.trim() !== "" && !allowed.test(name.trim()))
-        .map((name) => `${path} imports ${name.trim()}: use node/system/run.ts`);
+        .map((name) => `${path} imports ${name.trim()}: use \`runProgram\` or \`startChild\``);
     };
     const text = 'import { type ChildProcess, execFile, spawn } from "node:child_process";';
     expect(byHand({ path: "node/a.ts", text })).toHaveLength(2);
@@ -455,6 +446,17 @@ describe("other programs", () => {
 });
 
 describe("the repository", () => {
+  it("no test draws its seed from chance or the clock", () => {
+    const unseeded: Rule = ({ path, text }) =>
+      /\.(?:test|contract)\.ts$/.test(path) &&
+      path !== RULES_FILE &&
+      /"fast-check"|Math\.random|(?:Date\.now|bigint)\(\) %/.test(text)
+        ? [`${path}: use test/seeded.ts or test/properties.ts`]
+        : [];
+    expect(unseeded({ path: "test/a.test.ts", text: "const seed = Date.now() % 100;" })).toHaveLength(1);
+    expect(breaches(unseeded)).toEqual([]);
+  });
+
   it("a read of a file that drops every error has its reason in a comment", () => {
     const read = "const names = await readdir(folder).catch(() => []);";
     expect(droppedReadErrors({ path: "node/a.ts", text: read })).toHaveLength(1);

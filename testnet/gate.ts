@@ -98,6 +98,10 @@ const TESTS: GateStep[] = [
       WITH_ALL,
     ),
   ),
+  step(
+    ["tests-seeds", 15, "bash test/new-seeds.sh 5", "the randomised tests, with five new seeds"],
+    WITH_ALL,
+  ),
   ...bySeeds(8, 1, (part, seed) => [
     step([
       `damaged-folder-${part}`,

@@ -1,10 +1,10 @@
 /** The tests that every `BlockStore` must pass. The test of an implementation calls `blockStoreContract`. */
 
-import * as fc from "fast-check";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { BlockStore } from "../../storage/blocks/block-store.ts";
 import { takeBuffer } from "../../storage/blocks/lane-buffers.ts";
+import * as fc from "../properties.ts";
 
 /** This size is not a multiple of the block size or the sector size, so the last block is short. */
 const SIZE_BYTES = 37 * BLOCK_SIZE_BYTES + 1234;

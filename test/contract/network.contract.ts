@@ -3,7 +3,7 @@
 import { pipe } from "it-pipe";
 import { afterEach, describe, expect, test } from "vitest";
 import type { Channel, Connection, Network } from "../../node/transport/network.ts";
-import { seeded } from "../seeded.ts";
+import { SEED, seeded } from "../seeded.ts";
 import {
   awaited,
   collect,
@@ -28,7 +28,7 @@ export type NetworkHarness = {
 };
 
 const PROTOCOL = "/test/frames/1.0.0";
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31);
+const seed = SEED;
 
 export function networkContract(name: string, createHarness: () => Promise<NetworkHarness>): void {
   describe(`${name} (SEED=${seed})`, () => {

@@ -1,5 +1,4 @@
 import { crc32 } from "node:zlib";
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { ProtocolError } from "../../protocol/errors.ts";
@@ -7,6 +6,7 @@ import { MESSAGE_SIZE_MAX } from "../../protocol/limits.ts";
 import type { Message } from "../../protocol/messages.ts";
 import { sampleOf } from "../../protocol/wire/sparse-sum.ts";
 import { CONTINUED, createCodec, FRAME_HEADER_SIZE, SPARSE } from "../../protocol/wire.ts";
+import * as fc from "../properties.ts";
 import { EXAMPLES, SIZES_BYTES } from "../protocol/wire-examples.ts";
 
 const codec = createCodec({ crc32 });

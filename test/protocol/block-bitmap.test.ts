@@ -1,10 +1,10 @@
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { SPAN_BLOCKS } from "../../protocol/block-bitmap-span.ts";
 import { CHUNK_BLOCKS } from "../../protocol/block-bitmap-wire.ts";
 import { AssertionFailure, ProtocolError } from "../../protocol/errors.ts";
 import { BLOCK_COUNT_MAX } from "../../protocol/limits.ts";
+import * as fc from "../properties.ts";
 
 /**
  * The size of the vbd in these tests: three chunks, of which the last one is short. Its size is no multiple of 8 or

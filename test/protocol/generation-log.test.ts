@@ -1,8 +1,8 @@
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { AssertionFailure } from "../../protocol/errors.ts";
 import { GenerationLog, isGenerationLog } from "../../protocol/generation-log.ts";
+import * as fc from "../properties.ts";
 
 const BLOCK_COUNTS = [40, 7];
 

@@ -10,10 +10,10 @@ import {
   type SignedStatement,
   STATEMENT_SIZE_MAX,
 } from "../../protocol/members/statement.ts";
-import { seeded, shuffled } from "../seeded.ts";
+import { SEED, seeded, shuffled } from "../seeded.ts";
 import { makeHosts, NO_ADDRESSES, Speaker, sign, type TestHost } from "./members-hosts.ts";
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31);
+const seed = SEED;
 let hosts: TestHost[];
 let speaker: Speaker;
 beforeAll(async () => {

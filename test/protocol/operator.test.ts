@@ -4,10 +4,10 @@ import { beforeAll, expect, test } from "vitest";
 import { statementCrypto } from "../../node/transport/signing.ts";
 import type { MemberList } from "../../protocol/members/member-list.ts";
 import { encodeOperatorBody, OperatorList, type OperatorStatement } from "../../protocol/members/operator.ts";
-import { seeded, shuffled } from "../seeded.ts";
+import { SEED, seeded, shuffled } from "../seeded.ts";
 import { makeHosts, Speaker, type TestHost } from "./members-hosts.ts";
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31);
+const seed = SEED;
 let hosts: TestHost[];
 let operator: TestHost;
 let speaker: Speaker;

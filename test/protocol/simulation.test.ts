@@ -4,6 +4,7 @@
  * another test, which does not depend on a seed.
  */
 import { describe, expect, it } from "vitest";
+import { SEED } from "../seeded.ts";
 import { Verdict } from "../simulation/verdict.ts";
 import { World, type WorldOptions } from "../simulation/world.ts";
 
@@ -40,8 +41,8 @@ describe("simulated migrations with seeds that once found a bug", () => {
   }
 });
 
-describe("simulated migrations with new seeds", () => {
-  const base = Number(process.env.SIM_SEED ?? process.hrtime.bigint() % 1_000_000_000n);
+describe("simulated migrations with further seeds", () => {
+  const base = Number(process.env.SIM_SEED ?? SEED);
 
   it(`${FRESH_SEEDS} simulated migrations break no rule (seeds from ${base} on)`, {
     timeout: 600_000,

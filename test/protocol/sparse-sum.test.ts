@@ -7,13 +7,13 @@ import type { Message } from "../../protocol/messages.ts";
 import { SOURCE_BODIES } from "../../protocol/wire/source-bodies.ts";
 import { STEP_BYTES, sampleOf } from "../../protocol/wire/sparse-sum.ts";
 import { createCodec, FRAME_HEADER_SIZE, SPARSE } from "../../protocol/wire.ts";
-import { seeded } from "../seeded.ts";
+import { SEED, seeded } from "../seeded.ts";
 import { EXAMPLES, SIZES_BYTES } from "./wire-examples.ts";
 
 const BLOCK = 4096;
 const HEAD = Uint8Array.of(0, 4, 0, 2);
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31);
+const seed = SEED;
 console.info(`sparse-sum.test: SEED=${seed}`);
 const random = seeded(seed);
 const below = (limit: number): number => Math.floor(random() * limit);

@@ -5,12 +5,11 @@ import type { ExtentFinder } from "../../../node/hypervisors/memory-extents.ts";
 import { QemuExtents } from "../../../node/hypervisors/qemu/stream-extents.ts";
 import { frameHead } from "../../../node/hypervisors/stream-frames.ts";
 import { XenExtents } from "../../../node/hypervisors/xen/stream-extents.ts";
-import { seeded } from "../../seeded.ts";
+import { SEED, seeded } from "../../seeded.ts";
 import { dataFrame } from "./data-frame.ts";
 import { recordedQemuStream } from "./recorded-streams.ts";
 import { xlStream } from "./xen/xl-streams.ts";
 
-const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31));
 console.info(`stream-extents.test: SEED=${SEED}`);
 const MEMORY_BYTES = 2 << 20;
 const PAGE = 4096;

@@ -1,4 +1,3 @@
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { QemuExtents } from "../../../node/hypervisors/qemu/stream-extents.ts";
 import {
@@ -9,6 +8,7 @@ import {
 } from "../../../node/hypervisors/stream-frames.ts";
 import { XenExtents } from "../../../node/hypervisors/xen/stream-extents.ts";
 import { XlStreamReader } from "../../../node/hypervisors/xen/xl-stream.ts";
+import * as fc from "../../properties.ts";
 import { recordedQemuStream } from "./recorded-streams.ts";
 import { xlStream } from "./xen/xl-streams.ts";
 

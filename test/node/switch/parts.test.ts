@@ -1,12 +1,12 @@
 /** The parts of the switch process that need no tap. */
 
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { CLAIMS_MAX, ClaimTable } from "../../../node/switch/claim-table.ts";
 import { FLOODS_PER_SECOND, FloodLimit, SecondCopies } from "../../../node/switch/floods.ts";
 import { FrameQueue } from "../../../node/switch/frame-queue.ts";
 import { announcement, BROADCAST } from "../../../node/switch/frames.ts";
 import { claimRecord, HEAD_BYTES, RecordReader, readClaim, record } from "../../../node/switch/records.ts";
+import * as fc from "../../properties.ts";
 
 const MAC = 0x5254_0012_3456;
 

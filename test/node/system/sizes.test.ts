@@ -1,6 +1,6 @@
-import * as fc from "fast-check";
 import { expect, test } from "vitest";
 import { doubtUnit, explainSize, formatSize, parseSize } from "../../../node/system/sizes.ts";
+import * as fc from "../../properties.ts";
 
 test.each([
   ["0", 0],

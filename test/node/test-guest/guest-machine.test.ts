@@ -7,9 +7,9 @@ import { GUEST_MODULE_BASE64 } from "../../../node/test-guest/guest-module.ts";
 import { guestErrors, guestFigures, verifyResult } from "../../../node/test-guest/guest-report.ts";
 import * as L from "../../../node/test-guest/layout.ts";
 import { isLogPage } from "../../../node/test-guest/memory-stream.ts";
+import { SEED } from "../../seeded.ts";
 
 const MIB = 2 ** 20;
-const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31)) || 1;
 console.info(`guest-machine.test: SEED=${SEED}`);
 
 type Disk = { bytes: Buffer; answer(machine: GuestMachine, request: GuestRequest): void };

@@ -1,4 +1,3 @@
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { HypervisorError } from "../../../node/hypervisors/errors.ts";
 import { DIRTY_LOG, PAGE_BYTES } from "../../../node/test-guest/layout.ts";
@@ -9,6 +8,7 @@ import {
   RECORD_TYPE,
   STREAM_HEADER_BYTES,
 } from "../../../node/test-guest/memory-stream.ts";
+import * as fc from "../../properties.ts";
 
 const PAGES = 1024;
 const MEMORY_BYTES = PAGES * PAGE_BYTES;

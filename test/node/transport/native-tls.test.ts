@@ -25,6 +25,7 @@ import type { Libp2pConnection } from "../../../node/transport/libp2p-connection
 import { type NativeTlsComponents, nativeTls } from "../../../node/transport/native-tls.ts";
 import type { Network } from "../../../node/transport/network.ts";
 import type { Credentials } from "../../../node/transport/tls-handshake.ts";
+import { SEED } from "../../seeded.ts";
 import { Hosts } from "./hosts.ts";
 
 const hosts = new Hosts();
@@ -158,7 +159,7 @@ test("what a host sends cannot be read on the way", async () => {
 });
 
 test("aborting connections at random moments does not crash the process", async () => {
-  const child = fork(new URL("./abort-cycles.ts", import.meta.url), ["60", String(Date.now() % 2 ** 31)], {
+  const child = fork(new URL("./abort-cycles.ts", import.meta.url), ["60", String(SEED)], {
     stdio: ["ignore", "pipe", "pipe", "ipc"],
     timeout: 50_000,
   });

@@ -3,10 +3,9 @@
 import { randomBytes } from "node:crypto";
 import { afterEach, expect, test } from "vitest";
 import type { Channel } from "../../../node/transport/network.ts";
-import { seeded } from "../../seeded.ts";
+import { SEED, seeded } from "../../seeded.ts";
 import { Hosts } from "./hosts.ts";
 
-const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31));
 console.info(`tls-reading.test: SEED=${SEED}`);
 const DATA = randomBytes(2 << 20);
 const hosts = new Hosts();

@@ -1,4 +1,3 @@
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { AssertionFailure, ProtocolError } from "../../../protocol/errors.ts";
 import {
@@ -20,6 +19,7 @@ import {
   OPTIONAL,
   recordBytes,
 } from "../../../protocol/membership/wire.ts";
+import * as fc from "../../properties.ts";
 import { alive, dead, left, recordOf, suspect } from "./machine.ts";
 
 const LARGEST: Update = {

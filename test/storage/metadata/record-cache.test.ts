@@ -1,8 +1,8 @@
-import * as fc from "fast-check";
 import { expect, test } from "vitest";
 import { keyOf } from "../../../storage/metadata/keyspaces.ts";
 import { WrittenKeys } from "../../../storage/metadata/written-keys.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
+import * as fc from "../../properties.ts";
 import { CountingStore } from "../blocks/counting-store.ts";
 import { MemoryMetadata, MemoryStore } from "./memory-metadata.ts";
 

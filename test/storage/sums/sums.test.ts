@@ -13,7 +13,6 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { crc32 } from "node:zlib";
-import * as fc from "fast-check";
 import { afterAll, expect, it } from "vitest";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blocksTouched } from "../../../storage/blocks/block-store.ts";
@@ -25,6 +24,7 @@ import { scan } from "../../../storage/sums/scan.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { SummedStore } from "../../../storage/sums/summed-store.ts";
 import { blockStoreContract, bytesOf, pattern } from "../../contract/block-store.contract.ts";
+import * as fc from "../../properties.ts";
 
 const MIB = 1 << 20;
 const folder = mkdtempSync(join(tmpdir(), "sojourn-sums-"));

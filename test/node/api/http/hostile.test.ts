@@ -3,9 +3,9 @@
  * client can make. The server must answer each of them properly.
  */
 
-import * as fc from "fast-check";
 import { expect, test } from "vitest";
 import type { ApiHandlers, ApiMethod } from "../../../../node/contract/api.ts";
+import * as fc from "../../../properties.ts";
 import {
   custodyReport,
   domainDetail,

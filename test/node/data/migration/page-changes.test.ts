@@ -15,13 +15,12 @@ import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
 import { BANK_PAGES, LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import { applyChanges, CHANGES_BYTES_MAX, writeChanges } from "../../../../protocol/page-changes.ts";
-import { seeded } from "../../../seeded.ts";
+import { SEED, seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { qemuStreamOf } from "../../hypervisors/qemu/made-stream.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
 import { send } from "./memory-way.ts";
 
-const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31));
 console.info(`page-changes.test: SEED=${SEED}`);
 const PAGE_BYTES = 4096;
 /** The test guest's memory begins with its own tables, so the pages of these tests lie above them. */

@@ -22,13 +22,12 @@ import { MemoryEncoder } from "../../../../node/test-guest/memory-stream.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import type { Message } from "../../../../protocol/messages.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
-import { seeded } from "../../../seeded.ts";
+import { SEED, seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
 import { MemoryHub } from "../../transport/memory-network.ts";
 import { limiter, link, outgoing, send } from "./memory-way.ts";
 
-const SEED = Number(process.env.SEED ?? Math.floor(Math.random() * 2 ** 31));
 console.info(`returning-memory.test: SEED=${SEED}`);
 const PAGES = 1024;
 const folder = mkdtempSync(join(tmpdir(), "sojourn-kept-"));

@@ -1,9 +1,9 @@
-import * as fc from "fast-check";
 import { expect, test } from "vitest";
 import { type Cells, countLanes } from "../../../../node/data/plan/vbd-lanes.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { CHUNK_BLOCKS } from "../../../../protocol/block-bitmap-wire.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
+import * as fc from "../../../properties.ts";
 
 const BLOCK_COUNT = 2 * CHUNK_BLOCKS + 77;
 const TIB = 2 ** 40;

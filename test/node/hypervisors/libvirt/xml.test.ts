@@ -1,6 +1,5 @@
 /** Tests how XML is read and written. */
 
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import {
   elementsAt,
@@ -9,6 +8,7 @@ import {
   treeOf,
   writeXml,
 } from "../../../../node/hypervisors/libvirt/xml.ts";
+import * as fc from "../../../properties.ts";
 
 describe("reading XML", () => {
   it("finds each element's line and place after characters of several bytes", () => {

@@ -1,6 +1,6 @@
-import * as fc from "fast-check";
 import { describe, expect, it } from "vitest";
 import { parseXlSyntax, XlSyntaxError, type XlValue } from "../../../../node/hypervisors/xen/xl-syntax.ts";
+import * as fc from "../../../properties.ts";
 
 function valuesOf(text: string): Record<string, XlValue> {
   return Object.fromEntries(parseXlSyntax(text).map(({ key, value }) => [key, value]));

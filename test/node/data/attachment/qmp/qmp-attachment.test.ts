@@ -9,6 +9,7 @@ import { nativeOptions, upperOptions } from "../../../../../node/hypervisors/qmp
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../../protocol/units.ts";
 import { attachmentContract, readBlock, VBD_BYTES } from "../../../../contract/attachment.contract.ts";
 import { mayMount } from "../../../../privileges.ts";
+import { SEED } from "../../../../seeded.ts";
 import { Random } from "../../../../storage/random.ts";
 import { hasQemu } from "../../../hypervisors/qmp/qemu.ts";
 import { QemuStage, qemuGuest } from "./qemu-stage.ts";
@@ -469,7 +470,7 @@ describe.skipIf(!hasQemu)("if QEMU uses a vbd's file directly", () => {
 
   const PIVOTS = Number(process.env.PIVOTS ?? 60);
   test(`no write is lost over ${PIVOTS} switches between file and export with writes in flight`, async () => {
-    const seed = Number(process.env.SEED ?? Date.now() % 1e6);
+    const seed = SEED;
     const random = new Random(seed);
     const blocks = blockCountOf(VBD_BYTES);
     const contents = stage.folder.vbds.map(() => new Uint8Array(blocks));
