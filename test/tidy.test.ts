@@ -381,7 +381,7 @@ describe("texts for users", () => {
     for (const code of broken) expect(found(code), code).toHaveLength(1);
     expect(found('f(domain, "domain", "--vbd", "see `vbds` in /domains/{domain}"); // a vbd')).toEqual([]);
     expect(sources().filter(isOurs).flatMap(wordsOfTheCode)).toEqual([]);
-  }, 60_000);
+  });
 
   it("command lines to type are made with `toType` or `commandLine`, which quote the names in them", () => {
     const found = (code: string): string[] =>

@@ -315,6 +315,5 @@ describe("try", () => {
       expect(await trial).toMatchObject({ code: "TRIAL_CUT_SHORT" });
       expect(remains()).toHaveLength(1);
     },
-    240_000,
   );
 });

@@ -204,7 +204,7 @@ test("if two hosts claim one generation, both report the conflict and change not
     );
   }
   await expectUnharmed(beta, "web");
-}, 400_000);
+});
 
 async function untilLogged(host: ClusterHost, message: string): Promise<void> {
   await untilSeen(

@@ -108,7 +108,6 @@ for (const version of ["5344a258", "b772e3d4"] as const)
       expect((await backUp(folder)).notes).toEqual([expect.stringContaining("had no checksums yet")]);
       expect(await check(folder)).toMatchObject(SOUND);
     },
-    180_000,
   );
 
 test.skipIf(!isInstalled("restic"))(
@@ -127,5 +126,4 @@ test.skipIf(!isInstalled("restic"))(
     flipBit(join(back, "root.raw"), 15 * MIB);
     expect(await check(back)).toMatchObject({ code: 1, ok: false });
   },
-  180_000,
 );

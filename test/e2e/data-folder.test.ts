@@ -124,5 +124,4 @@ test.each([
     expect(log).toContain("daemon is up");
     expect(log).not.toContain("CORRUPT");
   },
-  180_000,
 );

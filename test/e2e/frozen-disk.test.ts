@@ -88,5 +88,4 @@ test.skipIf(lack !== undefined)(
     await expectUnharmed(alpha, "web");
     expect(readSaved(fuse).endedAtMs).toEqual({});
   },
-  240_000,
 );

@@ -104,5 +104,4 @@ test.skipIf(whyMissing("b772e3d4"))(
     await alpha.restart();
     await expectUnharmed(alpha, "web");
   },
-  240_000,
 );

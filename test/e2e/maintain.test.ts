@@ -27,266 +27,258 @@ import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const CAN_RUN = maySites() && spawnSync("unshare", ["--time", "true"]).status === 0;
 
-describe.skipIf(!CAN_RUN)(
-  "rolling maintenance (needs root, nft and time namespaces)",
-  { timeout: 240_000 },
-  () => {
-    let lab: Lab;
-    let alpha: Machine;
-    let beta: Machine;
-    let vms: Vm[];
+describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespaces)", () => {
+  let lab: Lab;
+  let alpha: Machine;
+  let beta: Machine;
+  let vms: Vm[];
 
-    const hookRuns = (): Promise<true> => until("the hook runs", () => alpha.has("down") || undefined);
-    const hostOf = async (domain: string): Promise<string> =>
-      (await alpha.host.call("show", { domain })).hostName;
-    const waitsFor = (text: string): Promise<true> =>
-      until(
-        text,
-        async () => (await beta.host.call("maintenance-runs", {}))[0]!.says.includes(text) || undefined,
-      );
-    const crash = async (host: ClusterHost, domain: string): Promise<void> => {
-      process.kill((await host.call("show", { domain })).guest!.pid as number, "SIGKILL");
-      await until(
-        "the crash",
-        async () => (await host.call("show", { domain })).state === "crashed" || undefined,
-      );
+  const hookRuns = (): Promise<true> => until("the hook runs", () => alpha.has("down") || undefined);
+  const hostOf = async (domain: string): Promise<string> =>
+    (await alpha.host.call("show", { domain })).hostName;
+  const waitsFor = (text: string): Promise<true> =>
+    until(
+      text,
+      async () => (await beta.host.call("maintenance-runs", {}))[0]!.says.includes(text) || undefined,
+    );
+  const crash = async (host: ClusterHost, domain: string): Promise<void> => {
+    process.kill((await host.call("show", { domain })).guest!.pid as number, "SIGKILL");
+    await until(
+      "the crash",
+      async () => (await host.call("show", { domain })).state === "crashed" || undefined,
+    );
+  };
+
+  beforeAll(async () => {
+    lab = await Lab.start({ hosts: 2, hasSmallDisks: true, spare: ["old", "last"] });
+    [alpha, beta] = lab.machines as [Machine, Machine];
+    vms = [await startTestGuest("web", alpha)];
+    await startTestGuest("off", alpha);
+    await alpha.host.call("stop", { domain: "off" });
+  });
+  afterAll(() => lab?.stop());
+
+  test("a run needs a right of its own, a way to service the host, and a confirmation", async () => {
+    await alpha.host.call("allow", { host: "beta" });
+    expect(await lab.type("beta", "maintain alpha --yes", 1)).toContain(
+      "`sojourn allow beta --maintain` on alpha",
+    );
+    await alpha.host.call("disallow", { host: "beta" });
+    expect(await lab.type("alpha", "allow beta --maintain")).toBe(
+      "beta may have this host serviced or rebooted\n",
+    );
+    expect(await lab.type("beta", "maintain alpha --dry-run", 1)).toContain(
+      "does not run as sojourn.service",
+    );
+    alpha.installHook("maintain");
+    alpha.installHook("reboot");
+    expect(await lab.type("beta", "maintain alpha", 1)).toMatch(/web +beta[\s\S]*not confirmed/);
+    expect(await lab.type("beta", "maintain --status")).toContain("no maintenance run");
+  });
+
+  test("a guest outside Sojourn is an outage, and a run accepts only the risks that were seen", async () => {
+    const [program = "", ...args] = lab.cluster.sites.within("alpha");
+    const script = "exec -a qemu-system-x86_64 sh -c 'echo; read line' sh -name legacy";
+    const guest = spawn(program, [...args, "bash", "-c", script]);
+    await once(guest.stdout, "data");
+    const request = { hosts: ["alpha"] };
+    await expect(beta.host.call("maintain", request)).rejects.toThrow("legacy runs on alpha outside Sojourn");
+    await expect(
+      beta.host.call("maintain", { ...request, acceptOutage: true, accepted: [] }),
+    ).rejects.toThrow("new risk");
+    guest.kill();
+    await once(guest, "exit");
+  });
+
+  test("a failed hook stops the run, and no restart of the daemon repeats it", async () => {
+    alpha.set("fail", true);
+    expect(await lab.type("beta", "maintain alpha --yes", 1)).toContain(
+      "stopped at alpha: its maintain hook ended with exit code 7",
+    );
+    await alpha.host.restart();
+    expect(await lab.type("alpha", "status", 1)).toContain("`sojourn maintain --resume` on beta");
+    await lab.type("alpha", "undrain --back", 1);
+    expect(await lab.type("beta", "drain --to alpha --dry-run", 1)).toContain("web cannot move: alpha");
+    await lab.type("beta", "drain --to alpha", 1);
+    await lab.type("beta", "undrain");
+    await expect(alpha.host.call("start", { domain: "off" })).rejects.toMatchObject({
+      code: "HOST_SERVICED",
+    });
+    await expect(beta.host.call("migrate", { domain: "web", to: "alpha" })).rejects.toMatchObject({
+      code: "HOST_SERVICED",
+    });
+    expect([alpha.hookRuns, await hostOf("web")]).toEqual([1, "beta"]);
+  });
+
+  test("a resume repeats the hook; the reboot waits for consent, and the VMs for doctor", async () => {
+    const misnamed = join(alpha.host.dataDir, "hooks", "pre_migrate");
+    alpha.set("fail", false);
+    alpha.set("hold", true);
+    await lab.type("beta", "maintain --resume --yes --detach");
+    await hookRuns();
+    await alpha.host.call("disallow", { host: "beta" });
+    writeFileSync(misnamed, "");
+    alpha.set("hold", false);
+    await waitsFor("no longer lets beta maintain it");
+    expect([alpha.reboots, alpha.has("reboot")]).toEqual([0, false]);
+    await lab.allow("beta");
+    await waitsFor("finds a new problem with hooks");
+    expect(await hostOf("web")).toBe("beta");
+    rmSync(misnamed);
+    expect(await lab.type("beta", "maintain --follow")).toContain("Maintenance is done on alpha");
+    await verifyAll(lab, vms, "home");
+    expect([alpha.hookRuns, alpha.reboots]).toEqual([2, 1]);
+    expect(await alpha.host.call("show", { domain: "off" })).toMatchObject({ generation: 1 });
+  });
+
+  test("any host ends a run: the hook finishes, and the VMs return without a reboot", async () => {
+    alpha.set("hold", true);
+    await lab.type("alpha", "maintain alpha --yes --detach");
+    await hookRuns();
+    const file = join(alpha.host.dataDir, "maintain.json");
+    const backup = readFileSync(file);
+    expect((await beta.host.call("end-maintain", {})).runs).toMatchObject([{ state: "ending" }]);
+    expect(await hostOf("web")).toBe("beta");
+    alpha.set("hold", false);
+    expect(await lab.type("beta", "end maintain")).toMatch(
+      /ended before it was done on alpha|no maintenance run/,
+    );
+    await verifyAll(lab, vms, "home");
+    // An order that comes back from a backup is not carried out.
+    await alpha.host.stop();
+    writeFileSync(file, backup);
+    rmSync(join(alpha.host.dataDir, "maintain"), { recursive: true });
+    await alpha.host.start();
+    await until("alpha learns its newer record", () => alpha.step === "ended" || undefined);
+    expect([alpha.hookRuns, alpha.reboots]).toEqual([3, 1]);
+  });
+
+  test("`undrain` ends a maintenance that an ended run has left behind", async () => {
+    const { id: run } = (await alpha.host.call("maintenance-runs", {}))[0]!;
+    await alpha.host.call("maintenance", { on: true, run });
+    expect(await lab.type("alpha", "undrain")).toBe("no VM is to be started\n");
+    expect(await lab.type("alpha", "members")).not.toContain("in maintenance");
+  });
+
+  test("the plan has the guards of a migration, and those of the way home", async () => {
+    const disk = openSync((await alpha.host.call("show", { domain: "off" })).vbdFiles![0]!.path, "r+");
+    const plan = await lab.type("alpha", "drain --to beta --all --dry-run", 1).finally(() => closeSync(disk));
+    expect(plan).toContain("off cannot move");
+    await lab.type("alpha", "protect web --on beta --every 1h --keep 3");
+    const filler = fill(alpha);
+    expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain("it could not return");
+    rmSync(filler);
+    await lab.type("alpha", "maintain alpha --dry-run");
+    await lab.type("alpha", "end replication web");
+  });
+
+  test("a host that is drained after the plan was made stays in maintenance", async () => {
+    const [hooks, go] = [join(beta.host.dataDir, "hooks"), join(lab.cluster.folder, "go")];
+    mkdirSync(hooks, { recursive: true });
+    writeFileSync(join(hooks, "maintain"), `#!/bin/sh\nuntil [ -e '${go}' ]; do sleep 0.1; done\n`, {
+      mode: 0o755,
+    });
+    await lab.type("beta", "maintain beta alpha --yes --detach");
+    await alpha.host.call("maintenance", { on: true });
+    writeFileSync(go, "");
+    await lab.type("beta", "maintain --follow");
+    expect(await lab.type("alpha", "status")).toContain("`sojourn undrain` on alpha ends it");
+    await lab.type("alpha", "undrain");
+    await verifyAll(lab, vms, "home");
+  });
+
+  test("a run waits for a backup both ways, and puts each VM back as it was, unless an operator decides otherwise", async () => {
+    const backUp = async ({ host }: Machine, domain: string): Promise<() => Promise<unknown>> => {
+      const [id, served] = [crypto.randomUUID(), Promise.withResolvers()];
+      const confirmed = host.call("backup", { id, domain }, { onEvent: served.resolve });
+      await Promise.race([served.promise, confirmed]);
+      return () => Promise.all([host.call("end-backup", { id }), confirmed]);
     };
-
-    beforeAll(async () => {
-      lab = await Lab.start({ hosts: 2, hasSmallDisks: true, spare: ["old", "last"] });
-      [alpha, beta] = lab.machines as [Machine, Machine];
-      vms = [await startTestGuest("web", alpha)];
-      await startTestGuest("off", alpha);
-      await alpha.host.call("stop", { domain: "off" });
-    });
-    afterAll(() => lab?.stop());
-
-    test("a run needs a right of its own, a way to service the host, and a confirmation", async () => {
-      await alpha.host.call("allow", { host: "beta" });
-      expect(await lab.type("beta", "maintain alpha --yes", 1)).toContain(
-        "`sojourn allow beta --maintain` on alpha",
-      );
-      await alpha.host.call("disallow", { host: "beta" });
-      expect(await lab.type("alpha", "allow beta --maintain")).toBe(
-        "beta may have this host serviced or rebooted\n",
-      );
-      expect(await lab.type("beta", "maintain alpha --dry-run", 1)).toContain(
-        "does not run as sojourn.service",
-      );
-      alpha.installHook("maintain");
-      alpha.installHook("reboot");
-      expect(await lab.type("beta", "maintain alpha", 1)).toMatch(/web +beta[\s\S]*not confirmed/);
-      expect(await lab.type("beta", "maintain --status")).toContain("no maintenance run");
-    });
-
-    test("a guest outside Sojourn is an outage, and a run accepts only the risks that were seen", async () => {
-      const [program = "", ...args] = lab.cluster.sites.within("alpha");
-      const script = "exec -a qemu-system-x86_64 sh -c 'echo; read line' sh -name legacy";
-      const guest = spawn(program, [...args, "bash", "-c", script]);
-      await once(guest.stdout, "data");
-      const request = { hosts: ["alpha"] };
-      await expect(beta.host.call("maintain", request)).rejects.toThrow(
-        "legacy runs on alpha outside Sojourn",
-      );
-      await expect(
-        beta.host.call("maintain", { ...request, acceptOutage: true, accepted: [] }),
-      ).rejects.toThrow("new risk");
-      guest.kill();
-      await once(guest, "exit");
-    });
-
-    test("a failed hook stops the run, and no restart of the daemon repeats it", async () => {
-      alpha.set("fail", true);
-      expect(await lab.type("beta", "maintain alpha --yes", 1)).toContain(
-        "stopped at alpha: its maintain hook ended with exit code 7",
-      );
-      await alpha.host.restart();
-      expect(await lab.type("alpha", "status", 1)).toContain("`sojourn maintain --resume` on beta");
-      await lab.type("alpha", "undrain --back", 1);
-      expect(await lab.type("beta", "drain --to alpha --dry-run", 1)).toContain("web cannot move: alpha");
-      await lab.type("beta", "drain --to alpha", 1);
-      await lab.type("beta", "undrain");
-      await expect(alpha.host.call("start", { domain: "off" })).rejects.toMatchObject({
-        code: "HOST_SERVICED",
-      });
-      await expect(beta.host.call("migrate", { domain: "web", to: "alpha" })).rejects.toMatchObject({
-        code: "HOST_SERVICED",
-      });
-      expect([alpha.hookRuns, await hostOf("web")]).toEqual([1, "beta"]);
-    });
-
-    test("a resume repeats the hook; the reboot waits for consent, and the VMs for doctor", async () => {
-      const misnamed = join(alpha.host.dataDir, "hooks", "pre_migrate");
-      alpha.set("fail", false);
-      alpha.set("hold", true);
-      await lab.type("beta", "maintain --resume --yes --detach");
-      await hookRuns();
-      await alpha.host.call("disallow", { host: "beta" });
-      writeFileSync(misnamed, "");
-      alpha.set("hold", false);
-      await waitsFor("no longer lets beta maintain it");
-      expect([alpha.reboots, alpha.has("reboot")]).toEqual([0, false]);
-      await lab.allow("beta");
-      await waitsFor("finds a new problem with hooks");
-      expect(await hostOf("web")).toBe("beta");
-      rmSync(misnamed);
-      expect(await lab.type("beta", "maintain --follow")).toContain("Maintenance is done on alpha");
-      await verifyAll(lab, vms, "home");
-      expect([alpha.hookRuns, alpha.reboots]).toEqual([2, 1]);
-      expect(await alpha.host.call("show", { domain: "off" })).toMatchObject({ generation: 1 });
-    });
-
-    test("any host ends a run: the hook finishes, and the VMs return without a reboot", async () => {
-      alpha.set("hold", true);
-      await lab.type("alpha", "maintain alpha --yes --detach");
-      await hookRuns();
-      const file = join(alpha.host.dataDir, "maintain.json");
-      const backup = readFileSync(file);
-      expect((await beta.host.call("end-maintain", {})).runs).toMatchObject([{ state: "ending" }]);
-      expect(await hostOf("web")).toBe("beta");
-      alpha.set("hold", false);
-      expect(await lab.type("beta", "end maintain")).toMatch(
-        /ended before it was done on alpha|no maintenance run/,
-      );
-      await verifyAll(lab, vms, "home");
-      // An order that comes back from a backup is not carried out.
-      await alpha.host.stop();
-      writeFileSync(file, backup);
-      rmSync(join(alpha.host.dataDir, "maintain"), { recursive: true });
-      await alpha.host.start();
-      await until("alpha learns its newer record", () => alpha.step === "ended" || undefined);
-      expect([alpha.hookRuns, alpha.reboots]).toEqual([3, 1]);
-    });
-
-    test("`undrain` ends a maintenance that an ended run has left behind", async () => {
-      const { id: run } = (await alpha.host.call("maintenance-runs", {}))[0]!;
-      await alpha.host.call("maintenance", { on: true, run });
-      expect(await lab.type("alpha", "undrain")).toBe("no VM is to be started\n");
-      expect(await lab.type("alpha", "members")).not.toContain("in maintenance");
-    });
-
-    test("the plan has the guards of a migration, and those of the way home", async () => {
-      const disk = openSync((await alpha.host.call("show", { domain: "off" })).vbdFiles![0]!.path, "r+");
-      const plan = await lab
-        .type("alpha", "drain --to beta --all --dry-run", 1)
-        .finally(() => closeSync(disk));
-      expect(plan).toContain("off cannot move");
-      await lab.type("alpha", "protect web --on beta --every 1h --keep 3");
-      const filler = fill(alpha);
-      expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain("it could not return");
-      rmSync(filler);
-      await lab.type("alpha", "maintain alpha --dry-run");
-      await lab.type("alpha", "end replication web");
-    });
-
-    test("a host that is drained after the plan was made stays in maintenance", async () => {
-      const [hooks, go] = [join(beta.host.dataDir, "hooks"), join(lab.cluster.folder, "go")];
-      mkdirSync(hooks, { recursive: true });
-      writeFileSync(join(hooks, "maintain"), `#!/bin/sh\nuntil [ -e '${go}' ]; do sleep 0.1; done\n`, {
-        mode: 0o755,
-      });
-      await lab.type("beta", "maintain beta alpha --yes --detach");
-      await alpha.host.call("maintenance", { on: true });
-      writeFileSync(go, "");
-      await lab.type("beta", "maintain --follow");
-      expect(await lab.type("alpha", "status")).toContain("`sojourn undrain` on alpha ends it");
-      await lab.type("alpha", "undrain");
-      await verifyAll(lab, vms, "home");
-    });
-
-    test("a run waits for a backup both ways, and puts each VM back as it was, unless an operator decides otherwise", async () => {
-      const backUp = async ({ host }: Machine, domain: string): Promise<() => Promise<unknown>> => {
-        const [id, served] = [crypto.randomUUID(), Promise.withResolvers()];
-        const confirmed = host.call("backup", { id, domain }, { onEvent: served.resolve });
-        await Promise.race([served.promise, confirmed]);
-        return () => Promise.all([host.call("end-backup", { id }), confirmed]);
-      };
-      for (const name of ["earlier", "dies", "let", "stopped"])
-        await createDomain(alpha.host, name, { fillBytes: 2 ** 20, workload: "idle" });
-      await alpha.host.call("maintenance", { on: true });
-      await alpha.host.call("migrate", { domain: "earlier", to: "beta" });
-      // The turn of a drained host would fetch this VM, so the plan checks that way, too.
-      await beta.host.call("label", { domain: "earlier", requires: { rack: "b" } });
-      expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain(
-        "earlier could not return to alpha: it lacks the label rack=b",
-      );
-      await beta.host.call("label", { domain: "earlier", requires: { rack: null } });
-      await alpha.host.call("maintenance", { on: false });
-      // The rule is broken at home already.
-      await beta.host.call("label-host", { labels: { site: "b" } });
-      await alpha.host.call("label", { domain: "web", requires: { site: "b" } });
-      const endFirst = await backUp(alpha, "web");
-      alpha.set("hold", true);
-      expect(await lab.type("alpha", "maintain alpha --yes --detach")).toContain("waits: a backup");
-      await waitsFor("a backup");
-      await endFirst();
-      await hookRuns();
-      await crash(beta.host, "dies");
-      await beta.host.call("label", { domain: "let", home: null });
-      await beta.host.call("stop", { domain: "stopped", drain: true });
-      const endSecond = await backUp(beta, "web");
-      alpha.set("hold", false);
-      await waitsFor("of web on beta is not over");
-      await endSecond();
-      const verdict = /done on alpha; let stays on beta.*; dies had crashed, and was started again/;
-      expect(await lab.type("beta", "maintain --follow")).toMatch(verdict);
-      expect(await lab.type("beta", "maintain --resume")).toMatch(verdict);
-      const rows = await alpha.host.call("list", {});
-      expect(rows.map(({ name, state, hostName }) => `${name} ${state} ${hostName}`).sort()).toEqual([
-        "dies running alpha",
-        "earlier running beta",
-        "let running beta",
-        "off shutoff alpha",
-        "stopped running alpha",
-        "web running alpha",
-      ]);
-      await alpha.host.call("label", { domain: "web", requires: { site: null } });
-      for (const domain of ["dies", "stopped"]) await alpha.host.call("destroy", { domain });
-      for (const domain of ["earlier", "let"]) await beta.host.call("destroy", { domain });
-      await verifyAll(lab, vms, "home");
-    });
-
-    test.skipIf(whyMissing("e5120dfa") !== undefined)(
-      "this version finishes a turn that 0.5.0 began, whose hook has updated it",
-      async () => {
-        const [link, hold] = [join(lab.cluster.folder, "program"), join(lab.cluster.folder, "hold")];
-        symlinkSync(dirname((await releasedProgram("e5120dfa")).executable), link);
-        const { token } = await alpha.host.call("invite", {});
-        const last = await lab.cluster.join("last", token, { build: { executable: join(link, "bin.js") } });
-        await lab.cluster.formed();
-        for (const name of ["lives", "crashes"])
-          await createDomain(last, name, { fillBytes: 2 ** 20, workload: "idle" });
-        const update = `ln -sfn '${dirname(executableOf("sources"))}' '${link}'`;
-        const hook = `#!/bin/sh\n${update}; touch '${hold}'; while [ -e '${hold}' ]; do sleep 0.1; done\n`;
-        mkdirSync(join(last.dataDir, "hooks"), { recursive: true });
-        writeFileSync(join(last.dataDir, "hooks", "maintain"), hook, { mode: 0o755 });
-        await lab.type("last", "maintain last --yes --detach");
-        await until("the update", () => existsSync(hold) || undefined);
-        await crash(lab.cluster.host((await last.call("show", { domain: "crashes" })).hostName), "crashes");
-        await last.restart();
-        rmSync(hold);
-        expect(await lab.type("last", "maintain --follow")).toContain("done on last; crashes had crashed");
-        for (const domain of ["lives", "crashes"]) {
-          expect(await last.call("show", { domain })).toMatchObject({ state: "running", hostName: "last" });
-          await last.call("destroy", { domain });
-        }
-        // It must not stand in during the next test.
-        await last.call("maintenance", { on: true });
-      },
+    for (const name of ["earlier", "dies", "let", "stopped"])
+      await createDomain(alpha.host, name, { fillBytes: 2 ** 20, workload: "idle" });
+    await alpha.host.call("maintenance", { on: true });
+    await alpha.host.call("migrate", { domain: "earlier", to: "beta" });
+    // The turn of a drained host would fetch this VM, so the plan checks that way, too.
+    await beta.host.call("label", { domain: "earlier", requires: { rack: "b" } });
+    expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain(
+      "earlier could not return to alpha: it lacks the label rack=b",
     );
+    await beta.host.call("label", { domain: "earlier", requires: { rack: null } });
+    await alpha.host.call("maintenance", { on: false });
+    // The rule is broken at home already.
+    await beta.host.call("label-host", { labels: { site: "b" } });
+    await alpha.host.call("label", { domain: "web", requires: { site: "b" } });
+    const endFirst = await backUp(alpha, "web");
+    alpha.set("hold", true);
+    expect(await lab.type("alpha", "maintain alpha --yes --detach")).toContain("waits: a backup");
+    await waitsFor("a backup");
+    await endFirst();
+    await hookRuns();
+    await crash(beta.host, "dies");
+    await beta.host.call("label", { domain: "let", home: null });
+    await beta.host.call("stop", { domain: "stopped", drain: true });
+    const endSecond = await backUp(beta, "web");
+    alpha.set("hold", false);
+    await waitsFor("of web on beta is not over");
+    await endSecond();
+    const verdict = /done on alpha; let stays on beta.*; dies had crashed, and was started again/;
+    expect(await lab.type("beta", "maintain --follow")).toMatch(verdict);
+    expect(await lab.type("beta", "maintain --resume")).toMatch(verdict);
+    const rows = await alpha.host.call("list", {});
+    expect(rows.map(({ name, state, hostName }) => `${name} ${state} ${hostName}`).sort()).toEqual([
+      "dies running alpha",
+      "earlier running beta",
+      "let running beta",
+      "off shutoff alpha",
+      "stopped running alpha",
+      "web running alpha",
+    ]);
+    await alpha.host.call("label", { domain: "web", requires: { site: null } });
+    for (const domain of ["dies", "stopped"]) await alpha.host.call("destroy", { domain });
+    for (const domain of ["earlier", "let"]) await beta.host.call("destroy", { domain });
+    await verifyAll(lab, vms, "home");
+  });
 
-    test.skipIf(whyMissing("b772e3d4") !== undefined)(
-      "a host of a released version neither blocks a run, nor gets a VM",
-      async () => {
-        const { token } = await alpha.host.call("invite", {});
-        const old = await lab.cluster.join("old", token, { build: await releasedProgram("b772e3d4") });
-        await lab.cluster.formed();
-        expect(await lab.type("beta", "maintain old --yes", 1)).toContain("install this version there");
-        expect(await lab.type("beta", "maintain alpha --without beta --yes", 1)).toContain("web cannot move");
-        expect(await lab.type("beta", "maintain alpha --yes")).toContain("note: old runs an earlier version");
-        expect(await old.call("migrations", {})).toEqual([]);
-        await verifyAll(lab, vms, "home");
-      },
-    );
-  },
-);
+  test.skipIf(whyMissing("e5120dfa") !== undefined)(
+    "this version finishes a turn that 0.5.0 began, whose hook has updated it",
+    async () => {
+      const [link, hold] = [join(lab.cluster.folder, "program"), join(lab.cluster.folder, "hold")];
+      symlinkSync(dirname((await releasedProgram("e5120dfa")).executable), link);
+      const { token } = await alpha.host.call("invite", {});
+      const last = await lab.cluster.join("last", token, { build: { executable: join(link, "bin.js") } });
+      await lab.cluster.formed();
+      for (const name of ["lives", "crashes"])
+        await createDomain(last, name, { fillBytes: 2 ** 20, workload: "idle" });
+      const update = `ln -sfn '${dirname(executableOf("sources"))}' '${link}'`;
+      const hook = `#!/bin/sh\n${update}; touch '${hold}'; while [ -e '${hold}' ]; do sleep 0.1; done\n`;
+      mkdirSync(join(last.dataDir, "hooks"), { recursive: true });
+      writeFileSync(join(last.dataDir, "hooks", "maintain"), hook, { mode: 0o755 });
+      await lab.type("last", "maintain last --yes --detach");
+      await until("the update", () => existsSync(hold) || undefined);
+      await crash(lab.cluster.host((await last.call("show", { domain: "crashes" })).hostName), "crashes");
+      await last.restart();
+      rmSync(hold);
+      expect(await lab.type("last", "maintain --follow")).toContain("done on last; crashes had crashed");
+      for (const domain of ["lives", "crashes"]) {
+        expect(await last.call("show", { domain })).toMatchObject({ state: "running", hostName: "last" });
+        await last.call("destroy", { domain });
+      }
+      // It must not stand in during the next test.
+      await last.call("maintenance", { on: true });
+    },
+  );
+
+  test.skipIf(whyMissing("b772e3d4") !== undefined)(
+    "a host of a released version neither blocks a run, nor gets a VM",
+    async () => {
+      const { token } = await alpha.host.call("invite", {});
+      const old = await lab.cluster.join("old", token, { build: await releasedProgram("b772e3d4") });
+      await lab.cluster.formed();
+      expect(await lab.type("beta", "maintain old --yes", 1)).toContain("install this version there");
+      expect(await lab.type("beta", "maintain alpha --without beta --yes", 1)).toContain("web cannot move");
+      expect(await lab.type("beta", "maintain alpha --yes")).toContain("note: old runs an earlier version");
+      expect(await old.call("migrations", {})).toEqual([]);
+      await verifyAll(lab, vms, "home");
+    },
+  );
+});

@@ -109,7 +109,7 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
     return advice.startsWith("FENCED") || undefined;
   });
   expect(await refusal(alpha, ["start", "web"], "COMMANDS_NOT_TAKEN")).toBeDefined();
-}, 400_000);
+});
 
 test("a domain is not lost from sight if the backup does not know that its host had it", async () => {
   // The first domain was on beta when the backup was made, and alpha had a copy. The second had never been on alpha.
@@ -133,4 +133,4 @@ test("a domain is not lost from sight if the backup does not know that its host 
     await sojournJson(beta, "recover", name, "--adopt", "--reason", "alpha had an old backup");
     await expectUnharmed(beta, name);
   }
-}, 400_000);
+});

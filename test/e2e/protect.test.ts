@@ -118,21 +118,17 @@ test.each<{ point: FaultPoint; isNext: boolean }>([
   { point: "destination-point-arriving", isNext: false },
   { point: "destination-point-before-whole", isNext: false },
   { point: "destination-point-whole", isNext: true },
-])(
-  "the last whole point boots if its host was killed at $point",
-  async ({ point, isNext }) => {
-    const last = await untilPoint();
-    await beta.call("arm-fault", { point, action: "kill" });
-    await beta.exited();
-    await losePower(alpha);
-    await beta.start();
-    const did = await adopt();
-    if (isNext) expect(did).toMatch(new RegExp(`\\(point 1\\.${Number(last.name.split(".")[1]) + 1}\\)`));
-    else expect(did).toContain(`(point ${last.name})`);
-    await expectUnharmed(beta, "web");
-  },
-  240_000,
-);
+])("the last whole point boots if its host was killed at $point", async ({ point, isNext }) => {
+  const last = await untilPoint();
+  await beta.call("arm-fault", { point, action: "kill" });
+  await beta.exited();
+  await losePower(alpha);
+  await beta.start();
+  const did = await adopt();
+  if (isNext) expect(did).toMatch(new RegExp(`\\(point 1\\.${Number(last.name.split(".")[1]) + 1}\\)`));
+  else expect(did).toContain(`(point ${last.name})`);
+  await expectUnharmed(beta, "web");
+});
 
 test("a kill of either daemon harms neither the guest nor the next point", async () => {
   await untilPoint();

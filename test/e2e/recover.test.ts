@@ -130,7 +130,7 @@ test("a domain frozen during a handover can be adopted with its memory, and the 
   await expectUnharmed(alpha, "web");
   await sojournJson(alpha, "migrate", "web", "beta");
   await expectUnharmed(beta, "web");
-}, 300_000);
+});
 
 test("if its host is lost, a domain can be adopted from a copy, and the old host gives it up when it returns", async () => {
   await sojournJson(alpha, "migrate", "web", "beta");

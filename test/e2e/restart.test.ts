@@ -325,7 +325,6 @@ test.skipIf(!mayMount())(
     });
     expect((await alpha.call("show", { domain: "web" })).state).toBe("running");
   },
-  240_000,
 );
 
 test("a daemon renews its leases just before it ends", async () => {

@@ -350,7 +350,6 @@ test.skipIf(lackFor("ext4") !== undefined)(
       execFileSync("losetup", ["--detach", device]);
     }
   },
-  60_000,
 );
 
 test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
@@ -405,5 +404,4 @@ test.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))(
     expect(await beta.call("start", { domain: "pc2" })).toMatchObject({ state: "running" });
     await beta.call("destroy", { domain: "pc2" });
   },
-  120_000,
 );

@@ -50,37 +50,33 @@ async function states(): Promise<string> {
   return rows.map(([attributes, tags]) => `${attributes![1]}${tags ? "*" : ""}`).join(" ");
 }
 
-describe.skipIf(!hasLoopDevices() || !isInstalled("lvmconfig"))(
-  "read-only volumes",
-  { timeout: 120_000 },
-  () => {
-    test("keep their version only until one is made writable, however briefly", async () => {
-      const uuids = await makeVolumes();
-      await forbidWrites(uuids);
-      expect(await states()).toBe("r* r* w");
-      const versions = await readOnlyVersions(uuids);
-      expect([...versions.keys()]).toEqual(uuids);
-      await forbidWrites(uuids);
-      expect(await readOnlyVersions(uuids)).toEqual(versions);
+describe.skipIf(!hasLoopDevices() || !isInstalled("lvmconfig"))("read-only volumes", () => {
+  test("keep their version only until one is made writable, however briefly", async () => {
+    const uuids = await makeVolumes();
+    await forbidWrites(uuids);
+    expect(await states()).toBe("r* r* w");
+    const versions = await readOnlyVersions(uuids);
+    expect([...versions.keys()]).toEqual(uuids);
+    await forbidWrites(uuids);
+    expect(await readOnlyVersions(uuids)).toEqual(versions);
 
-      sh("lvchange -prw copies/a copies/b && lvchange -pr copies/a");
-      const later = await readOnlyVersions(uuids);
-      expect([...later.keys()]).toEqual([uuids[0]]);
-      expect(later.get(uuids[0]!)).not.toBe(versions.get(uuids[0]!));
-      await allowWrites(uuids);
-      expect(await states()).toBe("w w w");
-    });
+    sh("lvchange -prw copies/a copies/b && lvchange -pr copies/a");
+    const later = await readOnlyVersions(uuids);
+    expect([...later.keys()]).toEqual([uuids[0]]);
+    expect(later.get(uuids[0]!)).not.toBe(versions.get(uuids[0]!));
+    await allowWrites(uuids);
+    expect(await states()).toBe("w w w");
+  });
 
-    test("of the administrator stay read-only, also at the package's removal", async () => {
-      const uuids = await makeVolumes();
-      sh("lvchange -pr copies/b");
-      for (const undo of [() => allowWrites(uuids), () => sh(ALLOW_ALL_WRITES)]) {
-        await forbidWrites(uuids);
-        expect(await states()).toBe("r* r w");
-        await undo();
-        await undo();
-        expect(await states()).toBe("w r w");
-      }
-    });
-  },
-);
+  test("of the administrator stay read-only, also at the package's removal", async () => {
+    const uuids = await makeVolumes();
+    sh("lvchange -pr copies/b");
+    for (const undo of [() => allowWrites(uuids), () => sh(ALLOW_ALL_WRITES)]) {
+      await forbidWrites(uuids);
+      expect(await states()).toBe("r* r w");
+      await undo();
+      await undo();
+      expect(await states()).toBe("w r w");
+    }
+  });
+});

@@ -62,7 +62,7 @@ it("a tour to another host and back passes every check, returns the image unchan
   });
   expect(code).toBe(0);
   expect(readdirSync(folder)).toEqual(["image.raw"]);
-}, 180_000);
+});
 
 it("the tour refuses options that do not fit together, and starts nothing", async () => {
   for (const args of [

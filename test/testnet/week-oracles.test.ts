@@ -38,7 +38,7 @@ describe("the morning after a run", () => {
   });
 });
 
-it("the log of reads tells a whole disk from a part, and from a check", { timeout: 120_000 }, async () => {
+it("the log of reads tells a whole disk from a part, and from a check", async () => {
   // A week's disks are on a tmpfs, too.
   const folder = mkdtempSync("/dev/shm/sojourn-reads-");
   onTestFinished(() => rmSync(folder, { recursive: true }));

@@ -19,25 +19,17 @@ it.each([
   loss,
   pause,
   { ...SCENARIOS.handover, termMax: 1 },
-])(
-  "the domain never runs twice, and never from a copy that was left behind: $name",
-  (scenario) => {
-    const { violation, isComplete, generations } = explore(machine, scenario, STATES_MAX);
-    expect({ violation, isComplete }).toEqual({ violation: undefined, isComplete: true });
-    // Another host has got the domain in some state.
-    expect(generations.length).toBeGreaterThan(1);
-  },
-  120_000,
-);
+])("the domain never runs twice, and never from a copy that was left behind: $name", (scenario) => {
+  const { violation, isComplete, generations } = explore(machine, scenario, STATES_MAX);
+  expect({ violation, isComplete }).toEqual({ violation: undefined, isComplete: true });
+  // Another host has got the domain in some state.
+  expect(generations.length).toBeGreaterThan(1);
+});
 
 it("the model finds a voter that answers before its promise is synced", () => {
   expect(explore(machine, { ...restart, isUnsynced: true }, STATES_MAX).violation).toBeDefined();
-}, 120_000);
+});
 
-it.each(MUTANTS)(
-  "the model finds a violation without this rule: $rule",
-  async (mutant) => {
-    expect(explore(await load(mutant), mutant.scenario, STATES_MAX).violation).toBeDefined();
-  },
-  120_000,
-);
+it.each(MUTANTS)("the model finds a violation without this rule: $rule", async (mutant) => {
+  expect(explore(await load(mutant), mutant.scenario, STATES_MAX).violation).toBeDefined();
+});

@@ -52,5 +52,4 @@ it.runIf(CAN_NAMESPACES)(
       expect(heard[index]?.addresses?.join()).toContain(`/ip4/${namespaces.place(name).ip}/tcp/`);
     }
   },
-  60_000,
 );

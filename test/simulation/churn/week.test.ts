@@ -22,7 +22,7 @@ describe(`simulated week in which hosts and domains come and go, ${HOSTS} hosts,
       for (let hour = 0; hour < DAY_HOURS; hour++) cluster.hour();
       days.push(cluster.kept());
     }
-  }, 240_000);
+  });
 
   it("the week contains every kind of change, and all hosts agree at its end", () => {
     const { deaths, leaves, replacements, moves, made } = cluster.happened;

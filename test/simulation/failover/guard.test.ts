@@ -19,7 +19,7 @@ it("the domain never runs twice or from a state that was left behind, and runs a
   expect(failures).toEqual([]);
   for (const name of ["elections", "handovers", "suspensions", "fuses"])
     expect(counts[name], name).toBeGreaterThan(100);
-}, 120_000);
+});
 
 it("another host is elected 22 to 35 s after the owner has lost power", () => {
   for (const seed of SEEDS) {

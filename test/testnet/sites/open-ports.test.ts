@@ -44,7 +44,6 @@ afterEach(() => {
 
 test.runIf(maySites())(
   "a router that answers a timed lease with error 402 gets a permanent one",
-  { timeout: 90_000 },
   async () => {
     await build();
     const [command = "", ...args] = sites.within("router-home");
@@ -56,63 +55,59 @@ test.runIf(maySites())(
   },
 );
 
-describe.skipIf(!maySites() || miniupnpdPath() === undefined)(
-  "with a real miniupnpd",
-  { timeout: 90_000 },
-  () => {
-    test.each([1, 2] as const)(
-      "two hosts get ports of their own, and each closes only its own (IGD %i)",
-      async (version) => {
-        await build();
-        await startMiniupnpd(sites, "home", { folder, version });
-        const one = openOn("one");
-        expect(await one()).toEqual({ control: "/ip4/11.0.1.2/tcp/4701", data: "/ip4/11.0.1.2/tcp/4702" });
-        const two = openOn("two");
-        const { control, data } = await two();
-        expect([control, data]).toEqual(["/ip4/11.0.1.2/tcp/4703", "/ip4/11.0.1.2/tcp/4704"]);
-        expect([readAt(control), readAt(data), readAt((await one()).data)]).toEqual([
-          "two control",
-          "two data",
-          "one data",
-        ]);
-        await two("stop");
-        expect(openedPorts(sites, "home")).toEqual(["4701 192.168.1.11:4701", "4702 192.168.1.11:4702"]);
-      },
-    );
-
-    test("the ports open again after the router's restart, at its new address", async () => {
+describe.skipIf(!maySites() || miniupnpdPath() === undefined)("with a real miniupnpd", () => {
+  test.each([1, 2] as const)(
+    "two hosts get ports of their own, and each closes only its own (IGD %i)",
+    async (version) => {
       await build();
-      const cutPower = await startMiniupnpd(sites, "home", { folder, version: 2 });
+      await startMiniupnpd(sites, "home", { folder, version });
       const one = openOn("one");
-      await one();
-      await cutPower();
-      await expect
-        .poll(() => one(), POLL)
-        .toMatchObject({ problem: expect.stringContaining("the router 192.168.1.1") });
-      const ip = sites.renumber("home");
-      await startMiniupnpd(sites, "home", { folder, version: 2 });
-      await expect
-        .poll(() => one(), POLL)
-        .toEqual({ control: `/ip4/${ip}/tcp/4701`, data: `/ip4/${ip}/tcp/4702` });
-      expect(readAt((await one()).control)).toBe("one control");
-    });
+      expect(await one()).toEqual({ control: "/ip4/11.0.1.2/tcp/4701", data: "/ip4/11.0.1.2/tcp/4702" });
+      const two = openOn("two");
+      const { control, data } = await two();
+      expect([control, data]).toEqual(["/ip4/11.0.1.2/tcp/4703", "/ip4/11.0.1.2/tcp/4704"]);
+      expect([readAt(control), readAt(data), readAt((await one()).data)]).toEqual([
+        "two control",
+        "two data",
+        "one data",
+      ]);
+      await two("stop");
+      expect(openedPorts(sites, "home")).toEqual(["4701 192.168.1.11:4701", "4702 192.168.1.11:4702"]);
+    },
+  );
 
-    test("a router that refuses gives no address, and a reason", async () => {
-      await build();
-      await startMiniupnpd(sites, "home", { folder, version: 2, refuses: true });
-      expect(await openOn("one")()).toEqual({ problem: expect.stringContaining("the router refuses") });
-    });
+  test("the ports open again after the router's restart, at its new address", async () => {
+    await build();
+    const cutPower = await startMiniupnpd(sites, "home", { folder, version: 2 });
+    const one = openOn("one");
+    await one();
+    await cutPower();
+    await expect
+      .poll(() => one(), POLL)
+      .toMatchObject({ problem: expect.stringContaining("the router 192.168.1.1") });
+    const ip = sites.renumber("home");
+    await startMiniupnpd(sites, "home", { folder, version: 2 });
+    await expect
+      .poll(() => one(), POLL)
+      .toEqual({ control: `/ip4/${ip}/tcp/4701`, data: `/ip4/${ip}/tcp/4702` });
+    expect(readAt((await one()).control)).toBe("one control");
+  });
 
-    test("a router behind a carrier's NAT is not changed", async () => {
-      await build({ carrier: "shift" });
-      await startMiniupnpd(sites, "home", { folder, version: 2 });
-      expect(await openOn("one")()).toEqual({ problem: expect.stringContaining("behind another NAT") });
-      expect(openedPorts(sites, "home")).toEqual([]);
-    });
+  test("a router that refuses gives no address, and a reason", async () => {
+    await build();
+    await startMiniupnpd(sites, "home", { folder, version: 2, refuses: true });
+    expect(await openOn("one")()).toEqual({ problem: expect.stringContaining("the router refuses") });
+  });
 
-    test("a router without UPnP is named", async () => {
-      await build();
-      expect(await openOn("one")()).toEqual({ problem: "the router 192.168.1.1 does not answer by UPnP" });
-    });
-  },
-);
+  test("a router behind a carrier's NAT is not changed", async () => {
+    await build({ carrier: "shift" });
+    await startMiniupnpd(sites, "home", { folder, version: 2 });
+    expect(await openOn("one")()).toEqual({ problem: expect.stringContaining("behind another NAT") });
+    expect(openedPorts(sites, "home")).toEqual([]);
+  });
+
+  test("a router without UPnP is named", async () => {
+    await build();
+    expect(await openOn("one")()).toEqual({ problem: "the router 192.168.1.1 does not answer by UPnP" });
+  });
+});

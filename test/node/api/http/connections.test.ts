@@ -85,4 +85,4 @@ test("a client that does not end its TLS handshake is cut off, and gives way to 
   for await (const chunk of client) answer += chunk;
   expect(answer).toMatch(/^HTTP\/1.1 200 OK/);
   await Promise.all(ends);
-}, 60_000);
+});

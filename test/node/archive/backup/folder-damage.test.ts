@@ -209,7 +209,7 @@ test("each backup checks the next slice, and all of the folder once it has found
   flipBit(pathOf("root.raw"), 10 * region);
   const nowMs = Date.now() + 29 * 86_400_000;
   expect((await vm.backUp(folder, { nowMs }))[1]).toContain("mended: the disk root is damaged in 4KiB");
-}, 120_000);
+});
 
 test("30 daily slices cover a sparse disk of 10 TiB, and a sample has its share of the data", async () => {
   const sums = SumFile.create(join(top, "sums"), { sizeBytes: 10 * 2 ** 40, isZero: true });

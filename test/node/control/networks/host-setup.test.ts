@@ -20,7 +20,7 @@ async function outputOf(file: string): Promise<unknown[]> {
   return lines.map((line) => JSON.parse(line));
 }
 
-describe.skipIf(!mayNamespaces())("a host's setup", { timeout: 60_000 }, () => {
+describe.skipIf(!mayNamespaces())("a host's setup", () => {
   test("a host's own bridge that is missing is replaced only when asked", async () => {
     expect(await outputOf("own-bridge-process.ts")).toEqual([
       { reason: "it already has a bridge br0 that Sojourn did not make", alias: "" },

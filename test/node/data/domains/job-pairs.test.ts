@@ -172,7 +172,7 @@ async function answers(on: "alpha" | "beta", wanted: string[], running: string[]
   return lines.join("\n");
 }
 
-test("on the VM's host", { timeout: 120_000 }, async () => {
+test("on the VM's host", async () => {
   const both = [
     "point",
     "backup",
@@ -203,7 +203,7 @@ test("on the VM's host", { timeout: 120_000 }, async () => {
   `);
 });
 
-test("on a replica's host", { timeout: 120_000 }, async () => {
+test("on a replica's host", async () => {
   const both = ["reception", "pin", "rollback", "purge"];
   expect(await answers("beta", both, [...both, "recover", "migration"])).toMatchInlineSnapshot(`
     "reception: PEER_REFUSED (rollback purge migration)

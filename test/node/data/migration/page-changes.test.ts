@@ -218,7 +218,7 @@ describe("the cache", () => {
     sent.clear();
     for (const number of range(0, BANK_PAGES)) messageOf(number, 3);
     expect(messageOf(BANK_PAGES, 3)).toBeUndefined();
-  }, 60_000);
+  });
 
   it("has slots in all banks that survive the wire", () => {
     const slots = [16 * BANK_PAGES - 1, 0, BANK_PAGES, BANK_PAGES - 1, 3 * BANK_PAGES + 7];
