@@ -21,7 +21,11 @@ export default defineConfig({
         testTimeout: 400_000,
         hookTimeout: 400_000,
         expect: { poll: { timeout: 60_000, interval: project.name.startsWith("long") ? 200 : 50 } },
-        setupFiles: ["test/runner/cpu-time.ts", "test/runner/last-words.ts"],
+        setupFiles: [
+          "test/runner/cpu-time.ts",
+          "test/runner/last-words.ts",
+          ...(project.isolate ? [] : ["test/runner/shared-process.ts"]),
+        ],
       },
     })),
   },

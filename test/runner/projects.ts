@@ -14,7 +14,7 @@ const ALONE = ["test/page/maintenance.test.ts"];
 const CLIENTS = /^test\/(e2e|page)\//;
 /** A file that changes or measures its process gets a new one. The others share theirs, and so load each module once. */
 const NEEDS_OWN_PROCESS =
-  /\bvi\.(use|stub|reset|spyOn)|process\.(env\S* =|chdir|umask|sete?[ug]id|memoryUsage|on\b|once\b)|delete process\.|syncBuiltinESM|node:v8|\/proc\/self|hanging-disk|DataHosts/;
+  /\bvi\.(use|stub|reset|spyOn)|process\.(env\S* =|chdir|umask|sete?[ug]id|memoryUsage|on\b|once\b)|delete process\.|syncBuiltinESM|node:v8|\/proc\/self|hanging-disk|DataHosts|setHome|setSpawner/;
 
 export function projects(): Project[] {
   const all = globSync("test/**/*.test.ts", { cwd: ROOT });
