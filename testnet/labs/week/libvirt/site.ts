@@ -37,6 +37,10 @@ const ENV = { ...environmentOf("sources"), PATH: "/usr/sbin:/usr/bin", LC_ALL: "
 /** Every host sees this machine's /dev. */
 const MEMORY = "/dev/shm";
 
+/** On a tmpfs, `cache='none'` would bypass no cache. */
+const IMAGES_ON_EXT4 =
+  'mkfs.ext4 -q -b 4096 -m 0 "$0/disk" 500M; mount -o loop,discard "$0/disk" "$0"; rmdir "$0/lost+found"; chmod 711 "$0"';
+
 /** `executable` is the `bin.js` of a bundle within this checkout. */
 export type Programs = { executable: string; release: Release };
 
@@ -182,6 +186,7 @@ export class Site {
   }
 
   async #setUp({ name, dataDir }: ClusterHost): Promise<void> {
+    await this.hosts.run(name, "sh", "-ec", IMAGES_ON_EXT4, IMAGES);
     const { code, text } = await this.type(name, [
       "sojourn",
       "setup",

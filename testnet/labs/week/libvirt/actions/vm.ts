@@ -10,7 +10,7 @@ import { NAME, ROOT_DISK } from "../model.ts";
 import { type Action, type Operator, SAVING } from "../operator.ts";
 
 /** A guest without an operating system does not give a virtio disk back, so further disks are attached by SCSI. */
-function domainXml(uuid: string, { path, format }: Image): string {
+function domainXml(uuid: string, { path, format }: Image, isUncached: boolean): string {
   return `<domain type='qemu'>
   <name>${NAME}</name>
   <uuid>${uuid}</uuid>
@@ -19,7 +19,7 @@ function domainXml(uuid: string, { path, format }: Image): string {
   <features><acpi/></features>
   <devices>
     <disk type='file' device='disk'>
-      <driver name='qemu' type='${format}'/>
+      <driver name='qemu' type='${format}'${isUncached ? " cache='none' io='native'" : ""}/>
       <source file='${path}'/>
       <target dev='${ROOT_DISK}' bus='virtio'/>
     </disk>
@@ -30,17 +30,19 @@ function domainXml(uuid: string, { path, format }: Image): string {
 </domain>`;
 }
 
-/** The first step of a week. An `overlay` is a qcow2 image on a base image. The VM is registered `running` or `off`. */
+const STATES = ["running", "running", "off"].flatMap((state) => [state, `${state} uncached`]);
+
+/**
+ * The first step of a week. An `overlay` is a qcow2 image on a base image. The VM is registered `running` or `off`.
+ * With `uncached`, its first disk bypasses the host's page cache.
+ */
 const install: Action = {
   verb: "install",
   weight: ({ id }) => (id === undefined ? 1000 : 0),
   draw: (_, dice) =>
-    step(
-      OWNER,
-      `install ${dice.pick(["raw", "raw", "qcow2", "qcow2", "overlay"])} ${dice.pick(["running", "running", "off"])}`,
-    ),
+    step(OWNER, `install ${dice.pick(["raw", "raw", "qcow2", "qcow2", "overlay"])} ${dice.pick(STATES)}`),
   isPossible: ({ id }) => id === undefined,
-  async run(operator, { host, words: [, kind, state] }) {
+  async run(operator, { host, words: [, kind, state, cache] }) {
     const { site, model } = operator;
     const stamps = newStamps(model);
     const base = await makeImage(operator, kind === "raw" ? "raw" : "qcow2", stamps);
@@ -59,7 +61,7 @@ const install: Action = {
         image.path,
       );
     model.changed(ROOT_DISK, stamps, 0);
-    writeFileSync(site.path("vm.xml"), domainXml(model.uuid, image));
+    writeFileSync(site.path("vm.xml"), domainXml(model.uuid, image, cache === "uncached"));
     await operator.type(step(host, "virsh define vm.xml"), { mustWork: true });
     model.isRunning = state !== "off";
     if (model.isRunning) await operator.virsh("start", [], { mustWork: true });
