@@ -5,7 +5,7 @@ cd "$(dirname "$0")/.."
 
 mapfile -t files < <(grep -rlE '/properties\.ts"|\bSEED\b.*/seeded\.ts"|/(network|block-store)\.contract\.ts"' --include='*.test.ts' --exclude=tidy.test.ts test)
 for _ in $(seq "$1"); do
-  export SEED=$((1 + RANDOM * 32768 + RANDOM))
-  echo "SEED=$SEED"
+  export NEW_SEED=$((1 + RANDOM * 32768 + RANDOM))
+  echo "NEW_SEED=$NEW_SEED"
   npx --no-install vitest run "${@:2}" "${files[@]}"
 done

@@ -1,7 +1,7 @@
 /** Makes random choices that can be repeated with the same seed. */
 
-/** Is fixed, so that a commit always gets the same inputs. The release gate sets new ones. */
-export const SEED: number = Number(process.env.SEED ?? 1);
+/** Is fixed, so that a commit always gets the same inputs. The gate sets `NEW_SEED`, which unlike `SEED` shortens no loop over seeds. */
+export const SEED: number = Number(process.env.SEED ?? process.env.NEW_SEED ?? 1);
 
 /** Returns a function whose results are at least 0 and less than 1 (the Mulberry32 generator). */
 export function seeded(seed: number): () => number {
