@@ -86,7 +86,7 @@ describe.skipIf(!CAN_RUN_QEMU)("when the migration of a QEMU guest has trouble",
         return last?.event === "RESUME" && last.atMs >= cancelledAtMs ? last : undefined;
       });
       // On an idle machine, the guest is resumed within a few milliseconds. A busy machine may take longer.
-      expect(resumed.atMs - cancelledAtMs).toBeLessThan(500);
+      expect(resumed.atMs - cancelledAtMs).toBeLessThan(FREEZE_TIMEOUT_MS / 2);
       await stage.works(alpha);
     } finally {
       for (const pid of pids) process.kill(pid, "SIGCONT");

@@ -38,6 +38,8 @@ export const FAST: MembershipConfig = {
 };
 
 const PATIENCE_MS = 25_000;
+/** Only bounds a hang: a stopped host refuses at once, and a first handshake can take seconds on busy cores. */
+const DIAL_MS = 60_000;
 
 function noteOn(log: Log): GossipOptions["onOffence"] {
   const offences = new OffenceLog(log, "gossip");
@@ -46,7 +48,7 @@ function noteOn(log: Log): GossipOptions["onOffence"] {
 
 export type LogLine = { level: string; message: string } & Record<string, unknown>;
 
-type GossipHostDeps = { folder: string; dialTimeoutMs: number; store?: MemoryStore };
+type GossipHostDeps = { folder: string; store?: MemoryStore };
 
 export class GossipHost {
   readonly name: string;
@@ -86,7 +88,7 @@ export class GossipHost {
       { privateKey, log },
       { role: "control", listen: ["/ip4/127.0.0.1/tcp/0"], gossip: { onOffence: noteOn(log) } },
     );
-    this.links = new Links({ network: this.network, clock }, { dialTimeoutMs: deps.dialTimeoutMs });
+    this.links = new Links({ network: this.network, clock }, { dialTimeoutMs: DIAL_MS });
     this.store = deps.store ?? new MemoryStore();
     this.metadata = new MemoryMetadata(this.store);
     this.sign = hostSigner(privateKey);
@@ -194,12 +196,7 @@ export class GossipHost {
 
 export class GossipHosts {
   readonly hosts: GossipHost[] = [];
-  readonly #dialTimeoutMs: number;
   #folder = "";
-
-  constructor({ dialTimeoutMs = 1000 } = {}) {
-    this.#dialTimeoutMs = dialTimeoutMs;
-  }
 
   async make(count: number): Promise<GossipHost[]> {
     this.#folder = await mkdtemp(join(tmpdir(), "sojourn-gossip-"));
@@ -207,7 +204,6 @@ export class GossipHosts {
       this.hosts.push(
         new GossipHost(`host-${index}`, await generateKeyPair("Ed25519"), {
           folder: this.#folder,
-          dialTimeoutMs: this.#dialTimeoutMs,
         }),
       );
     }
@@ -219,7 +215,6 @@ export class GossipHosts {
   async again(host: GossipHost, store: MemoryStore): Promise<GossipHost> {
     const next = new GossipHost(host.name, host.privateKey, {
       folder: this.#folder,
-      dialTimeoutMs: this.#dialTimeoutMs,
       store,
     });
     await next.listen();

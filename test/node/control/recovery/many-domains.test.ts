@@ -19,7 +19,7 @@ import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { NO_LABELS } from "../labels/no-labels.ts";
 import { type GossipHost, GossipHosts } from "../peers/gossip-hosts.ts";
 
-const all = new GossipHosts({ dialTimeoutMs: 60_000 });
+const all = new GossipHosts();
 let recovery: Recovery | undefined;
 afterEach(async () => {
   await recovery?.stop();

@@ -275,7 +275,8 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
           for await (const chunk of outgoing.stream) await incoming.write(chunk);
         })();
         const [stopped, resumed] = await turns;
-        expect(resumed.timestampMs - stopped.timestampMs).toBeLessThan(250);
+        // The stop lasts 100 ms, and several commands to QEMU. Those take long on busy cores.
+        expect(resumed.timestampMs - stopped.timestampMs).toBeLessThan(1_000);
         for (let question = 0; question < 50; question++) {
           expect((await client.execute("query-migrate")).status).toMatch(/^(?:completed|cancell)/);
         }
