@@ -1,7 +1,7 @@
 /** Finds hosts in maintenance, and VMs that break a rule, for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { lackedLabels } from "../../../protocol/labels.ts";
+import { hasLabels, lackedLabels } from "../../../protocol/labels.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
 import { NAMED_MAX } from "../failover/lost-hosts.ts";
 import { named, roughly } from "../words.ts";
@@ -43,9 +43,10 @@ export function brokenRules({ members, domains }: Facts): Want[] {
     return [
       ...[...byLack]
         .filter(([lack]) => lack !== "")
-        .map(([lack, some]) =>
-          broken(some, (names) => `${hostName} lacks the label ${lack}, required by ${names}`),
-        ),
+        .map(([lack, some]) => ({
+          ...broken(some, (names) => `${hostName} lacks the label ${lack}, required by ${names}`),
+          ...remedyWithoutHost(some, members),
+        })),
       ...[...Map.groupBy(running, ({ group }) => group)]
         .filter(([, some]) => some.length > 1)
         .map(([group, some]) =>
@@ -53,6 +54,19 @@ export function brokenRules({ members, domains }: Facts): Want[] {
         ),
     ];
   });
+}
+
+/** Returns another remedy if no member has the labels that the first VM requires: `--auto` would refuse. */
+function remedyWithoutHost(rows: readonly DomainRow[], members: Facts["members"]): Pick<Want, "remedy"> {
+  const { name, host, hostName, requires = {} } = rows.toSorted((a, b) => (a.name < b.name ? -1 : 1))[0]!;
+  if (members.some(({ state, labels = {} }) => state !== "revoked" && hasLabels(labels, requires))) return {};
+  const own = members.find((member) => member.host === host)?.labels ?? {};
+  const removals = Object.keys(requires).flatMap((key) =>
+    own[key] === requires[key] ? [] : ["--require", `${key}-`],
+  );
+  return {
+    remedy: `no host has what ${name} requires: label one, or end the rule with ${toType`sojourn label ${name} ${removals}`} on ${hostName}`,
+  };
 }
 
 function broken(rows: readonly DomainRow[], says: (names: string) => string): Want {

@@ -67,7 +67,7 @@ const migrate: Action = {
     const to = dice.pick(dice.chance(0.9) ? model.others : HOSTS);
     return command(OWNER, `migrate ${model.vm.name} ${to} ${dice.chance(0.1) ? "--drop-points" : ""}`);
   },
-  // `status` advises --auto for a broken rule, also if no host can take the VM.
+  // `status` advises --auto for a broken rule, also if the hosts with the label cannot take the VM now.
   isPossible: (model, step) =>
     isUsuallyPossible(model, step) && (!step.words.includes("--auto") || model.destinations.length > 0),
   async run(operator, step) {
