@@ -67,6 +67,7 @@ export const BLOCKING_CALLS_MAX: Record<string, number> = {
   "node/transport": 1,
   "node/transport/upnp": 1,
   "node/system": 42,
+  "node/system/spawner": 6,
   "storage/blocks": 54,
   "storage/files": 75,
   "storage/logs": 1,

@@ -7,6 +7,7 @@ import { hostPaths } from "../../node/config/host-paths.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../testnet/harness/hanging-disk.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
+import { argumentsOf, withDescendants } from "../../testnet/harness/processes.ts";
 import { mayMount } from "../privileges.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
 
@@ -62,6 +63,20 @@ describe.skipIf(!mayMount() || !existsSync("/dev/fuse") || !isInstalled(STORAGE_
       await disk.resume();
       await expect.poll(() => hangingOn(alpha)).toEqual([]);
       await expectUnharmed(alpha, "files");
+    });
+
+    test("only its host has a spawner, and the guests outlive that", async () => {
+      const spawnersOf = (host: ClusterHost): number[] =>
+        withDescendants(host.pids()).filter((pid) =>
+          argumentsOf(pid).some((word) => /\/spawner\.[jt]s$/.test(word)),
+        );
+      const guestOf = async (): Promise<unknown> => (await alpha.call("show", { domain: "web" })).guest?.pid;
+      expect(spawnersOf(cluster.host("beta"))).toEqual([]);
+      const [[first], guest] = [spawnersOf(alpha), await guestOf()];
+      process.kill(first!, "SIGKILL");
+      await expect.poll(() => spawnersOf(alpha).filter((pid) => pid !== first)).toHaveLength(1);
+      await expect.poll(guestOf).toBe(guest);
+      for (const name of ["web", "files"]) await expectUnharmed(alpha, name);
     });
   },
 );

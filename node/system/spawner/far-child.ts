@@ -28,7 +28,7 @@ export class FarChild extends EventEmitter implements Child {
     );
   }
 
-  kill(signal?: NodeJS.Signals): void {
+  kill(signal: NodeJS.Signals = "SIGTERM"): void {
     // The id of a child that has ended may be another's by now.
     if (this.exitCode !== null || this.signalCode !== null) return;
     this.#spawner.kill(this.pid, signal).catch(() => undefined);

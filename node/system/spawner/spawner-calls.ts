@@ -40,6 +40,6 @@ export type SpawnerCalls = {
   /** Returns the child's process id. Call `exitOf` next. */
   start(program: string, args: readonly string[], options: StartOptions<"ignore" | "sent">): Promise<number>;
   exitOf(pid: number): Promise<Exit>;
-  kill(pid: number, signal?: NodeJS.Signals): Promise<void>;
+  kill(pid: number, signal: NodeJS.Signals): Promise<void>;
   run(program: string, args: readonly string[], options: RunOptions): Promise<string | RunFailure>;
 };

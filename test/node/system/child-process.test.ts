@@ -66,11 +66,11 @@ describe.each(["this process", "the spawner"])("a program that %s starts", (star
     await expect.poll(() => readdirSync(`/proc/${parent}/fd`).length).toBeLessThanOrEqual(before);
   });
 
-  test("can be killed", async () => {
+  test.each([undefined, "SIGKILL"] as const)("can be ended, with the signal %s", async (signal) => {
     const child = await startChild("sleep", ["600"], { stdio: PRINTS, detached: true });
-    child.kill("SIGKILL");
-    expect(await once(child, "exit")).toEqual([null, "SIGKILL"]);
-    expect(child.signalCode).toBe("SIGKILL");
+    child.kill(signal);
+    expect(await once(child, "exit")).toEqual([null, signal ?? "SIGTERM"]);
+    expect(child.signalCode).toBe(signal ?? "SIGTERM");
   });
 
   test("is run to its end, and fails with its own words", async () => {
