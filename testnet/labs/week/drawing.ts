@@ -70,7 +70,7 @@ export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
   if (model.bases === undefined) return;
   if (model.isRunning) yield command(OWNER, `stop ${model.vm.name}`);
   // `release` refuses while a lost owner could come back, and run the VM again.
-  for (const host of model.lost.difference(model.revoked)) yield command(OWNER, `revoke ${host} --force`);
+  for (const host of model.lost) if (!model.revoked.has(host)) yield command(OWNER, `revoke ${host} --force`);
   yield command(OWNER, `release ${model.vm.name}`);
 }
 
