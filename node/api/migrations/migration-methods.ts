@@ -64,10 +64,10 @@ async function migrate(
       () => undefined,
     );
     await deps.recovery.knowCustody(id);
+    const doubts = await doubtNotes(deps, id);
     await refuseUnfit(deps, id, { ...host, forceCpu });
     await refuseLeaseless(deps, id, host);
     const to = { host: host.host, name: host.hostName };
-    const doubts = await doubtNotes(deps, id);
     const moved = await deps.data().migrations.migrate(id, to, { ...options, first });
     const report = { ...moved, ...(doubts.length > 0 && { doubts }) };
     deps.migrations.completed(report);

@@ -151,7 +151,7 @@ class Receiver {
 
   /** Call this only when xl has received everything and waits for the sender's next message. */
   async kill(): Promise<void> {
-    if (!this.#hasEnded()) process.kill(this.#child.pid, "SIGKILL");
+    if (!this.#hasEnded()) this.#child.kill("SIGKILL");
     await this.#exited;
   }
 
