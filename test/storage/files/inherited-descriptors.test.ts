@@ -50,6 +50,9 @@ test("the control process starts programs only in the places that close its desc
       if (target !== undefined && files.has(target) && !/^node\/(data|hypervisors)\//.test(target))
         loaded.add(target);
   expect(loaded.size).toBeGreaterThan(100);
+  // `startChild` closes nothing, so it is only for the data process.
+  loaded.delete("node/system/child-process.ts");
+  expect([...loaded].filter((path) => /\b(startChild|spawnHere)\(/.test(files.get(path)!.text))).toEqual([]);
   const starters = [...loaded].filter((path) =>
     /^import (?!type )[^;]* from "node:child_process"/m.test(files.get(path)!.text),
   );
