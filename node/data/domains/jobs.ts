@@ -1,11 +1,15 @@
 /** Lists the jobs that run on each VM, and admits new ones by `job-table.ts`. */
 
+import { setTimeout as pause } from "node:timers/promises";
 import { hasHome } from "../../../storage/files/disk-threads.ts";
 import { type KeyedLock, untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataDeps } from "../deps.ts";
 import { awaitDisks } from "./disks/answering-disks.ts";
 import { type Answer, answerOf, JOBS, type JobKind } from "./job-table.ts";
+
+const SETTLING_MS = 5_000;
+const SETTLING_POLL_MS = 50;
 
 /** `name` is for error messages. `host` is the other host of a job that has one. */
 type Subject = { id: string; name?: string; host?: string | undefined };
@@ -111,11 +115,20 @@ export class Jobs {
     if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });
   }
 
-  /** Throws MIGRATION_BUSY if this host still has to tell another one how a migration of the VM has ended. */
-  async refuseUnsettled({ id, name = id }: Subject): Promise<void> {
-    for (const { domain, role, record } of await this.#deps.metadata.journal.list())
-      if (domain === id && !(role === "destination" && record.phase === "aborted"))
-        throw new NodeError("MIGRATION_BUSY", { domain: name, migration: record.migration });
+  /**
+   * Throws MIGRATION_BUSY if this host still has to tell another one how a migration of the VM has ended. Waits a
+   * moment for that, because `migrate` returns before those last messages.
+   */
+  async refuseUnsettled({ id, name = id }: Subject, patienceMs = SETTLING_MS): Promise<void> {
+    for (const endMs = performance.now() + patienceMs; ; await pause(SETTLING_POLL_MS)) {
+      const entry = (await this.#deps.metadata.journal.list()).find(
+        ({ domain, role, record }) =>
+          domain === id && !(role === "destination" && record.phase === "aborted"),
+      );
+      if (entry === undefined) return;
+      if (this.isMoving(id) || performance.now() >= endMs)
+        throw new NodeError("MIGRATION_BUSY", { domain: name, migration: entry.record.migration });
+    }
   }
 
   /** Returns the running jobs whose conflict with a new job of `kind` resolves to `answer`. */

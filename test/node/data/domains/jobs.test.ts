@@ -1,6 +1,7 @@
 /** Tests the list of a VM's jobs, and that the manual has their table. */
 
 import { readFileSync } from "node:fs";
+import { setImmediate } from "node:timers/promises";
 import { expect, test } from "vitest";
 import { answerOf, JOBS, type JobKind } from "../../../../node/data/domains/job-table.ts";
 import { Jobs } from "../../../../node/data/domains/jobs.ts";
@@ -55,4 +56,19 @@ test("a second restore is refused until the first has finished", async () => {
   await expect(jobs.begin(WEB, "restore")).rejects.toMatchObject({ code: "RESTORE_REFUSED" });
   first.finish();
   await jobs.begin(WEB, "restore");
+});
+
+test("a job waits for the last messages of a completed migration, but not for ever, nor for a moving VM", async () => {
+  const metadata = new MemoryMetadata();
+  const jobs = new Jobs({ hostName: "alpha", metadata }, new KeyedLock());
+  const record = { phase: "handed-over", migration: "m", destination: "beta", generation: 1 } as const;
+  await metadata.journal.put({ role: "source", domain: WEB.id, record });
+  await expect(jobs.refuseUnsettled(WEB, 1)).rejects.toMatchObject({ code: "MIGRATION_BUSY" });
+  jobs.migrationOf = () => "m";
+  await expect(jobs.refuseUnsettled(WEB, Infinity)).rejects.toMatchObject({ code: "MIGRATION_BUSY" });
+  jobs.migrationOf = () => undefined;
+  const settled = jobs.refuseUnsettled(WEB);
+  await setImmediate();
+  await metadata.journal.remove("m");
+  await expect(settled).resolves.toBeUndefined();
 });
