@@ -8,7 +8,8 @@ import type { DataDeps } from "../deps.ts";
 import { awaitDisks } from "./disks/answering-disks.ts";
 import { type Answer, answerOf, JOBS, type JobKind } from "./job-table.ts";
 
-const SETTLING_MS = 5_000;
+/** Allows for a source that has restarted, and has to dial again. */
+const SETTLING_MS = 15_000;
 const SETTLING_POLL_MS = 50;
 
 /** `name` is for error messages. `host` is the other host of a job that has one. */
