@@ -22,7 +22,8 @@ import { startTestGuest, type Vm, verifyAll } from "../../testnet/labs/night/gue
 import { Lab } from "../../testnet/labs/night/lab.ts";
 import type { Machine } from "../../testnet/labs/night/machine.ts";
 import { maySites } from "../privileges.ts";
-import { createDomain } from "./hosts.ts";
+import { flipBit } from "../rot.ts";
+import { createDomain, vbdPath } from "./hosts.ts";
 import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const CAN_RUN = maySites() && spawnSync("unshare", ["--time", "true"]).status === 0;
@@ -237,6 +238,20 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     for (const domain of ["dies", "stopped"]) await alpha.host.call("destroy", { domain });
     for (const domain of ["earlier", "let"]) await beta.host.call("destroy", { domain });
     await verifyAll(lab, vms, "home");
+  });
+
+  test("a run's result names a VM that it has moved with a block in doubt", async () => {
+    const domain = "doubted";
+    await createDomain(alpha.host, domain, { fillBytes: 2 ** 20, workload: "idle" });
+    await alpha.host.call("protect", { domain, host: "beta", everyMs: 3_600_000 });
+    await until("a point", async () => (await alpha.host.call("points", { domain }))[0]?.point);
+    flipBit(await vbdPath(alpha.host, domain), 1 << 19);
+    await until("the conflict", async () => !(await alpha.host.call("check", { domain })).ok || undefined);
+    expect(await lab.type("beta", "maintain alpha --yes")).toMatch(
+      /done on alpha; a check has found a conflict in the disks of doubted/,
+    );
+    await lab.type("alpha", "end replication doubted");
+    await alpha.host.call("destroy", { domain });
   });
 
   test.skipIf(whyMissing("e5120dfa") !== undefined)(
