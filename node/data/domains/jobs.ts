@@ -117,8 +117,8 @@ export class Jobs {
   }
 
   /**
-   * Throws MIGRATION_BUSY if this host still has to tell another one how a migration of the VM has ended. Waits a
-   * moment for that, because `migrate` returns before those last messages.
+   * Throws MIGRATION_BUSY if this host still has to tell another one how a migration of the VM has ended. Waits up to
+   * `patienceMs` for that, because `migrate` returns before those last messages.
    */
   async refuseUnsettled({ id, name = id }: Subject, patienceMs = SETTLING_MS): Promise<void> {
     for (const endMs = performance.now() + patienceMs; ; await pause(SETTLING_POLL_MS)) {

@@ -48,7 +48,7 @@ describe.each(["this process", "the spawner"])("a program that %s starts", (star
       stdio: [...PRINTS, file],
     });
     const lines = (await text(child.stdout!)).split("\n");
-    // Whoever runs the tests may pass on descriptors too.
+    // Ignore the descriptors that the test process has inherited.
     const inherited = execFileSync("sh", ["-c", "ls /proc/$$/fd; true"], { encoding: "utf8" }).split("\n");
     expect(lines.filter((line) => !inherited.includes(line))).toEqual(["3", import.meta.filename]);
   });
