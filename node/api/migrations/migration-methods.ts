@@ -6,7 +6,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { refuseUnchecked } from "../checks/check-methods.ts";
 import type { ApiDeps } from "../deps.ts";
-import { doubtNotes, farDoubtNotes } from "../doubt-notes.ts";
+import { farDoubtNotes } from "../doubt-notes.ts";
 import { recoverGuarded, refuseLeaseless } from "../failover/failover-commands.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 import { differencesOf } from "./host-differences.ts";
@@ -64,12 +64,10 @@ async function migrate(
       () => undefined,
     );
     await deps.recovery.knowCustody(id);
-    const doubts = await doubtNotes(deps, id);
     await refuseUnfit(deps, id, { ...host, forceCpu });
     await refuseLeaseless(deps, id, host);
     const to = { host: host.host, name: host.hostName };
-    const moved = await deps.data().migrations.migrate(id, to, { ...options, first });
-    const report = { ...moved, ...(doubts.length > 0 && { doubts }) };
+    const report = await deps.data().migrations.migrate(id, to, { ...options, first });
     deps.migrations.completed(report);
     return report;
   } catch (error) {

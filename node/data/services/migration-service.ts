@@ -5,6 +5,7 @@ import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Candidate, HostDifference, MigrationSide, Needy, Probe } from "../../ipc/data-side.ts";
+import type { Checks } from "../check/checks.ts";
 import { type CopiesDeps, examineCopies } from "../domains/copies/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
@@ -15,6 +16,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 export type MigrationServiceDeps = CopiesDeps & {
   domains: HostDomains;
   migrations: Migrations;
+  checks: Pick<Checks, "doubted">;
   points: IncomingPoints;
   room: Pick<ReceptionRoom, "freeMemoryBytes" | "needsOf" | "spareBytes">;
   progress(domain: string, progress: MigrationSummary): void;
@@ -32,13 +34,16 @@ export class MigrationService implements MigrationSide {
     to: { host: string; name: string },
     options: MigrateOptions & { first?: boolean },
   ): Promise<HopReport> {
-    const { domains, migrations, progress } = this.#deps;
+    const { domains, migrations, checks, progress } = this.#deps;
     const record = await domains.mine(query);
     const onProgress = (): void => {
       const summary = migrations.summary(record.id);
       if (summary !== undefined) progress(record.id, summary);
     };
-    return migrations.migrate(record, to, { ...options, onProgress });
+    const report = await migrations.migrate(record, to, { ...options, onProgress });
+    // Ask only now: a check may have raised a doubt while the migration waited for its turn.
+    const doubted = await checks.doubted(record.id);
+    return { ...report, ...(doubted && { doubts: [doubted.note] }) };
   }
 
   /**

@@ -7,14 +7,14 @@ import { reportOn } from "../../../../node/archive/backup/folder-report.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { writeSilently } from "../../../../testnet/labs/week/rot.ts";
 import { flipBit } from "../../../rot.ts";
-import { type RunningHost, startHosts } from "../data-hosts.ts";
+import { type HostsOptions, type RunningHost, startHosts } from "../data-hosts.ts";
 
 const OFFSET = 3 * BLOCK_SIZE_BYTES;
 const [SOUND, DAMAGED] = [8, 9];
 
 /** Alpha has created the VM, and beta has a replica. */
-async function start() {
-  const hosts = await startHosts();
+async function start(options: HostsOptions = {}) {
+  const hosts = await startHosts(options);
   const { alpha, beta } = hosts;
   const id = await alpha.create({ vbds: [{ name: "root", sizeBytes: 1 << 20 }] });
   await alpha.write(id, { block: 0, byte: SOUND, count: 8 });
@@ -43,6 +43,19 @@ test.each(["beta", "gamma"] as const)(
     expect([await byteOn(to), await isDoubtedOn(to)]).toEqual([SOUND, false]);
   },
 );
+
+test("a move names a doubt that was raised while it waited for its turn", async () => {
+  const { alpha, gamma, id, damage } = await start({ settings: { migration: { atOnceMax: 1 } } });
+  const other = await alpha.create({ name: "db" });
+  await alpha.write(other, { block: 0, byte: SOUND, count: 256 });
+  const ahead = alpha.migrate(other, gamma, { bandwidth: [{ bytesPerSecond: 1024 }] }).catch(() => undefined);
+  await expect.poll(() => alpha.parts.domains.jobs.isMoving(other)).toBe(true);
+  const moved = alpha.migrate(id, gamma);
+  await expect.poll(() => alpha.parts.migrations.moving).toContain(id);
+  await damage();
+  await Promise.all([alpha.service.migrations.cancel(other), ahead]);
+  expect((await moved).doubts).toEqual([expect.stringContaining("a conflict in the disks of web")]);
+});
 
 test("an adoption names the doubt, also on a host that has got only the doubted version", async () => {
   const { alpha, beta, gamma, id, byteOn, damage } = await start();
