@@ -7,7 +7,7 @@ import { setSpawner, spawner } from "../system/child-process.ts";
 import type { Log } from "../system/log.ts";
 import { launchSpawner, needsSpawner } from "../system/spawner/spawner-client.ts";
 
-/** Starts the spawner with the first disk on a file server. Other hosts save its memory. */
+/** Starts the spawner with the first disk on a file server, or with the next one if that fails. Other hosts save its memory. */
 export function useSpawnerWhenNeeded(log: Log): void {
   const onLost = (): void => {
     // This process would miss the exits of its children. The next one finds the guests again, as after any crash.
@@ -15,6 +15,7 @@ export function useSpawnerWhenNeeded(log: Log): void {
     process.exit(1);
   };
   const onFailure = (error: unknown): undefined => {
+    setSpawner(undefined);
     log.warn("the spawner process did not start, so a file server that hangs can hold up other VMs", {
       reason: messageOf(error),
     });

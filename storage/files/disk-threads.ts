@@ -32,7 +32,10 @@ export function setHome(folder: string): void {
   home = threadsOf(statSync(folder));
 }
 
-/** Calls `listener` when an external file system answers for the first time. Call it after `setHome`. */
+/**
+ * Calls `listener` when an external file system answers for the first time, and whenever a disk on it is opened: after an
+ * unmount, its device number may be another file system's. Call this after `setHome`.
+ */
 export function onExternalFileSystem(listener: (device: number) => void): void {
   onFileSystem = listener;
 }
@@ -52,7 +55,10 @@ export function threadsOf(file: FileFacts): DiskThreads {
 
 /** Like `threadsOf`. Call it right after opening the file, while the kernel still has its attributes. */
 export function threadsOfOpen(fd: number): DiskThreads {
-  return threadsOf(fstatSync(fd));
+  const file = fstatSync(fd);
+  const threads = threadsOf(file);
+  if (threads.isExternal && !file.isBlockDevice()) onFileSystem?.(file.dev);
+  return threads;
 }
 
 export class DiskThreads {

@@ -14,7 +14,7 @@ import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts"
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { ScratchStore } from "../../../storage/blocks/scratch-store.ts";
-import { DiskThreads, setHome } from "../../../storage/files/disk-threads.ts";
+import { DiskThreads, onExternalFileSystem, setHome } from "../../../storage/files/disk-threads.ts";
 import {
   blockStoreContract,
   bytesOf,
@@ -41,6 +41,15 @@ function cutOf(store: CutStore): Cut {
 
 blockStoreContract("external file", async (options) => FileBlockStore.open(newFile(options.sizeBytes)));
 blockStoreContract("external device", async (options) => DeviceBlockStore.open(newFile(options.sizeBytes)));
+
+test("each open reports the file system, because its device number may be another's by now", async () => {
+  const path = newFile(MIB);
+  await FileBlockStore.open(path).close();
+  const reported: number[] = [];
+  onExternalFileSystem((device) => reported.push(device));
+  await FileBlockStore.open(path).close();
+  expect(reported).toContain(statSync(path).dev);
+});
 
 describe.each<[string, (path: string) => BlockStore]>([
   ["file", (path) => FileBlockStore.open(path)],
