@@ -177,6 +177,8 @@ async function work(): Promise<void> {
     if (fault === undefined) {
       passed++;
       say(`${name} passes: ${done.length} steps, ${formatDuration(performance.now() - sinceMs)}`);
+      for (const step of "steps" in plan ? plan.steps : [])
+        if (!done.some((each) => each.step === step)) say(`  not possible, and skipped: ${lineOf(step)}`);
       continue;
     }
     const failure = { name, kind: fault.kind, message: fault.message, list: listOf(done), logs };
