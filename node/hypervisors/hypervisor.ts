@@ -113,12 +113,17 @@ export interface CpuCap {
 /** A measurement of a running guest. `usedBytes`: at most this much of its memory holds data. Undefined: not known. */
 export type MemoryUse = { usedBytes: number | undefined; writtenBytesPerSecond: number | undefined };
 
+/** `cacheBytesMax`: the host's memory that the hypervisor may take to send only the changes of pages. */
+export type StreamOptions = { cacheBytesMax?: number };
+
 /** The hypervisor's live memory stream of a VM that leaves this host. */
 export interface OutgoingMemory {
   /** The stream's bytes. The hypervisor produces no more than the reader takes. */
   readonly stream: AsyncIterable<Uint8Array>;
   /** Finds the guest's memory in `stream`. Missing if the adapter does not know the stream's format. */
   readonly extents?: ExtentFinder;
+  /** True if the hypervisor itself sends only the changes of pages, from its third pass on. */
+  readonly sendsChanges?: boolean | undefined;
   /**
    * Calls `listener` after each pass over the memory. `converged`: so little memory is left that the guest can be
    * frozen for the rest.
@@ -413,7 +418,7 @@ export interface LiveMigration {
    * false if both have.
    */
   isPaused(id: string): Promise<boolean>;
-  migrateOut(id: string): Promise<OutgoingMemory>;
+  migrateOut(id: string, options?: StreamOptions): Promise<OutgoingMemory>;
   migrateIn(spec: DomainSpec): Promise<IncomingMemory>;
   /**
    * Prepares `resume` for an incoming VM that may not run yet. For example, connects its disks, which accept no writes

@@ -7,6 +7,8 @@ export type MemoryPass = {
   converged: boolean;
   /** Bytes of the stream that the hypervisor has written, and that its reader has not got yet. */
   bufferedBytes?: number;
+  /** Set if the hypervisor has sent changes in place of pages: the bytes of memory that it worked through in a second. */
+  comparedPerSecond?: number;
   /** The hypervisor makes no more passes until `freeze`, so the remaining size is not known yet. */
   isHeld?: true;
   /** The hypervisor is about to pause the guest. If more remains than `PauseLimit` allows, it restarts the stream. */

@@ -11,6 +11,9 @@ import type {
   OutgoingMemory,
 } from "../../node/hypervisors/hypervisor.ts";
 
+/** As in a daemon, the hypervisor may send the changes of pages. */
+const WITH_CACHE = { cacheBytesMax: 256 << 20 };
+
 export type HypervisorFixture = {
   /** A domain that can run on either host. Both hosts see the same contents on its disks. */
   spec: DomainSpec;
@@ -61,7 +64,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
 
     async function begin(): Promise<Move> {
       const incoming = await target.migrateIn(fixture.spec);
-      const outgoing = await source.migrateOut(id);
+      const outgoing = await source.migrateOut(id, WITH_CACHE);
       return { outgoing, incoming, pumped: pump(outgoing, incoming) };
     }
 
@@ -307,7 +310,7 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
 
     it("the target accepts more memory even if the source was frozen twice before any data arrived", async () => {
       await startWorking();
-      const outgoing = await source.migrateOut(id);
+      const outgoing = await source.migrateOut(id, WITH_CACHE);
       const kept: Uint8Array[] = [];
       const pumped = (async () => {
         for await (const chunk of outgoing.stream) kept.push(Uint8Array.from(chunk));
@@ -404,18 +407,18 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
 
     it("a domain keeps running if the reader of its memory stream disappears", async () => {
       await startWorking();
-      const outgoing = await source.migrateOut(id);
+      const outgoing = await source.migrateOut(id, WITH_CACHE);
       for await (const _ of outgoing.stream) break;
       await outgoing.cancel();
       await fixture.works(source);
-      const again = await source.migrateOut(id);
+      const again = await source.migrateOut(id, WITH_CACHE);
       await again.cancel();
     });
 
     it("a truncated memory stream is refused", async () => {
       await startWorking();
       const incoming = await target.migrateIn(fixture.spec);
-      const outgoing = await source.migrateOut(id);
+      const outgoing = await source.migrateOut(id, WITH_CACHE);
       const kept: Uint8Array[] = [];
       const pumped = (async () => {
         for await (const chunk of outgoing.stream) kept.push(Uint8Array.from(chunk));

@@ -64,12 +64,12 @@ export function leased(hypervisor: Hypervisor, { guestOf, permitted }: LeasedDep
       void guestOf(spec.id)?.tell({ startedAtMs: uptimeMs(), isHeld: false });
       return hypervisor.migrateIn(spec);
     },
-    migrateOut: async (id) => {
+    migrateOut: async (id, options) => {
       const guest = guestOf(id);
-      if (guest === undefined) return hypervisor.migrateOut(id);
+      if (guest === undefined) return hypervisor.migrateOut(id, options);
       if (!guest.mayRun || guest.isHeld)
         throw new Error("its guest is suspended, because it has no failover lease");
-      return guest.during(async () => leasedStream(await hypervisor.migrateOut(id), guest));
+      return guest.during(async () => leasedStream(await hypervisor.migrateOut(id, options), guest));
     },
     // Report a guest that the fencing process has ended as crashed, even if its hypervisor reports an orderly shutdown.
     status: async (id) => {

@@ -9,7 +9,7 @@ import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../protocol/units.ts";
 
 /** Slots are allocated in groups of this many: 4 MiB. */
 const GROUP_PAGES = 1024;
-const BANK_BYTES = BANK_PAGES * PAGE_BYTES;
+export const BANK_BYTES: number = BANK_PAGES * PAGE_BYTES;
 /** A cache may take this share of a host's free memory. */
 const FREE_SHARE = 1 / 4;
 

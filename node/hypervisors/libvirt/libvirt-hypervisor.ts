@@ -26,6 +26,7 @@ import {
   type Manager,
   type OutgoingMemory,
   type RestingDomains,
+  type StreamOptions,
 } from "../hypervisor.ts";
 import { announce } from "../qemu/announcement.ts";
 import { refuseBlockedNow } from "../qemu/blockers.ts";
@@ -64,7 +65,7 @@ import { refuseLateChanges } from "./late-changes.ts";
 import { LibvirtLayers } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { LibvirtMachines } from "./machines.ts";
-import { LibvirtOutgoingMemory } from "./outgoing-memory.ts";
+import { hasMemoryLimit, LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import { settingsUnlessSelinux } from "./selinux-policy.ts";
@@ -491,7 +492,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return (await isPausedByUser(this.#deps.libvirt, uuid)) || isPausedIn(await this.#client(id));
   }
 
-  async migrateOut(id: string): Promise<OutgoingMemory> {
+  async migrateOut(id: string, { cacheBytesMax = 0 }: StreamOptions = {}): Promise<OutgoingMemory> {
     const { sockets, elsewhere } = this.#deps;
     const spec = await this.#specOf(id);
     const { uuid } = parseLibvirtConfig(spec.config);
@@ -506,8 +507,12 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     try {
       const isRunning = state === "running";
       const openStream = (): ReturnType<LibvirtSockets["openStream"]> => sockets.openStream(uuid);
-      const options = { isRunning, openStream, unaskedStopMs: UNASKED_STOP_MS };
-      const memory = await QemuOutgoingMemory.begin(client, options);
+      const memory = await QemuOutgoingMemory.begin(client, {
+        isRunning,
+        openStream,
+        unaskedStopMs: UNASKED_STOP_MS,
+        cacheBytesMax: hasMemoryLimit(await this.#xmlOf(uuid)) ? 0 : cacheBytesMax,
+      });
       return new LibvirtOutgoingMemory(memory, { uuid, client, leaves, stays, frozen: this.#frozen });
     } catch (error) {
       await stays();

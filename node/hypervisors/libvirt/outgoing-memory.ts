@@ -7,6 +7,7 @@ import type { OutgoingMemory, PauseLimit } from "../hypervisor.ts";
 import type { QemuOutgoingMemory } from "../qemu/outgoing-memory.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { FrozenGuests } from "./frozen-guests.ts";
+import { elementsAt, parseXml } from "./xml.ts";
 
 export type LeavingDeps = {
   uuid: string;
@@ -17,6 +18,11 @@ export type LeavingDeps = {
   stays(): Promise<void>;
   frozen: Pick<FrozenGuests, "watch" | "release">;
 };
+
+/** True if the kernel kills this VM's QEMU when it takes more memory than a limit. Such a QEMU gets no cache of pages. */
+export function hasMemoryLimit(xml: string): boolean {
+  return elementsAt(parseXml(xml), "memtune", "hard_limit").length > 0;
+}
 
 export class LibvirtOutgoingMemory implements OutgoingMemory {
   /** The switch takes longer with libvirt: its VMs have many devices, and it must end its restore before it resumes. */
@@ -48,6 +54,10 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
 
   get extents(): QemuOutgoingMemory["extents"] {
     return this.#memory.extents;
+  }
+
+  get sendsChanges(): boolean {
+    return this.#memory.sendsChanges;
   }
 
   onPass(listener: Parameters<OutgoingMemory["onPass"]>[0]): void {

@@ -16,7 +16,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { badState, HypervisorError } from "../errors.ts";
-import type { OutgoingMemory, PauseLimit } from "../hypervisor.ts";
+import type { OutgoingMemory, PauseLimit, StreamOptions } from "../hypervisor.ts";
 import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import type { RunState } from "../qmp/commands.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
@@ -28,6 +28,7 @@ import { type MigrationStatus, QemuMigration } from "./qemu-migration.ts";
 import { stateOf } from "./run-state.ts";
 import { stopLimit } from "./stop-limit.ts";
 import { QemuExtents } from "./stream-extents.ts";
+import { ComparingRate, cacheBytesOf } from "./xbzrle.ts";
 
 /** Goal for the downtime: sending the last memory of the stopped guest may take this long at the measured rate. */
 const TAIL_GOAL_MS = 20;
@@ -63,7 +64,7 @@ const FRAME_HEAD_BYTES = frameHead("data").length;
 /** Interval for checking states for which QEMU sends no events. */
 const POLL_MS = 2;
 
-export type OutgoingOptions = {
+export type OutgoingOptions = StreamOptions & {
   /** False if the operator has paused the VM. */
   isRunning: boolean;
   /** Opens the socket to which QEMU writes one memory stream. */
@@ -79,12 +80,14 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   readonly #options: OutgoingOptions;
   readonly #pause: OperatorPause;
   readonly #passes = new MemoryPasses();
+  readonly #cacheBytes: number;
+  #comparing = new ComparingRate();
   #migration: QemuMigration | undefined;
   #isAsking = false;
   #isPaced = false;
   /** During a freeze, QEMU may stop the guest when at most this much memory is left. */
   #tailBytes = TAIL_BYTES_MIN;
-  /** QEMU's sending rate while nothing limited it, in Mbit/s. */
+  /** How fast QEMU sent memory while nothing limited it, in Mbit/s. The changes of a page count as the whole page. */
   #mbps = 0;
   #givenBytes = 0;
   /** Bytes of QEMU's current migration given to `stream`, not counting our frame headers. */
@@ -111,6 +114,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
   private constructor(client: QmpClient, options: OutgoingOptions) {
     this.#client = client;
     this.#options = options;
+    this.#cacheBytes = cacheBytesOf(client.version, options.cacheBytesMax);
     this.#pause = new OperatorPause(client, { isPaused: !options.isRunning });
     this.stream = this.#read();
     this.#ended.promise.catch(() => {});
@@ -135,13 +139,20 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     await client.execute("migrate-set-capabilities", {
       capabilities: [
         { capability: "events", state: true },
+        { capability: "xbzrle", state: outgoing.sendsChanges },
         // A paused guest writes no memory, so QEMU could complete its migration at any time, and would never migrate it
         // again. With this capability QEMU waits for the freeze.
         { capability: "pause-before-switchover", state: !isRunning },
       ],
     });
+    if (outgoing.sendsChanges)
+      await client.execute("migrate-set-parameters", { "xbzrle-cache-size": outgoing.#cacheBytes });
     await outgoing.#beginMigration();
     return outgoing;
+  }
+
+  get sendsChanges(): boolean {
+    return this.#cacheBytes > 0;
   }
 
   onPass(listener: (pass: MemoryPass) => void): void {
@@ -228,6 +239,11 @@ export class QemuOutgoingMemory implements OutgoingMemory {
       // QEMU does not resume a guest whose migration was complete, also if it had stopped the guest on its own.
       const wasStopped = isFrozen || status === "completed";
       if (!staysFrozen && wasStopped && !(await this.#pause.isPausedForSure())) await goOn(this.#client);
+      // Leave no cache to another program's migration or save.
+      if (!staysFrozen && this.sendsChanges)
+        await this.#client.execute("migrate-set-capabilities", {
+          capabilities: [{ capability: "xbzrle", state: false }],
+        });
     } catch {
       // QEMU has ended; the VM's state says so.
     }
@@ -243,6 +259,7 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#isPaced = false;
     this.#pass = 0;
     this.#readBytes = 0;
+    this.#comparing = new ComparingRate();
     await this.#allowTail(1);
     this.#migration = await QemuMigration.begin(this.#client, {
       stream: await this.#options.openStream(),
@@ -334,12 +351,15 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     if (this.#isAsking || !arePasses() || pass < 2) return;
     this.#isAsking = true;
     try {
-      const { ram } = await this.#client.execute("query-migrate");
+      const info = await this.#client.execute("query-migrate");
+      const { ram } = info;
       if (ram === undefined || !arePasses()) return;
-      if (!this.#isPaced) this.#mbps = ram.mbps ?? 0;
+      const compared = this.#comparing.measure(info);
+      if (!this.#isPaced) this.#mbps = Math.max(ram.mbps ?? 0, (compared ?? 0) / bytesPerSecond(1));
       const judged = judge(ram.remaining, { pass, mbps: this.#mbps, before: this.#passes.last });
       const bufferedBytes = Math.min(BUFFERED_BYTES_MAX, Math.max(0, ram.transferred - this.#readBytes));
-      this.#passEnded({ ...judged, bufferedBytes });
+      const comparedPerSecond = compared && Math.max(compared, bytesPerSecond(this.#mbps));
+      this.#passEnded({ ...judged, bufferedBytes, ...(comparedPerSecond && { comparedPerSecond }) });
     } catch {
       // Ignore the error: the migration's status tells what happened to the migration.
     } finally {

@@ -22,6 +22,7 @@ import {
   isOff,
   type OutgoingMemory,
   type Release,
+  type StreamOptions,
   type VbdAttachment,
 } from "../hypervisor.ts";
 import { KnownEnds } from "../known-ends.ts";
@@ -348,13 +349,17 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     return isPausedIn(await this.#client(id));
   }
 
-  async migrateOut(id: string): Promise<OutgoingMemory> {
+  async migrateOut(id: string, options: StreamOptions = {}): Promise<OutgoingMemory> {
     const client = await this.#client(id);
     const folder = this.#folder(id);
     const { state } = await statusOf(client, folder);
     const isRunning = state === "running";
     if (!isRunning && state !== "suspended") throw badState("migrate-out", state);
-    return QemuOutgoingMemory.begin(client, { isRunning, openStream: () => openStream(client, folder) });
+    return QemuOutgoingMemory.begin(client, {
+      ...options,
+      isRunning,
+      openStream: () => openStream(client, folder),
+    });
   }
 
   async migrateIn(spec: DomainSpec): Promise<IncomingMemory> {

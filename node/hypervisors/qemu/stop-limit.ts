@@ -10,6 +10,11 @@ const DOWNTIME_MS_MAX = 2_000_000;
 /** The rate to assume until one was measured, in bytes per second. With a low rate, QEMU stops the guest earlier. */
 const UNMEASURED = 20 << 20;
 
+/** True if this QEMU can be told exactly at how many bytes of unsent memory it may stop the guest. */
+export function canSetStopBytes(version: Pick<QmpVersion, "major" | "minor">): boolean {
+  return !isOlder(version, QEMU_GIVEN_BANDWIDTH_MIN);
+}
+
 /**
  * Returns the parameters with which QEMU stops the guest once at most `bytes` of its memory are left to send. `bandwidth`:
  * the highest rate of the migration, 0 if there is none. `measured`: the rate of the migration while nothing limited it, 0 if
@@ -21,7 +26,7 @@ export function stopLimit(
 ): Record<string, number> {
   // QEMU stops the guest when it could send the rest of the memory within the downtime limit, at the given bandwidth. With a
   // limit of one millisecond, the bandwidth × 1 ms is the number of bytes.
-  if (!isOlder(version, QEMU_GIVEN_BANDWIDTH_MIN))
+  if (canSetStopBytes(version))
     return { "downtime-limit": 1, "avail-switchover-bandwidth": Math.ceil(bytes) * 1000 };
   // An older QEMU assumes the rate of the last 100 ms. Without a bandwidth limit, use the shortest downtime limit, 1 ms,
   // although QEMU then often stops an idle guest before the freeze. With 0, it would stop any guest after the first pass.

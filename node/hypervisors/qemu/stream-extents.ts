@@ -5,7 +5,7 @@
  *   ... START id "ram" ... blocks: (name, length)*, END OF SECTION     PART id  pages*, END OF SECTION     PART ...
  *
  *   a page: 8 bytes with address and flags, the name of its block unless it is that of the last page, then a byte (for a
- *   page that is the same byte everywhere) or 4096 bytes
+ *   page that is the same byte everywhere), 4096 bytes, or its changes (XBZRLE: a byte, their length, the changes)
  */
 
 import { ExtentReader, type RecordSkimmer } from "../extent-reader.ts";
@@ -18,11 +18,12 @@ const ID_BYTES = 4;
 const START_BYTES = 1 + ID_BYTES + RAM.length;
 /** Size of a section header (type, id), a command header (type, number, length), or a footer. */
 const SECTION_HEAD_BYTES = 1 + ID_BYTES;
-const FLAG = { same: 0x02, page: 0x08, end: 0x10, sameBlock: 0x20, flush: 0x200 } as const;
+const FLAG = { same: 0x02, page: 0x08, end: 0x10, sameBlock: 0x20, changes: 0x40, flush: 0x200 } as const;
 /** The lowest bits of a page's address are flags. */
 const FLAGS = 0xfffn;
 const PAGE_BYTES = 4096;
 const PAGE_HEAD_BYTES = 8;
+const CHANGES_HEAD_BYTES = 3;
 
 export class QemuExtents implements ExtentFinder {
   readonly #reader: ExtentReader;
@@ -88,6 +89,12 @@ export class QemuExtents implements ExtentFinder {
         continue;
       }
       const start = at + PAGE_HEAD_BYTES;
+      if (flags === (FLAG.changes | FLAG.sameBlock) && start + CHANGES_HEAD_BYTES <= data.length) {
+        const end = start + CHANGES_HEAD_BYTES + view.getUint16(start + 1);
+        if (end > data.length) break;
+        at = end;
+        continue;
+      }
       if (flags !== (FLAG.page | FLAG.sameBlock) || start + PAGE_BYTES > data.length) break;
       const address = this.#block + view.getUint32(at) * 2 ** 32 + low - flags;
       extents.push({ offset: offset + start, length: PAGE_BYTES, address });
@@ -102,16 +109,24 @@ export class QemuExtents implements ExtentFinder {
     if (flags === FLAG.end) return this.#reader.expect((footer) => this.#footer(footer), SECTION_HEAD_BYTES);
     if (flags === FLAG.flush) return this.#expectPage();
     const kind = flags & ~FLAG.sameBlock;
-    if (kind !== FLAG.same && kind !== FLAG.page) return this.#reader.expect(undefined);
+    if (kind !== FLAG.same && kind !== FLAG.page && kind !== FLAG.changes)
+      return this.#reader.expect(undefined);
     if ((flags & FLAG.sameBlock) === 0) {
       const end = 9 + (head[8] ?? 0);
       if (head.length < end) return end;
       this.#block = this.#blocks.get(head.toString("latin1", 9, end)) ?? -1;
       if (this.#block < 0) return this.#reader.expect(undefined);
     }
+    if (kind === FLAG.changes)
+      return this.#reader.expect((changes) => this.#changes(changes), CHANGES_HEAD_BYTES);
     const address = this.#block + Number(word & ~FLAGS);
     if (kind === FLAG.page) this.#reader.body(PAGE_BYTES, address);
     else this.#reader.body(1);
+    return this.#expectPage();
+  }
+
+  #changes(head: Buffer): number {
+    this.#reader.body(head.readUInt16BE(1));
     return this.#expectPage();
   }
 

@@ -75,6 +75,8 @@ export type MigrationInfo = {
     "page-size"?: number;
     mbps?: number;
   };
+  /** `pages`: those that QEMU has found in its cache. `bytes`: what they took in the stream. */
+  "xbzrle-cache"?: { pages: number; bytes: number };
 };
 
 type Command<Arguments, Return = Record<string, never>> = { arguments: Arguments; return: Return };

@@ -7,6 +7,7 @@ import { frameHead } from "../../../node/hypervisors/stream-frames.ts";
 import { XenExtents } from "../../../node/hypervisors/xen/stream-extents.ts";
 import { SEED, seeded } from "../../seeded.ts";
 import { dataFrame } from "./data-frame.ts";
+import { qemuStreamOf } from "./qemu/made-stream.ts";
 import { recordedQemuStream } from "./recorded-streams.ts";
 import { xlStream } from "./xen/xl-streams.ts";
 
@@ -60,6 +61,19 @@ it.each(["7", "10"])("all memory is found in a stream of QEMU %s, whatever frame
   }
   for (let run = 0; run < 20; run++) {
     expect(memoryIn(new QemuExtents(), recorded, random).equals(wanted)).toBe(true);
+  }
+});
+
+it("the whole pages between QEMU's changes of pages are found", () => {
+  const random = seeded(SEED);
+  const pages = Array.from({ length: 200 }, (_, number) => ({
+    number,
+    page: Buffer.alloc(number % 3 === 1 ? PAGE : 1 + Math.floor(random() * 600), number),
+  }));
+  const wanted = Buffer.alloc(MEMORY_BYTES);
+  for (const { number, page } of pages) if (page.length === PAGE) page.copy(wanted, number * PAGE);
+  for (let run = 0; run < 20; run++) {
+    expect(memoryIn(new QemuExtents(), qemuStreamOf(pages), random).equals(wanted)).toBe(true);
   }
 });
 

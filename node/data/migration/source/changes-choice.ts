@@ -16,6 +16,8 @@ const BUSY_RESENT_BYTES = 32 << 20;
 const LASTING_MS = 1_000;
 
 export type ChangesDeps = {
+  /** True if the hypervisor sends changes from its third pass on. Then only a slow link gains, in the second pass. */
+  hypervisorCompares?: boolean;
   pace(): Pace | undefined;
   limiter: Pick<RateLimiter, "bytesPerSecond">;
   /** How many bytes of the stream the destination takes in a second. */
@@ -37,11 +39,12 @@ export class ChangesChoice {
   wantsChanges(resentBytes: number): boolean {
     const { limiter, isPauseTooLong } = this.#deps;
     const [pace, nowMs] = [this.#deps.pace(), this.#deps.nowMs()];
+    const needsOurs = resentBytes >= BUSY_RESENT_BYTES && this.#deps.hypervisorCompares !== true;
     // If a busy guest would be throttled, judge by what arrives: the kernel sees only the way to a tunnel's near end.
-    const isBusy = resentBytes >= BUSY_RESENT_BYTES && isPauseTooLong();
+    const isBusy = needsOurs && isPauseTooLong();
     if (isBusy && isSlowerThanComparing({ bytesPerSecond: this.#deps.takenPerSecond() }, limiter))
       return true;
-    const isWorthIt = resentBytes < BUSY_RESENT_BYTES ? isSlow : isSlowerThanComparing;
+    const isWorthIt = needsOurs ? isSlowerThanComparing : isSlow;
     this.#slowSinceMs = isWorthIt(pace, limiter) ? (this.#slowSinceMs ?? nowMs) : undefined;
     if (this.#slowSinceMs === undefined) return false;
     const isCertain = pace?.isNear !== true || isWorthIt(undefined, limiter);

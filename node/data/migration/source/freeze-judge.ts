@@ -44,8 +44,11 @@ const HANDOVER_ROUND_TRIPS = 2;
  * limit is what the link carries in `shareOfGoal` of the downtime goal, or in `roundTrips` round trips.
  */
 const WINDOW = { shareOfGoal: 0.25, msMax: 500, roundTrips: 4, bytesMin: 64 << 10, firstBytes: 1 << 20 };
-/** Limits for estimating stream bytes per dirty byte. A pass below `passBytesMin` is too small to measure. */
-const DENSITY = { passBytesMin: 2 << 20, min: 1 / 8 };
+/**
+ * Limits for estimating stream bytes per dirty byte. A pass below `passBytesMin` is too small to measure. `comparedMin`
+ * holds while the hypervisor sends changes: those of one word take 1/200 of a page.
+ */
+const DENSITY = { passBytesMin: 2 << 20, min: 1 / 8, comparedMin: 1 / 256 };
 
 /** `leftBytes` and `endOffset`: what was left, and where the stream had got to, when the round began. */
 type Round = { atMs: number; leftBytes: number; endOffset: number; hasConverged: boolean };
@@ -86,8 +89,10 @@ export class FreezeJudge {
 
   /** The maximum amount of dirty memory at which the guest may be frozen now. */
   get restBytesMax(): number {
-    const streamBytes = this.#deps.gauge.bytesIn(this.#budgetMs - this.#handoverMs);
-    return Math.max(0, streamBytes - this.#inFlightBytes) / this.#density;
+    const ms = this.#budgetMs - this.#handoverMs;
+    if (ms <= 0) return 0;
+    const streamBytes = Math.max(0, this.#deps.gauge.bytesIn(ms) - this.#inFlightBytes);
+    return Math.min(streamBytes / this.#density, ms * this.#comparedPerMs);
   }
 
   /** Returns the progress of the memory passes; undefined until the first pass has ended. */
@@ -174,8 +179,14 @@ export class FreezeJudge {
     return rules.isLimitChosen ? Math.max(guessMs, talkMs) : guessMs;
   }
 
+  /** The changes of pages leave the link idle. Then the hypervisor's speed limits a pass. */
+  get #comparedPerMs(): number {
+    return (this.#pass?.comparedPerSecond ?? Number.POSITIVE_INFINITY) / 1000;
+  }
+
   get #pauseMs(): number {
-    return this.#handoverMs + this.#deps.gauge.msFor(this.#leftBytes);
+    const comparingMs = (this.#pass?.remainingBytes ?? 0) / this.#comparedPerMs;
+    return this.#handoverMs + Math.max(comparingMs, this.#deps.gauge.msFor(this.#leftBytes));
   }
 
   get #budgetMs(): number {
@@ -198,9 +209,10 @@ export class FreezeJudge {
   #note(pass: MemoryPass): void {
     const endOffset = this.#deps.offsets.producedBytes + (pass.bufferedBytes ?? 0);
     const passBytes = this.#pass?.remainingBytes ?? 0;
+    const densityMin = pass.comparedPerSecond === undefined ? DENSITY.min : DENSITY.comparedMin;
     // Do not measure during a freeze: hypervisors then report a pass before they have sent all of the previous one.
     if (!this.#isFreezing && passBytes >= DENSITY.passBytesMin)
-      this.#density = Math.min(1, Math.max(DENSITY.min, (endOffset - this.#endOffset) / passBytes));
+      this.#density = Math.min(1, Math.max(densityMin, (endOffset - this.#endOffset) / passBytes));
     this.#endOffset = pass.bufferedBytes === undefined ? Math.max(this.#endOffset, endOffset) : endOffset;
     this.#pass = pass;
   }

@@ -37,6 +37,10 @@ export class HeldTail implements OutgoingMemory {
     return this.#memory.switchMs;
   }
 
+  get sendsChanges(): boolean | undefined {
+    return this.#memory.sendsChanges;
+  }
+
   keepTo(limit: PauseLimit): void {
     this.#memory.keepTo?.(limit);
   }

@@ -18,7 +18,7 @@ import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
 import { hasProvedFast, isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
-import { agreedBanks, banksFor } from "../page-cache.ts";
+import { agreedBanks, BANK_BYTES, banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
 import type { PackFrame, Session } from "../session.ts";
 import { ChangesChoice } from "./changes-choice.ts";
@@ -166,7 +166,8 @@ export class MemoryCopy {
     const file = isSlow ? await deps.keptMemory.begin(id, memoryBytes) : undefined;
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
-    const source = await this.#beginStream();
+    const ownBanks = banksFor(memoryBytes, process.availableMemory());
+    const source = await this.#beginStream(this.#hasMemoryForChanges ? ownBanks * BANK_BYTES : 0);
     const hasChanged = await this.#pause.follow(source).catch(async (error: unknown) => {
       await source.cancel();
       throw error;
@@ -175,10 +176,8 @@ export class MemoryCopy {
     // The migration was cancelled while the hypervisor began its memory stream. End the stream here, or the VM could
     // never migrate again.
     if (this.#wantedAttempt !== attempt) return source.cancel().then(() => undefined);
-    const wantsChanges = this.#choiceOfChanges();
-    const banks = agreedBanks(banksFor(memoryBytes, process.availableMemory()), (name) =>
-      this.#link.has(name),
-    );
+    const wantsChanges = this.#choiceOfChanges(source);
+    const banks = agreedBanks(ownBanks, (name) => this.#link.has(name));
     const pages =
       source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges, banks });
     const relay: MemoryRelay = new MemoryRelay(source, {
@@ -292,11 +291,11 @@ export class MemoryCopy {
     };
   }
 
-  async #beginStream(): Promise<OutgoingMemory> {
+  async #beginStream(cacheBytesMax: number): Promise<OutgoingMemory> {
     const { context, deps } = this.#run;
     if (deps.isOff) return NoMemory.begin(deps.resting);
     await Promise.all([this.#refuseLateChanges(), deps.attachment.reserveForMigration?.()]);
-    const memory = await deps.hypervisor.migrateOut(context.domain.id);
+    const memory = await deps.hypervisor.migrateOut(context.domain.id, { cacheBytesMax });
     return deps.openingBlocks === undefined ? memory : new HeldTail(memory);
   }
 
@@ -502,9 +501,10 @@ export class MemoryCopy {
   }
 
   /** Returns the function that says for one stream whether to cache pages and to send their changes. */
-  #choiceOfChanges(): (resentBytes: number) => boolean {
+  #choiceOfChanges({ sendsChanges = false }: OutgoingMemory): (resentBytes: number) => boolean {
     const { limiter, deps } = this.#run;
     const choice = new ChangesChoice({
+      hypervisorCompares: sendsChanges,
       pace: () => paceFrom(this.#connection?.pace(), this.#link.pace),
       limiter,
       takenPerSecond: () => this.#stream?.gauge.bytesIn(1000) ?? Number.POSITIVE_INFINITY,

@@ -1,6 +1,6 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdir } from "node:fs/promises";
+import { mkdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
@@ -15,6 +15,7 @@ import {
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";
+import { busyImage, untilBooted, untilChecked } from "../../../../testnet/bench/busy-guest.ts";
 import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
 import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import {
@@ -252,6 +253,50 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
       for (let attempt = 0; attempt < 20; attempt++) await (await hypervisor.migrateOut(ID)).cancel();
       await vbds.stores[0]!.further(20);
       expect(await hypervisor.status(ID)).toEqual({ state: "running" });
+    });
+
+    it("QEMU sends the changes of a busy guest's pages, and has no cache after a cancel", async () => {
+      const qmp = new QmpConnections();
+      const [here, there] = ["a", "t"].map(
+        (side) => new DomainFolder({ runDir: join(vbds.dir, side), id: ID }),
+      );
+      const [source, target] = ["a", "t"].map(
+        (side) => new QemuHypervisor({ runDir: join(vbds.dir, side), host: hostOptions(vbds), qmp }),
+      );
+      const work = { hotBytes: 12 * MIB, bytesPerSecond: 120 * MIB, changes: "8 bytes" } as const;
+      await vbds.stores[0]!.write(0, await readFile((await busyImage(vbds.dir, work)).image));
+      await source.start(specOf({}));
+      await untilBooted(here.consoleLogPath);
+      const { client } = await qmp.acquire(here.controlPath);
+      try {
+        const incoming = await target.migrateIn(specOf({}));
+        const outgoing = await source.migrateOut(ID, { cacheBytesMax: 48 * MIB });
+        // Hold each of the first two passes up, until the guest has rewritten all its pages.
+        const halts = [0.5, 1.5].map((passes) => passes * work.hotBytes);
+        let sentBytes = 0;
+        const pumped = (async () => {
+          for await (const chunk of outgoing.stream) {
+            sentBytes += chunk.length;
+            await incoming.write(chunk);
+            if (sentBytes > halts[0]) await untilChecked(here.consoleLogPath).then(() => halts.shift());
+          }
+        })();
+        const comparedPages = async () => (await client.execute("query-migrate"))["xbzrle-cache"]?.pages;
+        await expect.poll(comparedPages).toBeGreaterThan(2000);
+        await outgoing.freeze();
+        await incoming.loaded(await outgoing.ended());
+        await outgoing.cancel({ mayRun: true });
+        await pumped;
+        expect(await client.execute("query-migrate-capabilities")).toContainEqual({
+          capability: "xbzrle",
+          state: false,
+        });
+        await source.destroy(ID);
+        await target.resume(ID);
+        await untilChecked(there.consoleLogPath);
+      } finally {
+        await target.destroy(ID);
+      }
     });
 
     it("an idle guest is stopped for a moment when its memory was copied, and then not before the freeze", async () => {

@@ -2,6 +2,7 @@
 
 import { expect, test } from "vitest";
 import { ChangesChoice } from "../../../../../node/data/migration/source/changes-choice.ts";
+import { coreSlowness } from "../../../../../node/system/core-speed.ts";
 
 const FAST = 2e9;
 const SLOW = 2e5;
@@ -12,6 +13,7 @@ type Setting = {
   limit?: number;
   isPauseTooLong?: boolean;
   resentBytes?: number;
+  hypervisorCompares?: boolean;
 };
 
 /** Returns the choice after each measurement of the link. They are 400 ms apart. */
@@ -19,6 +21,7 @@ function choicesAt(rates: readonly number[], setting: Setting = {}): boolean[] {
   const { isNear = true, limit = Infinity, isPauseTooLong = false, resentBytes = 64 << 20 } = setting;
   let step = 0;
   const choice = new ChangesChoice({
+    hypervisorCompares: setting.hypervisorCompares ?? false,
     pace: () => ({
       bytesPerSecond: rates[step]!,
       isAtLeast: false,
@@ -56,4 +59,11 @@ test.each<[string, number, Setting]>([
 
 test("a link of 1 Gbit/s carries no changes while little memory was sent again", () => {
   expect(choicesAt([120e6], { isNear: false, resentBytes: 1 << 20 })).toEqual([false]);
+});
+
+test("if the hypervisor compares pages itself, only a slow link carries our changes too", () => {
+  const busy = { isNear: false, isPauseTooLong: true };
+  const rate = 45e6 / coreSlowness();
+  expect(choicesAt([rate], busy)).toEqual([true]);
+  expect(choicesAt([rate, SLOW], { ...busy, hypervisorCompares: true })).toEqual([false, true]);
 });

@@ -199,6 +199,23 @@ describe("over a link with a round trip of 40 ms", () => {
     expect(judge.isWindowFull).toBe(false);
   });
 
+  it.each([
+    { comparedPerSecond: 1000 * MIB, fits: true },
+    { comparedPerSecond: 100 * MIB, fits: false },
+    { comparedPerSecond: undefined, fits: false },
+  ])(
+    "200 MiB of small changes fit into the pause if the hypervisor compares $comparedPerSecond bytes a second: $fits",
+    ({ comparedPerSecond, fits }) => {
+      const { state, judge, carry } = stage();
+      const rest = { remainingBytes: 200 * MIB, converged: true, bufferedBytes: 0 };
+      for (let frame = 0; frame < 100; frame++) carry(MIB / 8);
+      judge.passed({ ...rest, number: 2 });
+      for (let frame = 0; frame < 8; frame++) carry(MIB / 8);
+      judge.passed({ ...rest, number: 3, comparedPerSecond });
+      expect([state.isReady, judge.restBytesMax >= rest.remainingBytes]).toEqual([fits, fits]);
+    },
+  );
+
   it("a guest does not wait for bytes that its hypervisor had buffered, and has dropped", () => {
     const { state, judge, carry } = stage();
     carry(8 << 10);
