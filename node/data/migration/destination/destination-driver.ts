@@ -68,6 +68,12 @@ export class DestinationDriver {
   readonly #scan: CopyScan;
   readonly #staging: Staging;
   #session: Session<SourceMessage> | undefined;
+  /**
+   * The session of the last message that the state machine has taken. Its answers go there: a newer session may begin
+   * while a record is being written, and must not get the answer that follows the record.
+   */
+  #answering: Session<SourceMessage> | undefined;
+  readonly #sessionOf = new WeakMap<DestinationEvent, Session<SourceMessage>>();
   #prepared: PreparedState | undefined;
   /** The recovery point that this host's copy matched exactly when it was examined; undefined if none did. */
   #point: Point | undefined;
@@ -95,7 +101,10 @@ export class DestinationDriver {
       log: deps.log,
     });
     this.#machine = new MachineDriver(initial, {
-      step: (state, event) => step(state, event, context),
+      step: (state, event) => {
+        this.#answering = this.#sessionOf.get(event) ?? this.#answering;
+        return step(state, event, context);
+      },
       perform: (effect) => this.#perform(effect),
       changed: (state) => {
         if (isOver(state)) void this.#closeKnown();
@@ -169,7 +178,7 @@ export class DestinationDriver {
       if (await this.#deps.hasGuestEnded()) this.#machine.post({ type: "guest-ended" });
       if (this.#session !== session) return;
     }
-    this.#take(message.type === "blocks" ? this.#offers.completed(message) : message);
+    this.#take(session, message.type === "blocks" ? this.#offers.completed(message) : message);
     await this.#blocks.room(() => this.#session === session);
   }
 
@@ -182,9 +191,11 @@ export class DestinationDriver {
     return state.phase === "prepared" && (this.#memory.isLost || state.reception?.link !== "up");
   }
 
-  #take(message: SourceMessage): void {
+  #take(session: Session<SourceMessage>, message: SourceMessage): void {
     if (message.type === "blocks") this.#blocks.expect(message);
-    this.#machine.post({ type: "received", message });
+    const event = { type: "received", message } as const;
+    this.#sessionOf.set(event, session);
+    this.#machine.post(event);
   }
 
   /**
@@ -195,7 +206,7 @@ export class DestinationDriver {
     this.#offers.offered(offer).then(
       (answer) => {
         if (this.#session !== session || answer === undefined) return;
-        if (answer.type === "blocks") this.#take(answer);
+        if (answer.type === "blocks") this.#take(session, answer);
         else session.send(answer);
       },
       (error: unknown) => session.end(toError(error)),
@@ -296,26 +307,27 @@ export class DestinationDriver {
       case "forget":
         return deps.forget();
       case "drop-link":
-        return this.#session?.end(new Error(effect.reason));
+        return this.#answering?.end(new Error(effect.reason));
     }
   }
 
   async #send({ message }: Extract<DestinationEffect, { type: "send" }>): Promise<void> {
+    const session = this.#answering === this.#session ? this.#session : undefined;
     if (message.type === "pull") {
-      for (const runs of pullsOf(message.runs)) this.#session?.send({ ...message, runs });
+      for (const runs of pullsOf(message.runs)) session?.send({ ...message, runs });
       return;
     }
     // The loaded memory is lost, but the source still has it: do not tell the source that we are prepared.
     if (message.type === "prepared" && this.#memory.isLost) throw new Error(MEMORY_LOST);
-    if (message.type === "accept" && this.#point) this.#session?.send({ type: "copy-point", ...this.#point });
+    if (message.type === "accept" && this.#point) session?.send({ type: "copy-point", ...this.#point });
     if (message.type === "accept" && this.#pointsLost)
-      this.#session?.send({ type: "points-lost", ...this.#pointsLost });
+      session?.send({ type: "points-lost", ...this.#pointsLost });
     if (message.type === "memory-ready") this.#scan.repeat();
     const reason = message.type === "synchronised" ? this.#deps.whyGuestLost() : undefined;
-    if (reason !== undefined) this.#session?.send({ type: "guest-lost", reason });
-    this.#session?.send(message);
+    if (reason !== undefined) session?.send({ type: "guest-lost", reason });
+    session?.send(message);
     // The next effect drops the link, so give the source time to read this message.
-    if (message.type === "held-up") await this.#session?.part(LAST_WORD_MS);
+    if (message.type === "held-up") await session?.part(LAST_WORD_MS);
     if (message.type === "prepared") await this.#deps.faults.point("destination-prepared");
     if (message.type === "resumed") await this.#deps.faults.point("destination-resumed");
   }

@@ -107,6 +107,22 @@ it("the destination aborts if its last flush fails, because the next one would n
   expect(phases).not.toContain("prepared");
 });
 
+it("a session that begins while the promise is being written does not get the old session's `prepared`", async () => {
+  const [isWriting, written] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  deps.persist = () => {
+    isWriting.resolve();
+    return written.promise;
+  };
+  (await frozenWhileItFlushes()).resolve();
+  await isWriting.promise;
+  session = await openSession();
+  driver.attach(session);
+  await driver.received(session, { type: "abort", migration: "m1", reason: "the source gives up" });
+  written.resolve();
+  await until("the answer arrives", () => told.find(({ type }) => type === "aborted"));
+  expect(told.map(({ type }) => type)).not.toContain("prepared");
+});
+
 it("the destination looks for nothing on its disks when it is asked after the migration has ended", async () => {
   const head = { ticket: 1, purpose: "precopy", vbd: 0, runs: [{ start: 0, count: 1 }], zeroes: [] } as const;
   const ask = async (): Promise<void> => {
