@@ -261,6 +261,9 @@ export class OutgoingPoint {
     const writes = copies.disks.writes.track();
     let differences: DiskDifference[];
     try {
+      // The writes of a VM that is off were listed when its disks were opened. If its hypervisor has started it since,
+      // the guest's first writes are neither in that list nor in the new tracker.
+      if (!copies.disks.isRunning) await copies.disks.refuseChanged();
       // Another harvest may be half done: its blocks have missed the new tracker, and are not in the logs yet.
       await reader?.harvest();
       differences = await differencesOf(this.#request, facts);

@@ -6,6 +6,7 @@
 import { closeSync, copyFileSync, openSync, readFileSync, readSync, writeFileSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
+import type { Job } from "../../../node/data/domains/jobs.ts";
 import { checkedJson, parseCheckedJson } from "../../../node/system/checked-json.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { type DataHosts, type RunningHost, startHosts } from "./data-hosts.ts";
@@ -96,6 +97,31 @@ describe("a first point", () => {
       if (!writes) expect(readBytes).toBeLessThan(DATA_BYTES);
     },
   );
+
+  test("misses no write of a guest that its hypervisor starts while the other host is slow to answer", async () => {
+    const { alpha, beta, id } = await scattered();
+    const { domains } = beta.parts;
+    await alpha.migrate(id, beta);
+    await beta.service.domains.halt(id);
+    let mend: Promise<Job> | undefined;
+    const greeted = afterGreeting(id, { from: beta, to: alpha }, () => {
+      mend = alpha.parts.domains.jobs.begin({ id }, "mend");
+    });
+    const begun = beta.service.replication.protect(id, { host: "alpha", name: "alpha", everyMs: 3_600_000 });
+    await greeted;
+    await expect.poll(() => alpha.parts.domains.jobs.list(["reception"])).toHaveLength(1);
+    // Like `virsh start`, this ends no point.
+    await domains.exclusive(id, async () => {
+      await domains.boot(await domains.mine(id));
+      await domains.store({ domain: { ...(await domains.mine(id)), state: "running" } });
+    });
+    await beta.write(id, { block: 1, byte: 2 });
+    await domains.writesNow(await domains.mine(id));
+    (await mend!).finish();
+    await begun;
+    await expect.poll(() => beta.tryPoint(id)).toEqual([]);
+    expect(bytesAt(await alpha.pathOf(id), 0, 1)).toEqual([1, 2]);
+  });
 });
 
 /** `meanwhile` runs while the disks are closed. */
