@@ -178,7 +178,7 @@ async function tripOf(
   // After a reboot, only LVM can prove that a block device is unchanged.
   for (const { path, sizeBytes } of await metadata.vbds.list(domain)) {
     const isDevice = (await stat(path).catch(() => undefined))?.isBlockDevice();
-    if (isDevice && (await logicalVolumeAt(path)) === undefined) rereadBytes += sizeBytes;
+    if (isDevice && (await logicalVolumeAt(path))?.showsActivation !== true) rereadBytes += sizeBytes;
   }
   const times = {
     ...(seconds !== undefined && { totalMs: 1000 * seconds }),

@@ -79,6 +79,8 @@ async function renew(deps: Deps, copies: readonly Copy[], proofs: Readonly<Proof
   const renewed = new Map<Copy, FileIdentity>();
   for (const copy of copies) {
     const { path, identity } = copy.vbd;
+    // A renewed counter is 0, which a volume that was written and activated again also has.
+    if (!copy.showsActivation) continue;
     if (!isDeepStrictEqual(proofs[copy.uuid]?.identity, identity)) continue;
     const before = identity as unknown as FileIdentity;
     const next = afterBoot(before, await fingerprint(path, { seed: before.seed }));
