@@ -12,6 +12,7 @@ import { constants, existsSync, lstatSync, readdirSync } from "node:fs";
 import { mkdir, readFile, rename, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { gunzipSync, gzipSync } from "node:zlib";
+import { isPresent } from "../../../storage/files/missing.ts";
 import { changeFolderMode, makeFolder, setOwnerAndMode } from "../../../storage/files/own-files.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { badSpec, immovable } from "../errors.ts";
@@ -85,7 +86,7 @@ export class FirmwareStates {
     const isNews = state.mark !== note.mark && digest !== note.written;
     for (const [key, path] of this.#files(uuid, nvram)) {
       const packed = state[key];
-      if (!isNews && existsSync(path)) continue;
+      if (!isNews && isPresent(path)) continue;
       if (packed === undefined) await rm(path, { force: true });
       else await writeState(path, unpacked(packed));
     }
@@ -133,7 +134,7 @@ export class FirmwareStates {
 
   async #note(uuid: string): Promise<Note> {
     const path = join(this.#notes, uuid);
-    if (existsSync(path)) return JSON.parse(await readFile(path, "utf8")) as Note;
+    if (isPresent(path)) return JSON.parse(await readFile(path, "utf8")) as Note;
     const note = { mark: randomBytes(8).toString("hex") };
     await this.#keep(uuid, note);
     return note;
@@ -181,7 +182,7 @@ async function writeState(path: string, bytes: Buffer): Promise<void> {
 
 /** Reads the file until two reads agree, because the guest may be writing to it. Undefined if there is no file. */
 async function settled(path: string): Promise<Buffer | undefined> {
-  if (!existsSync(path)) return undefined;
+  if (!isPresent(path)) return undefined;
   // Follow only an administrator's symlink. The QEMU and swtpm accounts could link to any file on this host.
   const facts = lstatSync(path);
   if (facts.isSymbolicLink() && facts.uid !== process.geteuid?.())
