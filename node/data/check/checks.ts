@@ -64,6 +64,7 @@ export class Checks implements CheckSide {
     const results = new CheckResults(deps);
     const runs = new CheckRuns({ ...deps, results, reach: (domain, signal) => this.#reach(domain, signal) });
     const doubts = new Doubts(deps);
+    deps.domains.vbds.onRename = (domain, names) => doubts.rename(domain, names);
     const links = (): CheckLinks =>
       new CheckLinks(deps, this.#answers, this.#stopping.signal, DOUBTS_PROTOCOL);
     const sharing = new DoubtSharing({ ...deps, doubts, links }, this.#stopping.signal);

@@ -40,7 +40,7 @@ export function countAsWritten(
   const isOpen = (): boolean => domains.vbds.attachment(record.id) !== undefined;
   const wasOpen = isOpen();
   return domains.jobs.run(record, wasOpen ? "check" : "change", async () => {
-    const present = await domains.mine(record.id);
+    const present = await domains.fit(await domains.mine(record.id));
     if (wasOpen && !isOpen()) throw new Error("the VM was stopped meanwhile");
     const vbd = present.vbds.findIndex(({ name }) => name === disk);
     if (vbd >= 0) await new LiveWrites(deps, present, vbd).add(blocks);
@@ -165,7 +165,7 @@ async function resolveEach(
         if (blocks === undefined) throw await stays(`its file ${file.name} is damaged`, remedy);
         const sparesProven = how === "put-back";
         const { written, overwritten, spared } = await putBack(deps, record, {
-          disk: file.disk,
+          disk: presentName(deps.doubts.of(domain), file.disk, blocks),
           blocks,
           sparesProven,
         });
@@ -179,6 +179,15 @@ async function resolveEach(
   }
   for (const { population } of accepted) result.resolvedBytes += population * BLOCK_SIZE_BYTES;
   return result;
+}
+
+/** Kept blocks have the name that their disk had at the check. Their doubts have followed its renames since. */
+function presentName(doubts: readonly Doubt[], disk: string, blocks: readonly KeptBlock[]): string {
+  const kept = new Set(
+    blocks.map(({ block, liveSum, contents }) => `${block} ${liveSum} ${sumOf(contents)}`),
+  );
+  const same = doubts.filter(({ block, liveSum, otherSum }) => kept.has(`${block} ${liveSum} ${otherSum}`));
+  return same.some((doubt) => doubt.disk === disk) ? disk : (same[0]?.disk ?? disk);
 }
 
 /**

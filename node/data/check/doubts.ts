@@ -67,6 +67,13 @@ export class Doubts {
       );
   }
 
+  /** `names`: the new name of each renamed disk, by its former one. */
+  async rename(domain: string, names: ReadonlyMap<string, string>): Promise<void> {
+    const renamed = (doubt: Doubt): Doubt => ({ ...doubt, disk: names.get(doubt.disk) ?? doubt.disk });
+    if (this.of(domain).some(({ disk }) => names.has(disk)))
+      await this.change(domain, (list) => list && { ...list, doubts: list.doubts.map(renamed) });
+  }
+
   /** Ends the doubts about these blocks, and remembers that: another host may still report a former owner's doubts. */
   async notePutBack({ id, generation }: Stay, disk: string, decided: ReadonlySet<BlockIndex>): Promise<void> {
     const known = this.#putBack.get(id);

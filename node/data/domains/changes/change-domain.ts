@@ -300,6 +300,7 @@ async function storeVbds(
     ),
     log: { domain: id, entries: await rearrangedLog(metadata, { before: record, after, formerNames }) },
   });
+  await domains.vbds.onRename(id, new Map(former.map(({ name }, index) => [name, renamed[index]!.name])));
   for (const { name } of [...removed, ...former])
     for (const file of [paths.dirtyLog(id, name), paths.sums(id, name)]) await rm(file, { force: true });
   return { after, removed };

@@ -199,6 +199,10 @@ export class ManagedDisks {
       await refuseOtherDomains(metadata, vbds);
       await metadata.journal.commit({ domain: record, vbds, vbdsRemoved, log: { domain: id, entries } });
     });
+    const renames = disks.flatMap(({ vbd, formerName }) =>
+      formerName ? [[formerName, vbd.name] as const] : [],
+    );
+    await this.#host.vbds.onRename(id, new Map(renames));
     log.info("a VM has other disks now", { domain: id, vbds: record.vbds });
     changed(id);
     for (const { name } of vbdsRemoved)

@@ -59,6 +59,8 @@ export type HostVbdsDeps = DataDeps<"self" | "hostName" | "metadata" | "paths" |
 type LateContexts = { contexts?: NonNullable<NbdAttachmentOptions["contexts"]> };
 
 export class HostVbds {
+  /** Called when disks of a VM on this host were renamed, with each new name by the former one. Never rejects. */
+  onRename: (domain: string, names: ReadonlyMap<string, string>) => Promise<void> = async () => undefined;
   readonly #deps: HostVbdsDeps;
   readonly #attachments = new Map<string, Attachment>();
   readonly #late = new WeakMap<Attachment, LateContexts>();

@@ -57,6 +57,18 @@ test("a move names a doubt that was raised while it waited for its turn", async 
   expect((await moved).doubts).toEqual([expect.stringContaining("a conflict in the disks of web")]);
 });
 
+test("a doubt follows its disk's new name, and --put-back finds the kept block", async () => {
+  const { alpha, id, isDoubtedOn, damage } = await start();
+  await damage();
+  await alpha.service.domains.halt(id, { isDrain: false });
+  await alpha.service.domains.change({ domain: id, renamedVbds: [{ from: "root", to: "system" }] });
+  expect(await isDoubtedOn(alpha)).toBe(true);
+  expect(await alpha.service.checks.resolve(id, "put-back")).toMatchObject({
+    resolvedBytes: BLOCK_SIZE_BYTES,
+  });
+  expect([(await alpha.disk(id, "system"))[OFFSET], await isDoubtedOn(alpha)]).toEqual([SOUND, false]);
+});
+
 test("an adoption names the doubt, also on a host that has got only the doubted version", async () => {
   const { alpha, beta, gamma, id, byteOn, damage } = await start();
   await damage();
