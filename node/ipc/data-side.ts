@@ -261,7 +261,8 @@ export type DomainSide = {
     config: string,
     machines: { here: readonly string[]; elsewhere: readonly (readonly string[])[] },
   ): Promise<string>;
-  start(query: string): Promise<DomainRecord>;
+  /** `isUnattended`: no operator has asked for it, so a device that holds other data is refused. */
+  start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord>;
   halt(query: string, options?: { isDrain?: boolean }): Promise<DomainRecord>;
   destroy(query: string): Promise<DomainRecord>;
   /**

@@ -318,7 +318,7 @@ export class Failover {
       const isMarked = feed.look(id) !== undefined && this.#domains.get(id)?.isHolder === true;
       if (wasHeld && isMarked)
         await data()
-          .domains.start(id)
+          .domains.start(id, { isUnattended: true })
           .catch(() => undefined);
       throw error;
     }

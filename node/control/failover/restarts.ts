@@ -138,7 +138,7 @@ export class Restarts {
     await mayRun(id);
     attempts.bootsAtMs = [...attempts.bootsAtMs, nowMs()].slice(-BOOTS_MAX);
     try {
-      await data().domains.start(id);
+      await data().domains.start(id, { isUnattended: true });
     } catch (error) {
       attempts.failedAtMs = [...attempts.failedAtMs, nowMs()].slice(-BOOTS_MAX);
       throw error;

@@ -376,7 +376,8 @@ export class HostDomains {
     }
   }
 
-  async start(query: string): Promise<DomainRecord> {
+  /** Accepts devices that hold other data, unless no operator has asked for the start, or it may be `undrain`'s. */
+  async start(query: string, { isUnattended = false } = {}): Promise<DomainRecord> {
     const found = await this.mine(query);
     return this.jobs.run(found, isOffState(found.state) ? "switch" : "upkeep", async () => {
       for (const note of (await this.unfinishedRestores.get(found.id)?.settle()) ?? [])
@@ -387,19 +388,21 @@ export class HostDomains {
       if (state === "running") return record;
       refuseHalfImported(hypervisor, record);
       if (state === "suspended") await hypervisor.resume(record.id);
-      else await this.boot(record);
+      else await this.boot(record, { acceptsDevices: !isUnattended && !this.#drained.has(record.id) });
       return this.#setState(record, "running");
     });
   }
 
   /**
    * Boots the VM from its disks, whatever its last state was. The caller holds the VM's lock and knows that the VM is
-   * off.
+   * off. Without `acceptsDevices`, throws FILE_UNUSABLE if a device's name leads to other data.
    */
-  async boot(known: DomainRecord): Promise<void> {
+  async boot(known: DomainRecord, { acceptsDevices = false } = {}): Promise<void> {
     this.refuseHalfRestored(known);
     refuseHalfImported(this.hypervisor(known.hypervisor), known);
-    const fitting = await this.fit(known);
+    const followed = await this.disks.follow(known, {});
+    if (!acceptsDevices) await this.#refuseOtherDevices(followed);
+    const fitting = await fitToGuest(this, this.#deps, followed, { acceptsDevices });
     const record = await this.#withSettings(fitting, await this.layers.checked(fitting));
     // If the layers have changed, close the disks that the last guest left open: they still name the former layers.
     if (record !== fitting) await this.closeLeft(record);
@@ -427,6 +430,16 @@ export class HostDomains {
     }
     await this.#drained.remove(record.id);
     await this.endWindow(record.id);
+  }
+
+  /** After this refusal `undrain` leaves the VM off, so the next `start` is an operator's, and accepts the device. */
+  async #refuseOtherDevices(record: DomainRecord): Promise<void> {
+    try {
+      await this.vbds.gate.refuseOtherDevices(await this.vbds.vbdsOf(record));
+    } catch (error) {
+      await this.#drained.remove(record.id);
+      throw error;
+    }
   }
 
   /**

@@ -206,6 +206,7 @@ async function planOver(
   if (displaced !== undefined)
     losses.push(`the guest's present disk cannot be kept, because ${displaced.message}`);
   losses.push(...(await lossesOfMissingDisks(deps, { record: before, vbds, state })));
+  losses.push(...(await lossesOfOtherData(deps, vbds)));
   const formatOf = (vbd: VbdRecord): string => (qcow2Names(before).includes(vbd.name) ? "qcow2" : "raw");
   const notes: string[] = [];
   const disks = state.vbds.map((saved, index) => {
@@ -251,6 +252,20 @@ function refuseOlderReplicas(
     if (existsSync(vbd.path) && vbds.every(({ path }) => path !== vbd.path))
       refuse(name, inTheWay(vbd), `move ${vbd.path} away, and run this again; or ${purge}`);
   }
+}
+
+/** Warns about paths that lead to other data now. Refuses none: a replaced or wrecked drive must stay restorable. */
+async function lossesOfOtherData({ domains }: PlanDeps, vbds: readonly VbdRecord[]): Promise<string[]> {
+  const losses: string[] = [];
+  for (const vbd of vbds) {
+    // Ignore the error: an unreadable disk is what a restore is for.
+    const verdict = await domains.vbds.gate.examine(vbd).catch(() => undefined);
+    if (verdict?.foreign !== undefined)
+      losses.push(
+        `the present data of ${vbd.path}, which may not be its disk ${vbd.name}: ${verdict.foreign}`,
+      );
+  }
+  return losses;
 }
 
 /** Warns about disks whose files are gone. They cannot be saved, so a replica may have their only recent copy. */

@@ -58,8 +58,8 @@ export class DomainService implements DomainSide {
     return withMachine(config, machines);
   }
 
-  start(query: string): Promise<DomainRecord> {
-    return this.#deps.domains.start(query);
+  start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord> {
+    return this.#deps.domains.start(query, options);
   }
 
   async halt(query: string, options: { isDrain?: boolean } = {}): Promise<DomainRecord> {

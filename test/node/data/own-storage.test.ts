@@ -13,6 +13,7 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, describe, expect, test } from "vitest";
+import { lookAtSizes } from "../../../node/data/domains/disks/size-watch.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import { hasLoopDevices, loopDeviceOn } from "../../loop-devices.ts";
 import { startHosts } from "./data-hosts.ts";
@@ -103,6 +104,66 @@ describe.skipIf(!hasLoopDevices())("if a device's name leads to another device",
     await beta.adopt(id);
     expect((await beta.disk(id)).equals(Buffer.alloc(SIZE, 2))).toBe(true);
     expect(readFileSync(own.path).equals(Buffer.alloc(SIZE, 1))).toBe(true);
+  });
+
+  test.each(["undrain", "failover"])(
+    "%s boots no guest on it, but the operator's start does",
+    async (who) => {
+      const { alpha } = await startHosts();
+      using own = loopDeviceOn(fullFile(`own-${who}`));
+      using other = loopDeviceOn(fullFile(`other-${who}`, 2));
+      const link = point(join(folder, `sd-${who}`), own);
+      const id = await alpha.create({ vbds: [{ name: "root", path: link }] });
+      await alpha.service.domains.halt(id, { isDrain: who === "undrain" });
+      point(link, other);
+      const refused = alpha.service.domains.start(id, { isUnattended: who === "failover" });
+      await expect(refused).rejects.toThrow(/holds other data/);
+      expect(await alpha.service.domains.start(id)).toMatchObject({ state: "running" });
+    },
+  );
+
+  test("a failover still boots a guest that has rewritten all of its own device before a power cut", async () => {
+    const { alpha } = await startHosts();
+    using own = loopDeviceOn(fullFile("rewritten"));
+    const id = await alpha.create({ vbds: [{ name: "root", path: own.path }] });
+    await alpha.write(id, { block: 0, byte: 3, count: SIZE / 4096 });
+    await alpha.kill();
+    await alpha.hypervisor.destroy(id);
+    await alpha.start();
+    expect(await alpha.service.domains.start(id, { isUnattended: true })).toMatchObject({ state: "running" });
+  });
+
+  test("the disk does not get its size, unless a start accepts it", async () => {
+    const { alpha } = await startHosts();
+    using own = loopDeviceOn(fullFile("small"));
+    writeFileSync(join(folder, "large"), Buffer.alloc(2 * SIZE, 2));
+    using other = loopDeviceOn(join(folder, "large"));
+    const link = point(join(folder, "sde"), own);
+    const id = await alpha.create({ vbds: [{ name: "root", path: link }] });
+    const sizeOf = async () => (await alpha.parts.metadata.vbds.get(id, "root"))!.sizeBytes;
+    await alpha.service.domains.halt(id);
+    point(link, other);
+    await lookAtSizes(alpha.parts);
+    expect(await sizeOf()).toBe(SIZE);
+    await alpha.service.domains.start(id);
+    expect(await sizeOf()).toBe(2 * SIZE);
+  });
+
+  test("a restore names its data as a loss", async () => {
+    const { alpha, beta } = await startHosts();
+    using own = loopDeviceOn(fullFile("saved"));
+    using other = loopDeviceOn(fullFile("unsaved", 2));
+    const link = point(join(folder, "sdf"), own);
+    const id = await alpha.create({ vbds: [{ name: "root", path: link }] });
+    await alpha.protect(id, beta);
+    await alpha.service.replication.unprotect(id, beta.name);
+    await alpha.service.domains.halt(id);
+    const { restores } = alpha.service;
+    await restores.open("run", { host: beta.name, domain: id, point: "1.1" });
+    point(link, other);
+    expect((await restores.plan("run", { domain: id })).losses).toEqual([
+      expect.stringContaining(`the present data of ${link}, which may not be its disk root`),
+    ]);
   });
 
   test("the way back spares a clone of the old copy", async () => {

@@ -29,8 +29,16 @@ type Host = { jobs: Jobs; vbds: HostVbds; hypervisor(kind: string): Hypervisor }
 
 export type GrowthDeps = Pick<HostVbdsDeps, "metadata" | "paths" | "log"> & { changed(domain: string): void };
 
+/** `acceptsDevices`: the VM's devices count as its disks even if they hold other data now. */
+export type FitOptions = { acceptsDevices?: boolean };
+
 /** Detects disks that have grown, and returns the VM's updated record: see `HostDomains.fit`. */
-export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainRecord): Promise<DomainRecord> {
+export async function fitRecord(
+  host: Host,
+  deps: GrowthDeps,
+  record: DomainRecord,
+  { acceptsDevices = false }: FitOptions = {},
+): Promise<DomainRecord> {
   const { metadata, paths, log, changed } = deps;
   const { id } = record;
   if (host.jobs.isMoving(id)) return record;
@@ -39,6 +47,9 @@ export async function fitRecord(host: Host, deps: GrowthDeps, record: DomainReco
   const sizesBytes = measured(files);
   const fits = (vbd: { sizeBytes: number }, index: number): boolean => vbd.sizeBytes === sizesBytes[index];
   if (vbds.every(fits) && record.vbds.every(fits)) return record;
+  // A disk never shrinks again, so it must not get the size of another device that has taken its name.
+  if (!acceptsDevices && host.vbds.attachment(id) === undefined)
+    await host.vbds.gate.refuseOtherDevices(vbds);
   // First tell the guest the sizes that are recorded already. This changes nothing, but if the guest cannot be told
   // new sizes, the error comes here, before any change.
   await tellSizes(host, record, vbds);

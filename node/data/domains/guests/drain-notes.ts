@@ -3,7 +3,7 @@
  * VM in any other way removes its note.
  */
 
-import { messageOf } from "../../../../protocol/errors.ts";
+import { messageOf, quietly } from "../../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { DrainedFile, type DrainNote } from "../../../config/drained-file.ts";
 import type { Log } from "../../../system/log.ts";
@@ -25,6 +25,11 @@ export class DrainNotes {
    */
   async add({ id, name, generation }: DomainRecord): Promise<void> {
     await this.#change(id, [{ domain: id, name, generation }]);
+  }
+
+  /** An unreadable list must not keep a VM from being started. */
+  has(domain: string): boolean {
+    return quietly(() => this.#file.read().some((note) => note.domain === domain)) ?? false;
   }
 
   async remove(domain: string): Promise<void> {

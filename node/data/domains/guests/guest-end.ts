@@ -123,7 +123,7 @@ async function note(
     if (migrations.incoming(id) !== undefined) return false;
     log.warn("a guest's reboot has ended its process: the VM is booted again", { domain: id });
     try {
-      await domains.boot(record);
+      await domains.boot(record, { acceptsDevices: true });
       return true;
     } catch (error) {
       log.error("the VM could not be booted again", { domain: id, reason: messageOf(error) });

@@ -8,7 +8,7 @@ import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { HostVbds } from "../disks/host-vbds.ts";
-import { fitRecord, type GrowthDeps } from "../disks/vbd-growth.ts";
+import { type FitOptions, fitRecord, type GrowthDeps } from "../disks/vbd-growth.ts";
 import type { Jobs } from "../jobs.ts";
 
 /** The methods of `HostDomains` that this needs. */
@@ -26,22 +26,24 @@ export async function fitToGuest(
   domains: Domains,
   deps: GrowthDeps,
   known: DomainRecord,
+  options: FitOptions = {},
 ): Promise<DomainRecord> {
   const { vbds } = domains;
   const { id } = known;
   if (domains.jobs.isMoving(id)) return known;
   if (isInLine(domains, known) || (await lacksBlocks(deps.metadata, id)))
-    return fitRecord(domains, deps, known);
+    return fitRecord(domains, deps, known, options);
   const hypervisor = domains.hypervisor(known.hypervisor);
   const status = await hypervisor.status(id);
   if (hasEnded(status)) await domains.closeLeft(known);
-  if (status.state !== "running" && status.state !== "suspended") return fitRecord(domains, deps, known);
+  if (status.state !== "running" && status.state !== "suspended")
+    return fitRecord(domains, deps, known, options);
   const isManaged = hypervisor.manager !== undefined;
   const isOfOther = isManaged ? isOfOtherGuest(vbds, known) : vbds.guestFiles(id)?.isOutdated;
   if (isOfOther) await vbds.abandon(known, "its guest was restarted");
   const isStarted = isManaged && isOffState(known.state);
   try {
-    const record = await fitRecord(domains, deps, known);
+    const record = await fitRecord(domains, deps, known, { acceptsDevices: true });
     // Opening the disks starts the tracking of the guest's writes.
     await vbds.open(record);
     // libvirt's QEMU cannot be moved to our exports and back without its files' names: see `guardedHolding`.

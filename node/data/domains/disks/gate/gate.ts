@@ -102,8 +102,17 @@ export class Gate {
    * other data after any reboot, and that must not replace the VM's replicas and backups.
    */
   async refuseForeignDevices(disks: readonly StoredDisk[]): Promise<void> {
-    for (const disk of disks) {
-      if (isPresent(disk.path) && (await stat(disk.path)).isBlockDevice()) await this.refuseForeign(disk);
+    for (const disk of await devicesAmong(disks)) await this.refuseForeign(disk);
+  }
+
+  /**
+   * Like `refuseForeignDevices`, before a boot or a growth that no operator has asked for. Lets a device pass that its
+   * own guest may have rewritten: a VM must come back after a power cut.
+   */
+  async refuseOtherDevices(disks: readonly StoredDisk[]): Promise<void> {
+    for (const disk of await devicesAmong(disks)) {
+      const { foreign, mayBeOwnWrites } = await this.examine(disk);
+      if (foreign !== undefined && !mayBeOwnWrites) throw await this.#refusal(disk, foreign);
     }
   }
 
@@ -468,4 +477,11 @@ export class Gate {
     const { metadata, hostName } = this.#deps;
     return `${(await metadata.domains.get(domain))?.name ?? domain}/${name} (${path} on ${hostName})`;
   }
+}
+
+async function devicesAmong(disks: readonly StoredDisk[]): Promise<StoredDisk[]> {
+  const devices: StoredDisk[] = [];
+  for (const disk of disks)
+    if (isPresent(disk.path) && (await stat(disk.path)).isBlockDevice()) devices.push(disk);
+  return devices;
 }

@@ -18,9 +18,10 @@ export type SeenNote = Extract<FileNote, { kind: "seen" }>;
 
 /**
  * `foreign`: why the path leads to other data; undefined if it does not. `isAlike`: only the id differs, as after `cp`.
- * `isWritten`: more samples differ than damage would explain.
+ * `isWritten`: more samples differ than damage would explain. `mayBeOwnWrites`: it has its id, and this host does not know
+ * what it has written since the note.
  */
-export type Verdict = { foreign?: string; isAlike?: boolean; isWritten?: boolean };
+export type Verdict = { foreign?: string; isAlike?: boolean; isWritten?: boolean; mayBeOwnWrites?: true };
 
 /** The blocks that this host may have written since it took the samples. */
 type OwnWrites = { has(block: BlockIndex): boolean } | "unknown";
@@ -62,6 +63,8 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
   const isFile = (await stat(path)).isFile();
   // Only a file's time proves that nothing was written. A device's data may change below it.
   if (isSameId && isFile && (await stampOf(path)) === note.stamp) return {};
+  const id = !isSameId ? "other" : note.id === undefined ? "none" : "same";
+  const excuse = id === "same" && writes === "unknown" && { mayBeOwnWrites: true as const };
   const samples = note.samples.filter(([block]) => writes === "unknown" || !writes.has(block));
   const head = Array.from({ length: blockCountOf(LABEL_BYTES) }, (_, block) => block);
   if (writes === "unknown" ? note.label !== undefined : !head.some((block) => writes.has(block))) {
@@ -72,9 +75,8 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
       note.label,
       source && (await SampleReader.with(source, (reader) => reader.label())),
     ];
-    if (!known.includes(label)) return { foreign: "it was formatted anew" };
+    if (!known.includes(label)) return { foreign: "it was formatted anew", ...excuse };
   }
-  const id = !isSameId ? "other" : note.id === undefined ? "none" : "same";
   const verdict = await judge(
     path,
     await tallyOf(path, source === undefined ? samples : await asCopied(samples, { path, source })),
@@ -82,7 +84,8 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
   );
   // Clones of one template have the same samples, and a device has no time that would tell them apart.
   const isOtherDevice = !isFile && !isSameId && presentId !== undefined && note.id !== undefined;
-  return isOtherDevice && verdict.foreign === undefined ? { foreign: OTHER_NAME, isAlike: true } : verdict;
+  if (verdict.foreign !== undefined) return { ...verdict, ...excuse };
+  return isOtherDevice ? { foreign: OTHER_NAME, isAlike: true } : verdict;
 }
 
 /** For a copy of an earlier version, which took no notes: compares the identity in its record. */
