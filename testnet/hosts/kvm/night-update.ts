@@ -39,6 +39,8 @@ export async function maintainWithUpdate(lab: Lab): Promise<void> {
   );
   const noteAtHome = await small.writeNote(beta);
   const { bootId } = await small.state(beta);
+  // An earlier attempt on kept hosts may have left its units.
+  await beta.run("systemctl stop lab-lock lab-maintain; systemctl reset-failed lab-lock lab-maintain");
   // The lock holds beta's reboot back until the command has shown that it has outlived the update.
   await beta.must("systemd-run -q --unit lab-lock systemd-inhibit --what shutdown --who lab sleep infinity");
   await beta.must(
@@ -64,7 +66,7 @@ export async function maintainWithUpdate(lab: Lab): Promise<void> {
   const { generation } = await beta.ask("show", { domain: "small" });
   const replica = await untilOnHost("alpha gets points again", async () => {
     const found = await pointsOn(beta, alpha);
-    return found?.point?.name.startsWith(`${generation}.`) === true && found;
+    return found?.point?.name.startsWith(`${generation}.`) === true && found.kept !== undefined && found;
   });
   const isKept = setAside.length >= 2 && setAside.every((name) => setAsideIn(replica).includes(name));
   const detail = `set aside: ${setAside.join()}; now: ${JSON.stringify(replica)}`;

@@ -38,11 +38,7 @@ export async function maintain(lab: Lab): Promise<void> {
   const { bootId } = await small.state(beta);
   const plan = await beta.must("sojourn maintain beta alpha --yes --detach --timeout 2h");
   lab.say(plan);
-  lab.expect(
-    "maintain: the plan counts the volume",
-    plan.includes(`reads ${formatSize(VOLUME_BYTES)}`),
-    plan,
-  );
+  lab.expect("maintain: the plan expects no comparison", plan.includes("changes only"), plan);
 
   const note = await duringReboot(lab, beta, async () => {
     await small.verify(alpha, { when: "maintain, away", note: noteAtHome });
@@ -133,7 +129,5 @@ function expectCheapReturn(lab: Lab, report: HopReport): void {
   );
   const isCheap = diskBytesSent <= bytesMax(blocksChanged, blocksResent) && changedBytes < DATA_BYTES / 2;
   lab.expect("maintain: small comes home by its changes", to === "beta" && isCheap, detail);
-  // A region that differs is read a second time, to find its blocks.
-  const isVolume = comparedBytes >= VOLUME_BYTES && comparedBytes <= 2 * VOLUME_BYTES;
-  lab.expect("maintain: only its volume is read whole", isVolume, detail);
+  lab.expect("maintain: LVM has proved that its volume was not written", comparedBytes === 0, detail);
 }
