@@ -257,12 +257,12 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
 
     it("QEMU sends the changes of a busy guest's pages, and has no cache after a cancel", async () => {
       const qmp = new QmpConnections();
-      const [here, there] = ["a", "t"].map(
-        (side) => new DomainFolder({ runDir: join(vbds.dir, side), id: ID }),
-      );
-      const [source, target] = ["a", "t"].map(
-        (side) => new QemuHypervisor({ runDir: join(vbds.dir, side), host: hostOptions(vbds), qmp }),
-      );
+      const hostIn = (runDir: string) =>
+        [
+          new QemuHypervisor({ runDir, host: hostOptions(vbds), qmp }),
+          new DomainFolder({ runDir, id: ID }),
+        ] as const;
+      const [[source, here], [target, there]] = [hostIn(join(vbds.dir, "a")), hostIn(join(vbds.dir, "t"))];
       const work = { hotBytes: 12 * MIB, bytesPerSecond: 120 * MIB, changes: "8 bytes" } as const;
       await vbds.stores[0]!.write(0, await readFile((await busyImage(vbds.dir, work)).image));
       await source.start(specOf({}));
@@ -278,7 +278,8 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
           for await (const chunk of outgoing.stream) {
             sentBytes += chunk.length;
             await incoming.write(chunk);
-            if (sentBytes > halts[0]) await untilChecked(here.consoleLogPath).then(() => halts.shift());
+            if (sentBytes > (halts[0] ?? Infinity))
+              await untilChecked(here.consoleLogPath).then(() => halts.shift());
           }
         })();
         const comparedPages = async () => (await client.execute("query-migrate"))["xbzrle-cache"]?.pages;
@@ -287,7 +288,7 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
         await incoming.loaded(await outgoing.ended());
         await outgoing.cancel({ mayRun: true });
         await pumped;
-        expect(await client.execute("query-migrate-capabilities")).toContainEqual({
+        expect(await client.execute("query-migrate-capabilities" as "query-migrate")).toContainEqual({
           capability: "xbzrle",
           state: false,
         });

@@ -14,14 +14,15 @@ test("the cache is a power of two within the allowance, and only for QEMU 8.2 or
 });
 
 test("only a hard limit keeps a libvirt VM from having a cache", () => {
-  const withTuning = (name) => `<domain><memtune><${name} unit='KiB'>1048576</${name}></memtune></domain>`;
+  const withTuning = (name: string) =>
+    `<domain><memtune><${name} unit='KiB'>1048576</${name}></memtune></domain>`;
   expect(["hard_limit", "soft_limit"].map((name) => hasMemoryLimit(withTuning(name)))).toEqual([true, false]);
 });
 
 test("the changes of a page count as the whole page, and a calm moment does not lower the rate", () => {
   const rate = new ComparingRate();
-  const after = (ms, transferred, pages, bytes) =>
-    rate.measure({ "total-time": ms, ram: { transferred }, "xbzrle-cache": { pages, bytes } });
+  const after = (ms: number, transferred: number, pages: number, bytes: number) =>
+    rate.measure({ "total-time": ms, ram: { transferred } as never, "xbzrle-cache": { pages, bytes } });
   expect(after(1000, 100 * MIB, 0, 0)).toBeUndefined();
   expect(after(2000, 200 * MIB, 0, 0)).toBeUndefined();
   expect(after(2099, 201 * MIB, 25_600, MIB)).toBe(1000 * MIB);

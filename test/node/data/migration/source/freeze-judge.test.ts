@@ -211,7 +211,7 @@ describe("over a link with a round trip of 40 ms", () => {
       for (let frame = 0; frame < 100; frame++) carry(MIB / 8);
       judge.passed({ ...rest, number: 2 });
       for (let frame = 0; frame < 8; frame++) carry(MIB / 8);
-      judge.passed({ ...rest, number: 3, comparedPerSecond });
+      judge.passed({ ...rest, number: 3, ...(comparedPerSecond && { comparedPerSecond }) });
       expect([state.isReady, judge.restBytesMax >= rest.remainingBytes]).toEqual([fits, fits]);
     },
   );
