@@ -4,8 +4,10 @@
  */
 
 import type { Command } from "commander";
+import { toType } from "../../protocol/command-text.ts";
+import type { MigrationSummary } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { type DrainPlan, HostDrain, setMaintenance } from "../contract/drain.ts";
+import { type DrainedVm, type DrainPlan, HostDrain, setMaintenance } from "../contract/drain.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { dependingOn } from "../contract/network-dependence.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -22,6 +24,7 @@ import {
 } from "./drained-host.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { UsageError } from "./output.ts";
+import { printNotice } from "./selection.ts";
 
 export type DrainOptions = ApiOptions &
   BusyCliOptions & {
@@ -38,6 +41,7 @@ export type DrainOptions = ApiOptions &
  * limit per connection.
  */
 const MOVES_AT_ONCE = 40;
+const LINK_NAMED_MS = 10_000;
 
 export function addDrain(program: Command): void {
   const command = addApiCommand(program, "drain", {
@@ -140,7 +144,8 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     }
     plan.planned = moves;
   }
-  const work = new HostDrain(plan, from.listed);
+  if (!isHostStopping) plan.onProgress = namingLostLinks(() => work.vms);
+  const work: HostDrain = new HostDrain(plan, from.listed);
   if (!isHostStopping && work.vms.length > 0) await refuseLostDestination(plan);
   // Go on after a failure: a host with a full disk must still be emptied.
   const failure = await attempt(() => setMaintenance(plan.call, from, true));
@@ -161,6 +166,26 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     none: from.none,
     notes: [...unmarked, ...undone, ...(await networkNotes(plan))],
   });
+}
+
+/** A migration that the operator has asked for waits for its link without a limit. This says so once for each. */
+export function namingLostLinks(
+  vms: () => readonly DrainedVm[],
+  { nowMs = (): number => performance.now(), print = printNotice } = {},
+): (progress: MigrationSummary) => void {
+  const downSinceMs = new Map<string, number>();
+  return ({ migration, connected, phase, toName }) => {
+    if (connected || phase === "waiting") return void downSinceMs.delete(migration);
+    const sinceMs = downSinceMs.get(migration) ?? nowMs();
+    const name = vms().find((vm) => vm.migration === migration)?.name;
+    const isDue = name !== undefined && nowMs() - sinceMs >= LINK_NAMED_MS;
+    downSinceMs.set(migration, isDue ? Number.POSITIVE_INFINITY : sinceMs);
+    if (isDue)
+      print({
+        says: `${name} waits for its link to ${toName}`,
+        remedy: `restore the link, or type ${toType`sojourn cancel ${name}`}`,
+      });
+  };
 }
 
 /** Whether `sojourn maintain` reboots this host. It will be back soon, so the VMs that are off need not move. */

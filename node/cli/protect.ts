@@ -4,6 +4,7 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { BandwidthRule, Protected } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { nodeErrorOf } from "../errors/told-errors.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { chosenHost } from "./chosen-host.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
@@ -70,11 +71,18 @@ With --failover nobody has to type that.
         return forSeveral(names, options, {
           past: "changed",
           atOnce: 1,
-          run: (client, { id }) => change(client, id, options),
+          run: (client, { id }) => change(client, id, options).catch(unlessOffAlready),
         });
       const { result, text } = await withClient(options, (client) => change(client, only, options));
       printResult(options, result, () => text);
     });
+}
+
+/** Among several VMs, a replication that has ended already is a success, so that the command can be repeated. */
+function unlessOffAlready(error: unknown): Done {
+  const { code, message } = nodeErrorOf(error);
+  if (code !== "USAGE" || !message.includes(" is not replicated to ")) throw error;
+  return { text: `${printable(message)}\n` };
 }
 
 function checkOptions(domain: string, options: ProtectOptions): void {

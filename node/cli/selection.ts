@@ -58,6 +58,6 @@ async function namedDomains(client: ControlClient, names: readonly string[]): Pr
   return [...found.values()];
 }
 
-export function printNotice({ says, remedy = "" }: Want): void {
+export function printNotice({ says, remedy = "" }: Pick<Want, "says" | "remedy">): void {
   process.stderr.write(`sojourn: ${printable(says)}\n  remedy: ${printable(remedy)}\n`);
 }

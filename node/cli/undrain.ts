@@ -9,7 +9,7 @@ import type { DrainNote } from "../config/drained-file.ts";
 import { findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
 import { type Call, setMaintenance, targetOf } from "../contract/drain.ts";
-import { fetchBack } from "../contract/way-back.ts";
+import { type FetchOptions, fetchBack } from "../contract/way-back.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { duration } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, withClient } from "./command.ts";
@@ -48,7 +48,10 @@ async function undrain(
   const lasting = await endMaintenance(call, home);
   const crashed = own.filter(({ state }) => options.crashed === true && state === "crashed");
   const wanted = new Map<string, DrainNote>();
+  const away = home.listed.filter((row) => row.home?.host === home.host && row.state !== "gone");
   for (const note of await notes.all()) {
+    // An earlier `undrain --back` has noted this VM, which has not arrived yet.
+    if (away.some(({ id, host }) => id === note.domain && host !== home.host)) continue;
     const row = own.find(({ id }) => id === note.domain);
     // The generation grows with each move of a VM. If it is not the one in the note, the VM has been on another host
     // since then and has come back. The note is outdated.
@@ -64,19 +67,23 @@ async function undrain(
       for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, self }));
     },
   );
+  const fetching: FetchOptions = {
+    startsCrashed: options.crashed === true,
+    // Ignore the error: the note only matters if this command is interrupted.
+    noteDue: ({ id, name, generation }) =>
+      notes.add({ domain: id, name, generation: generation + 1 }).catch(() => undefined),
+  };
   const isFetching = options.back === true && lasting === undefined;
   if (isFetching)
     await tellingWhatGoesOn(
       () => "the migrations that have begun go on; the same `sojourn undrain --back` fetches the other VMs",
-      async () =>
-        void rows.push(...(await fetchBack({ call, home }, { startsCrashed: options.crashed === true }))),
+      async () => void rows.push(...(await fetchBack({ call, home }, fetching))),
     );
-  const away = home.listed.filter((row) => row.home?.host === home.host && row.state !== "gone").length;
-  if (options.back && !isFetching && away > 0) process.exitCode = 1;
-  const hint = `\`sojourn undrain --back\` on ${home.hostName} fetches the ${formatCount(away, "VM")} that left it`;
+  if (options.back && !isFetching && away.length > 0) process.exitCode = 1;
+  const hint = `\`sojourn undrain --back\` on ${home.hostName} fetches the ${formatCount(away.length, "VM")} that left it`;
   printRows(options, rows, {
     none: `no VM is to be started${isFetching ? " or fetched" : ""}\n`,
-    notes: lasting === undefined ? (away > 0 && !isFetching ? [hint] : []) : [lasting],
+    notes: lasting === undefined ? (away.length > 0 && !isFetching ? [hint] : []) : [lasting],
   });
 }
 

@@ -93,7 +93,8 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
   return [...strays, ...(await Promise.all(hooks.map((hook) => doubtOfHook(folder, hook)))).flat()];
 }
 
-async function doubtOfHook(folder: string, hook: HookName): Promise<Doubt[]> {
+/** Returns why a hook that exists cannot run; nothing if it can. */
+export async function doubtOfHook(folder: string, hook: HookName): Promise<Doubt[]> {
   const path = join(folder, hook);
   // After an error, `access` fails too, and the hook is named.
   const isFolder = (await stat(path).catch(() => undefined))?.isDirectory() ?? false;

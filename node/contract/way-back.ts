@@ -18,6 +18,7 @@ export type WayBack = {
   call: Call;
   home: DrainedHost;
   busy?: BusyOptions;
+  movesAtOnce?: number;
   /** How long to go on after errors that may pass, counted from the last sign of progress. */
   patienceMs?: number;
   onProgress?(progress: MigrationSummary): void;
@@ -46,13 +47,21 @@ const IS_MOVING = new Set(["MIGRATION_BUSY", "MIGRATION_WAITS"]);
 /** How long to wait for a VM's migration that another command has begun. Its progress cannot be seen from here. */
 const OTHER_MIGRATION_MS_MAX = 30 * 60_000;
 
+/** `noteDue` stores that a VM has to be started: it loses its home when it arrives, and the caller may end before that. */
+export type FetchOptions = { startsCrashed?: boolean; noteDue?(row: DomainRow): Promise<void> };
+
 /** Fetches all VMs that have `home` as their home. Rejects only if the daemon does not list them. */
-export async function fetchBack(way: WayBack, { startsCrashed = false } = {}): Promise<ReturnedVm[]> {
-  const away = await way.call("away-from-home", { host: way.home.host });
-  return putBack(
-    way,
-    away.map(absenceOf).map((vm) => (startsCrashed ? { ...vm, wasRunning: true } : vm)),
-  );
+export async function fetchBack(
+  way: WayBack,
+  { startsCrashed, noteDue }: FetchOptions = {},
+): Promise<ReturnedVm[]> {
+  const vms: Absence[] = [];
+  for (const row of await way.call("away-from-home", { host: way.home.host })) {
+    const vm = { ...absenceOf(row), ...(startsCrashed && { wasRunning: true }) };
+    if (isDueToStart(vm, row.state)) await noteDue?.(row);
+    vms.push(vm);
+  }
+  return putBack(way, vms);
 }
 
 /** `row`: from `away-from-home`. */
@@ -68,7 +77,7 @@ export function absenceOf({ id, name, home }: DomainRow): Absence {
 
 /** Brings each VM home, and starts it if it should run. Never rejects. */
 export function putBack(way: WayBack, vms: readonly Absence[]): Promise<ReturnedVm[]> {
-  const lanes = new Lanes(MOVES_AT_ONCE);
+  const lanes = new Lanes(way.movesAtOnce ?? MOVES_AT_ONCE);
   const patience = new Patience(way.patienceMs ?? PATIENCE_MS);
   const putOne = async (vm: Absence): Promise<ReturnedVm> => {
     const row = { domain: vm.id, name: vm.name };
@@ -128,11 +137,16 @@ async function fetchOne({ call, home, busy = {}, onProgress }: WayBack, domain: 
   }
 }
 
-/** A VM that an operator or its own guest has shut down stays off. Returns remarks for the user. */
+/** Whether a VM in this state is started at home. A VM that an operator or its own guest has shut down stays off. */
+function isDueToStart({ wasRunning, wasDrained }: Absence, state: DomainRow["state"]): boolean {
+  return state === "crashed" ? wasRunning : state === "shutoff" && wasDrained;
+}
+
+/** Returns remarks for the user. */
 async function startIfDue({ call, onStart }: WayBack, vm: Absence): Promise<string[]> {
   const { state } = await call("show", { domain: vm.id });
   const hasCrashed = state === "crashed";
-  if (!(hasCrashed ? vm.wasRunning : state === "shutoff" && vm.wasDrained))
+  if (!isDueToStart(vm, state))
     return hasCrashed ? [`it has crashed: ${toType`sojourn start ${vm.name}`} boots it`] : [];
   await call("start", { domain: vm.id, anywhere: true });
   const remark = `${hasCrashed ? "had crashed" : "was shut down by a drain"}, and was started again`;

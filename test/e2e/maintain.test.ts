@@ -165,6 +165,11 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     const disk = openSync((await alpha.host.call("show", { domain: "off" })).vbdFiles![0]!.path, "r+");
     const plan = await lab.type("alpha", "drain --to beta --all --dry-run", 1).finally(() => closeSync(disk));
     expect(plan).toContain("off cannot move");
+    const hook = join(alpha.host.dataDir, "hooks", "pre-migrate");
+    mkdirSync(join(hook, ".."), { recursive: true });
+    writeFileSync(hook, "#!/bin/sh\n", { mode: 0o644 });
+    expect(await lab.type("alpha", "drain --to beta --dry-run", 1)).toContain(`chmod +x ${hook}`);
+    rmSync(hook);
     await lab.type("alpha", "protect web --on beta --every 1h --keep 3");
     const filler = fill(alpha);
     expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain("it could not return");
@@ -195,7 +200,7 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
       await Promise.race([served.promise, confirmed]);
       return () => Promise.all([host.call("end-backup", { id }), confirmed]);
     };
-    for (const name of ["earlier", "dies", "let", "stopped"])
+    for (const name of ["earlier", "dies", "halted", "let", "stopped"])
       await createDomain(alpha.host, name, { fillBytes: 2 ** 20, workload: "idle" });
     await alpha.host.call("maintenance", { on: true });
     await alpha.host.call("migrate", { domain: "earlier", to: "beta" });
@@ -213,6 +218,7 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     alpha.set("hold", true);
     expect(await lab.type("alpha", "maintain alpha --yes --detach")).toContain("waits: a backup");
     await waitsFor("a backup");
+    await alpha.host.call("stop", { domain: "halted", drain: true });
     await endFirst();
     await hookRuns();
     await crash(beta.host, "dies");
@@ -229,13 +235,14 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     expect(rows.map(({ name, state, hostName }) => `${name} ${state} ${hostName}`).sort()).toEqual([
       "dies running alpha",
       "earlier running beta",
+      "halted running alpha",
       "let running beta",
       "off shutoff alpha",
       "stopped running alpha",
       "web running alpha",
     ]);
     await alpha.host.call("label", { domain: "web", requires: { site: null } });
-    for (const domain of ["dies", "stopped"]) await alpha.host.call("destroy", { domain });
+    for (const domain of ["dies", "halted", "stopped"]) await alpha.host.call("destroy", { domain });
     for (const domain of ["earlier", "let"]) await beta.host.call("destroy", { domain });
     await verifyAll(lab, vms, "home");
   });

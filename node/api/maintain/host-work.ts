@@ -181,6 +181,8 @@ export class HostWork implements TurnWork {
         call: this.#notingDoubts(run, this.#sparingReaders(waits)),
         home: this.#home,
         busy: neverRestarting(this.#deps, order?.busy ?? {}),
+        // A migration in the queue would end a backup that begins while it waits.
+        movesAtOnce: this.#deps.migrationsAtOnceMax,
         onProgress: whenAdvancing(() =>
           onProgress({ done: travellers.filter(isHome).length, all: travellers.length }),
         ),
@@ -255,7 +257,12 @@ export class HostWork implements TurnWork {
     }));
     const off = (await ownVms(this.#deps)).filter((vm) => !isOn(vm) && domains.includes(vm.id));
     const here = off.map(({ id, name }) => ({ id, name, isAway: false, wasRunning: false }));
-    const { drained } = this.#vms.of(run);
+    // An operator's `drain` during the turn has its own list.
+    const notes = await this.#call("drained", {});
+    const drained = [
+      ...this.#vms.of(run).drained,
+      ...notes.map(({ domain }) => domain).filter((id) => here.some((vm) => vm.id === id)),
+    ];
     return [...away, ...here].map((vm) => ({
       ...vm,
       wasRunning: domains.includes(vm.id) ? running.includes(vm.id) : vm.wasRunning,

@@ -50,8 +50,10 @@ export class TurnVms {
     return this.#file.change(() => ({ ...this.of(run), ...edit(this.of(run)) }));
   }
 
-  /** Adds VMs of this host that are on. A migration freezes its guest, so that state is no pause. */
-  add(run: string, vms: readonly OwnVm[]): Promise<void> {
+  /** Adds VMs of this host that are on. A migration freezes its guest, so a moving VM keeps the state that is known. */
+  add(run: string, on: readonly OwnVm[]): Promise<void> {
+    const { domains: known } = this.of(run);
+    const vms = on.filter(({ id, migration }) => migration === undefined || !known.includes(id));
     const ids = new Set(vms.map(({ id }) => id));
     const isPaused = ({ state, migration }: OwnVm): boolean =>
       state === "suspended" && migration === undefined;

@@ -8,7 +8,7 @@
 
 import { lstat } from "node:fs/promises";
 import { join } from "node:path";
-import { type HookName, strayFiles } from "../../config/hooks-folder.ts";
+import { doubtOfHook, type HookName, strayFiles } from "../../config/hooks-folder.ts";
 import { type Child, startChild } from "../../system/child-process.ts";
 import type { Log } from "../../system/log.ts";
 import { killQuietly } from "../../system/process-start.ts";
@@ -67,6 +67,13 @@ export class Hooks {
     }
     this.#log.error("hook failed", { ...fields, path, reason });
     return { outcome: "failed", reason };
+  }
+
+  /** Returns why the hook would fail before it has begun, with the remedy; undefined if it can run, or is absent. */
+  async whyBroken(hook: HookName): Promise<string | undefined> {
+    const { folder } = this.#options;
+    const [doubt] = (await exists(join(folder, hook))) ? await doubtOfHook(folder, hook) : [];
+    return doubt && `${doubt.found}: ${doubt.remedy}`;
   }
 
   /** Logs each file that is no hook, once. New files may appear at any time. */

@@ -3,11 +3,13 @@
 import { layersOf, maskedHash } from "../../../protocol/layers.ts";
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { Candidate, HostDifference, MigrationSide, Needy, Probe } from "../../ipc/data-side.ts";
 import type { Checks } from "../check/checks.ts";
 import { type CopiesDeps, examineCopies } from "../domains/copies/copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import type { Hooks } from "../hooks/hooks.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { movable } from "../migration/source/movable-domain.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -16,6 +18,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 export type MigrationServiceDeps = CopiesDeps & {
   domains: HostDomains;
   migrations: Migrations;
+  hooks: Pick<Hooks, "whyBroken">;
   checks: Pick<Checks, "doubted">;
   points: IncomingPoints;
   room: Pick<ReceptionRoom, "freeMemoryBytes" | "needsOf" | "spareBytes">;
@@ -59,10 +62,14 @@ export class MigrationService implements MigrationSide {
   }
 
   async refuseImmovable(id: string): Promise<void> {
-    const { domains } = this.#deps;
-    await domains.promptly(await domains.mine(id), async () => {
-      // A VM whose migration has begun has passed the check, and may be frozen now.
-      if (!domains.jobs.isMoving(id)) await movable(this.#deps, await domains.mine(id));
+    const { domains, hooks, hostName: host } = this.#deps;
+    const known = await domains.mine(id);
+    await domains.promptly(known, async () => {
+      // A VM whose migration has begun has passed the checks, and may be frozen now.
+      if (domains.jobs.isMoving(id)) return;
+      await movable(this.#deps, await domains.mine(id));
+      const reason = await hooks.whyBroken("pre-migrate");
+      if (reason !== undefined) throw new NodeError("MIGRATION_FAILED", { domain: known.name, host, reason });
     });
   }
 

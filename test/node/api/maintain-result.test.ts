@@ -13,7 +13,7 @@ import { TurnVms } from "../../../node/api/maintain/turn-vms.ts";
 import type { DomainRow } from "../../../node/contract/api.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 import type { HostRecord, Turn } from "../../../protocol/maintain/records.ts";
-import { domainRow } from "./samples.ts";
+import { domainRow, progress } from "./samples.ts";
 
 test.for<[Partial<DomainRow>, "ran" | "was paused", string]>([
   [{}, "ran", ""],
@@ -53,6 +53,9 @@ test("a drain that 0.5.0 began goes on, and the VMs that have left still count a
     { id: "paused", name: "paused", state: "suspended" },
     { id: "here", name: "here", state: "running" },
   ]);
+  expect(vms.of("r").running).toEqual(["left", "here"]);
+  // A restarted daemon finds the paused VM in its migration.
+  await vms.add("r", [{ id: "paused", name: "paused", state: "suspended", migration: progress }]);
   expect(vms.of("r").running).toEqual(["left", "here"]);
 });
 

@@ -3,6 +3,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
+import { namingLostLinks } from "../../../node/cli/drain.ts";
 import type { DomainRow } from "../../../node/contract/api.ts";
 import { DrainNotes } from "../../../node/data/domains/guests/drain-notes.ts";
 import { controlError } from "../../../node/errors/control-errors.ts";
@@ -120,6 +121,7 @@ beforeEach(async () => {
       return { ...done, ...(warnings.length > 0 && { notes: warnings }) };
     },
     start: ({ domain }) => act("start", domain),
+    "away-from-home": () => more.filter(({ host, home }) => home !== undefined && host !== SELF),
     // A domain that is looked at still migrates at the first time, and has arrived at the second.
     show: ({ domain }) => {
       const isMoving = ["id-of-mail", "id-of-db"].includes(domain) && !shown.includes(domain);
@@ -405,6 +407,22 @@ describe("with `sojourn undrain`", () => {
     });
   });
 
+  test("a second `undrain --back` starts a VM that the first has fetched, but not started", async () => {
+    const home = {
+      host: SELF,
+      hostName: "alpha",
+      until: "2030-01-01T00:00:00.000Z",
+      wasRunning: true,
+    } as const;
+    const db = { ...domainRow, id: "id-of-db", name: "db", state: "crashed" } as const;
+    more = [{ ...db, host: "12D3KooWBeta", hostName: "beta", home }];
+    refusals.set(`migrate to ${SELF} id-of-db`, new NodeError("USAGE", { reason: "its caller has gone" }));
+    await runSojourn(["undrain", "--back"], daemon);
+    expect((await runSojourn(["undrain"], daemon)).stdout).toBe("no VM is to be started\n");
+    more = [{ ...db, generation: db.generation + 1 }];
+    expect((await runSojourn(["undrain", "--back"], daemon)).stdout).toBe("started db\n");
+  });
+
   test("`undrain` calls a domain that was renamed since the drain by its new name", async () => {
     writeFileSync(noteFile(), JSON.stringify([{ domain: domainRow.id, name: "shop" }]));
     expect((await runSojourn(["undrain"], daemon)).stdout).toBe("started web\n");
@@ -443,4 +461,20 @@ describe("with `sojourn undrain`", () => {
     expect(stderr).toContain('UNDRAIN_OPTIONS="--crashed"');
     expect(asked).toEqual([`start ${domainRow.id}`, "start id-of-mail"]);
   });
+});
+
+test("a drain names a link that has been down for ten seconds, once for each loss", () => {
+  const said: unknown[] = [];
+  let atMs = 0;
+  const vms = [
+    { domain: domainRow.id, name: "web", outcome: "waiting", migration: progress.migration },
+  ] as const;
+  const see = namingLostLinks(() => vms, { nowMs: () => atMs, print: ({ remedy }) => said.push(remedy) });
+  const counts = [false, false, false, false, true, false, false, false].map((connected) => {
+    atMs += 6000;
+    see({ ...progress, connected });
+    return said.length;
+  });
+  expect(counts).toEqual([0, 0, 1, 1, 1, 1, 1, 2]);
+  expect(said[0]).toContain("`sojourn cancel web`");
 });

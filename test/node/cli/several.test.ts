@@ -146,6 +146,14 @@ test("a VM that is off counts as stopped among several, but not alone", async ()
   expect([(await type(daemon, "stop web db")).code, (await type(daemon, "stop db")).code]).toEqual([0, 1]);
 });
 
+test("a replication that has ended already counts as ended among several, but not alone", async () => {
+  await using daemon = await daemonWith({
+    unprotect: () => Promise.reject(new NodeError("USAGE", { reason: "web is not replicated to beta" })),
+  });
+  expect((await type(daemon, "protect web db --off beta")).code).toBe(0);
+  expect((await type(daemon, "protect web --off beta")).code).toBe(2);
+});
+
 test("`check` fails if one VM's check finds damage", async () => {
   await using daemon = await daemonWith({
     check: ({ domain }) => ({
