@@ -18,12 +18,12 @@ export type RestingOptions = {
 
 export class RestingAttachment extends FencedAttachment {
   readonly #writes: readonly WrittenBlocks[];
-  readonly #refuseChanged: () => Promise<void>;
+  readonly refuseChanged: () => Promise<void>;
 
   constructor(copies: Copies, { generation, writes, refuseChanged }: RestingOptions) {
     super(copies, generation);
     this.#writes = writes;
-    this.#refuseChanged = refuseChanged;
+    this.refuseChanged = refuseChanged;
   }
 
   override startRounds(): readonly WrittenBlocks[] {
@@ -33,7 +33,7 @@ export class RestingAttachment extends FencedAttachment {
   override async fence(): Promise<FencedWrites> {
     // Flush before the handover, because from then on this host's copy counts as complete.
     await this.flush();
-    await this.#refuseChanged();
+    await this.refuseChanged();
     return { dirty: this.takeRound(), written: this.written(), durable: Promise.resolve() };
   }
 

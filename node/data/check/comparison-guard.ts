@@ -126,7 +126,7 @@ export class SoundBlocksGuard implements ComparisonGuard {
 
   /** Returns the blocks that the guest has not written here, and that differ from their sums. */
   async #damageAmong(store: BlockStore, vbd: VbdIndex, blocks: readonly BlockIndex[]): Promise<Damage[]> {
-    const { domain, written, reader } = this.#comparison;
+    const { domain, written, reader, refuseChanged } = this.#comparison;
     if (!this.#sums.has(vbd))
       this.#sums.set(vbd, this.#deps.domains.vbds.sums.read(domain.id, domain.vbds[vbd]!.name));
     const sums = await this.#sums.get(vbd)!;
@@ -144,6 +144,7 @@ export class SoundBlocksGuard implements ComparisonGuard {
       this.#written = written();
       damage = damage.filter(({ block }) => !this.#written![vbd]!.has(block));
     }
+    if (damage.length > 0) await refuseChanged?.();
     return damage;
   }
 }

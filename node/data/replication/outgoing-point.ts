@@ -299,6 +299,7 @@ export class OutgoingPoint {
       host,
       reader,
       written: () => copies.generation.written(),
+      refuseChanged: copies.disks.isRunning ? undefined : () => copies.disks.refuseChanged(),
     });
     const deps = { talk, limiter, guard, onRead: tally?.compared, signal: this.#ended.signal };
     if (tally) tally.isComparing = true;

@@ -170,6 +170,8 @@ export type Comparison = {
   written(): readonly BlockBitmap[];
   /** Set if the guest may use its disks directly, so that `written` lags behind them. See `PassReader`. */
   reader?: { harvest(): Promise<void>; takeOver(): Promise<void> } | undefined;
+  /** Set for a VM that is off, whose `written` is fixed. Rejects if the VM was started, or its disks were written. */
+  refuseChanged?: (() => Promise<void>) | undefined;
 };
 
 /** `digests` are those of the other host. */

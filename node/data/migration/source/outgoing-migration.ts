@@ -18,6 +18,7 @@ import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import { FencedAttachment } from "../../attachment/fenced-attachment.ts";
+import { RestingAttachment } from "../../attachment/resting-attachment.ts";
 import { openingBlocks } from "../../domains/disks/qcow2-vbds.ts";
 import { openResting } from "../../domains/disks/resting-domain.ts";
 import { ForetoldMove } from "../../forecast/foretold-move.ts";
@@ -193,6 +194,7 @@ export class OutgoingMigration {
           domain: this.#domain,
           host: context.destination,
           written: () => attachment.written(),
+          refuseChanged: attachment instanceof RestingAttachment ? attachment.refuseChanged : undefined,
         }),
         openingBlocks: hasQcow2 ? () => openingBlocks(files, { isExact: true }) : undefined,
         resting: this.isOff ? await this.#restingDomain() : undefined,

@@ -1,6 +1,7 @@
 /** Tests what becomes of a block in doubt when its VM moves, is adopted or is backed up (CHECKS.md §24.9). */
 
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
+import { open } from "node:fs/promises";
 import { join } from "node:path";
 import { expect, test, vi } from "vitest";
 import { reportOn } from "../../../../node/archive/backup/folder-report.ts";
@@ -67,6 +68,28 @@ test("a doubt follows its disk's new name, and --put-back finds the kept block",
     resolvedBytes: BLOCK_SIZE_BYTES,
   });
   expect([(await alpha.disk(id, "system"))[OFFSET], await isDoubtedOn(alpha)]).toEqual([SOUND, false]);
+});
+
+test("a comparison takes no write for damage if the hypervisor has started the VM since its disks were opened", async () => {
+  const { alpha, beta, id, isDoubtedOn } = await start();
+  await alpha.migrate(id, beta);
+  await beta.service.domains.halt(id, { isDrain: false });
+  // Another program's write to the old copy makes the way back compare.
+  writeFileSync(await alpha.pathOf(id), Buffer.alloc(BLOCK_SIZE_BYTES, 1), { flag: "r+" });
+  const accepted = Promise.withResolvers<void>();
+  const pin = await alpha.parts.domains.jobs.begin({ id }, "mend");
+  pin.signal.addEventListener("abort", () => accepted.resolve());
+  const moved = beta.migrate(id, alpha).catch((error: unknown) => error);
+  await accepted.promise;
+  // Like `virsh start`, and the guest's first write.
+  beta.hypervisor.guests.set(id, "running");
+  const file = await open(await beta.pathOf(id), "r+");
+  await file
+    .write(Buffer.alloc(BLOCK_SIZE_BYTES, DAMAGED), 0, BLOCK_SIZE_BYTES, OFFSET)
+    .finally(() => file.close());
+  pin.finish();
+  expect(await moved).toMatchObject({ code: "MIGRATION_FAILED" });
+  expect(await isDoubtedOn(beta)).toBe(false);
 });
 
 test("an adoption names the doubt, also on a host that has got only the doubted version", async () => {
