@@ -69,6 +69,11 @@ export class BlockReception {
     }
   }
 
+  /** Lets `room` ask `isWanted` again. */
+  lookAgain(): void {
+    this.#roomMade?.();
+  }
+
   digest({ vbd, level, start, count }: Extract<DestinationEffect, { type: "digest" }>): void {
     this.#digestsOpen += 1;
     this.#run.machine.later(async () => {

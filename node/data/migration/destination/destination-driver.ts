@@ -107,6 +107,7 @@ export class DestinationDriver {
       },
       perform: (effect) => this.#perform(effect),
       changed: (state) => {
+        if (hasEnded(state)) this.#blocks.lookAgain();
         if (isOver(state)) void this.#closeKnown();
         this.#deps.changed(state);
       },
@@ -179,7 +180,8 @@ export class DestinationDriver {
       if (this.#session !== session) return;
     }
     this.#take(session, message.type === "blocks" ? this.#offers.completed(message) : message);
-    await this.#blocks.room(() => this.#session === session);
+    // A migration that has ended stores no more blocks, and must read on to the source's `abort`.
+    await this.#blocks.room(() => this.#session === session && !hasEnded(this.state));
   }
 
   /**

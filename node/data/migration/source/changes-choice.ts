@@ -16,7 +16,7 @@ const BUSY_RESENT_BYTES = 32 << 20;
 const LASTING_MS = 1_000;
 
 export type ChangesDeps = {
-  /** True if the hypervisor sends changes from its third pass on. Then only a slow link gains, in the second pass. */
+  /** True if the hypervisor sends changes from its third pass on. Then only a link that has become slow gains. */
   hypervisorCompares?: boolean;
   pace(): Pace | undefined;
   limiter: Pick<RateLimiter, "bytesPerSecond">;

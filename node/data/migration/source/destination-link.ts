@@ -136,6 +136,8 @@ export class DestinationLink {
       delayMs = lived ? min : backOffMs(1, { firstMs: delayMs, maxMs: max });
       if (stopping.aborted || hasEnded(machine.state)) return;
       await wait(delayMs, stopping);
+      // Effects that were queued for the lost session must not be sent in the next one.
+      await machine.idle();
     }
   }
 

@@ -85,15 +85,15 @@ export class MemoryConnection {
   }
 
   /**
-   * Calls `listener` if the channel fails after it has used lanes. One lane can be lost while the session lives, and a
-   * sender that waits for `memory-taken` would never notice.
+   * Calls `listener` if the channel fails. This connection, or one of its lanes, can be lost while the session lives, and
+   * a sender that waits for `memory-taken` would never notice.
    */
-  onLaneLoss(listener: (error: unknown) => void): void {
+  onLoss(listener: (error: unknown) => void): void {
     this.#channel
       ?.frames()
       .next()
       .catch((error: unknown) => {
-        if (this.#closing === undefined && this.bulk.lanes.lanesMax > 0) listener(error);
+        if (this.#closing === undefined) listener(error);
       });
   }
 

@@ -167,7 +167,9 @@ export class MemoryCopy {
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
     const ownBanks = banksFor(memoryBytes, process.availableMemory());
-    const source = await this.#beginStream(this.#hasMemoryForChanges ? ownBanks * BANK_BYTES : 0);
+    // On a slow link our own changes save more, because they begin with the second pass.
+    const hasCache = this.#hasMemoryForChanges && !(isSlow && this.#link.has("page-changes"));
+    const source = await this.#beginStream(hasCache ? ownBanks * BANK_BYTES : 0);
     const hasChanged = await this.#pause.follow(source).catch(async (error: unknown) => {
       await source.cancel();
       throw error;
@@ -327,7 +329,7 @@ export class MemoryCopy {
       const leftBytes = (): number => (this.#lastPhase === "memory-copy" ? context.domain.memoryBytes : 0);
       const opening = { type: "memory-open", migration, attempt, offset } as const;
       const channel = await connection.open(opening, { limiter, leftBytes }, stopping);
-      connection.onLaneLoss((error) => {
+      connection.onLoss((error) => {
         if (isBeforeHandover(machine.state)) session.end(toError(error));
       });
       // Also use the speed of the disk's connection: it takes the same route, and has been measured for longer.

@@ -123,6 +123,17 @@ it("a session that begins while the promise is being written does not get the ol
   expect(told.map(({ type }) => type)).not.toContain("prepared");
 });
 
+it("a destination that has failed reads past the blocks in flight, to the source's `abort`", async () => {
+  (await frozenWhileItFlushes()).reject(new Error("ENOSPC"));
+  await untilPhase("aborted");
+  const data = new Uint8Array(DOMAIN.vbds[0]!.sizeBytes);
+  const run = { purpose: "precopy", vbd: 0, runs: [WHOLE], zeroes: [], data } as const;
+  for (let ticket = 1; ticket <= 16 * COPIES_TO_FLUSH; ticket++)
+    await driver.received(session, { type: "blocks", ticket, ...run });
+  await driver.received(session, { type: "abort", migration: "m1", reason: "the destination has failed" });
+  expect(await until("the answer arrives", () => told.find(({ type }) => type === "aborted"))).toBeDefined();
+});
+
 it("the destination looks for nothing on its disks when it is asked after the migration has ended", async () => {
   const head = { ticket: 1, purpose: "precopy", vbd: 0, runs: [{ start: 0, count: 1 }], zeroes: [] } as const;
   const ask = async (): Promise<void> => {

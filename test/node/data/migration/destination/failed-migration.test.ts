@@ -4,6 +4,7 @@ import { readdirSync } from "node:fs";
 import { expect, test } from "vitest";
 import type { FaultPoint } from "../../../../../node/errors/fault-points.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
+import type { MemoryConnection } from "../../../transport/memory-network.ts";
 import { type HostsOptions, type RunningHost, startHosts } from "../../data-hosts.ts";
 
 /** The first byte of each of the disk's first four blocks: at the point, and when the migration begins. */
@@ -243,4 +244,25 @@ test("a destination whose guest has ended takes no handover, and keeps its point
   expect(await alpha.parts.domains.mine(id)).toMatchObject({ generation: 3 });
   expect(alpha.hypervisor.guests.get(id)).toBe("running");
   expect(await pointsOn(beta, id)).toEqual(["1.1"]);
+});
+
+test("a migration goes on if only its connection for the memory is lost, with nothing left to send", async () => {
+  const { alpha, beta, id } = await replicated();
+  const { hypervisor } = alpha;
+  const migrateOut = hypervisor.migrateOut.bind(hypervisor);
+  const isReady = Promise.withResolvers<void>();
+  hypervisor.migrateOut = async (domain) => {
+    const memory = await migrateOut(domain);
+    return { ...memory, onPass: (listener) => void isReady.promise.then(() => memory.onPass(listener)) };
+  };
+  const moved = alpha.migrate(id, beta);
+  await expect.poll(() => alpha.parts.migrations.summary(id)?.memoryBytes).toBeGreaterThan(0);
+  const [main, memory] = alpha.process.network.connections().slice(-2) as MemoryConnection[];
+  const isRenewed = new Promise((resolve) => main!.onClose(resolve));
+  memory!.cut();
+  await isRenewed;
+  await expect.poll(() => alpha.parts.migrations.summary(id)?.connected).toBe(true);
+  isReady.resolve();
+  await moved;
+  expect(await firstBytes(beta, id)).toEqual(LATER);
 });
