@@ -43,7 +43,7 @@ async function undrain(
   options: UndrainOptions,
 ): Promise<void> {
   const home = await drainedHost(client, host);
-  const { own, notes, self } = home;
+  const { own, notes } = home;
   const call: Call = (method, params, how) => client.call(method, params, how);
   const lasting = await endMaintenance(call, home);
   const crashed = own.filter(({ state }) => options.crashed === true && state === "crashed");
@@ -59,12 +59,14 @@ async function undrain(
     if (isOld) await notes.remove(note);
     else wanted.set(note.domain, { ...note, name: row?.name ?? note.name });
   }
+  const unnoted = new Set(crashed.map(({ id }) => id).filter((id) => !wanted.has(id)));
   for (const { id, name } of crashed) wanted.set(id, { domain: id, name });
   const rows: Row[] = [];
   await tellingWhatGoesOn(
     () => "one VM is still being started; the same `sojourn undrain` starts the others",
     async () => {
-      for (const note of wanted.values()) rows.push(await startAgain(client, { note, own, notes, self }));
+      for (const note of wanted.values())
+        rows.push(await startAgain(client, home, { note, isNew: unnoted.has(note.domain) }));
     },
   );
   const fetching: FetchOptions = {
@@ -79,6 +81,10 @@ async function undrain(
       () => "the migrations that have begun go on; the same `sojourn undrain --back` fetches the other VMs",
       async () => void rows.push(...(await fetchBack({ call, home }, fetching))),
     );
+  // A VM that could not be fetched may be started and stopped elsewhere before it comes home.
+  if (isFetching && rows.some(({ outcome }) => outcome === "failed"))
+    for (const { id, name } of await call("away-from-home", { host: home.host }))
+      await notes.remove({ domain: id, name });
   if (options.back && !isFetching && away.length > 0) process.exitCode = 1;
   const hint = `\`sojourn undrain --back\` on ${home.hostName} fetches the ${formatCount(away.length, "VM")} that left it`;
   printRows(options, rows, {
@@ -99,14 +105,18 @@ async function endMaintenance(call: Call, host: DrainedHost): Promise<string | u
   }
 }
 
-/** Starts a VM that `drain` has shut down, and removes the note about it. */
+/** Starts a VM that `drain` has shut down, and removes the note about it. `isNew`: the VM has crashed, and has no note. */
 async function startAgain(
   client: ControlClient,
-  { note, own, notes, self }: { note: DrainNote } & Pick<DrainedHost, "own" | "notes" | "self">,
+  { own, notes, self }: DrainedHost,
+  { note, isNew }: { note: DrainNote; isNew: boolean },
 ): Promise<Row> {
   const { domain, name } = note;
   let unheard: readonly string[] = [];
   let warnings: readonly string[] = [];
+  // The note tells the daemon that no operator has asked for this start, so it refuses a device with other data. Ignore
+  // the error: a full disk must not keep the VM off.
+  if (isNew) await notes.add(note).catch(() => undefined);
   const failure = await attempt(async () => {
     const row = own.find(({ id }) => id === domain);
     ({ unheard = [], notes: warnings = [] } = await client.call(
@@ -121,7 +131,7 @@ async function startAgain(
     ...warnings,
   ];
   const isElsewhere = failure !== undefined && ELSEWHERE.has(failure.code);
-  if (failure === undefined || isElsewhere) await notes.remove(note);
+  if (failure === undefined || isElsewhere || isNew) await notes.remove(note);
   return {
     domain,
     name,

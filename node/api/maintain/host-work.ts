@@ -257,8 +257,8 @@ export class HostWork implements TurnWork {
     }));
     const off = (await ownVms(this.#deps)).filter((vm) => !isOn(vm) && domains.includes(vm.id));
     const here = off.map(({ id, name }) => ({ id, name, isAway: false, wasRunning: false }));
-    // An operator's `drain` during the turn has its own list.
-    const notes = await this.#call("drained", {});
+    // An operator's `drain` during the turn has its own list. A damaged one must not keep the other VMs away.
+    const notes = await this.#call("drained", {}).catch(() => []);
     const drained = [
       ...this.#vms.of(run).drained,
       ...notes.map(({ domain }) => domain).filter((id) => here.some((vm) => vm.id === id)),

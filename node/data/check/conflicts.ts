@@ -40,7 +40,7 @@ export function countAsWritten(
   const isOpen = (): boolean => domains.vbds.attachment(record.id) !== undefined;
   const wasOpen = isOpen();
   return domains.jobs.run(record, wasOpen ? "check" : "change", async () => {
-    const present = await domains.fit(await domains.mine(record.id));
+    const present = await domains.mine(record.id);
     if (wasOpen && !isOpen()) throw new Error("the VM was stopped meanwhile");
     const vbd = present.vbds.findIndex(({ name }) => name === disk);
     if (vbd >= 0) await new LiveWrites(deps, present, vbd).add(blocks);
@@ -97,7 +97,8 @@ export function withClosedDisks<T>(
   const work = async (): Promise<T> => {
     await refuseRunning();
     await domains.closeLeft(record);
-    const present = await domains.mine(record.id);
+    // libvirt may have given the VM other files since the check.
+    const present = await domains.fit(await domains.mine(record.id));
     for (const vbd of await domains.vbds.vbdsOf(present)) await domains.vbds.gate.refuseUsed(vbd);
     return write(present);
   };

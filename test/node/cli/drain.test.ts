@@ -120,7 +120,11 @@ beforeEach(async () => {
       if (endTogether) await bothWait.promise;
       return { ...done, ...(warnings.length > 0 && { notes: warnings }) };
     },
-    start: ({ domain }) => act("start", domain),
+    start: ({ domain }) => {
+      // A daemon accepts a device with other data only for a VM without a note.
+      if (domain === "id-of-dead") expect(noted()).toContain("dead");
+      return act("start", domain);
+    },
     "away-from-home": () => more.filter(({ host, home }) => home !== undefined && host !== SELF),
     // A domain that is looked at still migrates at the first time, and has arrived at the second.
     show: ({ domain }) => {
@@ -416,7 +420,10 @@ describe("with `sojourn undrain`", () => {
     } as const;
     const db = { ...domainRow, id: "id-of-db", name: "db", state: "crashed" } as const;
     more = [{ ...db, host: "12D3KooWBeta", hostName: "beta", home }];
-    refusals.set(`migrate to ${SELF} id-of-db`, new NodeError("USAGE", { reason: "its caller has gone" }));
+    refusals.set(`migrate to ${SELF} id-of-db`, new NodeError("USAGE", { reason: "no room" }));
+    await runSojourn(["undrain", "--back"], daemon);
+    expect(noted()).toEqual([]);
+    refusals.clear();
     await runSojourn(["undrain", "--back"], daemon);
     expect((await runSojourn(["undrain"], daemon)).stdout).toBe("no VM is to be started\n");
     more = [{ ...db, generation: db.generation + 1 }];

@@ -18,8 +18,8 @@ export type SeenNote = Extract<FileNote, { kind: "seen" }>;
 
 /**
  * `foreign`: why the path leads to other data; undefined if it does not. `isAlike`: only the id differs, as after `cp`.
- * `isWritten`: more samples differ than damage would explain. `mayBeOwnWrites`: it has its id, and this host does not know
- * what it has written since the note.
+ * `isWritten`: more samples differ than damage would explain. `mayBeOwnWrites`: this host does not know what it has written
+ * since the note, and nothing else speaks against the file.
  */
 export type Verdict = { foreign?: string; isAlike?: boolean; isWritten?: boolean; mayBeOwnWrites?: true };
 
@@ -64,7 +64,10 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
   // Only a file's time proves that nothing was written. A device's data may change below it.
   if (isSameId && isFile && (await stampOf(path)) === note.stamp) return {};
   const id = !isSameId ? "other" : note.id === undefined ? "none" : "same";
-  const excuse = id === "same" && writes === "unknown" && { mayBeOwnWrites: true as const };
+  const excused = (verdict: Verdict): Verdict =>
+    writes === "unknown" && (id === "same" || (id === "none" && verdict.isAlike))
+      ? { ...verdict, mayBeOwnWrites: true }
+      : verdict;
   const samples = note.samples.filter(([block]) => writes === "unknown" || !writes.has(block));
   const head = Array.from({ length: blockCountOf(LABEL_BYTES) }, (_, block) => block);
   if (writes === "unknown" ? note.label !== undefined : !head.some((block) => writes.has(block))) {
@@ -75,7 +78,7 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
       note.label,
       source && (await SampleReader.with(source, (reader) => reader.label())),
     ];
-    if (!known.includes(label)) return { foreign: "it was formatted anew", ...excuse };
+    if (!known.includes(label)) return excused({ foreign: "it was formatted anew" });
   }
   const verdict = await judge(
     path,
@@ -84,7 +87,7 @@ export async function compareWithNote(path: string, note: SeenNote, history: His
   );
   // Clones of one template have the same samples, and a device has no time that would tell them apart.
   const isOtherDevice = !isFile && !isSameId && presentId !== undefined && note.id !== undefined;
-  if (verdict.foreign !== undefined) return { ...verdict, ...excuse };
+  if (verdict.foreign !== undefined) return excused(verdict);
   return isOtherDevice ? { foreign: OTHER_NAME, isAlike: true } : verdict;
 }
 
