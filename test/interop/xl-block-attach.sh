@@ -6,7 +6,14 @@
 #       xenstore still has the device of domain 5, which is gone
 set -e
 root=$1 preload=$2 script=$3 vbd=$4 place=$5
-for folder in /etc /run /var; do mount -t tmpfs tmpfs $folder; done
+mount -t tmpfs tmpfs /run
+# The checkout and the temporary folder may lie below /var, which is hidden next.
+mkdir /run/root
+mount --bind "$root" /run/root
+cp "$preload" /run/no-xen.so
+cp "$script" /run/script
+root=/run/root preload=/run/no-xen.so script=/run/script
+for folder in /etc /var; do mount -t tmpfs tmpfs $folder; done
 mkdir -p /var/log/xen /var/lib/xen /run/lock /run/xen /run/xenstored
 ln -s /run /var/run
 cp -r "$root/etc/xen" /etc/xen
