@@ -1,6 +1,6 @@
 /** Tests what becomes of a block in doubt when its VM moves, is adopted or is backed up (CHECKS.md §24.9). */
 
-import { readFileSync, writeFileSync } from "node:fs";
+import { readFileSync, truncateSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { join } from "node:path";
 import { expect, test, vi } from "vitest";
@@ -90,6 +90,16 @@ test("a comparison takes no write for damage if the hypervisor has started the V
   pin.finish();
   expect(await moved).toMatchObject({ code: "MIGRATION_FAILED" });
   expect(await isDoubtedOn(beta)).toBe(false);
+});
+
+test("--put-back first follows what has become of the VM's disks since the check", async () => {
+  const { alpha, id, byteOn, damage } = await start();
+  await damage();
+  await alpha.service.domains.halt(id, { isDrain: false });
+  truncateSync(await alpha.pathOf(id), 2 << 20);
+  await alpha.service.checks.resolve(id, "put-back");
+  expect(await byteOn(alpha)).toBe(SOUND);
+  expect(await alpha.parts.metadata.vbds.get(id, "root")).toMatchObject({ sizeBytes: 2 << 20 });
 });
 
 test("an adoption names the doubt, also on a host that has got only the doubted version", async () => {
