@@ -185,6 +185,14 @@ async function planOver(
   const before = await surveyed(deps, known, (reason) =>
     losses.push(`its present definition in ${hypervisor.kind} is replaced, and cannot be kept: ${reason}`),
   );
+  // The power-off would end the obstacle, and the VM would then have other disks than this plan.
+  const waiting = isOffState(known.state) ? [] : await domains.disks.waiting(before).catch(() => []);
+  if (waiting.length > 0)
+    refuse(
+      name,
+      `it has got the disk ${waiting.join(", ")}, which Sojourn cannot take over while the VM is as it is`,
+      `end its block job, or type ${toType`sojourn stop ${name}`}; then run this again`,
+    );
   const unkept = unsavedDisks(before);
   if (unkept.length > 0)
     losses.push(

@@ -107,6 +107,12 @@ export class ManagedDisks {
     if (this.#leftOut.has(id)) throw this.#leftOut.get(id);
   }
 
+  /** Returns the names of attached disks that `follow` would add, but for an obstacle of another disk. */
+  async waiting(record: DomainRecord): Promise<string[]> {
+    if (this.#leftOut.has(record.id)) return [];
+    return (await this.unrecorded(record)).filter((name) => record.vbds.every((vbd) => vbd.name !== name));
+  }
+
   /** Returns the names of the disks whose current data is not in the files on record. */
   async unrecorded(record: DomainRecord): Promise<string[]> {
     return (await this.#difference(record)).other.map(({ name }) => name);
