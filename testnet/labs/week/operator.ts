@@ -67,7 +67,7 @@ export class Operator {
     const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);
     // Damage that changes a file's size, or a sampled block of a disk that lacks sums, looks like another program's write.
     const meetsDamage =
-      (this.model.mayMeetDamage && /damaged|another program/i.test(text)) ||
+      (this.model.mayMeetDamage && /damaged|truncated|another program/i.test(text)) ||
       (this.model.spoilt !== undefined && /damaged|in doubt/i.test(text));
     if (codes.includes(code) || meetsCopy || meetsDamage || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
