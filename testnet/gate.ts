@@ -230,17 +230,17 @@ function weeks(name: string, [total, each]: [number, number], [args, shows]: [st
 }
 
 const WEEKS: GateStep[] = [
-  ...weeks("plain", [100, 25], ["", "an operator's week with the test guest"], WITH_FULL_DISKS),
-  ...weeks("lanes", [24, 24], ["", "the same with two connections for each transfer"], {
+  ...weeks("plain", [100, 10], ["", "an operator's week with the test guest"], WITH_FULL_DISKS),
+  ...weeks("lanes", [24, 8], ["", "the same with two connections for each transfer"], {
     ...WITH_FULL_DISKS,
     ...LANES,
   }),
   ...lab(
     "week",
-    [["lists", 8, "--no-shrink --replay testnet/labs/week/lists/*.txt", "weeks that once failed"]],
+    [["lists", 30, "--no-shrink --replay testnet/labs/week/lists/*.txt", "weeks that once failed"]],
     WITH_FULL_DISKS,
   ),
-  ...weeks("layers", [100, 20], ["--layers", "a week on QEMU, with base images"], {
+  ...weeks("layers", [100, 10], ["--layers", "a week on QEMU, with base images"], {
     ...WITH_QEMU,
     needs: [ROOT, DEBIAN, ...programs("qemu-img", "as", "ld")],
   }),
@@ -258,7 +258,7 @@ const WEEKS: GateStep[] = [
   ),
   ...weeks(
     "libvirt",
-    [100, 20],
+    [100, 10],
     ["--libvirt", "a week on libvirt, with `virsh` at any moment"],
     WITH_LIBVIRT,
   ),
