@@ -40,7 +40,9 @@ export async function planDrain(deps: ApiDeps, request: Request): Promise<Planne
   const inUse = new VmsInUse(deps);
   const moves = records.map(async (record) => {
     const choice = choices.get(record.id)!;
-    const planned = moveOf(record, choice);
+    const replicatesBack =
+      isRoundTrip && "to" in choice && choice.offer.replicationChanges.some(({ to }) => to === deps.hostName);
+    const planned = { ...moveOf(record, choice), ...(replicatesBack && { replicatesBack }) };
     // A rolling maintenance waits for such work instead.
     const ended =
       planned.to && forecast && !isRoundTrip && (await inUse.endedByMove(planned, planned.to.host));

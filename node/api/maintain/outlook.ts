@@ -52,10 +52,10 @@ async function ownTurn(
     isRoundTrip: true,
     ...neverRestarting(deps, busy),
   });
-  // Replication reverses when a VM moves to its replica's host.
-  const reversed = moves.filter(({ domain, to }) => {
+  // Replication reverses when a VM moves to its replica's host. It also returns to the host that the operator chose.
+  const reversed = moves.filter(({ domain, to, replicatesBack }) => {
     const { protection = [] } = vms.find(({ id }) => id === domain) ?? {};
-    return protection.length === 1 && protection[0]!.host === to?.host;
+    return protection.length === 1 && (replicatesBack || protection[0]!.host === to?.host);
   });
   const { maintenance } = labels.ofHost(host);
   const notes = moves.flatMap(({ name, notes: texts }) => texts.map((text) => `${name} to ${text}`));

@@ -18,6 +18,10 @@ export const PlannedMove = z.strictObject({
   pauseMs: Milliseconds.exactOptional(),
   notes: z.array(z.string()).readonly().describe("what the move would cost the VM, and other warnings"),
   losesPoints: z.literal(true).describe("the destination would delete older recovery points").exactOptional(),
+  replicatesBack: z
+    .literal(true)
+    .describe("in the plan of a round trip: the VM would then replicate to the host that it leaves")
+    .exactOptional(),
   obstacle: z.string().describe("why the VM cannot move").exactOptional(),
   obstacleKind: z
     .enum(["room", "hosts-out", "other"])
