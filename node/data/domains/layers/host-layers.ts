@@ -388,7 +388,9 @@ export class HostLayers {
     for (const path of await this.#unused(id, paths)) {
       await this.store.exclusive(path, async () => {
         // Another VM may have claimed the layer since.
-        if (!this.#isClaimed(path, id)) await this.#gate.remove(path);
+        if (this.#isClaimed(path, id)) return;
+        const isBase = this.#notes.now.claims[id]?.[path] === true;
+        await this.#gate.remove(path, async () => isBase && this.store.isWritten(path));
       });
     }
     // Remove the folder of a deleted VM if only layers were left in it. Ignore errors: it is missing or not empty.

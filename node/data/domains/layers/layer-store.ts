@@ -132,6 +132,12 @@ export class LayerStore {
       : undefined;
   }
 
+  /** True if the layer's file no longer has the contents that its name says, and that is no damage. */
+  async isWritten(path: string): Promise<boolean> {
+    const sha256 = this.sha256BeforeDamage(path) ?? (await this.sha256Of({ path }));
+    return !basename(path).includes(sha256);
+  }
+
   /** Returns the files that `reread` has found to be damaged copies of the layer. */
   damagedFiles({ sha256 }: Layer): string[] {
     return Object.keys(this.#notes.now.hashes).filter((path) => this.sha256BeforeDamage(path) === sha256);

@@ -434,6 +434,21 @@ describe.skipIf(!isInstalled("qemu-img"))("the file below a new external snapsho
     expect(await sentBytesIf("gamma")).toBeGreaterThan(3 * MIB);
   });
 
+  it.for([
+    ["stays", "written to", (path) => writeFileSync(path, "committed")],
+    ["is deleted", "only touched", (path) => utimesSync(path, 1, 1)],
+  ] satisfies [string, string, (path: string) => void][])(
+    "%s in a purge if another host that shares the folder has %s it",
+    async ([outcome, , change]) => {
+      const record = await alpha.takeOver(overlay("top.qcow2"));
+      await alpha.send(record, "beta");
+      const path = join(folderOnBeta(record), namesOf(record)[0]!);
+      change(path);
+      await beta.purge(record);
+      expect(existsSync(path)).toBe(outcome === "stays");
+    },
+  );
+
   it("is neither overwritten nor deleted once a commit has made its layer the disk", async () => {
     const record = await alpha.takeOver(overlay("top.qcow2"));
     await alpha.send(record, "beta");

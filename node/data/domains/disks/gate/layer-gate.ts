@@ -27,6 +27,8 @@ export type LayerGateDeps = UsersDeps &
  */
 export type WrongFile = { path: string; isWritten: boolean; restored?: string | undefined };
 
+const WRITTEN_IS_KEPT = "another program has written to a base image; its file is kept until you delete it";
+
 export class LayerGate {
   readonly #deps: LayerGateDeps;
 
@@ -61,10 +63,7 @@ export class LayerGate {
     if (!isWritten || !isOnlyName(path)) return;
     const kept = `${path}.written-${Date.now()}`;
     await link(path, kept);
-    this.#deps.log.warn("another program has written to a base image; its file is kept until you delete it", {
-      path,
-      kept,
-    });
+    this.#deps.log.warn(WRITTEN_IS_KEPT, { path, kept });
   }
 
   /**
@@ -93,10 +92,16 @@ export class LayerGate {
     return true;
   }
 
-  /** Deletes a layer that no record, VM or image names, unless a process writes to it. */
-  async remove(path: string): Promise<void> {
+  /**
+   * Deletes a layer that no record, VM or image names, unless a process writes to it or has done so. A written file may be
+   * the disk of a VM that this host does not know: another host may have mounted the folder.
+   */
+  async remove(path: string, isWritten: () => Promise<boolean>): Promise<void> {
     try {
-      if (isOnlyName(path)) await refuseOpenElsewhere(path);
+      if (isOnlyName(path)) {
+        await refuseOpenElsewhere(path);
+        if (await isWritten()) return this.#deps.log.warn(WRITTEN_IS_KEPT, { path });
+      }
     } catch (error) {
       return this.#deps.log.warn("a file stays as it is", { path, error });
     }
