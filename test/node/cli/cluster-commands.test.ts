@@ -233,9 +233,16 @@ test('`migrate` prints "connecting" before the first connection, and "link down"
   );
 });
 
-/** Whether a process without a name can run at all here: only root can start it, and it has to reach the program. */
-const mayBeNameless =
-  process.getuid?.() === 0 && spawnSync(process.execPath, ["-v"], { uid: 4242, gid: 4242 }).status === 0;
+/** The capability lets that user reach the program, also in a folder that only root may enter. */
+const AS_NAMELESS = [
+  "--reuid=4242",
+  "--regid=4242",
+  "--clear-groups",
+  "--inh-caps=+dac_override",
+  "--ambient-caps=+dac_override",
+  process.execPath,
+];
+const mayBeNameless = spawnSync("setpriv", [...AS_NAMELESS, "-v"]).status === 0;
 
 test.skipIf(!mayBeNameless)("a user who has a number and no name can use every command", async () => {
   const asked: unknown[] = [];
@@ -249,9 +256,7 @@ test.skipIf(!mayBeNameless)("a user who has a number and no name can use every c
     await chown(path, 4242, 4242);
   const args = ["recover", "web", "--adopt", "--reason", "it is off"];
   const { HOME: _, ...env } = environmentOf();
-  const child = spawn(process.execPath, [EXECUTABLE, ...args], {
-    uid: 4242,
-    gid: 4242,
+  const child = spawn("setpriv", [...AS_NAMELESS, EXECUTABLE, ...args], {
     stdio: "ignore",
     env: { ...env, SOJOURN_ADDR: daemon.socketPath },
   });
