@@ -44,7 +44,8 @@ type SendingDeps = {
   failed(reason: string): void;
 };
 
-type Carrier = { lane: Lane; queued: number; bytes: number };
+/** `queued`: the data bytes of each frame that the lane has not reported as sent. */
+type Carrier = { lane: Lane; queued: number[]; bytes: number };
 
 /** The most frames queued per lane: one being sent, and one waiting. */
 const QUEUED_MAX = 2;
@@ -164,8 +165,10 @@ export class SendingChannel extends LanedChannel {
       if (policy.isForced) await this.#opening;
     }
     while (this.hasLanes) {
-      const carrier = [...this.#carriers].reduce((best, each) => (each.queued < best.queued ? each : best));
-      if (carrier.queued < QUEUED_MAX) {
+      const carrier = [...this.#carriers].reduce((best, each) =>
+        each.queued.length < best.queued.length ? each : best,
+      );
+      if (carrier.queued.length < QUEUED_MAX) {
         this.#post(carrier, parts);
         return true;
       }
@@ -185,7 +188,7 @@ export class SendingChannel extends LanedChannel {
     bytes.set(head, DATA_AT - head.length);
     this.#injectFault(lane);
     lane.post({ type: "frame", position: this.#order.onLane(), buffer, headBytes: head.length, dataBytes });
-    carrier.queued += 1;
+    carrier.queued.push(dataBytes);
     carrier.bytes += dataBytes;
     this.#carriers.delete(carrier);
     if (carrier.bytes < this.#deps.policy.laneBytesMax) this.#carriers.add(carrier);
@@ -238,14 +241,18 @@ export class SendingChannel extends LanedChannel {
       this.#mayAskAtMs = Math.max(this.#mayAskAtMs, performance.now() + ASK_AGAIN_MS);
       return;
     }
-    const carrier: Carrier = { lane, queued: 0, bytes: 0 };
+    const carrier: Carrier = { lane, queued: [], bytes: 0 };
     lane.onMessage = (message) => {
       if (message.type !== "sent") return;
       addSpare(message.buffer);
-      carrier.queued -= 1;
+      carrier.queued.shift();
       this.bytesSent += message.bytes;
       this.notify();
     };
+    // The frame that a cut lane was writing may have arrived, and is then not sent again.
+    void lane.exited.then(() => {
+      this.bytesSent += carrier.queued[0] ?? 0;
+    });
     this.adopt(lane, () => true);
     if (this.#closing !== undefined) return lane.post({ type: "end" });
     // Reset the load measurement, so that the thread's start-up does not count.

@@ -145,6 +145,16 @@ test.each([
   faults.arm("lane-sending:release");
 });
 
+test("the frame that a lane had when it was cut counts as sent", async () => {
+  const { open, faults } = await twoHosts(forced(1));
+  const { sender, pass } = await open();
+  await pass();
+  await expect.poll(() => sender.bytesSent).toBeGreaterThan(MIB);
+  faults.arm("lane-sending:throw");
+  await sender.send(DATA);
+  await expect.poll(() => sender.bytesSent).toBeGreaterThan(2 * MIB);
+});
+
 test("a late frame loses: it does not arrive after its session has ended", async () => {
   const { open, far } = await twoHosts(forced(1));
   const { sender, receiver, frames } = await open();
