@@ -319,6 +319,8 @@ export type MigrationSide = {
   limitBandwidth(id: string, rules: readonly BandwidthRule[]): Promise<string | undefined>;
   /** Throws the error with which this host would refuse to begin a migration of the VM now, to any host. */
   refuseImmovable(id: string): Promise<void>;
+  /** Returns why this host would refuse to begin a migration of any VM; undefined if nothing is known. */
+  whyNoneMoves(): Promise<string | undefined>;
   /** Returns the disk space that neither this host nor an arriving VM needs. */
   spareBytes(): Promise<number>;
   /** Returns the memory that a further VM with these settings can get here; undefined if this host sets no limit. */
@@ -382,6 +384,8 @@ export type ReplicationSide = {
    * PROTECTION_REFUSED.
    */
   copyAhead(query: string, to: { host: string; name: string }): Promise<void>;
+  /** Returns the hosts to which a VM of this host is replicated, also if it has only just arrived. */
+  replicaHosts(query: string): Promise<string[]>;
   /** How many bytes the `copyAhead` with the same query and host has left to send; undefined while that is unknown. */
   copyAheadLeft(query: string, host: string): Promise<number | undefined>;
   /** Makes the `copyAhead` with the same query and host reject. What has arrived stays. */

@@ -170,6 +170,13 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     writeFileSync(hook, "#!/bin/sh\n", { mode: 0o644 });
     expect(await lab.type("alpha", "drain --to beta --dry-run", 1)).toContain(`chmod +x ${hook}`);
     rmSync(hook);
+    const standIn = join(beta.host.dataDir, "hooks", "pre-migrate");
+    mkdirSync(dirname(standIn), { recursive: true });
+    writeFileSync(standIn, "#!/bin/sh\n", { mode: 0o644 });
+    expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toMatch(
+      new RegExp(`could not send the VM back.*chmod \\+x ${standIn}`),
+    );
+    rmSync(standIn);
     await lab.type("alpha", "protect web --on beta --every 1h --keep 3");
     const filler = fill(alpha);
     expect(await lab.type("alpha", "maintain alpha --dry-run", 1)).toContain("it could not return");
@@ -245,6 +252,21 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     for (const domain of ["dies", "halted", "stopped"]) await alpha.host.call("destroy", { domain });
     for (const domain of ["earlier", "let"]) await beta.host.call("destroy", { domain });
     await verifyAll(lab, vms, "home");
+  });
+
+  test("a run's result names a VM that has lost a replication meanwhile, and no other", async () => {
+    await createDomain(alpha.host, "kept", { fillBytes: 2 ** 20, workload: "idle" });
+    for (const name of ["web", "kept"]) await lab.type("alpha", `protect ${name} --on beta --every 1h`);
+    alpha.set("hold", true);
+    await lab.type("alpha", "maintain alpha --yes --detach");
+    await hookRuns();
+    await lab.type("beta", "end replication web");
+    alpha.set("hold", false);
+    expect(await lab.type("beta", "maintain --follow")).toMatch(
+      /done on alpha; web is no longer replicated to beta\.?\n/,
+    );
+    await lab.type("alpha", "end replication kept");
+    await alpha.host.call("destroy", { domain: "kept" });
   });
 
   test("a run's result names a VM that it has moved with a block in doubt", async () => {

@@ -103,6 +103,7 @@ async function choicesFor(
         if (home === undefined || "refusal" in answer) return answer;
         const refusal =
           answer.warnings.find(isOlderXenText) ??
+          (await home.faultOfStandIn(host.host)) ??
           (await home.lackOfSpace(vm, answer).catch((error: unknown) => nodeErrorOf(error).message));
         return refusal ? { refusal } : answer;
       },

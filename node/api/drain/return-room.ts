@@ -1,4 +1,4 @@
-/** Foresees whether this host would refuse its own VMs when they come back from a rolling maintenance. */
+/** Foresees whether this host's VMs could come back from a rolling maintenance. */
 
 import { readFile } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
@@ -8,8 +8,11 @@ import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import type { HostOffer, Offered } from "./offers.ts";
 
+const ASKED_MS = 30_000;
+
 export class ReturnRoom {
   readonly #deps: ApiDeps;
+  readonly #standIns = new Map<string, Promise<string | undefined>>();
   #spareBytes: Promise<number> | undefined;
   #bookedBytes = 0;
 
@@ -31,6 +34,19 @@ export class ReturnRoom {
       `it could not return: it needs ${formatSize(memoryBytes)} of memory, and ${hostName} would have ${formatSize(leftBytes)} free; ` +
       "if guests never use all of their memory, set migration.checkMemory to false there"
     );
+  }
+
+  /** Says why the host could send no VM back. A host that does not tell has answered the probe, and gets the VM. */
+  faultOfStandIn(host: string): Promise<string | undefined> {
+    const question = { method: "maintain-outlook", params: { hosts: [], avoided: [] } } as const;
+    const fault =
+      this.#standIns.get(host) ??
+      this.#deps.reader.read(host, question, ASKED_MS).then(
+        ({ whyNoneMoves }) => whyNoneMoves && `it could not send the VM back: ${whyNoneMoves}`,
+        () => undefined,
+      );
+    this.#standIns.set(host, fault);
+    return fault;
   }
 
   /** Says why the VM's recovery points would not fit here, beside those of the VMs that were booked. */

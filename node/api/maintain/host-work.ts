@@ -6,7 +6,7 @@ import { type Answer, unaccepted } from "../../../protocol/maintain/lock.ts";
 import type { Objection, Order, Turn } from "../../../protocol/maintain/records.ts";
 import { Lanes } from "../../../storage/turns.ts";
 import type { Answerer } from "../../contract/answerer.ts";
-import type { Api, MigrationSummary, PlannedMove, PlannedMoves } from "../../contract/api.ts";
+import type { Api, DomainRow, MigrationSummary, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { type Call, type DrainedHost, HostDrain } from "../../contract/drain.ts";
 import { type Absence, absenceOf, putBack, type ReturnedVm } from "../../contract/way-back.ts";
 import type { TurnWork, Watch } from "../../control/maintain/turn-work.ts";
@@ -14,6 +14,7 @@ import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { VmsInUse } from "../drain/vms-in-use.ts";
+import { hostNameOf } from "../names.ts";
 import { named } from "../words.ts";
 import { isOn, memberFacts, ownOutages, ownVms, unfinishedWork } from "./member-facts.ts";
 import { objectionsTo } from "./objections.ts";
@@ -26,8 +27,8 @@ import {
   waitsOfMoves,
   whyNotServiced,
 } from "./outlook.ts";
-import { differencesFrom } from "./turn-result.ts";
-import { TurnVms } from "./turn-vms.ts";
+import { differencesFrom, lostReplicas } from "./turn-result.ts";
+import { type Found, TurnVms } from "./turn-vms.ts";
 
 const PROGRESS_MS = 1000;
 
@@ -205,8 +206,22 @@ export class HostWork implements TurnWork {
         rows,
         isReleased: ({ id, host }) => labels.isReleased(id, host),
       }),
+      ...(await this.#lostReplicas(found.replicas, rows)),
       ...found.notes.map((says): Objection => ({ verdict: "note", says })),
     ];
+  }
+
+  async #lostReplicas(found: Found["replicas"], rows: readonly DomainRow[]): Promise<Objection[]> {
+    const { self, data } = this.#deps;
+    const namesOf = (hosts: readonly string[]): string[] => hosts.map((host) => hostNameOf(this.#deps, host));
+    const notes: Objection[] = [];
+    for (const { id, name, host, state } of rows) {
+      const before = found[id];
+      if (!before?.length || host !== self || state === "gone") continue;
+      const now = await data().replication.replicaHosts(id);
+      notes.push(...lostReplicas(name, { before: namesOf(before), now: namesOf(now) }));
+    }
+    return notes;
   }
 
   /** Notes, once in each run, what an earlier drain has left. Call it before the turn enters maintenance. */

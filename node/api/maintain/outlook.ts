@@ -26,12 +26,15 @@ type Request = Api["maintain-outlook"]["params"];
 
 /** `asker`: the host that would give the order. */
 export async function outlookOf(deps: ApiDeps, request: Request, asker: string): Promise<MaintenanceOutlook> {
+  const whyNoneMoves = await deps.data().migrations.whyNoneMoves();
+  const asStandIn = { freeBytes: await deps.freeBytes(), ...(whyNoneMoves && { whyNoneMoves }) };
+  if (request.hosts.length === 0) return { ...asStandIn, objections: [] };
   const facts = await memberFacts(deps);
   const objections: (Objection & { host: string })[] = [];
   for (const host of new Set(request.hosts))
     objections.push(...(await objectionsTo(facts, host)).map((objection) => ({ ...objection, host })));
   const turn = request.hosts.includes(deps.self) && (await ownTurn(deps, request, { asker, vms: facts.vms }));
-  return { ...(turn && { turn }), objections, freeBytes: await deps.freeBytes() };
+  return { ...(turn && { turn }), objections, ...asStandIn };
 }
 
 async function ownTurn(

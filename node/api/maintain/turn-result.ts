@@ -3,6 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import type { Objection } from "../../../protocol/maintain/records.ts";
 import type { DomainRow } from "../../contract/api.ts";
+import { named } from "../words.ts";
 import type { Found } from "./turn-vms.ts";
 
 export type Reached = {
@@ -22,6 +23,16 @@ export function differencesFrom(
   return reached.rows
     .filter(({ id, state }) => found.has(id) && state !== "gone")
     .flatMap((row) => differenceOf(row, ran.has(row.id), reached) ?? []);
+}
+
+/** Returns a note if the VM is replicated to fewer hosts than before. An operator may have ended that on purpose. */
+export function lostReplicas(
+  name: string,
+  { before, now }: Record<"before" | "now", readonly string[]>,
+): Objection[] {
+  if (now.length >= before.length) return [];
+  const lost = before.filter((host) => !now.includes(host));
+  return [{ verdict: "note", says: `${name} is no longer replicated to ${named(lost)}` }];
 }
 
 function differenceOf(

@@ -21,6 +21,8 @@ const Found = z.object({
   staysDrained: z.boolean().default(false),
   /** The VMs that a drain of another host has shut down, until they have been started. */
   drained: Ids.default([]),
+  /** For each VM: the hosts to which it was replicated. */
+  replicas: z.record(z.string(), Ids).default({}),
   /** Notes on the VMs, for the run's last message. */
   notes: z.array(z.string()).default([]),
 });
@@ -57,15 +59,20 @@ export class TurnVms {
     const ids = new Set(vms.map(({ id }) => id));
     const isPaused = ({ state, migration }: OwnVm): boolean =>
       state === "suspended" && migration === undefined;
-    return this.change(run, ({ domains, running = domains, staying }) => ({
+    return this.change(run, ({ domains, running = domains, staying, replicas }) => ({
       domains: [...new Set([...domains, ...ids])],
       running: [
         ...running.filter((id) => !ids.has(id)),
         ...vms.filter((vm) => !isPaused(vm)).map(({ id }) => id),
       ],
       staying: staying.filter((id) => !ids.has(id)),
+      replicas: { ...replicas, ...Object.fromEntries(vms.map((vm) => [vm.id, replicaHostsOf(vm)])) },
     }));
   }
+}
+
+function replicaHostsOf({ protection = [] }: OwnVm): string[] {
+  return protection.map(({ host }) => host);
 }
 
 function nothingIn(run: string): Found {

@@ -55,6 +55,7 @@ export const MaintenanceOutlook = z.strictObject({
   turn: PlannedTurn.describe("absent if the member is not to be serviced").exactOptional(),
   objections: z.array(Objection.extend({ host: z.string() })).readonly(),
   freeBytes: Bytes,
+  whyNoneMoves: z.string().describe("why the member could send no VM home").exactOptional(),
 });
 export type MaintenanceOutlook = z.infer<typeof MaintenanceOutlook>;
 

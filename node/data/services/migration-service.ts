@@ -62,15 +62,19 @@ export class MigrationService implements MigrationSide {
   }
 
   async refuseImmovable(id: string): Promise<void> {
-    const { domains, hooks, hostName: host } = this.#deps;
+    const { domains, hostName: host } = this.#deps;
     const known = await domains.mine(id);
     await domains.promptly(known, async () => {
       // A VM whose migration has begun has passed the checks, and may be frozen now.
       if (domains.jobs.isMoving(id)) return;
       await movable(this.#deps, await domains.mine(id));
-      const reason = await hooks.whyBroken("pre-migrate");
+      const reason = await this.whyNoneMoves();
       if (reason !== undefined) throw new NodeError("MIGRATION_FAILED", { domain: known.name, host, reason });
     });
+  }
+
+  whyNoneMoves(): Promise<string | undefined> {
+    return this.#deps.hooks.whyBroken("pre-migrate");
   }
 
   spareBytes(): Promise<number> {

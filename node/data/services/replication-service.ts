@@ -37,6 +37,12 @@ export class ReplicationService implements ReplicationSide {
     return schedule && forecasts.outrun(record, schedule);
   }
 
+  async replicaHosts(query: string): Promise<string[]> {
+    const { domains, replication } = this.#deps;
+    const { schedules } = await replication.terms(await domains.mine(query));
+    return schedules.flatMap(({ host, everyMs }) => (everyMs === undefined ? [] : host));
+  }
+
   unprotect(query: string, host?: string): Promise<readonly string[]> {
     return this.#deps.replication.unprotect(query, host);
   }
