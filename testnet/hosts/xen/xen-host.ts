@@ -327,7 +327,9 @@ export class XenHost {
     if (this.#api !== undefined) return path;
     const server = createServer((socket) => {
       const onwards = connect({ host: "127.0.0.1", port: this.#options.apiPort });
-      for (const end of [socket, onwards]) end.on("error", () => {});
+      // A call to a host that has lost power must fail, or it would keep the lab from ending.
+      onwards.on("error", () => socket.destroy());
+      socket.on("error", () => onwards.destroy());
       socket.pipe(onwards).pipe(socket);
     });
     this.#api = server;
