@@ -1,6 +1,7 @@
 # A guest in a boot sector that rewrites PAGES pages of its memory, PER_TICK of them a hundred times in a second.
 # It checks the first WORDS words of a page, and then changes them. The contents do not compress.
 # On its serial port it prints B when it has filled its memory, a dot for each round over it, and E for each error.
+# If STILL is 1, it makes a round only when it gets a byte on that port, and changes only 13 of 32 parts of its memory.
 
         .code16
         .set FIRST, 0x200000
@@ -51,10 +52,26 @@ fill:   mov %edi, %ebx
 
 sleep:  sti
         hlt
+.if STILL
+        mov $0x3fd, %dx
+        in %dx, %al
+        test $1, %al
+        jz sleep
+        mov $0x3f8, %dx
+        in %dx, %al
+.endif
         mov $PER_TICK, %esi
 page:   lea (%edi, %ebp), %eax
         lea 1(%eax), %ebx
-        xor %ecx, %ecx
+.if STILL
+        mov %edi, %ecx
+        and $31 << 18, %ecx
+        cmp $13 << 18, %ecx
+        jb 4f
+        mov %edi, %eax
+        mov %edi, %ebx
+.endif
+4:      xor %ecx, %ecx
 1:      imul $0x2c9277b5, %eax
         rol $13, %eax
         imul $0x2c9277b5, %ebx

@@ -2,10 +2,11 @@
 
 import { execFileSync } from "node:child_process";
 import { readFile, truncate } from "node:fs/promises";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
+import { connectUnix } from "../../node/system/connect-unix.ts";
 import { until } from "../harness/waiting.ts";
 
-/** `bytesPerSecond` counts whole pages, even if only 8 bytes of each change. */
+/** `bytesPerSecond` counts whole pages, even if only 8 bytes of each change. With 0, the guest waits for `makeRound`. */
 export type BusyWork = { hotBytes: number; bytesPerSecond: number; changes: "page" | "8 bytes" };
 
 const SOURCE = join(import.meta.dirname, "busy-guest.S");
@@ -19,9 +20,11 @@ export async function busyImage(
   folder: string,
   work: BusyWork,
 ): Promise<{ image: string; memoryBytes: number }> {
+  const [pages, isStill] = [Math.ceil(work.hotBytes / PAGE_BYTES), work.bytesPerSecond === 0];
   const values = {
-    PAGES: Math.ceil(work.hotBytes / PAGE_BYTES),
-    PER_TICK: Math.max(1, Math.round(work.bytesPerSecond / PAGE_BYTES / TICKS_PER_SECOND)),
+    PAGES: pages,
+    PER_TICK: isStill ? pages : Math.max(1, Math.round(work.bytesPerSecond / PAGE_BYTES / TICKS_PER_SECOND)),
+    STILL: Number(isStill),
     WORDS: work.changes === "page" ? PAGE_BYTES / 4 : 2,
   };
   const image = join(folder, `busy-${Object.values(values).join("-")}.raw`);
@@ -68,5 +71,17 @@ export async function untilChecked(consolePath: string): Promise<void> {
     const said = await saidByBusy(consolePath);
     return said.rounds >= before + 2 ? said : undefined;
   });
+  if (errors > 0) throw new Error(`the guest found ${errors} wrong words in its memory`);
+}
+
+/** Lets a still guest check all of its memory, and change 41 % of it. Throws if it finds an error. */
+export async function makeRound(consolePath: string): Promise<void> {
+  const { rounds: before } = await saidByBusy(consolePath);
+  const serial = await connectUnix(join(dirname(consolePath), "serial"));
+  serial.resume().write("r");
+  const { errors } = await until("the guest checks its memory", async () => {
+    const said = await saidByBusy(consolePath);
+    return said.rounds > before ? said : undefined;
+  }).finally(() => serial.destroy());
   if (errors > 0) throw new Error(`the guest found ${errors} wrong words in its memory`);
 }

@@ -37,7 +37,11 @@ const POLL_MS = 200;
 
 export const QEMU_SETTINGS: string = `not encrypted, one connection, auto-converge, an XBZRLE cache for all memory, downtime limit ${DOWNTIME_LIMIT_MS} ms`;
 
-export async function migrateWithQemu(cell: QemuCell): Promise<BusyResult> {
+/** `check` verifies the memory of the guest that has arrived. */
+export async function migrateWithQemu(
+  cell: QemuCell,
+  check = (consolePath: string): Promise<void> => untilChecked(consolePath),
+): Promise<BusyResult> {
   const qmp = new QmpConnections();
   const ends: (() => unknown)[] = [];
   const launch = async (mode: LaunchMode) => {
@@ -96,7 +100,7 @@ export async function migrateWithQemu(cell: QemuCell): Promise<BusyResult> {
       bytes: link.bytes().sent,
       cpuShare: 1 - throttle / 100,
     };
-    if (resumedAtMs !== undefined) await untilChecked(there.consoleLogPath);
+    if (resumedAtMs !== undefined) await check(there.consoleLogPath);
     return resumedAtMs === undefined
       ? { ...figures, note: "not there yet" }
       : { ...figures, pauseMs: resumedAtMs - stoppedAtMs };

@@ -15,6 +15,7 @@ import { runSums } from "./sums.ts";
 import { runThinLine } from "./thin-line.ts";
 import { runTracker } from "./tracker.ts";
 import { runWan } from "./wan.ts";
+import { runWayBack } from "./way-back.ts";
 import { runXenTracker } from "./xen-tracker.ts";
 
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
@@ -33,6 +34,7 @@ const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   "thin-line": runThinLine,
   tracker: runTracker,
   wan: runWan,
+  "way-back": runWayBack,
   "xen-tracker": runXenTracker,
 };
 
