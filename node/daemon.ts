@@ -208,6 +208,7 @@ function buildDeps(host: Host): DaemonDeps {
       meetings: gossip.reach.forData,
       mayRun: (domain) => recovery.mayRun(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
+      isInMaintenance: async () => gossip.labels.isInMaintenance(identity.hostId),
       isPointLost: (domain, asked) => recovery.isPointLost(domain, asked),
       holdersOf: (domain) => holdersOf({ self: identity.hostId, metadata, placements, membership }, domain),
       lendLease: (domain, destination) => failover.lendLease(domain, destination),

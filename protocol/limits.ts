@@ -93,6 +93,12 @@ export const DIGEST_SIZE_BYTES = 16;
 /** One `hashes` message has at most this many digests. */
 export const DIGESTS_PER_MESSAGE_MAX = 4096;
 
+/** The size of a kept page's tag, and of the key with which tags are made. */
+export const PAGE_TAG_SIZE_BYTES = 16;
+export const TAGS_PER_MESSAGE_MAX = 256;
+/** A destination tags at most this many pages ahead of the memory stream: twice what the source may have in flight. */
+export const TAGGED_PAGES_MAX = 8192;
+
 /** A replica keeps at most this many recovery points (snapshots that it can roll back to). */
 export const KEEP_MAX = 1000;
 

@@ -222,21 +222,17 @@ export type SourceMessage =
       digests: Uint8Array;
     }
   /**
-   * Asks which pages the destination has kept of the VM's memory, from when the VM last ran there. Sent only to a
-   * destination with the ability `known-pages`, before `memory-begin`.
+   * Asks for the tags of the pages that the destination has kept, from when the VM last ran there. `key` is random. Sent
+   * only to a destination with the ability `page-tags`, before `memory-begin`.
    */
-  | { type: "ask-pages" }
+  | { type: "ask-tags"; key: Uint8Array }
   /**
-   * Like `memory`, but without the pages that the destination has kept. `places` says where these pages of 4 KiB
-   * begin, counted from `offset`. `digests` has a digest for each of them, and `data` has all other bytes.
+   * Like `memory`, but without `pages`, which the destination has kept. `data` has all other bytes. `sum` is the CRC-32 of
+   * the whole part of the stream.
    */
-  | {
-      type: "memory-short";
-      offset: number;
-      places: readonly number[];
-      digests: Uint8Array;
-      data: Uint8Array;
-    }
+  | { type: "memory-kept"; offset: number; pages: readonly KeptPage[]; sum: number; data: Uint8Array }
+  /** No later message of the memory stream leaves out a page before this one. */
+  | { type: "memory-reached"; page: number }
   /**
    * Like `memory`, but the destination caches `pages`, and `data` may have a page's changes in place of the page.
    * `digest` is that of the whole part of the stream. Sent only to a destination with the ability `page-changes`.
@@ -248,6 +244,9 @@ export type SourceMessage =
       digest: Uint8Array;
       data: Uint8Array;
     };
+
+/** `place`: the page's offset in this part of the memory stream. `number`: its address, in pages of 4 KiB. */
+export type KeptPage = { place: number; number: number };
 
 /**
  * A 4 KiB page for the destination's cache. `place`: its offset in this part of the memory stream. `slot`: its cache
@@ -261,7 +260,7 @@ export type Ability =
   | "zstd-stream"
   | "zstd-long"
   | "known-blocks"
-  | "known-pages"
+  | "page-tags"
   | "page-changes"
   | `page-banks-${number}`
   | "long-chunks"
@@ -319,11 +318,8 @@ export type DestinationMessage =
   | { type: "memory-ready"; attempt: number }
   /** The hypervisor has consumed the memory stream up to `offset`; the source may free those bytes. */
   | { type: "memory-taken"; offset: number }
-  /**
-   * Answers `ask-pages` with the digests of pages that the destination has kept. One answer may have any number of these
-   * messages, even none.
-   */
-  | { type: "known-pages"; digests: Uint8Array }
+  /** Answers `ask-tags` with the numbers of kept pages, ascending, and their tags. More follow as the stream advances. */
+  | { type: "page-tags"; pages: readonly number[]; tags: Uint8Array }
   /**
    * The destination lacks a page that the source omitted from the memory stream, or sent as a delta. The source resends
    * the stream of `attempt` from `offset` on, with whole pages.

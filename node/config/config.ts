@@ -147,10 +147,9 @@ const Migration = z.strictObject({
       "space that arriving VMs leave free on the disks' file system; 1GiB unless set, but at most a twentieth of it",
     placeholder: "size",
   }),
-  keptMemoryBytesMax: option(sizeFrom(0).default(4 * 2 ** 30), {
-    description: "disk space for the memory of VMs that left over a slow link; 0 keeps none",
-    reason:
-      "room for a few small guests, which then return with only their changed pages; the oldest is deleted first",
+  keptMemoryBytesMax: option(z.exactOptional(sizeFrom(0)), {
+    description:
+      "disk space for the memory of VMs that left in maintenance, or over a slow link; at most half of the spare space; 0 keeps none",
     placeholder: "size",
   }),
   checkMemory: option(z.boolean().default(true), {

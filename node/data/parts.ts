@@ -139,12 +139,13 @@ function buildHost(host: DataHost): HostDeps {
     paths,
     limits: config.migration,
     makeRoom: () => keptMemory.shrink(0),
+    dispensableBytes: () => keptMemory.bytes(),
   });
-  const keptMemory = new KeptMemory({
+  const keptMemory: KeptMemory = new KeptMemory({
     paths,
     log,
     control,
-    bytesMax: config.migration.keptMemoryBytesMax,
+    bytesMax: config.migration.keptMemoryBytesMax ?? Number.POSITIVE_INFINITY,
     spareBytes: () => room.spareBytes(),
     isRemoved: async (domain) => (await control.metadata.domains.get(domain))?.state === "gone",
   });
@@ -334,7 +335,7 @@ export async function startParts(deps: DataParts): Promise<void> {
   await listenForGuests(exported, paths);
   await resumeVolumes(deps);
   await replication.lacking.resume();
-  await keptMemory.shrink();
+  await keptMemory.giveWay();
   await refuseGuestsLeftBehind(deps);
   await deps.lanes.serve(network);
   await migrations.serve();

@@ -1,7 +1,7 @@
 /**
  * Finds a guest's memory in its hypervisor's stream. A host keeps that memory when a VM leaves, and a returning VM then
  * sends only the pages that are not there (PROTOCOL.md §2.9). What a finder returns is only a hint: the pages are
- * compared by their digests, so a wrong hint costs time and never makes a wrong stream.
+ * compared by their tags, so a wrong hint costs time and never makes a wrong stream.
  */
 
 /**

@@ -47,6 +47,7 @@ export type ControlSide = {
    * Call this before the migration may write to a copy of the VM on this host.
    */
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
+  isInMaintenance(): Promise<boolean>;
   /** Whether `owner`'s VM was adopted from a state older than this recovery point, and so lacks its writes. */
   isPointLost(domain: string, asked: { owner: string; point: Point }): Promise<boolean>;
   /**

@@ -321,7 +321,7 @@ export type MigrationSide = {
   refuseImmovable(id: string): Promise<void>;
   /** Returns why this host would refuse to begin a migration of any VM; undefined if nothing is known. */
   whyNoneMoves(): Promise<string | undefined>;
-  /** Returns the disk space that neither this host nor an arriving VM needs. */
+  /** Returns the disk space that neither this host nor an arriving VM needs. Kept memory counts as spare. */
   spareBytes(): Promise<number>;
   /** Returns the memory that a further VM with these settings can get here; undefined if this host sets no limit. */
   freeMemory(domain: { hypervisor: string; config: string }): Promise<number | undefined>;

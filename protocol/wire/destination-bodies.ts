@@ -4,6 +4,7 @@ import { assert } from "../errors.ts";
 import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES, DIGESTS_PER_MESSAGE_MAX } from "../limits.ts";
 import type { CopyAtDestination, DestinationMessage } from "../messages.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
+import { PAGE_TAGS_BODY } from "./kept-memory-bodies.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
 import { POINTS_LOST_BODY, readPoint, writePoint } from "./point-fields.ts";
@@ -123,20 +124,7 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
   },
   "memory-ready": plainBody("memory-ready", 0x0105, { attempt: FIELD.integer }),
   "memory-taken": plainBody("memory-taken", 0x0106, { offset: FIELD.integer }),
-  "known-pages": {
-    number: 0x0110,
-    write({ digests }) {
-      assert(digests.length <= DIGESTS_PER_MESSAGE_MAX * DIGEST_SIZE_BYTES, "too many digests");
-      return digests;
-    },
-    read(from) {
-      const max = DIGESTS_PER_MESSAGE_MAX * DIGEST_SIZE_BYTES;
-      const digests = from.rest("digests", { min: DIGEST_SIZE_BYTES, max });
-      if (digests.length % DIGEST_SIZE_BYTES !== 0)
-        throw from.wrong("digests", "the length is not a whole number of hashes");
-      return { type: "known-pages", digests };
-    },
-  },
+  "page-tags": PAGE_TAGS_BODY,
   "lacking-pages": plainBody("lacking-pages", 0x0111, { attempt: FIELD.integer, offset: FIELD.integer }),
   prepared: plainBody("prepared", 0x0107, {}),
   resumed: {

@@ -8,7 +8,6 @@ import {
   DIGESTS_PER_MESSAGE_MAX,
   FRAME_BODY_SIZE_MAX,
   LONG_CHUNK_SIZE_MAX,
-  MEMORY_CHUNK_SIZE_MAX,
   NAME_LENGTH_MAX,
   VBD_SIZE_BYTES_MAX,
   VBDS_MAX,
@@ -22,8 +21,9 @@ import type {
   SyncMethod,
   VbdDescription,
 } from "../messages.ts";
-import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../units.ts";
+import { type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
+import { ASK_TAGS_BODY, MEMORY_KEPT_BODY, MEMORY_REACHED_BODY } from "./kept-memory-bodies.ts";
 import { MEMORY_CHANGES_BODY } from "./memory-changes-body.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
@@ -226,7 +226,6 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       return { type: "offer", ...head, digests: from.rest("digests", { min: length, max: length }) };
     },
   },
-  "ask-pages": plainBody("ask-pages", 0x0010, {}),
   schedules: {
     number: 0x8013,
     write({ domain, generation, schedules }, to) {
@@ -246,48 +245,11 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
   lacks: LACKS_BODY,
   "guest-state": plainBody("guest-state", 0x8028, { isPaused: FIELD.flag }),
   "drop-points": plainBody("drop-points", 0x8014, {}),
-  "memory-short": {
-    number: 0x0011,
-    isBulk: true,
-    write({ offset, places, digests, data }, to) {
-      const length = data.length + places.length * BLOCK_SIZE_BYTES;
-      assert(length <= MEMORY_CHUNK_SIZE_MAX, "a chunk of memory over its limit");
-      assert(digests.length === places.length * DIGEST_SIZE_BYTES, "other digests than places");
-      to.integer(offset);
-      to.integer(places.length);
-      let end = 0;
-      for (const place of places) {
-        to.integer(place - end);
-        end = place + BLOCK_SIZE_BYTES;
-      }
-      const rest = new Uint8Array(digests.length + data.length);
-      rest.set(digests);
-      rest.set(data, digests.length);
-      return rest;
-    },
-    read: readMemoryShort,
-  },
+  "ask-tags": ASK_TAGS_BODY,
+  "memory-kept": MEMORY_KEPT_BODY,
+  "memory-reached": MEMORY_REACHED_BODY,
   "memory-changes": MEMORY_CHANGES_BODY,
 };
-
-function readMemoryShort(from: FieldReader): Extract<SourceMessage, { type: "memory-short" }> {
-  const offset = from.integer("offset");
-  const count = from.integer("places", { min: 1, max: MEMORY_CHUNK_SIZE_MAX / BLOCK_SIZE_BYTES });
-  const places: number[] = [];
-  let end = 0;
-  for (let left = count; left > 0; left--) {
-    const place = end + from.integer("places", { min: 0, max: MEMORY_CHUNK_SIZE_MAX });
-    places.push(place);
-    end = place + BLOCK_SIZE_BYTES;
-  }
-  const digestsLength = count * DIGEST_SIZE_BYTES;
-  const max = digestsLength + MEMORY_CHUNK_SIZE_MAX - count * BLOCK_SIZE_BYTES;
-  const rest = from.rest("data", { min: digestsLength, max });
-  const data = rest.subarray(digestsLength);
-  if (end > data.length + count * BLOCK_SIZE_BYTES)
-    throw from.wrong("places", "a page lies beyond the end of the data");
-  return { type: "memory-short", offset, places, digests: rest.subarray(0, digestsLength), data };
-}
 
 /** The largest size that `sizeBytes` bytes can have after zstd compression, including the end of a block. */
 export function packedSizeMax(sizeBytes: number): number {

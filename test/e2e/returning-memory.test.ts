@@ -1,5 +1,5 @@
 /**
- * Tests a domain that comes back over a slow link: the host that it returns to has kept its memory, and the source sends
+ * Tests a domain that comes back over a slow link, or after a drain: the host that it returns to has kept its memory, and the source sends
  * only the pages that changed.
  */
 
@@ -77,4 +77,16 @@ test("a domain arrives unharmed if the kept memory is damaged and the link is lo
   const { memoryBytesSent } = await moved;
   await expectUnharmed(b, domain);
   expect(memoryBytesSent).toBeGreaterThan(2 * MIB);
+});
+
+test("on a faster link, a host in maintenance keeps the memory too", async () => {
+  const [a, b] = [cluster.host("A"), cluster.host("B")];
+  const options = { bandwidthMaxBytesPerSecond: 35 * MIB };
+  await b.call("migrate", { domain, to: "A", options });
+  await a.call("maintenance", { on: true });
+  await a.call("migrate", { domain, to: "B", options });
+  await a.call("maintenance", { on: false });
+  const back = await b.call("migrate", { domain, to: "A", options });
+  await expectUnharmed(a, domain);
+  expect(back.pagesFound).toBeGreaterThan((5 * MIB) / 4096);
 });

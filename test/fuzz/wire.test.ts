@@ -22,7 +22,7 @@ const FRAMES = Object.values(EXAMPLES)
   .map((message) => joined(message))
   .filter((frame) => frame.length < 20_000);
 
-const SPARSE_FRAMES = [EXAMPLES.blocks[0], ...EXAMPLES["memory-short"]].map((message) =>
+const SPARSE_FRAMES = [EXAMPLES.blocks[0], ...EXAMPLES["memory-kept"]].map((message) =>
   joined(message, { isSparse: true }),
 );
 

@@ -115,7 +115,7 @@ describe("a frame with a sparse sum", () => {
   it("is made only of blocks and memory, and decodes to the same message", () => {
     for (const message of Object.values(EXAMPLES).flat()) {
       const [frame] = framesOf(message, true);
-      const isBulk = ["blocks", "memory", "memory-short"].includes(message.type);
+      const isBulk = ["blocks", "memory", "memory-kept"].includes(message.type);
       expect(flagsOf(frame!) & SPARSE, message.type).toBe(isBulk ? SPARSE : 0);
       if (isBulk) expect(decode(frame!)).toEqual(decode(framesOf(message, false)[0]!));
       else expect(frame).toEqual(framesOf(message, false)[0]);
@@ -130,7 +130,7 @@ describe("a frame with a sparse sum", () => {
 
   it("is refused if the message has neither blocks nor memory", () => {
     const frame = Buffer.alloc(FRAME_HEADER_SIZE);
-    frame.writeUInt16BE(SOURCE_BODIES["ask-pages"].number);
+    frame.writeUInt16BE(SOURCE_BODIES.finished.number);
     frame.writeUInt16BE(SPARSE, 2);
     frame.writeUInt32BE(crc32(frame.subarray(0, 4)), 4);
     expect(() => decode(frame)).toThrow("unknown flags");

@@ -162,17 +162,22 @@ export const EXAMPLES = {
       ],
     },
   ],
-  "ask-pages": [{ type: "ask-pages" }],
-  "memory-short": [
+  "ask-tags": [{ type: "ask-tags", key: bytes(16) }],
+  "memory-kept": [
     {
-      type: "memory-short",
+      type: "memory-kept",
       offset: 2 ** 33,
-      places: [12, 4108, 9000],
-      digests: bytes(3 * DIGEST_SIZE_BYTES),
+      pages: [
+        { place: 12, number: 0 },
+        { place: 4108, number: 1 },
+        { place: 9000, number: 2 ** 35 },
+      ],
+      sum: 2 ** 32 - 1,
       data: bytes(1000),
     },
-    { type: "memory-short", offset: 0, places: [0], digests: bytes(DIGEST_SIZE_BYTES), data: bytes(0) },
+    { type: "memory-kept", offset: 0, pages: [{ place: 0, number: 7 }], sum: 0, data: bytes(0) },
   ],
+  "memory-reached": [{ type: "memory-reached", page: 2 ** 35 }],
   "memory-changes": [
     {
       type: "memory-changes",
@@ -228,7 +233,7 @@ export const EXAMPLES = {
   ],
   "memory-ready": [{ type: "memory-ready", attempt: 1 }],
   "memory-taken": [{ type: "memory-taken", offset: 2 ** 35 + 1 }],
-  "known-pages": [{ type: "known-pages", digests: bytes(2 * DIGEST_SIZE_BYTES) }],
+  "page-tags": [{ type: "page-tags", pages: [0, 1, 2 ** 35], tags: bytes(3 * 16) }],
   "lacking-pages": [{ type: "lacking-pages", attempt: 2, offset: 2 ** 34 }],
   prepared: [{ type: "prepared" }],
   resumed: [{ type: "resumed", missing }],

@@ -100,7 +100,7 @@ describe("messages of the migration protocol", () => {
     const body = bytes!.subarray(FRAME_HEADER_SIZE);
     const type = new DataView(bytes!.buffer).getUint16(0);
     // These messages have no fixed length, so one octet more or less is no error.
-    if (["memory", "memory-short", "memory-changes", "packed", "packed-next"].includes(message.type)) return;
+    if (["memory", "memory-kept", "memory-changes", "packed", "packed-next"].includes(message.type)) return;
     expect(() => decoderOf(message.type).decode(frame(type, 0, [...body, 0]))).toThrow(ProtocolError);
     if (body.length === 0) return;
     expect(() => decoderOf(message.type).decode(frame(type, 0, body.subarray(0, -1)))).toThrow(ProtocolError);
@@ -363,10 +363,11 @@ describe("messages that a receiver refuses", () => {
     ["too few bytes of data", 0x0004, [1, 1, 1, 1, 3, 0, 0, 9, 9], "PROTOCOL_BAD_FIELD"],
     ["an `offer` without blocks", 0x000f, [1, 1, 1, 0, 1, 0, 0], "PROTOCOL_BAD_FIELD"],
     ["an offer with half a digest", 0x000f, [1, 1, 1, 1, 0, 0, 0, ...Array(8).fill(7)], "PROTOCOL_BAD_FIELD"],
-    ["a page beyond the end of the memory", 0x0011, [0, 1, 5, ...Array(20).fill(7)], "PROTOCOL_BAD_FIELD"],
-    ["a page without its digest", 0x0011, [0, 1, 0, ...Array(15).fill(7)], "PROTOCOL_BAD_FIELD"],
-    ["more pages than fit into a message", 0x0011, [0, 65], "PROTOCOL_BAD_FIELD"],
-    ["half the digest of a page", 0x0110, Array(24).fill(7), "PROTOCOL_BAD_FIELD"],
+    ["a page beyond the end of the memory", 0x0032, [0, 0, 1, 5, 0, 7, 7, 7, 7], "PROTOCOL_BAD_FIELD"],
+    ["more pages than fit into a message", 0x0032, [0, 0, 65], "PROTOCOL_BAD_FIELD"],
+    ["half the tag of a page", 0x0130, [1, 0, ...Array(8).fill(7)], "PROTOCOL_BAD_FIELD"],
+    ["half a key for tags", 0x0031, Array(8).fill(7), "PROTOCOL_BAD_FIELD"],
+    ["a page beyond any memory", 0x0033, [0x81, 0x80, 0x80, 0x80, 0x80, 0x20], "PROTOCOL_BAD_FIELD"],
     ["a lacking block with an index that no offer reaches", 0x010f, [1, 1, 0x80, 2, 0], "PROTOCOL_BAD_FIELD"],
     ["a pull beyond the end", 0x0109, [0, 1, 0, 3], "PROTOCOL_BAD_FIELD"],
     ["more runs than a pull may have", 0x0109, [0, 0x81, 0x80, 0x08], "PROTOCOL_BAD_FIELD"],

@@ -40,7 +40,7 @@ export async function examineKeptMemory({
   if (sizes.length === 0) return [];
   const size = formatSize(sizes.reduce((sum, bytes) => sum + bytes, 0));
   const found =
-    `${size} of ${formatCount(sizes.length, "VM")} that left over a slow link, in ` +
+    `${size} of ${formatCount(sizes.length, "VM")} that may return, in ` +
     `${keptMemory("*")}; deleted when the disk gets full`;
   return [{ what: "kept memory", state: "ok", found, remedy: "`migration.keptMemoryBytesMax` limits it" }];
 }

@@ -6,7 +6,7 @@
 
 import { DIGEST_SIZE_BYTES } from "../../../protocol/limits.ts";
 
-/** Room for 8 GiB of blocks or pages, in 24 MiB of memory. */
+/** Room for 8 GiB of blocks, in 24 MiB of memory. */
 const SLOTS = 1 << 21;
 const SLOT_WORDS = 3;
 /**

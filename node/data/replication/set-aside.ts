@@ -58,7 +58,7 @@ import { Pin, type PinnedPoint, type PinnedVbd, type PinRequest, withSums } from
 export type SetAsideDeps = CopyStateDeps & {
   hostName: string;
   kept: KeptPoints;
-  room: Pick<ReceptionRoom, "meter" | "spareBytes">;
+  room: Pick<ReceptionRoom, "availableBytes" | "makeRoom" | "meter">;
 };
 
 export type SetAsideOptions = {
@@ -186,7 +186,7 @@ export class SetAsidePoints {
       const isSpared = isUnrelated || (sparesNewest && index === 0) || this.#pinsOf(shelf.folder).length > 0;
       return { ...shelf, states, isSpared, bytes: await bytesOfFolder(shelf.folder) };
     });
-    const [folders, spareBytes] = await Promise.all([Promise.all(earlier), this.#deps.room.spareBytes()]);
+    const [folders, spareBytes] = await Promise.all([Promise.all(earlier), this.#deps.room.availableBytes()]);
     return displacedBy({ states: statesOf(held), bytes, keep: held.keep, spareBytes }, folders);
   }
 
@@ -322,7 +322,7 @@ export class SetAsidePoints {
   }
 
   async #refuseWithoutRoom(plan: Plan): Promise<void> {
-    const spareBytes = Math.max(0, await this.#deps.room.spareBytes());
+    const spareBytes = Math.max(0, await this.#deps.room.availableBytes());
     if (plan.bytes <= spareBytes) return;
     throw this.#refusal(
       plan,
@@ -342,11 +342,12 @@ export class SetAsidePoints {
   }
 
   async #copy(
-    { domain, files, live, skipped, held }: Plan,
+    { domain, files, live, skipped, held, bytes: neededBytes }: Plan,
     folder: string,
     { copyBytesMax = Infinity, signal }: SetAsideOptions,
   ): Promise<Shelf["seals"]> {
     const { paths, kept, room, domains, hostName: host } = this.#deps;
+    await room.makeRoom(neededBytes);
     const meter = room.meter();
     let copiedBytes = 0;
     const copying: CopyOptions = {

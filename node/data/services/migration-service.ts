@@ -21,7 +21,7 @@ export type MigrationServiceDeps = CopiesDeps & {
   hooks: Pick<Hooks, "whyBroken">;
   checks: Pick<Checks, "doubted">;
   points: IncomingPoints;
-  room: Pick<ReceptionRoom, "freeMemoryBytes" | "needsOf" | "spareBytes">;
+  room: Pick<ReceptionRoom, "availableBytes" | "freeMemoryBytes" | "needsOf">;
   progress(domain: string, progress: MigrationSummary): void;
 };
 
@@ -78,7 +78,7 @@ export class MigrationService implements MigrationSide {
   }
 
   spareBytes(): Promise<number> {
-    return this.#deps.room.spareBytes();
+    return this.#deps.room.availableBytes();
   }
 
   async freeMemory({

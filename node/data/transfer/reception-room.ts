@@ -23,6 +23,8 @@ export type ReceptionRoomDeps = {
   limits: { freeBytesMin?: number; checkMemory: boolean };
   /** Called when the disk space does not suffice: deletes files that this host can do without. */
   makeRoom?(): Promise<void>;
+  /** The space of those files. */
+  dispensableBytes?(): Promise<number>;
 };
 
 /**
@@ -162,6 +164,16 @@ export class ReceptionRoom {
   /** Returns the disk space that neither this host nor an arriving VM needs. */
   async spareBytes(): Promise<number> {
     return spareOf(this.#space(this.#others()));
+  }
+
+  /** Returns the disk space that would be spare after `makeRoom`. */
+  async availableBytes(): Promise<number> {
+    return (await this.spareBytes()) + ((await this.#deps.dispensableBytes?.()) ?? 0);
+  }
+
+  /** Deletes the files that this host can do without, unless so much is spare already. */
+  async makeRoom(bytes: number): Promise<void> {
+    if ((await this.spareBytes()) < bytes) await this.#deps.makeRoom?.();
   }
 
   /**

@@ -13,6 +13,9 @@ const LINK_BYTES_PER_SECOND_MAX = 30e6;
 /** Comparing a page with its older version is this many times faster than hashing it and looking for it. */
 const COMPARING_SPEED = 5;
 
+/** The same for comparing a page with a kept one by their tags. */
+const TAGGING_SPEED = 10;
+
 /** A shaped link may exceed its rate by this factor for a moment. */
 const PROOF_MARGIN = 1.5;
 
@@ -23,6 +26,16 @@ export function isSlowerThanComparing(
   slowness = coreSlowness(),
 ): boolean {
   return isSlow(link, limiter, slowness / COMPARING_SPEED);
+}
+
+/** Whether the link is known to carry a page sooner than both hosts can compare its tags: from 2.4 Gbit/s on. */
+export function isFasterThanTagging(
+  link: Pace | undefined,
+  limiter: Pick<RateLimiter, "bytesPerSecond">,
+  slowness = coreSlowness(),
+): boolean {
+  if (link === undefined || link.isAssumed) return false;
+  return !isSlow({ bytesPerSecond: link.bytesPerSecond }, limiter, slowness / TAGGING_SPEED);
 }
 
 /** Whether a link that has carried data at this rate is clearly not slow, whatever the kernel has measured. */

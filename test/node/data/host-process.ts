@@ -162,6 +162,7 @@ function trustingControl(
     },
     mayRun: async () => [],
     doubtOfArrival: async () => undefined,
+    isInMaintenance: async () => false,
     isPointLost: async () => false,
     lendLease: async () => undefined,
     holdersOf: (domain) => holdersOf(known, domain),

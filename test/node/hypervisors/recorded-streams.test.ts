@@ -91,22 +91,22 @@ describe("at a host that has kept a part of the guest's memory", () => {
   ])("the recorded stream of $name arrives octet for octet", async ({ name, stream, reader, finders }) => {
     const frames = framesOf(stream, reader);
     const file = join(folder, name);
-    const knownPagesMin = keep(frames, file, finders[0]!);
+    const keptPages = keep(frames, file, finders[0]!);
     const { arrived, pagesLeftOut } = await send(frames, file, {
       finder: finders[1]!,
-      knownPagesMin,
+      keptPages,
       pack: packLong,
     });
     const parts = [...new FrameReader().push(arrived)];
     expect(parts.pop()).toEqual({ type: "whole" });
     const data = parts.map((part) => (part.type === "data" ? part.data : Buffer.alloc(0)));
     expect(Buffer.concat(data).equals(stream)).toBe(true);
-    expect(pagesLeftOut).toBe(knownPagesMin);
+    expect(pagesLeftOut).toBe(keptPages);
   });
 });
 
 /**
- * Writes the guest's memory at the end of the stream to a file, without every eighth page. Returns how many pages are in the
+ * Writes the first pass over the guest's memory to a file, without every eighth page. Returns how many pages are in the
  * file.
  */
 function keep(frames: readonly Buffer[], file: string, finder: ExtentFinder): number {
@@ -115,7 +115,8 @@ function keep(frames: readonly Buffer[], file: string, finder: ExtentFinder): nu
     .filter(({ address }) => (address / PAGE_BYTES) % 8 !== 0);
   const whole = Buffer.concat(frames);
   const descriptor = openSync(file, "w");
-  for (const { offset, length, address } of extents) writeSync(descriptor, whole, offset, length, address);
+  for (const { offset, length, address } of extents.toReversed())
+    writeSync(descriptor, whole, offset, length, address);
   closeSync(descriptor);
   return new Set(extents.map(({ address }) => address)).size;
 }

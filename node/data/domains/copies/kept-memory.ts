@@ -1,7 +1,7 @@
 /**
- * Keeps the memory of VMs that have left this host, in one file for each VM. When such a VM comes back over a slow
- * link, its source sends only the pages that are not in the file. The files are never needed: each may be damaged or
- * deleted at any time, and the source then sends more.
+ * Keeps the memory of VMs that have left this host, in one file for each VM. When such a VM comes back, its source
+ * sends only the pages that are not in the file. The files are never needed: each may be damaged or deleted at any time,
+ * and the source then sends more. Together they never take more space than they leave spare.
  *
  * A file has the guest's memory at the addresses that the hypervisor's `ExtentFinder` returns. The memory may contain
  * passwords and keys, so only the daemon's user can read the files.
@@ -10,6 +10,7 @@
 import { existsSync } from "node:fs";
 import { type FileHandle, open, readdir, rm, stat, truncate } from "node:fs/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
+import { linuxCalls } from "../../../../storage/files/linux.ts";
 import { spaceOfFile } from "../../../../storage/files/path-size.ts";
 import { type HostPaths, makeDomainFolder } from "../../../config/host-paths.ts";
 import type { ControlSide } from "../../../ipc/control-side.ts";
@@ -27,11 +28,15 @@ const GAP_BYTES = 1 << 30;
 const WAITING_BYTES_MAX = 48 << 20;
 /** At most this many pieces of memory are written with one call. */
 const PIECES_MAX = 256;
+/** After this many bytes, the kernel is told to write them. Many unwritten pages would delay the handover's flush. */
+const WRITE_BEHIND_BYTES = 16 << 20;
+/** With less room than this, no memory is kept. */
+const ROOM_BYTES_MIN = 1 << 20;
 
 export type KeptMemoryDeps = {
   paths: HostPaths;
   log: Log;
-  control: Pick<ControlSide, "doubtOfArrival">;
+  control: Pick<ControlSide, "doubtOfArrival" | "isInMaintenance">;
   /** The files may take this much space together. If it is 0, no memory is kept. */
   bytesMax: number;
   /** Returns the disk space that this host does not need for anything else. */
@@ -47,17 +52,22 @@ export class KeptMemory {
     this.#deps = deps;
   }
 
+  /** Whether the VMs that leave now are expected back soon. */
+  expectsReturns(): Promise<boolean> {
+    return this.#deps.control.isInMaintenance();
+  }
+
   /**
    * Returns a new file for the memory of a VM that is leaving. Deletes the oldest files of other VMs if the space is
    * needed. Undefined if this host keeps no memory, or if the file system is too full.
    */
   async begin(domain: string, memoryBytes: number): Promise<MemoryFile | undefined> {
-    const { paths, log, bytesMax, spareBytes } = this.#deps;
-    const sizeBytes = Math.min(memoryBytes, bytesMax);
+    const { paths, log } = this.#deps;
     try {
       await this.forget(domain);
-      await this.shrink(bytesMax - sizeBytes);
-      if (bytesMax === 0 || (await spareBytes()) < sizeBytes) return undefined;
+      const bytesMax = await this.#roomBytes();
+      if (bytesMax < ROOM_BYTES_MIN) return undefined;
+      await this.shrink(Math.max(0, bytesMax - memoryBytes));
       makeDomainFolder(paths, domain);
       const file = await open(paths.keptMemory(domain), "w", 0o600);
       return new MemoryFile(file, { sizeMax: Math.min(memoryBytes + GAP_BYTES, bytesMax) });
@@ -72,7 +82,7 @@ export class KeptMemory {
 
   /**
    * Returns the path of the file with the memory of a VM that comes back; undefined if there is none. The source is
-   * told digests of the pages in it, so it must have proved that it owns the VM.
+   * told tags of the pages in it, so it must have proved that it owns the VM.
    */
   async fileFor(source: { owner: string; generation: number }, domain: string): Promise<string | undefined> {
     const path = this.#fileOf(domain);
@@ -86,18 +96,10 @@ export class KeptMemory {
     await this.#remove(this.#deps.paths.keptMemory(domain));
   }
 
-  /**
-   * Deletes the oldest files until the others take no more than `bytesMax`. By default, deletes what exceeds the limit.
-   * Never rejects.
-   */
-  async shrink(bytesMax = this.#deps.bytesMax): Promise<void> {
-    const files: { path: string; bytes: number; keptAt: number }[] = [];
-    for (const path of (await this.#domains()).map((domain) => this.#deps.paths.keptMemory(domain))) {
-      // Kept memory only saves time, so a file that cannot be read waits for the next call.
-      const info = await stat(path).catch(() => undefined);
-      if (info !== undefined) files.push({ path, bytes: spaceOfFile(info), keptAt: info.mtimeMs });
-    }
-    let bytes = files.reduce((sum, file) => sum + file.bytes, 0);
+  /** Deletes the oldest files until the others take no more than `bytesMax`. Never rejects. */
+  async shrink(bytesMax: number): Promise<void> {
+    const files = await this.#files();
+    let bytes = bytesOf(files);
     for (const file of files.toSorted((a, b) => a.keptAt - b.keptAt)) {
       if (bytes <= bytesMax) return;
       await this.#remove(file.path);
@@ -112,10 +114,14 @@ export class KeptMemory {
     return () => clearInterval(timer);
   }
 
-  /** Deletes all files if this host needs their space. Never rejects. */
+  /** Deletes the oldest files if they exceed the limit, or if this host may need their space. Never rejects. */
   async giveWay(): Promise<void> {
-    const spareBytes = await this.#deps.spareBytes().catch(() => 0);
-    if (spareBytes < 0) await this.shrink(0);
+    await this.shrink(await this.#roomBytes().catch(() => this.#deps.bytesMax));
+  }
+
+  /** Returns the space that the files take. Never rejects. */
+  async bytes(): Promise<number> {
+    return bytesOf(await this.#files());
   }
 
   /** Deletes the memory of VMs that were removed since they left this host. Never rejects. */
@@ -124,6 +130,22 @@ export class KeptMemory {
       if (this.#fileOf(domain) === undefined) continue;
       if (await this.#deps.isRemoved(domain).catch(() => false)) await this.forget(domain);
     }
+  }
+
+  /** Returns how much space the files may take together. */
+  async #roomBytes(): Promise<number> {
+    const { bytesMax, spareBytes } = this.#deps;
+    return Math.min(bytesMax, Math.max(0, Math.floor(((await spareBytes()) + (await this.bytes())) / 2)));
+  }
+
+  async #files(): Promise<{ path: string; bytes: number; keptAt: number }[]> {
+    const files = [];
+    for (const path of (await this.#domains()).map((domain) => this.#deps.paths.keptMemory(domain))) {
+      // Kept memory only saves time, so a file that cannot be read waits for the next call.
+      const info = await stat(path).catch(() => undefined);
+      if (info !== undefined) files.push({ path, bytes: spaceOfFile(info), keptAt: info.mtimeMs });
+    }
+    return files;
   }
 
   async #domains(): Promise<string[]> {
@@ -148,6 +170,10 @@ export class KeptMemory {
   }
 }
 
+function bytesOf(files: readonly { bytes: number }[]): number {
+  return files.reduce((sum, { bytes }) => sum + bytes, 0);
+}
+
 /** Writes a VM's memory to its file while the VM leaves. The migration never waits for these writes. */
 export class MemoryFile {
   readonly #file: FileHandle;
@@ -155,6 +181,8 @@ export class MemoryFile {
   readonly #waiting: { address: number; bytes: Uint8Array }[] = [];
   #waitingBytes = 0;
   #writing: Promise<void> | undefined;
+  #unwrittenBytes = 0;
+  #writingBehind: Promise<void> | undefined;
   #isClosed = false;
 
   constructor(file: FileHandle, { sizeMax }: { sizeMax: number }) {
@@ -179,6 +207,7 @@ export class MemoryFile {
   async close(): Promise<void> {
     this.#isClosed = true;
     await this.#writing;
+    await this.#writingBehind;
     await this.#file.close().catch(() => undefined);
   }
 
@@ -195,10 +224,23 @@ export class MemoryFile {
       }
       await this.#file.writev(pieces, address);
       this.#waitingBytes -= end - address;
+      this.#writeBehind(end - address);
       if ((await this.#file.stat()).nlink > 0) continue;
       await this.#file.truncate();
       throw new Error("the file was deleted");
     }
     this.#writing = undefined;
+  }
+
+  /** Begins to write the file's pages to disk, and removes the written ones from the page cache. */
+  #writeBehind(bytes: number): void {
+    this.#unwrittenBytes += bytes;
+    if (this.#unwrittenBytes < WRITE_BEHIND_BYTES || this.#writingBehind !== undefined) return;
+    this.#unwrittenBytes = 0;
+    this.#writingBehind = linuxCalls()
+      ?.dropCachedLater(this.#file.fd, { offset: 0, length: 0 })
+      .finally(() => {
+        this.#writingBehind = undefined;
+      });
   }
 }

@@ -121,7 +121,10 @@ export class DestinationDriver {
       failBeforeHandover: (error) => this.#failBeforeHandover(error),
     };
     this.#blocks = new BlockReception(run);
-    this.#keptPages = new KeptPages(() => deps.keptMemory.file());
+    this.#keptPages = new KeptPages(
+      () => deps.keptMemory.file(),
+      (message) => this.#session?.send(message),
+    );
     this.#memory = new MemoryReception(run, this.#keptPages, (message) => this.#session?.send(message));
     const sizesBytes = domain.vbds.map(({ sizeBytes }) => sizeBytes);
     this.#offers = new OfferReception(() => deps.knownDisks(), sizesBytes);
@@ -170,10 +173,10 @@ export class DestinationDriver {
       return this.state.phase === "receiving" ? this.#deps.keepPause?.(message.isPaused) : undefined;
     if (message.type === "exported") return this.#deps.noteExport?.();
     if (message.type === "lacks") return this.#deps.keepLacks?.(message.lacks);
-    if (message.type === "offer" || message.type === "ask-pages") {
+    if (message.type === "offer" || message.type === "ask-tags") {
       // Do not answer after the migration has ended: that would open files that are never closed.
       if (isOver(this.state)) return;
-      return message.type === "offer" ? this.#offered(session, message) : this.#keptPages.tell(session);
+      return message.type === "offer" ? this.#offered(session, message) : this.#keptPages.tell(message.key);
     }
     if (message.type === "handover" && this.#mayHaveLostGuest()) {
       if (await this.#deps.hasGuestEnded()) this.#machine.post({ type: "guest-ended" });
@@ -246,7 +249,8 @@ export class DestinationDriver {
 
   /** Closes the files in which this host looks up offered blocks and kept memory pages. */
   async #closeKnown(): Promise<void> {
-    await Promise.all([this.#offers.close(), this.#keptPages.close()]);
+    this.#keptPages.close();
+    await this.#offers.close();
   }
 
   /** Stops the driver and closes the copies. Used by `recover`, which ends a migration without its state machine. */

@@ -13,10 +13,10 @@ import { codec } from "../../transfer/codec.ts";
 import { UnpackingStream } from "../../transfer/packing/zstd-stream.ts";
 import { PageCache } from "../page-cache.ts";
 import { decode } from "../session.ts";
-import type { ShortMemory } from "./kept-pages.ts";
+import type { KeptMemoryMessage } from "./kept-pages.ts";
 import { withChangesApplied } from "./received-pages.ts";
 
-type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-short" | "memory-changes" }>;
+type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-kept" | "memory-changes" }>;
 
 export const MEMORY_LOST = "the VM that was being received has ended";
 
@@ -29,7 +29,9 @@ const REPORT_EVERY_BYTES = 1 << 20;
 /** The memory pages that this host has kept since the VM last ran here. */
 export type KeptPages = {
   /** Returns the message's data with the left-out pages filled in; undefined if a page is not found. */
-  completed(message: ShortMemory): Promise<Uint8Array | undefined>;
+  completed(message: KeptMemoryMessage): Uint8Array | undefined;
+  /** The source leaves out no more pages before this one. */
+  reached(page: number): void;
   /** Asks the source to send the stream again from `offset` on, with all pages. */
   lacking(offset: number): void;
 };
@@ -92,7 +94,11 @@ export class IncomingStream {
       if (this.#unpacking !== unpacking) return;
       const message = await decode(decoder, frame, unpacking);
       if (message === undefined) continue;
-      if (message.type !== "memory" && message.type !== "memory-short" && message.type !== "memory-changes") {
+      if (message.type === "memory-reached") {
+        this.#kept?.reached(message.page);
+        continue;
+      }
+      if (message.type !== "memory" && message.type !== "memory-kept" && message.type !== "memory-changes") {
         throw new ProtocolError({
           code: "PROTOCOL_UNEXPECTED_MESSAGE",
           phase: "memory stream",
@@ -105,7 +111,7 @@ export class IncomingStream {
         if (this.#unpacking !== unpacking) return;
         isBehind &&= message.offset > this.taken;
         if (isBehind) return;
-        const data = await this.#dataOf(message);
+        const data = this.#dataOf(message);
         if (data !== undefined) return this.#take(message.offset, data);
         isBehind = true;
         this.#kept?.lacking(this.taken);
@@ -117,9 +123,9 @@ export class IncomingStream {
   }
 
   /** Returns the part of the stream that the message stands for; undefined if this host lacks a page for that. */
-  #dataOf(message: MemoryMessage): Promise<Uint8Array | undefined> | Uint8Array | undefined {
+  #dataOf(message: MemoryMessage): Uint8Array | undefined {
     if (message.type === "memory") return message.data;
-    if (message.type === "memory-short") return this.#kept?.completed(message);
+    if (message.type === "memory-kept") return this.#kept?.completed(message);
     return this.#cache && withChangesApplied(message, this.#cache);
   }
 

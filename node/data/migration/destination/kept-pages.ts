@@ -1,102 +1,104 @@
 /**
- * Uses the memory that this host has kept since the VM last ran here: tells the source which pages it has, and fills in
- * the pages that the source then leaves out of the memory stream. Each page is checked by its digest when it is used.
+ * Uses the memory that this host has kept since the VM last ran here: tells the source the tags of its pages, and fills in
+ * the pages that the source then leaves out of the memory stream (PROTOCOL.md §2.9).
  */
 
-import { DIGESTS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";
-import type { DestinationMessage, SourceMessage } from "../../../../protocol/messages.ts";
+import { type FileHandle, open } from "node:fs/promises";
+import { setTimeout as pause } from "node:timers/promises";
+import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
+import { crc32 } from "../../../../storage/sums/block-sum.ts";
 import { crashIfOurs } from "../machine-driver.ts";
-import type { Session } from "../session.ts";
-import { KnownBlocks } from "./known-blocks.ts";
+import { taggerFor } from "../page-tag.ts";
+import { KeptWindow, type PageTags } from "./kept-window.ts";
 
-export type ShortMemory = Extract<SourceMessage, { type: "memory-short" }>;
+export type KeptMemoryMessage = Extract<SourceMessage, { type: "memory-kept" }>;
 
-/**
- * The source may start to send memory once it has the digests of this many pages (64 MiB). The other digests arrive
- * faster than a slow link carries the memory.
- */
-const HEAD_START_PAGES = 1 << 14;
+/** The memory stream waits at most this long for the first tags. A page whose tag is late is sent whole. */
+const HEAD_START_MS = 1_000;
+
+type Reading = { window?: KeptWindow; wake?(): void };
 
 export class KeptPages {
   readonly #file: () => Promise<string | undefined>;
-  #pages: KnownBlocks | undefined;
+  readonly #send: (message: PageTags) => void;
+  /** Belongs to the source's last request; undefined after `close`. */
+  #reading: Reading | undefined;
   #told: Promise<void> = Promise.resolve();
-  #telling: Promise<void> = Promise.resolve();
-  /** Counts the source's requests and the calls of `close`. A running `#tell` stops when this number changes. */
-  #turn = 0;
 
   /** `file`: returns the path of the file with the memory; undefined if there is none, or the source may not use it. */
-  constructor(file: () => Promise<string | undefined>) {
+  constructor(file: () => Promise<string | undefined>, send: (message: PageTags) => void) {
     this.#file = file;
+    this.#send = send;
   }
 
-  /** Resolves when the source has been told enough digests to begin with the memory. */
+  /** Resolves when the source has enough tags to begin with the memory. */
   get told(): Promise<void> {
     return this.#told;
   }
 
-  /** Reads the file, and sends the digests of its pages to the source. A later call ends an earlier one. */
-  tell(session: Pick<Session<SourceMessage>, "send" | "drained">): void {
-    const told = Promise.withResolvers<void>();
-    this.#told = told.promise;
-    const closed = this.close();
-    const turn = this.#turn;
-    this.#telling = this.#telling
-      .then(() => closed)
-      .then(() => this.#tell(session, { turn, hasHeadStart: () => told.resolve() }))
+  /** Sends the tags of the file's pages to the source, as the stream advances. A later call ends an earlier one. */
+  tell(key: Uint8Array): void {
+    this.close();
+    const reading: Reading = {};
+    this.#reading = reading;
+    const filled = Promise.withResolvers<void>();
+    this.#told = Promise.race([filled.promise, pause(HEAD_START_MS, undefined, { ref: false })]);
+    this.#read(reading, { key: Buffer.from(key), isFilled: filled.resolve })
       // Ignore other errors: if the file cannot be read, the source sends all pages.
       .catch(crashIfOurs)
-      .finally(() => told.resolve());
+      .finally(filled.resolve);
   }
 
-  /** Returns the message's data with the left-out pages filled in; undefined if a page is not found. */
-  async completed({ places, digests, data }: ShortMemory): Promise<Uint8Array | undefined> {
-    const found = (await this.#pages?.find(digests)) ?? [];
-    const parts: Uint8Array[] = [];
+  /** The source leaves out no more pages before this one. */
+  reached(page: number): void {
+    this.#reading?.window?.reached(page);
+    this.#reading?.wake?.();
+  }
+
+  /** Returns the message's data with the left-out pages filled in; undefined if a page is not found, or is another one. */
+  completed({ pages, sum, data }: KeptMemoryMessage): Uint8Array | undefined {
+    const whole = Buffer.allocUnsafeSlow(data.length + pages.length * PAGE_BYTES);
     let [end, used] = [0, 0];
-    for (const [index, place] of places.entries()) {
-      const page = found[index];
+    for (const { place, number } of pages) {
+      const page = this.#reading?.window?.page(number);
       if (page === undefined) return undefined;
-      parts.push(data.subarray(used, used + place - end), page);
+      whole.set(data.subarray(used, used + place - end), end);
+      whole.set(page, place);
       used += place - end;
       end = place + PAGE_BYTES;
     }
-    return Buffer.concat([...parts, data.subarray(used)]);
+    whole.set(data.subarray(used), end);
+    return crc32(whole) === sum ? whole : undefined;
   }
 
-  async close(): Promise<void> {
-    this.#turn += 1;
-    const pages = this.#pages;
-    this.#pages = undefined;
-    await pages?.close();
+  /** Frees the pages. The file is closed when its last read has ended. */
+  close(): void {
+    const reading = this.#reading;
+    this.#reading = undefined;
+    reading?.wake?.();
   }
 
-  async #tell(
-    session: Pick<Session<SourceMessage>, "send" | "drained">,
-    { turn, hasHeadStart }: { turn: number; hasHeadStart: () => void },
-  ): Promise<void> {
-    const path = turn === this.#turn ? await this.#file() : undefined;
-    if (path === undefined || turn !== this.#turn) return;
-    const pages = new KnownBlocks();
-    this.#pages = pages;
-    const disk = await pages.open(path);
-    if (disk === undefined) return;
-    let waiting: Uint8Array[] = [];
-    let count = 0;
-    const send = (): Promise<void> => {
-      if (waiting.length > 0) {
-        session.send({ type: "known-pages", digests: Buffer.concat(waiting) } satisfies DestinationMessage);
+  async #read(reading: Reading, { key, isFilled }: { key: Uint8Array; isFilled(): void }): Promise<void> {
+    const path = await this.#file();
+    if (path === undefined) return;
+    const file: FileHandle = await open(path, "r");
+    try {
+      const window = new KeptWindow(file, taggerFor(key));
+      reading.window = window;
+      while (this.#reading === reading) {
+        if (window.wantsMore) {
+          const tags = await window.readMore();
+          if (tags !== undefined && this.#reading === reading) this.#send(tags);
+          continue;
+        }
+        isFilled();
+        await new Promise<void>((resolve) => {
+          reading.wake = resolve;
+        });
       }
-      waiting = [];
-      return session.drained();
-    };
-    await pages.learn(disk, async (digests) => {
-      if (waiting.length + digests.length > DIGESTS_PER_MESSAGE_MAX) await send();
-      waiting.push(...digests);
-      count += digests.length;
-      if (count >= HEAD_START_PAGES) hasHeadStart();
-    });
-    await send();
+    } finally {
+      await file.close();
+    }
   }
 }

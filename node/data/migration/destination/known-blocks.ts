@@ -44,24 +44,16 @@ export class KnownBlocks {
     return disk;
   }
 
-  /**
-   * Reads a whole disk and adds its blocks to the table. Other work goes on meanwhile. `tell` gets the digests of the
-   * blocks, up to 256 at a time, and is awaited before more is read.
-   */
-  async learn(disk: Disk, tell?: (digests: readonly Uint8Array[]) => Promise<void>): Promise<void> {
+  /** Reads a whole disk and adds its blocks to the table. Other work goes on meanwhile. */
+  async learn(disk: Disk): Promise<void> {
     const piece = Buffer.allocUnsafeSlow(PIECE_BYTES);
     for (let at = 0; at < disk.blockCount && !this.#isClosed; at += PIECE_BYTES / BLOCK_SIZE_BYTES) {
       const { bytesRead } = await disk.file.read(piece, 0, piece.length, at * BLOCK_SIZE_BYTES);
       if (isZero(piece.subarray(0, bytesRead))) continue;
-      const digests: Uint8Array[] = [];
       for (let from = 0; from + BLOCK_SIZE_BYTES <= bytesRead; from += BLOCK_SIZE_BYTES) {
         const block = piece.subarray(from, from + BLOCK_SIZE_BYTES);
-        if (isZero(block)) continue;
-        const digest = digestOf(block);
-        this.add(digest, disk, at + from / BLOCK_SIZE_BYTES);
-        digests.push(digest);
+        if (!isZero(block)) this.add(digestOf(block), disk, at + from / BLOCK_SIZE_BYTES);
       }
-      await tell?.(digests);
       await setImmediate();
     }
   }

@@ -63,6 +63,7 @@ export class MemoryReception {
           },
           kept: {
             completed: (message) => this.#kept.completed(message),
+            reached: (page) => this.#kept.reached(page),
             lacking: (offset) => this.#send({ type: "lacking-pages", attempt, offset }),
           },
         },
@@ -135,7 +136,7 @@ export class MemoryReception {
     // Freeing the cache must not delay the answer to the source.
     setImmediate(() => incoming?.end());
     this.#incoming = undefined;
-    void this.#kept.close();
+    this.#kept.close();
     void this.#run.deps.keptMemory.forget();
   }
 }

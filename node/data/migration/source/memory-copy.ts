@@ -16,7 +16,7 @@ import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
-import { hasProvedFast, isSlow, paceFrom } from "../../transfer/slow-link.ts";
+import { hasProvedFast, isFasterThanTagging, isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { agreedBanks, BANK_BYTES, banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
@@ -26,9 +26,10 @@ import type { DestinationLink } from "./destination-link.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
 import { GuestPause } from "./guest-pause.ts";
 import { HeldTail } from "./held-tail.ts";
+import { KeptTags } from "./kept-tags.ts";
 import { MemoryConnection, MemoryDial } from "./memory-connection.ts";
 import { MemoryGauge } from "./memory-gauge.ts";
-import { KnownPages, MemoryPages } from "./memory-pages.ts";
+import { MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
 import { NoMemory } from "./no-memory.ts";
 import { Slowdown } from "./slowdown.ts";
@@ -76,10 +77,12 @@ export class MemoryCopy {
   readonly #preFreeze: PreFreeze;
   readonly #flushAhead: FlushAhead;
   #standstill!: Standstill;
-  readonly #known = new KnownPages();
+  readonly #tags = new KeptTags();
   readonly #hasMemoryForChanges = hasMemoryForLong(process.availableMemory());
   /** The file in which this host keeps the VM's memory for its return. */
   #file: MemoryFile | undefined;
+  /** True if the VM leaves a host in maintenance. */
+  #isToReturn = false;
   /** Resolves when the file of an attempt that was cancelled is deleted. */
   #dropping: Promise<void> = Promise.resolve();
 
@@ -124,19 +127,20 @@ export class MemoryCopy {
   }
 
   /**
-   * Call this before the destination is asked to prepare for the memory. On a slow link, asks which pages it has kept.
-   * The answer comes before the destination is ready.
+   * Call this before the destination is asked to prepare for the memory. Asks which pages it has kept, unless the link is
+   * known to be fast. The first answers come before the destination is ready.
    */
-  askPages(session: Session<DestinationMessage>): void {
-    this.#known.forget();
+  askTags(session: Session<DestinationMessage>): void {
+    const { limiter } = this.#run;
+    this.#tags.end();
     // Lift the deadline's rate limit: it applies only to the disk, which is copied by now.
-    this.#run.limiter.plan(Number.POSITIVE_INFINITY);
-    if (this.#isSlow && this.#link.has("known-pages")) session.send({ type: "ask-pages" });
+    limiter.plan(Number.POSITIVE_INFINITY);
+    if (this.#link.has("page-tags") && !isFasterThanTagging(this.#link.pace, limiter))
+      session.send(this.#tags.ask());
   }
 
-  /** Notes that the destination has kept the pages with these digests. */
-  known({ digests }: Extract<DestinationMessage, { type: "known-pages" }>): void {
-    this.#known.add(digests);
+  tagged(message: Extract<DestinationMessage, { type: "page-tags" }>): void {
+    this.#tags.add(message);
   }
 
   /** Resends the stream from `offset`, where the destination did not find a page that was left out. */
@@ -163,7 +167,9 @@ export class MemoryCopy {
     const { id, memoryBytes } = context.domain;
     await this.#dropping;
     const isSlow = this.#isSlow && !deps.isOff;
-    const file = isSlow ? await deps.keptMemory.begin(id, memoryBytes) : undefined;
+    const mayPay = !deps.isOff && !isFasterThanTagging(this.#link.pace, limiter);
+    this.#isToReturn = mayPay && (await deps.keptMemory.expectsReturns());
+    const file = isSlow || this.#isToReturn ? await deps.keptMemory.begin(id, memoryBytes) : undefined;
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
     const ownBanks = banksFor(memoryBytes, process.availableMemory());
@@ -181,7 +187,7 @@ export class MemoryCopy {
     const wantsChanges = this.#choiceOfChanges(source);
     const banks = agreedBanks(ownBanks, (name) => this.#link.has(name));
     const pages =
-      source.extents && new MemoryPages(source.extents, { known: this.#known, file, wantsChanges, banks });
+      source.extents && new MemoryPages(source.extents, { tags: this.#tags, file, wantsChanges, banks });
     const relay: MemoryRelay = new MemoryRelay(source, {
       onLost: (error) => this.#link.end(toError(error)),
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
@@ -353,16 +359,19 @@ export class MemoryCopy {
   forget(offset: number): void {
     this.#stream?.relay.forget(offset);
     this.#stream?.judge.taken();
-    this.#reviewReuse();
+    this.#reviewKeeping();
   }
 
   /** After a short pre-copy, the link's speed rests on one or two measurements. A busy host may have spoilt them. */
-  #reviewReuse(): void {
+  #reviewKeeping(): void {
     const { limiter, deps } = this.#run;
-    if (this.#stream === undefined || (this.#file === undefined && this.#known.isEmpty)) return;
-    if (!hasProvedFast(this.#stream.gauge.provenBytesPerSecond, limiter)) return;
-    this.#stream.pages?.stopReusing();
-    if (this.#file === undefined) return;
+    if (this.#stream === undefined || this.#file === undefined) return;
+    const bytesPerSecond = this.#stream.gauge.provenBytesPerSecond;
+    const isFast = this.#isToReturn
+      ? isFasterThanTagging({ bytesPerSecond }, limiter)
+      : hasProvedFast(bytesPerSecond, limiter);
+    if (!isFast) return;
+    this.#stream.pages?.stopKeeping();
     deps.log.info("the link is fast after all, so the VM's memory is not kept for its return");
     this.#dropping = this.#dropFile();
   }
@@ -461,9 +470,9 @@ export class MemoryCopy {
     const stream = this.#stream;
     this.#stream = undefined;
     stream?.relay.stop();
-    this.#known.forget();
+    this.#tags.end();
     try {
-      void this.#file?.close().then(() => deps.keptMemory.shrink());
+      void this.#file?.close().then(() => deps.keptMemory.giveWay());
       await stream?.source.cancel().catch(() => undefined);
       // Do not wait for the close: it takes round trips, and the migration ends only when the guest is gone.
       void this.disconnect();

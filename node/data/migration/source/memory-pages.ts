@@ -1,55 +1,27 @@
 /**
- * Inspects the outgoing memory stream on a slow link. Leaves out the pages that the destination has kept since the VM
- * last ran there, sends only the changes of pages that were sent before, and keeps the memory here for the VM's return.
+ * Inspects the outgoing memory stream. Leaves out the pages that the destination has kept since the VM last ran there,
+ * sends only the changes of pages that were sent before, and keeps the memory here for the VM's return.
  */
 
-import { BANK_PAGES, DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
-import type { SourceMessage } from "../../../../protocol/messages.ts";
+import { BANK_PAGES } from "../../../../protocol/limits.ts";
+import type { KeptPage, SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
-import { digestOf } from "../../../../storage/blocks/digests.ts";
+import { crc32 } from "../../../../storage/sums/block-sum.ts";
 import { lasting } from "../../../hypervisors/frame-buffers.ts";
 import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
 import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
-import { DigestTable } from "../digest-table.ts";
+import type { KeptTags } from "./kept-tags.ts";
 import { SentPages, type StreamPage } from "./sent-pages.ts";
 
 type Piece = { offset: number; data: Uint8Array };
-type ShortMessage = Extract<SourceMessage, { type: "memory-short" }>;
-type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-short" | "memory-changes" }>;
+type ShortMessage = Extract<SourceMessage, { type: "memory-kept" }>;
+type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-kept" | "memory-changes" }>;
 
 /** Page deltas stop after this many refusals. The first may only mean that the destination lost its kept pages. */
 const REFUSALS_MAX = 2;
 
-/** The digests of the pages that the destination has kept. */
-export class KnownPages {
-  #table: DigestTable | undefined;
-
-  get isEmpty(): boolean {
-    return this.#table === undefined;
-  }
-
-  add(digests: Uint8Array): void {
-    this.#table ??= new DigestTable();
-    for (let from = 0; from < digests.length; from += DIGEST_SIZE_BYTES) {
-      this.#table.set(digests.subarray(from, from + DIGEST_SIZE_BYTES), 1);
-    }
-  }
-
-  /** Forgets the digests. Call this before asking the destination again: it may have restarted and lost the pages. */
-  forget(): void {
-    this.#table = undefined;
-  }
-
-  /** Returns the page's digest if the destination has the page. */
-  digestOf(page: Uint8Array): Uint8Array | undefined {
-    if (this.#table === undefined) return undefined;
-    const digest = digestOf(page);
-    return this.#table.get(digest) === 0 ? undefined : digest;
-  }
-}
-
 export type MemoryPagesDeps = {
-  known: KnownPages;
+  tags: KeptTags;
   file: MemoryFile | undefined;
   /** Whether to send the changes of pages. `resentBytes`: how much memory the stream has had since its first pass. */
   wantsChanges?: (resentBytes: number) => boolean;
@@ -59,7 +31,7 @@ export type MemoryPagesDeps = {
 
 export class MemoryPages {
   #finder: ExtentFinder | undefined;
-  readonly #known: KnownPages;
+  readonly #tags: KeptTags;
   #file: MemoryFile | undefined;
   readonly #wantsChanges: (resentBytes: number) => boolean;
   readonly #sent: SentPages;
@@ -78,7 +50,7 @@ export class MemoryPages {
 
   constructor(finder: ExtentFinder, deps: MemoryPagesDeps) {
     this.#finder = finder;
-    this.#known = deps.known;
+    this.#tags = deps.tags;
     this.#file = deps.file;
     this.#sent = new SentPages((deps.banks ?? 1) * BANK_PAGES);
     this.#wantsChanges = deps.wantsChanges ?? (() => false);
@@ -103,14 +75,17 @@ export class MemoryPages {
       isSettled || (this.#refusals < REFUSALS_MAX && this.#wantsChanges(this.#resentBytes));
     const found = this.#find(data);
     const areNeeded = this.mayLeaveOut();
+    const firsts: MemoryExtent[] = [];
     for (const extent of found) {
       this.#countPass(extent);
       if (areNeeded) this.#notePages(extent);
+      if (this.#file !== undefined && this.#last.pass === 0) firsts.push(extent);
     }
-    if (this.#file === undefined) return;
+    // Keep only the first pass: the guest will write the pages of later ones again, and may be frozen during them.
+    const extents = [...this.#open, ...firsts];
+    if (this.#file === undefined || extents.length === 0) return;
     // The file is written later.
     const bytes = lasting(data);
-    const extents = [...this.#open, ...found];
     this.#open = extents.filter((extent) => extent.offset + extent.length > end);
     for (const extent of extents) {
       const from = Math.max(offset, extent.offset);
@@ -149,23 +124,24 @@ export class MemoryPages {
    */
   refuse(): void {
     this.#refusals += 1;
+    this.#tags.end();
     this.#sent.clear();
     if (this.#refusals >= REFUSALS_MAX) this.#sendsChanges = false;
   }
 
-  /** Call this if the link is not slow after all. No more memory is kept here, or looked up among the destination's. */
-  stopReusing(): void {
+  /** Call this if the link is fast after all. */
+  stopKeeping(): void {
     this.#file = undefined;
-    this.#known.forget();
   }
 
   /** False if `messageOf` would send every piece as it is. */
   mayLeaveOut(): boolean {
-    return this.#sendsChanges || this.#hasKnownPages;
+    return this.#sendsChanges || this.#tags.areInUse;
   }
 
-  get #hasKnownPages(): boolean {
-    return this.#refusals === 0 && !this.#known.isEmpty;
+  /** Returns a message that has to follow that of `messageOf`, if there is one. */
+  reached(): ReturnType<KeptTags["reached"]> {
+    return this.#tags.reached();
   }
 
   /** Returns how much of this piece to send now: a page that is cut off at its end waits for the next message. */
@@ -184,44 +160,32 @@ export class MemoryPages {
     return message;
   }
 
-  /** Shortens a piece by omitting pages that the destination has, or by sending deltas, whichever should save more. */
+  /** Shortens a piece by omitting pages that the destination has, or else by sending deltas. */
   #shortened(piece: Piece): MemoryMessage | undefined {
     const end = piece.offset + piece.data.length;
     const pages = this.#pages.slice(this.#indexFrom(piece.offset), this.#indexFrom(end - PAGE_BYTES + 1));
-    const short = this.#hasKnownPages ? this.#withoutKnown(piece, pages) : undefined;
-    if (!this.#sendsChanges) return short;
-    if (short !== undefined) {
-      // The guest is likely to write the pages of a later pass again, so these should get into the cache.
-      const rivals = pages[0]!.pass === 0 ? 0 : pages.length / 2;
-      const cached = pages.filter((page) => this.#sent.has(page)).length;
-      if (short.places.length > Math.max(rivals, cached)) return short;
-    }
-    return this.#sent.messageOf(piece, pages) ?? short;
+    const short = this.#tags.areInUse ? this.#withoutKept(piece, pages) : undefined;
+    return short ?? (this.#sendsChanges ? this.#sent.messageOf(piece, pages) : undefined);
   }
 
-  #withoutKnown({ offset, data }: Piece, pages: readonly StreamPage[]): ShortMessage | undefined {
-    const places: number[] = [];
-    const digests: Uint8Array[] = [];
+  #withoutKept({ offset, data }: Piece, pages: readonly StreamPage[]): ShortMessage | undefined {
+    const kept: KeptPage[] = [];
     const rest: Uint8Array[] = [];
     let from = 0;
-    for (const page of pages) {
-      const place = page.offset - offset;
-      const digest = this.#known.digestOf(data.subarray(place, place + PAGE_BYTES));
-      if (digest === undefined) continue;
-      places.push(place);
-      digests.push(digest);
+    for (const { offset: at, number, pass } of pages) {
+      if (pass > 0) {
+        this.#tags.end();
+        break;
+      }
+      const place = at - offset;
+      if (!this.#tags.has(number, data.subarray(place, place + PAGE_BYTES))) continue;
+      kept.push({ place, number });
       rest.push(data.subarray(from, place));
       from = place + PAGE_BYTES;
     }
-    if (places.length === 0) return undefined;
+    if (kept.length === 0) return undefined;
     rest.push(data.subarray(from));
-    return {
-      type: "memory-short",
-      offset,
-      places,
-      digests: Buffer.concat(digests),
-      data: Buffer.concat(rest),
-    };
+    return { type: "memory-kept", offset, pages: kept, sum: crc32(data), data: Buffer.concat(rest) };
   }
 
   /** Returns the index of the first page that begins at `offset` of the stream, or later. */

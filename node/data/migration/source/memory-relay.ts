@@ -175,14 +175,16 @@ export class MemoryRelay {
         }
         this.#sent = chunk.offset + chunk.data.length;
         const message = this.#pages?.messageOf(chunk) ?? ({ type: "memory", ...chunk } as const);
-        this.#onSent?.(chunk.data.length, message.type === "memory-short" ? message.places.length : 0);
+        this.#onSent?.(chunk.data.length, message.type === "memory-kept" ? message.pages.length : 0);
         // What was left out does not fill the link, so the hypervisor may produce more.
         if (message.type !== "memory") this.#wakeUp();
         // After a lost link, the destination may take a chunk from the old channel while this one still queues it.
         const data = lasting(message.data, (bytes) =>
           takesWide() ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes),
         );
-        for (const whole of codec.encode({ ...message, data }, { isSparse: this.#hasSparseSums() })) {
+        const frames = codec.encode({ ...message, data }, { isSparse: this.#hasSparseSums() });
+        const reached = this.#pages?.reached();
+        for (const whole of reached === undefined ? frames : [...frames, ...codec.encode(reached)]) {
           const frame = await pack(whole, { stream: packing, hasChanges: message.type === "memory-changes" });
           const wait = this.#limiter.take(lengthOf(frame));
           if (wait !== undefined) await wait;

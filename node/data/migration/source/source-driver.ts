@@ -214,7 +214,7 @@ export class SourceDriver {
       this.protection.accepted();
       await this.#tellSchedules(session);
     }
-    if (message.type === "known-pages") return this.#memory.known(message);
+    if (message.type === "page-tags") return this.#memory.tagged(message);
     if (message.type === "lacking-pages") return this.#memory.lacking(message);
     if (message.type === "stored") {
       this.meter.found(this.#offers.stored(message.ticket));
@@ -337,7 +337,7 @@ export class SourceDriver {
     if (message.type === "begin") this.protection.begins(session);
     if (message.type === "memory-begin" && session !== undefined) {
       await this.#tellSchedules(session);
-      this.#memory.askPages(session);
+      this.#memory.askTags(session);
     }
     if (message.type === "prepare" && session !== undefined) this.#memory.tellPause(session);
     session?.send(message);

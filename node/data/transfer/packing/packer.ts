@@ -25,7 +25,7 @@ import { hasMemoryForLong, type PackingStream } from "./zstd-stream.ts";
 export function presentAbilities(freeBytes: number): readonly Ability[] {
   return [
     "known-blocks",
-    "known-pages",
+    "page-tags",
     "sparse-sums",
     "sparse-regions",
     "long-chunks",

@@ -6,7 +6,8 @@
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
 import type { PackFrame } from "../../../../node/data/migration/session.ts";
-import { KnownPages, MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
+import { KeptTags } from "../../../../node/data/migration/source/kept-tags.ts";
+import { MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { lengthOf } from "../../../../node/data/transfer/outbox.ts";
@@ -16,8 +17,6 @@ import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisor
 import type { ExtentFinder } from "../../../../node/hypervisors/memory-extents.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import type { Channel } from "../../../../node/transport/network.ts";
-import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
-import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { Frame } from "../../../../protocol/wire.ts";
 import { MemoryHub } from "../../transport/memory-network.ts";
 
@@ -51,20 +50,18 @@ function hypervisor(lengthWanted: number): { memory: IncomingMemory; taken: Buff
   return { memory: { write, loaded: none, discard: none }, taken, whole: whole.promise };
 }
 
-/** Returns the pages that a host has kept in `file`, and tells the digests of at least `pagesMin` to `known`. */
-async function keptIn(file: string, known: KnownPages, pagesMin: number): Promise<KeptPages> {
-  const kept = new KeptPages(async () => file);
-  const enough = Promise.withResolvers<void>();
-  let left = pagesMin;
-  const send = (message: DestinationMessage): void => {
-    if (message.type !== "known-pages") return;
-    known.add(message.digests);
-    left -= message.digests.length / DIGEST_SIZE_BYTES;
-    if (left <= 0) enough.resolve();
-  };
-  kept.tell({ send: (message) => send(message as DestinationMessage), drained: async () => undefined });
+/** Returns the pages that a host has kept in `file`, once it has told the first tags. */
+export async function keptIn(
+  file: string,
+  tags: KeptTags,
+  arrives = (_pages: number): boolean => true,
+): Promise<KeptPages> {
+  const kept = new KeptPages(
+    async () => file,
+    (message) => arrives(message.pages.length) && tags.add(message),
+  );
+  kept.tell(tags.ask().key);
   await kept.told;
-  if (left > 0) await enough.promise;
   return kept;
 }
 
@@ -79,10 +76,12 @@ export async function link(hub: MemoryHub): Promise<{ here: Channel; there: Chan
 
 type Way = {
   loseLinkAfter?: number;
-  damage?: () => void;
+  /** Runs when the source has the first tags. */
+  damage?: (kept: KeptPages) => unknown;
+  losesLaterTags?: boolean;
+  /** How many pages the file has, if all are in the stream. The source then never outruns their tags. */
+  keptPages?: number;
   finder?: ExtentFinder;
-  /** The source waits until it knows so many pages of the destination. Otherwise it may begin when it knows a part. */
-  knownPagesMin?: number;
   /** Returns what is sent instead of a frame. */
   pack?: PackFrame;
   takesLongChunks?: boolean;
@@ -102,8 +101,9 @@ export async function send(
   {
     loseLinkAfter,
     damage,
+    losesLaterTags = false,
+    keptPages = 0,
     finder = new WasmExtents(),
-    knownPagesMin = 0,
     pack = async (frame) => frame,
     wantsChanges = () => false,
     takesLongChunks = false,
@@ -111,11 +111,18 @@ export async function send(
 ): Promise<{ arrived: Buffer; sentBytes: number; pagesLeftOut: number }> {
   const hub = new MemoryHub();
   for (const name of ["a", "b"]) await hub.join(name).start();
-  const known = new KnownPages();
-  const kept = await keptIn(file, known, knownPagesMin);
-  damage?.();
+  const tags = new KeptTags();
+  let [isLost, taggedPages, tagged] = [false, 0, Promise.withResolvers<void>()];
+  const kept = await keptIn(file, tags, (pages) => {
+    taggedPages += pages;
+    tagged.resolve();
+    tagged = Promise.withResolvers();
+    return !isLost;
+  });
+  isLost = losesLaterTags;
+  await damage?.(kept);
   const { memory, taken, whole } = hypervisor(pieces.reduce((sum, piece) => sum + piece.length, 0));
-  const pages = new MemoryPages(finder, { known, file: undefined, wantsChanges });
+  const pages = new MemoryPages(finder, { tags, file: undefined, wantsChanges });
   const relay = new MemoryRelay(outgoing(pieces), {
     onLost: () => undefined,
     limiter,
@@ -131,6 +138,7 @@ export async function send(
       onTaken: (offset) => relay.forget(offset),
       kept: {
         completed: (message) => kept.completed(message),
+        reached: (page) => kept.reached(page),
         lacking: (offset) => relay.sendAgain(offset),
       },
     },
@@ -141,6 +149,7 @@ export async function send(
     void relay.sendOn(here, stream.taken, async (whole, packing) => {
       const frame = await pack(whole, packing);
       sentBytes += lengthOf(frame);
+      while (taggedPages < Math.min(keptPages, pagesLeftOut + 256)) await tagged.promise;
       if (loseLinkAfter !== undefined && sentBytes > loseLinkAfter) {
         loseLinkAfter = undefined;
         here.abort(new Error("cut"));
@@ -154,6 +163,6 @@ export async function send(
   await relay.produce();
   await whole;
   relay.stop();
-  await kept.close();
+  kept.close();
   return { arrived: Buffer.concat(taken), sentBytes, pagesLeftOut };
 }

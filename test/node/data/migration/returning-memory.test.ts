@@ -1,8 +1,9 @@
 /**
- * Tests the memory of a domain that comes back over a slow link: which pages are left out of the stream, and that the
+ * Tests the memory of a domain that comes back: which pages are left out of the stream, and that the
  * hypervisor gets every byte of it all the same.
  */
 
+import { randomBytes } from "node:crypto";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { tmpdir } from "node:os";
@@ -10,7 +11,10 @@ import { join } from "node:path";
 import { afterAll, describe, expect, it } from "vitest";
 import { MemoryFile } from "../../../../node/data/domains/copies/kept-memory.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
-import { KnownPages, MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
+import { KeptWindow } from "../../../../node/data/migration/destination/kept-window.ts";
+import { nativeTagger, portableTagger } from "../../../../node/data/migration/page-tag.ts";
+import { KeptTags } from "../../../../node/data/migration/source/kept-tags.ts";
+import { MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { hasProvedFast } from "../../../../node/data/transfer/slow-link.ts";
@@ -20,13 +24,12 @@ import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
 import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/test-guest/layout.ts";
 import { MemoryEncoder } from "../../../../node/test-guest/memory-stream.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
-import type { Message } from "../../../../protocol/messages.ts";
-import { digestOf } from "../../../../storage/blocks/digests.ts";
+import { TAGGED_PAGES_MAX } from "../../../../protocol/limits.ts";
 import { SEED, seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
 import { MemoryHub } from "../../transport/memory-network.ts";
-import { limiter, link, outgoing, send } from "./memory-way.ts";
+import { keptIn, limiter, link, outgoing, send } from "./memory-way.ts";
 
 console.info(`returning-memory.test: SEED=${SEED}`);
 const PAGES = 1024;
@@ -83,42 +86,54 @@ describe("a returning domain", () => {
     }
   });
 
-  it("has every page known that the destination has kept, however many are in one place", async () => {
-    const file = join(folder, "uneven");
-    // How many pages of each MiB are not empty. One message has room for 4096 digests.
-    const counts = [...Array(15).fill(256), 120, 256, 256];
-    const memory = Buffer.alloc(counts.length << 20);
-    const pages = counts.flatMap((count, mib) =>
-      Array.from({ length: count }, (_, page) => mib * 256 + page),
-    );
-    for (const page of pages) memory.writeUInt32LE(page + 1, page * PAGE_BYTES);
-    writeFileSync(file, memory);
-    const known = new KnownPages();
-    const sizes: number[] = [];
-    const kept = new KeptPages(async () => file);
-    const send = (message: Message): void => {
-      // Encoding refuses a message with too many digests.
-      codec.encode(message);
-      if (message.type !== "known-pages") return;
-      sizes.push(message.digests.length);
-      known.add(message.digests);
-    };
-    kept.tell({ send, drained: async () => undefined });
-    await kept.told;
-    await kept.close();
-    const isKnown = (page: number): boolean =>
-      known.digestOf(memory.subarray(page * PAGE_BYTES, (page + 1) * PAGE_BYTES)) !== undefined;
-    expect(sizes.length).toBeGreaterThan(1);
-    expect(pages.filter((page) => !isKnown(page))).toEqual([]);
+  it("has the same tags on all hosts, which depend on the key, the address and every bit", () => {
+    const [key, page] = [randomBytes(16), randomBytes(PAGE_BYTES)];
+    const other = Buffer.from(page).fill(page[99]! ^ 1, 99, 100);
+    const tagsBy = (tagger: typeof nativeTagger): string[] =>
+      [
+        { key, number: 1, page },
+        { key: Buffer.alloc(16), number: 1, page },
+        { key, number: 1 + 2 ** 32, page },
+        { key, number: 1, page: other },
+      ].map((each) => {
+        const tag = Buffer.alloc(16);
+        tagger(each.key)!(each.number, each.page, tag);
+        return tag.toString("hex");
+      });
+    expect(tagsBy(nativeTagger)).toEqual(tagsBy(portableTagger));
+    expect(new Set(tagsBy(nativeTagger)).size).toBe(4);
   });
 
-  it("has no page left out because of an earlier answer when the destination is asked again", () => {
-    const page = Buffer.alloc(PAGE_BYTES, 1);
-    const known = new KnownPages();
-    known.add(digestOf(page));
-    expect(known.digestOf(page)).toBeDefined();
-    known.forget();
-    expect(known.digestOf(page)).toBeUndefined();
+  it("has its kept pages read only a window ahead of the stream, however large and sparse the file is", async () => {
+    const file = await open(join(folder, "large"), "w+");
+    const [far, page] = [2 ** 26, randomBytes(PAGE_BYTES)];
+    await file.write(Buffer.alloc((TAGGED_PAGES_MAX + 300) * PAGE_BYTES, 1));
+    await file.write(page, 0, PAGE_BYTES, far * PAGE_BYTES);
+    const window = new KeptWindow(file, portableTagger(Buffer.alloc(16)));
+    let reads = 0;
+    const tagged = async (): Promise<number[]> => {
+      const numbers: number[] = [];
+      for (; window.wantsMore; reads++) numbers.push(...((await window.readMore())?.pages ?? []));
+      return numbers;
+    };
+    expect(await tagged()).toHaveLength(TAGGED_PAGES_MAX);
+    window.reached(1000);
+    expect([window.page(999), window.page(1000)?.[0]]).toEqual([undefined, 1]);
+    expect((await tagged()).slice(-2)).toEqual([TAGGED_PAGES_MAX + 299, far]);
+    expect(page.equals(window.page(far)!)).toBe(true);
+    expect(reads).toBeLessThan(40);
+    await file.close();
+  });
+
+  it("has no page left out because of an earlier answer when the destination is asked again", async () => {
+    const [file, page] = [join(folder, "again"), Buffer.alloc(PAGE_BYTES, 1)];
+    writeFileSync(file, Buffer.concat([page, page]));
+    const tags = new KeptTags();
+    const kept = await keptIn(file, tags);
+    expect(tags.has(0, page)).toBe(true);
+    tags.ask();
+    expect(tags.has(1, page)).toBe(false);
+    kept.close();
   });
 
   it("has its memory kept from frames that are freed, until the link proves fast", async () => {
@@ -127,18 +142,14 @@ describe("a returning domain", () => {
     const stream = streamOf(memory);
     const path = join(folder, "proved");
     const file = new MemoryFile(await open(path, "w"), { sizeMax: memory.length });
-    const known = new KnownPages();
-    known.add(digestOf(memory));
-    const pages = new MemoryPages(new WasmExtents(), { known, file });
+    const pages = new MemoryPages(new WasmExtents(), { tags: new KeptTags(), file });
     const offset = stream.indexOf(memory.subarray(630 * PAGE_BYTES, 631 * PAGE_BYTES));
     const frame = longFrameBuffer().fill(stream).subarray(0, offset);
     pages.see({ offset: 0, data: frame });
     freeFrame(frame);
-    expect(pages.mayLeaveOut()).toBe(true);
-    pages.stopReusing();
+    pages.stopKeeping();
     pages.see({ offset, data: stream.subarray(offset) });
     await file.close();
-    expect(pages.mayLeaveOut()).toBe(false);
     expect(readFileSync(path).equals(memory.subarray(0, 621 * PAGE_BYTES))).toBe(true);
   });
 
@@ -151,16 +162,17 @@ describe("a returning domain", () => {
     expect(hasProvedFast(carried, { bytesPerSecond: limit }, 1)).toBe(isFast);
   });
 
-  it("gets no digests of its pages after the migration has ended", async () => {
+  it("gets no tags of its pages after the migration has ended", async () => {
     const file = join(folder, "late");
     writeFileSync(file, Buffer.alloc(PAGE_BYTES, 1));
     const path = Promise.withResolvers<string>();
-    const kept = new KeptPages(() => path.promise);
     const sent: unknown[] = [];
-    kept.tell({ send: (message) => sent.push(message), drained: async () => undefined });
-    // The path is being looked for now.
-    await new Promise((resolve) => setImmediate(resolve));
-    await kept.close();
+    const kept = new KeptPages(
+      () => path.promise,
+      (message) => sent.push(message),
+    );
+    kept.tell(Buffer.alloc(16));
+    kept.close();
     path.resolve(file);
     await kept.told;
     expect(sent).toEqual([]);
@@ -178,11 +190,13 @@ describe("a returning domain", () => {
     writeFileSync(file, memory);
     scribble(memory, [610, 700, 701, 999], random);
     const stream = streamOf(memory);
-    for (const trouble of [{}, { loseLinkAfter: 10_000 }]) {
-      const { arrived, sentBytes } = await send(cut(stream, random), file, trouble);
-      expect(arrived.equals(stream)).toBe(true);
-      expect(sentBytes).toBeLessThan(stream.length / 5);
-    }
+    const { arrived, sentBytes } = await send(cut(stream, random), file);
+    expect(arrived.equals(stream)).toBe(true);
+    expect(sentBytes).toBeLessThan(stream.length / 5);
+    // The pages that were in flight are sent whole.
+    const afterCut = await send(cut(stream, random), file, { loseLinkAfter: 1000 });
+    expect(afterCut.arrived.equals(stream)).toBe(true);
+    expect(afterCut.pagesLeftOut).toBeGreaterThan(0);
   });
 
   it("gets every byte of a stream of xl, without the pages that the destination has kept", async () => {
@@ -215,7 +229,7 @@ describe("a returning domain", () => {
     const stream = streamOf(memory);
     const hub = new MemoryHub();
     for (const name of ["a", "b"]) await hub.join(name).start();
-    const pages = new MemoryPages(new WasmExtents(), { known: new KnownPages(), file: undefined });
+    const pages = new MemoryPages(new WasmExtents(), { tags: new KeptTags(), file: undefined });
     const relay = new MemoryRelay(outgoing(cut(stream, random)), { onLost: () => undefined, limiter, pages });
     await relay.produce();
     const { here, there } = await link(hub);
@@ -235,7 +249,7 @@ describe("a returning domain", () => {
     relay.stop();
   });
 
-  it("sends all of its memory if the kept pages were damaged meanwhile", async () => {
+  it("gets the pages that were tagged, or else whole pages, if the file is damaged meanwhile", async () => {
     const random = seeded(SEED);
     const memory = Buffer.alloc(PAGES * PAGE_BYTES);
     scribble(
@@ -247,8 +261,17 @@ describe("a returning domain", () => {
     const stream = streamOf(memory);
     for (const damaged of [memory.subarray(0, 800 * PAGE_BYTES), Buffer.alloc(memory.length, 7)]) {
       writeFileSync(file, memory);
-      const damage = (): void => writeFileSync(file, damaged);
-      const { arrived, sentBytes } = await send(cut(stream, random), file, { damage });
+      const tagged = await send(cut(stream, random), file, { damage: () => writeFileSync(file, damaged) });
+      expect(tagged.arrived.equals(stream)).toBe(true);
+      expect(tagged.sentBytes).toBeLessThan(stream.length / 5);
+      writeFileSync(file, memory);
+      // The destination reads the file anew, but the source keeps its earlier tags.
+      const damage = (kept: KeptPages): Promise<void> => {
+        writeFileSync(file, damaged);
+        kept.tell(Buffer.alloc(16));
+        return kept.told;
+      };
+      const { arrived, sentBytes } = await send(cut(stream, random), file, { damage, losesLaterTags: true });
       expect(arrived.equals(stream)).toBe(true);
       expect(sentBytes).toBeGreaterThan(stream.length / 3);
     }

@@ -34,7 +34,7 @@ function keptWith({ bytesMax = 3 * MIB, spareBytes = 100 * MIB } = {}): KeptMemo
     paths: hostPaths(folder),
     log: NO_LOG,
     bytesMax,
-    control: { doubtOfArrival: async () => doubt },
+    control: { doubtOfArrival: async () => doubt, isInMaintenance: async () => false },
     spareBytes: async () => spareBytes,
     isRemoved: async (domain) => removed.has(domain),
   });
@@ -77,16 +77,26 @@ test("no memory is kept if the setting is 0, or on a full disk", async () => {
   expect(existsSync(await keep(keptWith({ bytesMax: 0 }), "web"))).toBe(false);
   expect(existsSync(await keep(keptWith({ spareBytes: 1000 }), "web"))).toBe(false);
   const path = await keep(keptWith(), "web");
-  await keptWith({ bytesMax: 0 }).shrink();
+  await keptWith({ bytesMax: 0 }).giveWay();
   expect(existsSync(path)).toBe(false);
 });
 
-test("all files are deleted when the disk gets full", async () => {
-  const path = await keep(keptWith(), "web");
+test("the files never take more space than they leave spare", async () => {
+  const [old, path] = [await keep(keptWith(), "old", 100), await keep(keptWith(), "web")];
+  const existing = (): boolean[] => [old, path].map((each) => existsSync(each));
+  await keptWith({ spareBytes: 3 * MIB }).giveWay();
+  expect(existing()).toEqual([true, true]);
+  await keptWith({ spareBytes: MIB }).giveWay();
+  expect(existing()).toEqual([false, true]);
   await keptWith({ spareBytes: 0 }).giveWay();
-  expect(existsSync(path)).toBe(true);
-  await keptWith({ spareBytes: -1 }).giveWay();
-  expect(existsSync(path)).toBe(false);
+  expect(existing()).toEqual([false, false]);
+});
+
+test("without a limit, a VM keeps as much as half of the spare space takes", async () => {
+  const file = await keptWith({ bytesMax: Infinity, spareBytes: 12 * 2 ** 30 }).begin("web", 2 ** 34);
+  for (const gib of [5, 7]) file?.write(gib * 2 ** 30, Buffer.alloc(4096, 1));
+  await file?.close();
+  expect(statSync(hostPaths(folder).keptMemory("web")).size).toBe(5 * 2 ** 30 + 4096);
 });
 
 test("a source that has not proved that the domain is its own cannot use the memory that was kept", async () => {

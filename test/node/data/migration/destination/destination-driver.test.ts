@@ -137,7 +137,7 @@ it("a destination that has failed reads past the blocks in flight, to the source
 it("the destination looks for nothing on its disks when it is asked after the migration has ended", async () => {
   const head = { ticket: 1, purpose: "precopy", vbd: 0, runs: [{ start: 0, count: 1 }], zeroes: [] } as const;
   const ask = async (): Promise<void> => {
-    await driver.received(session, { type: "ask-pages" });
+    await driver.received(session, { type: "ask-tags", key: new Uint8Array(16) });
     await driver.received(session, { type: "offer", ...head, digests: new Uint8Array(16) });
     await aTurn();
   };
@@ -167,7 +167,7 @@ it("the source may use a long window from its first message on, until the migrat
     const next = await openSession(lost.resolve);
     driver.attach(next);
     const packing = new PackingStream();
-    const frame = Buffer.concat(codec.encode({ type: "ask-pages" })[0]!);
+    const frame = Buffer.concat(codec.encode({ type: "ask-tags", key: new Uint8Array(16) })[0]!);
     const { packed } = await packing.pack(frame, { level: 1, isLong: true });
     packing.close();
     await next.read(Readable.from([Buffer.concat(codec.encode(packed)[0]!)]));

@@ -1,5 +1,5 @@
 /**
- * Tests what the source's copy of the memory uses of the destination's abilities: kept memory only if the way there is slow,
+ * Tests what the source's copy of the memory uses of the destination's abilities: kept memory unless the way there is fast,
  * and sparse sums always.
  */
 
@@ -13,12 +13,13 @@ import { MEMORY_PROTOCOL } from "../../../../../protocol/limits.ts";
 import { type Frame, SPARSE } from "../../../../../protocol/wire.ts";
 import { MemoryHub } from "../../../transport/memory-network.ts";
 
-const FAST = 200e6;
+const FAST = 2e9;
 const SLOW = 2e6;
 
 it.each([
   { way: "a fast link", link: FAST, isAsked: false },
   { way: "a fast link, after the disk was slowed for a deadline", link: FAST, planned: SLOW, isAsked: false },
+  { way: "a link of 500 Mbit/s", link: 62e6, isAsked: true },
   { way: "a slow link", link: SLOW, isAsked: true },
   { way: "a fast link that the operator has limited", link: FAST, limit: SLOW, isAsked: true },
 ])("asks for kept memory: $isAsked, over $way", ({ link: bytesPerSecond, planned, limit, isAsked }) => {
@@ -29,8 +30,35 @@ it.each([
   const link = { pace: { bytesPerSecond }, has: () => true };
   const memory = new MemoryCopy(run as unknown as SourceRun, link as unknown as DestinationLink);
   const sent: unknown[] = [];
-  memory.askPages({ send: (message: unknown) => sent.push(message) } as never);
-  expect(sent).toEqual(isAsked ? [{ type: "ask-pages" }] : []);
+  memory.askTags({ send: (message: unknown) => sent.push(message) } as never);
+  expect(sent).toEqual(isAsked ? [{ type: "ask-tags", key: expect.any(Buffer) }] : []);
+});
+
+it.each([
+  { way: "a slow link", link: SLOW, isInMaintenance: false, isKept: true },
+  { way: "500 Mbit/s", link: 62e6, isInMaintenance: false, isKept: false },
+  { way: "500 Mbit/s from a host in maintenance", link: 62e6, isInMaintenance: true, isKept: true },
+  { way: "a fast link from a host in maintenance", link: FAST, isInMaintenance: true, isKept: false },
+])("keeps the memory: $isKept, over $way", async ({ link: bytesPerSecond, isInMaintenance, isKept }) => {
+  let wasKept = false;
+  const run = {
+    context: { domain: { id: "d1", memoryBytes: 10_000 } },
+    limiter: new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []),
+    options: {},
+    deps: {
+      attachment: { expectFreeze: async () => undefined },
+      faults: { point: async () => undefined },
+      hypervisor: { migrateOut: () => Promise.reject(new Error("no stream")) },
+      keptMemory: { expectsReturns: async () => isInMaintenance, begin: async () => void (wasKept = true) },
+      memoryTurn: async () => undefined,
+      rehearse: async () => undefined,
+    },
+    stopping: new AbortController().signal,
+  };
+  const link = { pace: { bytesPerSecond }, has: () => true };
+  const memory = new MemoryCopy(run as unknown as SourceRun, link as unknown as DestinationLink);
+  await expect(memory.begin(1)).rejects.toThrow("no stream");
+  expect(wasKept).toBe(isKept);
 });
 
 it.each([
