@@ -95,7 +95,7 @@ export const DIGESTS_PER_MESSAGE_MAX = 4096;
 
 /** The size of a kept page's tag, and of the key with which tags are made. */
 export const PAGE_TAG_SIZE_BYTES = 16;
-export const TAGS_PER_MESSAGE_MAX = 256;
+export const TAGS_PER_MESSAGE_MAX = 1024;
 /** A destination tags at most this many pages ahead of the memory stream: twice what the source may have in flight. */
 export const TAGGED_PAGES_MAX = 8192;
 

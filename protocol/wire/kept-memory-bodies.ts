@@ -1,7 +1,7 @@
 /** Encodes and decodes the messages about memory that the destination has kept. Page numbers are sent as gaps. */
 
 import { assert } from "../errors.ts";
-import { MEMORY_CHUNK_SIZE_MAX, PAGE_TAG_SIZE_BYTES, TAGS_PER_MESSAGE_MAX } from "../limits.ts";
+import { LONG_CHUNK_SIZE_MAX, PAGE_TAG_SIZE_BYTES, TAGS_PER_MESSAGE_MAX } from "../limits.ts";
 import type { DestinationMessage, KeptPage, SourceMessage } from "../messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../units.ts";
 import type { FieldReader } from "./fields.ts";
@@ -45,7 +45,7 @@ export const MEMORY_KEPT_BODY: MessageBody<Extract<SourceMessage, { type: "memor
   isBulk: true,
   write({ offset, pages, sum, data }, to) {
     assert(
-      data.length + pages.length * PAGE_BYTES <= MEMORY_CHUNK_SIZE_MAX,
+      data.length + pages.length * PAGE_BYTES <= LONG_CHUNK_SIZE_MAX,
       "a chunk of memory over its limit",
     );
     to.integer(offset);
@@ -62,15 +62,15 @@ export const MEMORY_KEPT_BODY: MessageBody<Extract<SourceMessage, { type: "memor
   read(from) {
     const offset = from.integer("offset");
     const sum = from.integer("sum", { min: 0, max: 2 ** 32 - 1 });
-    const count = from.integer("pages", { min: 1, max: MEMORY_CHUNK_SIZE_MAX / PAGE_BYTES });
+    const count = from.integer("pages", { min: 1, max: LONG_CHUNK_SIZE_MAX / PAGE_BYTES });
     const pages: KeptPage[] = [];
     let end = 0;
     while (pages.length < count) {
-      const place = end + from.integer("pages.place", { min: 0, max: MEMORY_CHUNK_SIZE_MAX });
+      const place = end + from.integer("pages.place", { min: 0, max: LONG_CHUNK_SIZE_MAX });
       pages.push({ place, number: readNumber(from, pages.at(-1)?.number) });
       end = place + PAGE_BYTES;
     }
-    const data = from.rest("data", { min: 0, max: MEMORY_CHUNK_SIZE_MAX - count * PAGE_BYTES });
+    const data = from.rest("data", { min: 0, max: LONG_CHUNK_SIZE_MAX - count * PAGE_BYTES });
     if (end > data.length + count * PAGE_BYTES)
       throw from.wrong("pages.place", "a page lies beyond the end of the data");
     return { type: "memory-kept", offset, pages, sum, data };

@@ -364,7 +364,7 @@ describe("messages that a receiver refuses", () => {
     ["an `offer` without blocks", 0x000f, [1, 1, 1, 0, 1, 0, 0], "PROTOCOL_BAD_FIELD"],
     ["an offer with half a digest", 0x000f, [1, 1, 1, 1, 0, 0, 0, ...Array(8).fill(7)], "PROTOCOL_BAD_FIELD"],
     ["a page beyond the end of the memory", 0x0032, [0, 0, 1, 5, 0, 7, 7, 7, 7], "PROTOCOL_BAD_FIELD"],
-    ["more pages than fit into a message", 0x0032, [0, 0, 65], "PROTOCOL_BAD_FIELD"],
+    ["more pages than fit into a message", 0x0032, [0, 0, 0x81, 2], "PROTOCOL_BAD_FIELD"],
     ["half the tag of a page", 0x0130, [1, 0, ...Array(8).fill(7)], "PROTOCOL_BAD_FIELD"],
     ["half a key for tags", 0x0031, Array(8).fill(7), "PROTOCOL_BAD_FIELD"],
     ["a page beyond any memory", 0x0033, [0x81, 0x80, 0x80, 0x80, 0x80, 0x20], "PROTOCOL_BAD_FIELD"],

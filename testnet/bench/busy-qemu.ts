@@ -29,6 +29,8 @@ export type QemuCell = {
   memoryBytes: number;
   linkBytesPerSecond: number;
   patienceMs: number;
+  /** True if the kernel limits the link, so that no relay is needed. */
+  isShaped?: boolean;
 };
 
 /** What Sojourn aims at once it slows a guest. */
@@ -87,7 +89,7 @@ export async function migrateWithQemu(
     });
     await destination.execute("migrate-incoming", { uri: `tcp:127.0.0.1:${targetPort}` });
     const sinceMs = performance.now();
-    await source.execute("migrate", { uri: `tcp:127.0.0.1:${link.port}` });
+    await source.execute("migrate", { uri: `tcp:127.0.0.1:${cell.isShaped ? targetPort : link.port}` });
     let throttle = 0;
     while (times.resumedAtMs === undefined && performance.now() - sinceMs < cell.patienceMs) {
       await pause(POLL_MS);

@@ -1,8 +1,12 @@
 /**
  * `npm run bench -- way-back`: a guest with much used memory and hardly any disk leaves a host in maintenance, changes
  * 41 % of its memory, and returns. QEMU alone moves the same guest over the same link.
+ *
+ * The link is the loopback device of a network namespace, shaped by the kernel. So this needs root and `tc`.
  */
 
+import { execFileSync, spawnSync } from "node:child_process";
+import { readFileSync } from "node:fs";
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -34,11 +38,20 @@ type Row = {
 };
 
 const CACHE = join(import.meta.dirname, "../..", ".cache", "qemu");
+const INSIDE = "SOJOURN_BENCH_IN_NAMESPACE";
 const PATIENCE_MS = 3_600_000;
 const [LEAVING, BACK, QEMU] = ["Sojourn, leaving", "Sojourn, back", "QEMU"] as const;
 
 export async function runWayBack(argv: readonly string[]): Promise<boolean> {
   const options = parse(argv);
+  if (process.env[INSIDE] === undefined) {
+    const again = ["--net", process.execPath, ...process.argv.slice(1)];
+    return (
+      spawnSync("unshare", again, { stdio: "inherit", env: { ...process.env, [INSIDE]: "1" } }).status === 0
+    );
+  }
+  execFileSync("ip", ["link", "set", "lo", "up"]);
+  execFileSync("tc", `qdisc add dev lo root tbf rate ${options.mbit}mbit burst 1m latency 10ms`.split(" "));
   const status = new StatusLine(process.stderr);
   const { executable } = await qemuPackages(CACHE, (what) => status.update(what));
   const folder = await mkdtemp(join(tmpdir(), "sojourn-way-back-"));
@@ -46,7 +59,6 @@ export async function runWayBack(argv: readonly string[]): Promise<boolean> {
   // The logs have QEMU's events, with its own times.
   const cluster = await Cluster.start({
     names: ["A", "B"],
-    links: "data",
     config,
     env: { SOJOURN_LOG: "info" },
   });
@@ -54,13 +66,24 @@ export async function runWayBack(argv: readonly string[]): Promise<boolean> {
   try {
     const guest = await busyImage(folder, { hotBytes: options.memory, bytesPerSecond: 0, changes: "page" });
     const linkBytesPerSecond = (options.mbit * 1e6) / 8;
-    const cell = { ...guest, folder, executable, linkBytesPerSecond, patienceMs: PATIENCE_MS };
-    for (const { data } of cluster.links) data.limit(linkBytesPerSecond);
+    const cell = {
+      ...guest,
+      folder,
+      executable,
+      linkBytesPerSecond,
+      patienceMs: PATIENCE_MS,
+      isShaped: true,
+    };
     for (let round = 1; round <= options.rounds; round++) {
       status.update(`round ${round}`, "Sojourn");
       rows.push(...(await thereAndBack(cluster, { ...cell, name: `still-${round}` })));
       status.update(`round ${round}`, "QEMU alone");
-      rows.push({ way: QEMU, ...(await migrateWithQemu(cell, makeRound)) });
+      const bytesBefore = carriedBytes();
+      rows.push({
+        way: QEMU,
+        ...(await migrateWithQemu(cell, makeRound)),
+        bytes: carriedBytes() - bytesBefore,
+      });
     }
   } finally {
     status.end();
@@ -95,8 +118,6 @@ async function thereAndBack(
   const vbds = [{ name: "root", image }];
   const { domain } = await home.call("create", { name, hypervisor: "qemu", memoryBytes, vbds, config: "{}" });
   const consoleOn = (host: ClusterHost): string => join(host.runDir, domain, "console.log");
-  const carriedBytes = (): number =>
-    cluster.links.reduce((sum, { data }) => sum + data.bytes().sent + data.bytes().received, 0);
   const move = async (way: string, source: ClusterHost, destination: ClusterHost): Promise<Row> => {
     const [bytesBefore, sinceMs] = [carriedBytes(), performance.now()];
     const report = await source.call("migrate", { domain, to: destination.name });
@@ -113,6 +134,10 @@ async function thereAndBack(
   const back = await move(BACK, away, home);
   await home.call("destroy", { domain });
   return [leaving, back];
+}
+
+function carriedBytes(): number {
+  return Number(/lo:\s*(\d+)/.exec(readFileSync("/proc/net/dev", "latin1"))![1]);
 }
 
 function medianMs(rows: readonly Row[], way: string): number {

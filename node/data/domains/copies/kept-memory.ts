@@ -9,6 +9,7 @@
 
 import { existsSync } from "node:fs";
 import { type FileHandle, open, readdir, rm, stat, truncate } from "node:fs/promises";
+import { setImmediate } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { linuxCalls } from "../../../../storage/files/linux.ts";
 import { spaceOfFile } from "../../../../storage/files/path-size.ts";
@@ -22,13 +23,13 @@ import type { Log } from "../../../system/log.ts";
  */
 const GAP_BYTES = 1 << 30;
 /**
- * While more bytes than this wait for a slow local disk, further memory is dropped. The limit is well above the 16 MiB
- * that the hypervisor sends at once at the start.
+ * While so many bytes wait for a slow local disk, further memory is dropped. The limit is well above the 16 MiB that the
+ * hypervisor sends at once at the start.
  */
-const WAITING_BYTES_MAX = 48 << 20;
-/** At most this many pieces of memory are written with one call. */
-const PIECES_MAX = 256;
-/** After this many bytes, the kernel is told to write them. Many unwritten pages would delay the handover's flush. */
+const WAITING_BYTES_MAX = 32 << 20;
+/** At most this much is written with one call. */
+const RUN_BYTES_MAX = 4 << 20;
+/** After this many bytes, the file is flushed. Much unflushed data would delay the flushes of the handover. */
 const WRITE_BEHIND_BYTES = 16 << 20;
 /** With less room than this, no memory is kept. */
 const ROOM_BYTES_MIN = 1 << 20;
@@ -178,8 +179,12 @@ function bytesOf(files: readonly { bytes: number }[]): number {
 export class MemoryFile {
   readonly #file: FileHandle;
   readonly #sizeMax: number;
-  readonly #waiting: { address: number; bytes: Uint8Array }[] = [];
-  #waitingBytes = 0;
+  /** The bytes that wait, in a ring. It holds those from the `#first` to the `#end` that were ever put in. */
+  #ring: Buffer | undefined = Buffer.allocUnsafeSlow(WAITING_BYTES_MAX);
+  #first = 0;
+  #end = 0;
+  /** Where these bytes belong, apart from those that are being written. No run wraps around the ring's end. */
+  readonly #runs: { address: number; length: number }[] = [];
   #writing: Promise<void> | undefined;
   #unwrittenBytes = 0;
   #writingBehind: Promise<void> | undefined;
@@ -190,16 +195,24 @@ export class MemoryFile {
     this.#sizeMax = sizeMax;
   }
 
-  /** Writes this part of the memory soon. Does not copy `bytes`, so they must not change. */
+  /** Copies this part of the memory, and writes it soon. */
   write(address: number, bytes: Uint8Array): void {
-    const isTooMuch = this.#waitingBytes > WAITING_BYTES_MAX || address + bytes.length > this.#sizeMax;
+    const isTooMuch =
+      this.#end - this.#first + bytes.length > WAITING_BYTES_MAX || address + bytes.length > this.#sizeMax;
     if (this.#isClosed || isTooMuch) return;
-    this.#waiting.push({ address, bytes });
-    this.#waitingBytes += bytes.length;
+    for (let from = 0, length = 0; from < bytes.length; from += length) {
+      const at = this.#end % WAITING_BYTES_MAX;
+      length = Math.min(bytes.length - from, WAITING_BYTES_MAX - at);
+      this.#ring!.set(bytes.subarray(from, from + length), at);
+      this.#end += length;
+      const last = this.#runs.at(-1);
+      const follows = at > 0 && last !== undefined && last.address + last.length === address + from;
+      if (follows && last.length < RUN_BYTES_MAX) last.length += length;
+      else this.#runs.push({ address: address + from, length });
+    }
     // If a write fails, or if the file was deleted, the rest of the memory is not kept.
     this.#writing ??= this.#write().catch(() => {
       this.#isClosed = true;
-      this.#waiting.length = 0;
     });
   }
 
@@ -207,24 +220,18 @@ export class MemoryFile {
   async close(): Promise<void> {
     this.#isClosed = true;
     await this.#writing;
+    this.#ring = undefined;
     await this.#writingBehind;
     await this.#file.close().catch(() => undefined);
   }
 
   async #write(): Promise<void> {
-    while (this.#waiting.length > 0) {
-      const { address } = this.#waiting[0]!;
-      const pieces: Uint8Array[] = [];
-      let end = address;
-      // Write adjacent pieces with one call.
-      while (this.#waiting[0]?.address === end && pieces.length < PIECES_MAX) {
-        const { bytes } = this.#waiting.shift()!;
-        pieces.push(bytes);
-        end += bytes.length;
-      }
-      await this.#file.writev(pieces, address);
-      this.#waitingBytes -= end - address;
-      this.#writeBehind(end - address);
+    // Let the other pages of the hypervisor's frame join the first one.
+    await setImmediate();
+    for (let run = this.#runs.shift(); run !== undefined; run = this.#runs.shift()) {
+      await this.#file.write(this.#ring!, this.#first % WAITING_BYTES_MAX, run.length, run.address);
+      this.#first += run.length;
+      this.#writeBehind(run.length);
       if ((await this.#file.stat()).nlink > 0) continue;
       await this.#file.truncate();
       throw new Error("the file was deleted");
@@ -232,13 +239,16 @@ export class MemoryFile {
     this.#writing = undefined;
   }
 
-  /** Begins to write the file's pages to disk, and removes the written ones from the page cache. */
+  /** Flushes the file beside further writes, and removes the flushed pages from the page cache. */
   #writeBehind(bytes: number): void {
     this.#unwrittenBytes += bytes;
     if (this.#unwrittenBytes < WRITE_BEHIND_BYTES || this.#writingBehind !== undefined) return;
     this.#unwrittenBytes = 0;
-    this.#writingBehind = linuxCalls()
-      ?.dropCachedLater(this.#file.fd, { offset: 0, length: 0 })
+    this.#writingBehind = this.#file
+      .datasync()
+      .then(() => linuxCalls()?.dropCachedLater(this.#file.fd, { offset: 0, length: 0 }))
+      // Ignore the error: a page that is lost only has another tag.
+      .catch(() => undefined)
       .finally(() => {
         this.#writingBehind = undefined;
       });

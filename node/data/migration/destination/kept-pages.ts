@@ -5,6 +5,7 @@
 
 import { type FileHandle, open } from "node:fs/promises";
 import { setTimeout as pause } from "node:timers/promises";
+import { LONG_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { crc32 } from "../../../../storage/sums/block-sum.ts";
@@ -25,6 +26,7 @@ export class KeptPages {
   /** Belongs to the source's last request; undefined after `close`. */
   #reading: Reading | undefined;
   #told: Promise<void> = Promise.resolve();
+  #scratch: Buffer | undefined;
 
   /** `file`: returns the path of the file with the memory; undefined if there is none, or the source may not use it. */
   constructor(file: () => Promise<string | undefined>, send: (message: PageTags) => void) {
@@ -56,9 +58,13 @@ export class KeptPages {
     this.#reading?.wake?.();
   }
 
-  /** Returns the message's data with the left-out pages filled in; undefined if a page is not found, or is another one. */
+  /**
+   * Returns the message's data with the left-out pages filled in; undefined if a page is not found, or is another one.
+   * The next call overwrites the result.
+   */
   completed({ pages, sum, data }: KeptMemoryMessage): Uint8Array | undefined {
-    const whole = Buffer.allocUnsafeSlow(data.length + pages.length * PAGE_BYTES);
+    this.#scratch ??= Buffer.allocUnsafeSlow(LONG_CHUNK_SIZE_MAX);
+    const whole = this.#scratch.subarray(0, data.length + pages.length * PAGE_BYTES);
     let [end, used] = [0, 0];
     for (const { place, number } of pages) {
       const page = this.#reading?.window?.page(number);

@@ -7,7 +7,6 @@ import { BANK_PAGES } from "../../../../protocol/limits.ts";
 import type { KeptPage, SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { crc32 } from "../../../../storage/sums/block-sum.ts";
-import { lasting } from "../../../hypervisors/frame-buffers.ts";
 import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
 import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
 import type { KeptTags } from "./kept-tags.ts";
@@ -84,12 +83,10 @@ export class MemoryPages {
     // Keep only the first pass: the guest will write the pages of later ones again, and may be frozen during them.
     const extents = [...this.#open, ...firsts];
     if (this.#file === undefined || extents.length === 0) return;
-    // The file is written later.
-    const bytes = lasting(data);
     this.#open = extents.filter((extent) => extent.offset + extent.length > end);
     for (const extent of extents) {
       const from = Math.max(offset, extent.offset);
-      const part = bytes.subarray(from - offset, extent.offset + extent.length - offset);
+      const part = data.subarray(from - offset, extent.offset + extent.length - offset);
       if (part.length > 0) this.#file.write(extent.address + from - extent.offset, part);
     }
   }
@@ -132,6 +129,11 @@ export class MemoryPages {
   /** Call this if the link is fast after all. */
   stopKeeping(): void {
     this.#file = undefined;
+  }
+
+  /** True while pages may be sent as their changes. Such messages cannot be long. */
+  get sendsChanges(): boolean {
+    return this.#sendsChanges;
   }
 
   /** False if `messageOf` would send every piece as it is. */

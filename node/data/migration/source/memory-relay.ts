@@ -281,7 +281,7 @@ export class MemoryRelay {
   }
 
   #chunkBytesMax(): number {
-    const isLong = this.#takesLongChunks() && this.#pages?.mayLeaveOut() !== true;
+    const isLong = this.#takesLongChunks() && this.#pages?.sendsChanges !== true;
     return isLong ? LONG_CHUNK_SIZE_MAX : MEMORY_CHUNK_SIZE_MAX;
   }
 
@@ -305,7 +305,7 @@ export class MemoryRelay {
       data: data.subarray(this.#sent - offset).subarray(0, this.#chunkBytesMax()),
     };
     if (this.#pages?.mayLeaveOut() !== true) return part;
-    const bytesMax = Math.min(MEMORY_CHUNK_SIZE_MAX, Math.max(part.data.length, this.#limiter.pieceBytesMax));
+    const bytesMax = Math.min(this.#chunkBytesMax(), Math.max(part.data.length, this.#limiter.pieceBytesMax));
     const parts = [part.data];
     let length = part.data.length;
     for (let next = this.#next + 1; next < this.#retained.length && length < bytesMax; next++) {

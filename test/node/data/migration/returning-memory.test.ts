@@ -117,8 +117,8 @@ describe("a returning domain", () => {
       return numbers;
     };
     expect(await tagged()).toHaveLength(TAGGED_PAGES_MAX);
-    window.reached(1000);
-    expect([window.page(999), window.page(1000)?.[0]]).toEqual([undefined, 1]);
+    window.reached(2500);
+    expect([window.page(2499), window.page(2500)?.[0]]).toEqual([undefined, 1]);
     expect((await tagged()).slice(-2)).toEqual([TAGGED_PAGES_MAX + 299, far]);
     expect(page.equals(window.page(far)!)).toBe(true);
     expect(reads).toBeLessThan(40);

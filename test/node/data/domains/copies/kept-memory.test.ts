@@ -1,5 +1,6 @@
 /** Tests the files in which a host keeps the memory of domains that have left it. */
 
+import { randomBytes } from "node:crypto";
 import {
   closeSync,
   existsSync,
@@ -60,6 +61,18 @@ test("the file has the latest contents of each page, and only the daemon's user 
   const wanted = Buffer.concat([Buffer.alloc(4096), Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)]);
   expect(readFileSync(path!).equals(wanted)).toBe(true);
   expect(statSync(path!).mode & 0o777).toBe(0o600);
+});
+
+test("the file gets each part at its address, also when more has passed than may wait", async () => {
+  const file = await keptWith({ bytesMax: Infinity }).begin("web", 64 * MIB);
+  const [path, memory] = [hostPaths(folder).keptMemory("web"), randomBytes(35 * MIB)];
+  for (let at = 0; at < memory.length; at += 7 * MIB) {
+    for (let from = at; from < at + 7 * MIB; from += 7168)
+      file?.write(from, memory.subarray(from, from + 7168));
+    await expect.poll(() => statSync(path).size).toBe(at + 7 * MIB);
+  }
+  await file?.close();
+  expect(readFileSync(path).equals(memory)).toBe(true);
 });
 
 test("when the files take too much space, the oldest one is deleted", async () => {
