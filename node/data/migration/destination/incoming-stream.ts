@@ -118,7 +118,7 @@ export class IncomingStream {
       });
       this.#turn = turn.catch(() => undefined);
       await turn;
-      if (message.type === "memory") recycle(frame);
+      if (message.type !== "memory-changes") recycle(frame);
     }
   }
 

@@ -13,6 +13,7 @@ import type { KeptTags } from "./kept-tags.ts";
 import { SentPages, type StreamPage } from "./sent-pages.ts";
 
 type Piece = { offset: number; data: Uint8Array };
+type Allocate = (bytes: number) => Uint8Array;
 type ShortMessage = Extract<SourceMessage, { type: "memory-kept" }>;
 type MemoryMessage = Extract<SourceMessage, { type: "memory" | "memory-kept" | "memory-changes" }>;
 
@@ -153,24 +154,28 @@ export class MemoryPages {
     return cut !== undefined && cut > offset && cut + PAGE_BYTES > end ? cut - offset : data.length;
   }
 
-  /** Returns the message that brings this piece of the stream to the destination. */
-  messageOf(piece: Piece): MemoryMessage {
+  /** Returns the message that brings this piece of the stream to the destination. `allocate` gives the buffer for a shortened piece. */
+  messageOf(piece: Piece, allocate: Allocate = Buffer.allocUnsafeSlow): MemoryMessage {
     const { offset, data } = piece;
-    const message = this.mayLeaveOut() ? this.#shortened(piece) : undefined;
+    const message = this.mayLeaveOut() ? this.#shortened(piece, allocate) : undefined;
     if (message === undefined) return { type: "memory", offset, data };
     this.#short.push({ end: offset + data.length, leftOutBytes: data.length - message.data.length });
     return message;
   }
 
   /** Shortens a piece by omitting pages that the destination has, or else by sending deltas. */
-  #shortened(piece: Piece): MemoryMessage | undefined {
+  #shortened(piece: Piece, allocate: Allocate): MemoryMessage | undefined {
     const end = piece.offset + piece.data.length;
     const pages = this.#pages.slice(this.#indexFrom(piece.offset), this.#indexFrom(end - PAGE_BYTES + 1));
-    const short = this.#tags.areInUse ? this.#withoutKept(piece, pages) : undefined;
+    const short = this.#tags.areInUse ? this.#withoutKept(piece, pages, allocate) : undefined;
     return short ?? (this.#sendsChanges ? this.#sent.messageOf(piece, pages) : undefined);
   }
 
-  #withoutKept({ offset, data }: Piece, pages: readonly StreamPage[]): ShortMessage | undefined {
+  #withoutKept(
+    { offset, data }: Piece,
+    pages: readonly StreamPage[],
+    allocate: Allocate,
+  ): ShortMessage | undefined {
     const kept: KeptPage[] = [];
     const rest: Uint8Array[] = [];
     let from = 0;
@@ -186,8 +191,13 @@ export class MemoryPages {
       from = place + PAGE_BYTES;
     }
     if (kept.length === 0) return undefined;
-    rest.push(data.subarray(from));
-    return { type: "memory-kept", offset, pages: kept, sum: crc32(data), data: Buffer.concat(rest) };
+    const short = allocate(data.length - kept.length * PAGE_BYTES);
+    let length = 0;
+    for (const part of [...rest, data.subarray(from)]) {
+      short.set(part, length);
+      length += part.length;
+    }
+    return { type: "memory-kept", offset, pages: kept, sum: crc32(data), data: short };
   }
 
   /** Returns the index of the first page that begins at `offset` of the stream, or later. */

@@ -29,6 +29,9 @@ const RETAINED_BYTES_MAX = 16 << 20;
 /** With this much in flight, lanes have work, so the next message can wait until it is wide. */
 const BUSY_BYTES = RETAINED_BYTES_MAX / 4;
 
+/** A shorter message may not take a lane, and then nothing would return a lane's buffer. */
+const LANE_BUFFER_BYTES_MIN = 32 << 10;
+
 /**
  * Before a freeze, the bytes in flight are limited to what the link carries in this time. With a lower limit, the
  * stream would stall between acknowledgements, and the guest could write faster than the stream flows.
@@ -163,6 +166,8 @@ export class MemoryRelay {
     this.#channel = channel;
     this.forget(offset);
     this.#restart(offset);
+    const allocate = (bytes: number): Uint8Array =>
+      bytes >= LANE_BUFFER_BYTES_MIN && takesWide() ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes);
     /** The next frame is compressed while the last one is sent. */
     let sending = Promise.resolve();
     try {
@@ -174,14 +179,12 @@ export class MemoryRelay {
           continue;
         }
         this.#sent = chunk.offset + chunk.data.length;
-        const message = this.#pages?.messageOf(chunk) ?? ({ type: "memory", ...chunk } as const);
+        const message = this.#pages?.messageOf(chunk, allocate) ?? ({ type: "memory", ...chunk } as const);
         this.#onSent?.(chunk.data.length, message.type === "memory-kept" ? message.pages.length : 0);
         // What was left out does not fill the link, so the hypervisor may produce more.
         if (message.type !== "memory") this.#wakeUp();
         // After a lost link, the destination may take a chunk from the old channel while this one still queues it.
-        const data = lasting(message.data, (bytes) =>
-          takesWide() ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes),
-        );
+        const data = lasting(message.data, allocate);
         const frames = codec.encode({ ...message, data }, { isSparse: this.#hasSparseSums() });
         const reached = this.#pages?.reached();
         for (const whole of reached === undefined ? frames : [...frames, ...codec.encode(reached)]) {
@@ -305,7 +308,7 @@ export class MemoryRelay {
       data: data.subarray(this.#sent - offset).subarray(0, this.#chunkBytesMax()),
     };
     if (this.#pages?.mayLeaveOut() !== true) return part;
-    const bytesMax = Math.min(this.#chunkBytesMax(), Math.max(part.data.length, this.#limiter.pieceBytesMax));
+    const bytesMax = Math.max(part.data.length, Math.min(MEMORY_CHUNK_SIZE_MAX, this.#limiter.pieceBytesMax));
     const parts = [part.data];
     let length = part.data.length;
     for (let next = this.#next + 1; next < this.#retained.length && length < bytesMax; next++) {
