@@ -139,7 +139,7 @@ export function stateFrom(state: string, whole: WholeState): string {
  * Whether the replica's complete state is the end of a generation, and `state` shows that only points have changed it
  * since.
  */
-function isAtEnd({ whole, state }: Pick<PointRecord, "whole" | "state">): boolean {
+export function isAtEnd({ whole, state }: Pick<PointRecord, "whole" | "state">): boolean {
   return whole !== undefined && whole.point === undefined && state === stateFrom(state, whole);
 }
 

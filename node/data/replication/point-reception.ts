@@ -40,6 +40,7 @@ import { changeChoices } from "./choices.ts";
 import { hasOtherBase, hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateDeps,
+  isAtEnd,
   isUntouched,
   namedPoint,
   receivingCommit,
@@ -189,7 +190,17 @@ export class PointReception {
       created,
     });
     room.begin(migration, [...files.map(({ path }) => path), ...logs.filter((log) => log !== undefined)]);
-    return { session: this.#state, copies };
+    // An earlier session has labelled the replica as receiving. If it has written nothing, the replica is as the VM left it.
+    const isStillAtEnd =
+      isExpected &&
+      isCertain &&
+      whole !== undefined &&
+      isAtEnd(record) &&
+      domain.vbds.every((_, vbd) => this.#writer.changed[vbd]?.population === 0);
+    return {
+      session: this.#state,
+      copies: isStillAtEnd ? copiesOf(record, domain, { isReplica: true }) : copies,
+    };
   }
 
   /** Lets the source send only what was written since the replica's point, whichever host has sent that point. */

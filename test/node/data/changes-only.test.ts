@@ -98,6 +98,42 @@ describe("a first point", () => {
     },
   );
 
+  test.each(["nobody", "alpha", "beta"] as const)(
+    "goes on with that copy if it has sent nothing, and its first answer is lost; who writes meanwhile: %s",
+    async (writer) => {
+      const hosts = await scattered();
+      const { alpha, beta, id } = hosts;
+      await alpha.service.domains.halt(id);
+      await alpha.migrate(id, beta);
+      await beta.parts.domains.vbds.sums.endFilling();
+      const broken = Promise.withResolvers<void>();
+      alpha.process.steps.on = (step) => {
+        if (step !== "destination-point-before-whole") return undefined;
+        broken.resolve();
+        throw new Error("the point breaks off");
+      };
+      await beta.service.replication.protect(id, { host: "alpha", name: "alpha", everyMs: 3_600_000 });
+      await broken.promise;
+      const jobs = [
+        ...beta.parts.domains.jobs.list(["point"]),
+        ...alpha.parts.domains.jobs.list(["reception"]),
+      ];
+      await Promise.all(jobs.map(({ finished }) => finished));
+      const path = writer === "nobody" ? undefined : await hosts[writer].pathOf(id);
+      await beta.stop();
+      alpha.process.steps.on = () => undefined;
+      if (path !== undefined) writeForeign(path, 2, 9);
+      const readBytes = await readBy(async () => {
+        await beta.start();
+        await beta.service.domains.start(id);
+        await beta.write(id, { block: 1, byte: 2 });
+        await beta.point(id);
+      });
+      expect(bytesAt(await alpha.pathOf(id), 0, 1, 2)).toEqual([1, 2, writer === "beta" ? 9 : 1]);
+      if (writer === "nobody") expect(readBytes).toBeLessThan(DATA_BYTES / 2);
+    },
+  );
+
   test("misses no write of a guest that its hypervisor starts while the other host is slow to answer", async () => {
     const { alpha, beta, id } = await scattered();
     const { domains } = beta.parts;
