@@ -180,7 +180,7 @@ export class MemoryFile {
   readonly #file: FileHandle;
   readonly #sizeMax: number;
   /** The bytes that wait, in a ring. It holds those from the `#first` to the `#end` that were ever put in. */
-  #ring: Buffer | undefined = Buffer.allocUnsafeSlow(WAITING_BYTES_MAX);
+  readonly #ring = Buffer.allocUnsafeSlow(WAITING_BYTES_MAX);
   #first = 0;
   #end = 0;
   /** Where these bytes belong, apart from those that are being written. No run wraps around the ring's end. */
@@ -203,7 +203,7 @@ export class MemoryFile {
     for (let from = 0, length = 0; from < bytes.length; from += length) {
       const at = this.#end % WAITING_BYTES_MAX;
       length = Math.min(bytes.length - from, WAITING_BYTES_MAX - at);
-      this.#ring!.set(bytes.subarray(from, from + length), at);
+      this.#ring.set(bytes.subarray(from, from + length), at);
       this.#end += length;
       const last = this.#runs.at(-1);
       const follows = at > 0 && last !== undefined && last.address + last.length === address + from;
@@ -220,7 +220,8 @@ export class MemoryFile {
   async close(): Promise<void> {
     this.#isClosed = true;
     await this.#writing;
-    this.#ring = undefined;
+    // Free the ring now: only a full garbage collection would, and a drain would pile up one for each VM.
+    if (!this.#ring.buffer.detached) this.#ring.buffer.transfer(0);
     await this.#writingBehind;
     await this.#file.close().catch(() => undefined);
   }
@@ -229,7 +230,7 @@ export class MemoryFile {
     // Let the other pages of the hypervisor's frame join the first one.
     await setImmediate();
     for (let run = this.#runs.shift(); run !== undefined; run = this.#runs.shift()) {
-      await this.#file.write(this.#ring!, this.#first % WAITING_BYTES_MAX, run.length, run.address);
+      await this.#file.write(this.#ring, this.#first % WAITING_BYTES_MAX, run.length, run.address);
       this.#first += run.length;
       this.#writeBehind(run.length);
       if ((await this.#file.stat()).nlink > 0) continue;

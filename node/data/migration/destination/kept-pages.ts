@@ -18,7 +18,7 @@ export type KeptMemoryMessage = Extract<SourceMessage, { type: "memory-kept" }>;
 /** The memory stream waits at most this long for the first tags. A page whose tag is late is sent whole. */
 const HEAD_START_MS = 1_000;
 
-type Reading = { window?: KeptWindow; wake?(): void };
+type Reading = { window?: KeptWindow | undefined; wake?(): void };
 
 export class KeptPages {
   readonly #file: () => Promise<string | undefined>;
@@ -104,6 +104,8 @@ export class KeptPages {
         });
       }
     } finally {
+      reading.window?.free();
+      reading.window = undefined;
       await file.close();
     }
   }

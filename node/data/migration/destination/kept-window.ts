@@ -76,6 +76,11 @@ export class KeptWindow {
     return this.#ring.subarray(slot * PAGE_BYTES, (slot + 1) * PAGE_BYTES);
   }
 
+  /** Frees the pages at once, without a garbage collection. No read may be in progress, and no call may follow. */
+  free(): void {
+    for (const { buffer } of [this.#ring, this.#piece]) buffer.transfer(0);
+  }
+
   #indexFrom(number: number): number {
     let [low, high] = [this.#first, this.#end];
     while (low < high) {
