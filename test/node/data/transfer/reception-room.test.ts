@@ -46,6 +46,24 @@ test("disk space is promised to one arriving domain only, and is free again when
   await room.refuse(need(300), PLENTY);
 });
 
+test("files that the host can do without count as available, and go only when their space is needed", async () => {
+  const { bavail, bsize } = statfsSync(vbds);
+  const kept = join(vbds, "dispensable");
+  const room = new ReceptionRoom({
+    hostName: "beta",
+    paths: { vbds, dataDir: vbds },
+    limits: { freeBytesMin: bavail * bsize - 10 * MIB, checkMemory: true },
+    makeRoom: async () => rmSync(kept),
+    dispensableBytes: async () => 4 * MIB,
+  });
+  writeFileSync(kept, Buffer.alloc(4 * MIB));
+  expect([await room.spareBytes(), await room.availableBytes()]).toEqual([6 * MIB, 10 * MIB]);
+  await room.makeRoom(6 * MIB);
+  expect(existsSync(kept)).toBe(true);
+  await room.makeRoom(7 * MIB);
+  expect(existsSync(kept)).toBe(false);
+});
+
 test("a plan is told the room that the arriving domains leave", async () => {
   const room = roomOf(500 * MIB);
   room.promise("first", need(300, 30));
