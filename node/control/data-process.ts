@@ -27,11 +27,11 @@ export const DATA_PROCESS_FLAGS: readonly string[] = [
   // encrypted record leaves outside the heap; with the default size, V8 does slow full collections instead
   // (measured: the small area gives 1.8 times the throughput).
   "--max-semi-space-size=1",
-  // Do a full collection of garbage only when V8's heap has grown by 300 %, to four times the size of the live data.
-  // That is still small. With V8's defaults, a migration's buffers cause three full collections a second, and each
-  // one delays the guest.
+  // Do a full collection of garbage only when V8's heap has grown to twice the size of the live data, buffers included.
+  // With V8's defaults, a migration's buffers cause three full collections a second, and each one delays the guest.
+  // With a higher limit, dead buffers pile up to several hundred MiB.
   "--external-memory-accounted-in-global-limit",
-  "--heap-growing-percent=300",
+  "--heap-growing-percent=100",
   "--disable-warning=ExperimentalWarning",
 ];
 

@@ -8,8 +8,8 @@ import { LONG_CHUNK_SIZE_MAX } from "../../protocol/limits.ts";
 const freeable = new WeakSet<ArrayBufferLike>();
 
 /** Returns a buffer for one frame. Once the frame is in the stream, its producer must not use the buffer any more. */
-export function longFrameBuffer(): Buffer<ArrayBuffer> {
-  const bytes = Buffer.allocUnsafeSlow(LONG_CHUNK_SIZE_MAX);
+export function longFrameBuffer(length = LONG_CHUNK_SIZE_MAX): Buffer<ArrayBuffer> {
+  const bytes = Buffer.allocUnsafeSlow(length);
   freeable.add(bytes.buffer);
   return bytes;
 }

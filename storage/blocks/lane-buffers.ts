@@ -75,15 +75,18 @@ export function recycle({ buffer }: Uint8Array): void {
   if (inUse.delete(buffer) && buffer instanceof ArrayBuffer) addSpare(buffer.transferToFixedLength());
 }
 
+/** Keeps the buffer for the next frame, or frees it. */
 export function addSpare(buffer: ArrayBuffer): void {
   const alike = spares.get(buffer.byteLength);
   if (alike !== undefined && (alike.length + 1) * buffer.byteLength <= SPARE_BYTES_MAX) alike.push(buffer);
+  else buffer.transfer(0);
 }
 
 export function takeSpare(bufferBytes: number): ArrayBuffer | undefined {
   return spares.get(bufferBytes)?.pop();
 }
 
+/** Frees the spare buffers at once. They are old, so only a full garbage collection would. */
 export function dropSpares(): void {
-  for (const alike of spares.values()) alike.length = 0;
+  for (const alike of spares.values()) for (const buffer of alike.splice(0)) buffer.transfer(0);
 }

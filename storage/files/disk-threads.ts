@@ -9,8 +9,8 @@
 import { fstatSync, statSync } from "node:fs";
 import { Lanes } from "../turns.ts";
 
-/** Gives the data process a large pool. Each arena of `malloc` keeps freed memory, so the threads share a few. */
-export const DATA_THREADS_ENVIRONMENT = { UV_THREADPOOL_SIZE: "64", MALLOC_ARENA_MAX: "16" } as const;
+/** Gives the data process a large pool. Each arena of `malloc` keeps freed memory, so the threads share one. */
+export const DATA_THREADS_ENVIRONMENT = { UV_THREADPOOL_SIZE: "64", MALLOC_ARENA_MAX: "1" } as const;
 /** The part of that pool that hanging-disks.ts may use. */
 export const DATA_PROBE_THREADS = 16;
 const HOME_THREADS = 12;

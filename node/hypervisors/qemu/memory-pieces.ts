@@ -7,7 +7,7 @@
 import type { Socket } from "node:net";
 import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../protocol/limits.ts";
 import { type Receiver, receiveFrom } from "../../../storage/nbd/receiving-socket.ts";
-import { longFrameBuffer } from "../frame-buffers.ts";
+import { freeFrame, longFrameBuffer } from "../frame-buffers.ts";
 import { frameHead } from "../stream-frames.ts";
 import { QemuExtents } from "./stream-extents.ts";
 
@@ -41,6 +41,8 @@ export class MemoryPieces implements Receiver {
   /** The next frame, which has `#length` bytes so far, its header included. */
   #frame = Buffer.allocUnsafeSlow(HEAD_BYTES);
   #length = HEAD_BYTES;
+  /** The buffer of a frame that was ended early. The socket's next read may still go there. */
+  #abandoned: Buffer | undefined;
   #gathering: NodeJS.Timeout | undefined;
   #flow: { sinceMs: number; bytes: number; isFast: boolean };
   #passBytes = 0;
@@ -72,6 +74,8 @@ export class MemoryPieces implements Receiver {
     const address = this.#finder.push(bytes.subarray(0, length)).at(-1)?.address ?? this.#lastAddress;
     if (address < this.#lastAddress) this.#passBytes = 0;
     this.#lastAddress = address;
+    if (this.#abandoned !== undefined) freeFrame(this.#abandoned);
+    this.#abandoned = undefined;
     if (!gathers) this.#endFrame();
     else this.#gathering = this.#gathering?.refresh() ?? setTimeout(() => this.#gathered(), GATHER_MS);
     if (LONG_CHUNK_SIZE_MAX - this.#length >= ROOM_BYTES_MIN) return;
@@ -125,7 +129,11 @@ export class MemoryPieces implements Receiver {
 
   /** Called after `GATHER_MS` without data. If frames are still queued, the socket may only have been paused. */
   #gathered(): void {
-    if (this.#waiting.length === 0) this.#endFrame({ isReadInto: true });
+    const passBytes = this.#passBytes;
+    // Timers run before reads. So if this process was busy, the next data may be waiting in the socket.
+    setImmediate(() => {
+      if (this.#passBytes === passBytes && this.#waiting.length === 0) this.#endFrame({ isReadInto: true });
+    });
   }
 
   /**
@@ -138,7 +146,9 @@ export class MemoryPieces implements Receiver {
     const frame = this.#frame.subarray(0, end);
     frame.set(frameHead("data", end - HEAD_BYTES));
     // Copy a small frame out of its large buffer: the sender's memory limit counts frame bytes, not buffer sizes.
-    this.#waiting.push(isReadInto || 2 * end < this.#frame.length ? Buffer.from(frame) : frame);
+    const isCopied = isReadInto || 2 * end < this.#frame.length;
+    this.#waiting.push(isCopied ? longFrameBuffer(end).fill(frame) : frame);
+    if (isCopied) this.#abandoned = this.#frame;
     this.#frame = Buffer.concat([frameHead("data"), this.#frame.subarray(end, this.#length)]);
     this.#length = this.#frame.length;
     if (this.#waiting.length >= WAITING_MAX) this.#socket.pause();

@@ -26,7 +26,10 @@ test.each([false, true])(
     const queued: Uint8Array[] = [];
     const channel = { send: async (frame: Frame) => void queued.push(frame.at(-1)!) };
     await relay.produce();
-    void relay.sendOn(channel as unknown as Channel, 0, undefined, () => isWide);
+    void relay.sendOn(channel as unknown as Channel, 0, undefined, {
+      hasLanes: isWide,
+      wideLanes: Number(isWide),
+    });
     await setImmediate();
     relay.forget(3 * MIB - 1);
     expect(frames.map(({ length }) => length)).toEqual([0, MIB, MIB]);
@@ -36,3 +39,20 @@ test.each([false, true])(
     relay.stop();
   },
 );
+
+test("a lane's buffer is used again once its frame is compressed, and not if it is sent itself", async () => {
+  const frames = [longFrameBuffer(), longFrameBuffer()];
+  const relay = new MemoryRelay({ stream: Readable.from(frames) } as unknown as OutgoingMemory, {
+    limiter: new RateLimiter(systemClock, []),
+    onLost: () => undefined,
+    takesLongChunks: () => true,
+  });
+  const given: Uint8Array[] = [];
+  const packFirst = async (frame: Frame) => (given.push(frame.at(-1)!) === 1 ? [Buffer.alloc(100)] : frame);
+  const channel = { send: async () => undefined } as unknown as Channel;
+  await relay.produce();
+  void relay.sendOn(channel, 0, packFirst, { hasLanes: true, wideLanes: 0 });
+  await setImmediate();
+  expect(given.map(({ length }) => length)).toEqual([0, MIB]);
+  relay.stop();
+});

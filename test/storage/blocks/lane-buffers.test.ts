@@ -5,6 +5,10 @@ import { join } from "node:path";
 import { afterAll, expect, test } from "vitest";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import {
+  addSpare,
+  bufferFor,
+  DATA_BYTES_MAX,
+  dropSpares,
   isTaken,
   laneSumsOf,
   noteReceived,
@@ -43,6 +47,14 @@ test("a recycled buffer is gone from its views, and has lost its sums; other buf
   recycle(CONTENTS);
   expect([data.length, CONTENTS.length]).toEqual([0, 64 * BLOCK + 512]);
   expect(laneSumsOf(takeBuffer(BLOCK))).toBeUndefined();
+});
+
+test("buffers that are not kept as spares are freed at once", () => {
+  const buffers = Array.from({ length: 10 }, () => bufferFor(DATA_BYTES_MAX));
+  for (const buffer of buffers) addSpare(buffer);
+  expect(buffers.filter(({ detached }) => !detached)).toHaveLength(7);
+  dropSpares();
+  expect(buffers.every(({ detached }) => detached)).toBe(true);
 });
 
 test("a file is written and read on a thread, and closed only afterwards", async () => {

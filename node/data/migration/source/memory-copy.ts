@@ -347,7 +347,7 @@ export class MemoryCopy {
         stream.gauge.sent(lengthOf(packed));
         return packed;
       };
-      void stream.relay.sendOn(channel, offset, pack, () => bulk.lanes.wideLanes > 0);
+      void stream.relay.sendOn(channel, offset, pack, bulk.lanes);
     } catch (error) {
       // A session cannot go on without its memory stream. End the session; the next one tries again.
       session.end(toError(error));

@@ -9,11 +9,12 @@ import {
   MEMORY_CHUNK_SIZE_MAX,
   WIDE_DATA_SIZE_MAX,
 } from "../../../../protocol/limits.ts";
-import { takeBuffer } from "../../../../storage/blocks/lane-buffers.ts";
+import { recycle, takeBuffer } from "../../../../storage/blocks/lane-buffers.ts";
 import { freeFrame, lasting } from "../../../hypervisors/frame-buffers.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
+import type { SendingChannel } from "../../transfer/lanes/sending-channel.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { PackingStream } from "../../transfer/packing/zstd-stream.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
@@ -154,25 +155,25 @@ export class MemoryRelay {
 
   /**
    * Sends the stream from `offset` on, until the channel is lost or a newer one replaces it. `pack` returns what to
-   * send instead of a frame. `takesWide` says whether the channel takes wide messages now.
+   * send instead of a frame. `lanes` says at any time whether the channel has lanes.
    */
   async sendOn(
     channel: Channel,
     offset: number,
     pack: PackFrame = async (frame) => frame,
-    takesWide = (): boolean => false,
+    lanes: Pick<SendingChannel, "hasLanes" | "wideLanes"> = { hasLanes: false, wideLanes: 0 },
   ): Promise<void> {
     const packing = new PackingStream();
     this.#channel = channel;
     this.forget(offset);
     this.#restart(offset);
     const allocate = (bytes: number): Uint8Array =>
-      bytes >= LANE_BUFFER_BYTES_MIN && takesWide() ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes);
+      bytes >= LANE_BUFFER_BYTES_MIN && lanes.hasLanes ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes);
     /** The next frame is compressed while the last one is sent. */
     let sending = Promise.resolve();
     try {
       while (this.#channel === channel && !this.#stopped) {
-        const isWide = this.#isFirstPass && this.#pages?.mayLeaveOut() !== true && takesWide();
+        const isWide = this.#isFirstPass && this.#pages?.mayLeaveOut() !== true && lanes.wideLanes > 0;
         const chunk = isWide ? this.#nextWideChunk() : this.#nextChunk();
         if (chunk === undefined) {
           await Promise.all([this.#change(), sending]);
@@ -189,6 +190,8 @@ export class MemoryRelay {
         const reached = this.#pages?.reached();
         for (const whole of reached === undefined ? frames : [...frames, ...codec.encode(reached)]) {
           const frame = await pack(whole, { stream: packing, hasChanges: message.type === "memory-changes" });
+          // A compressed frame has a buffer of its own.
+          if (frame !== whole && whole === frames.at(-1)) recycle(data);
           const wait = this.#limiter.take(lengthOf(frame));
           if (wait !== undefined) await wait;
           await sending;

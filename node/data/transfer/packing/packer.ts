@@ -148,9 +148,10 @@ export class Packer {
     }
     if (!this.#isDue(compression.share)) return asItIs;
     const { level } = compression;
-    const bytes = Buffer.concat(frame);
+    const longest = frame.reduce((best, part) => (part.length > best.length ? part : best));
     // With a long window, compress even data that does not shrink: if it is sent again, zstd finds it in the window.
-    if (!isLong && !isCompressible(bytes)) return asItIs;
+    if (!isLong && !isCompressible(longest)) return asItIs;
+    const bytes = Buffer.concat(frame);
     // A wrong reference in the compressed stream may damage only a few bytes, and a sparse sum would not notice that.
     codec.sumWholly(bytes);
     if (inStream !== undefined) {

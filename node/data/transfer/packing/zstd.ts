@@ -29,12 +29,14 @@ const FASTEST_LEVEL = -5;
 const GAIN_MIN = 0.05;
 
 /** Says in some microseconds whether it is worth compressing the bytes. */
-export function isCompressible(bytes: Buffer): boolean {
+export function isCompressible(bytes: Uint8Array): boolean {
   const pieces = Math.ceil(bytes.length / STRETCH_BYTES);
   const sample = Buffer.allocUnsafe(pieces * PIECE_BYTES);
   let filled = 0;
   for (let from = 0; from < bytes.length; from += STRETCH_BYTES) {
-    filled += bytes.copy(sample, filled, from, from + PIECE_BYTES);
+    const piece = bytes.subarray(from, from + PIECE_BYTES);
+    sample.set(piece, filled);
+    filled += piece.length;
   }
   const packed = zlib.zstdCompressSync(sample.subarray(0, filled), optionsOf(FASTEST_LEVEL, filled));
   return packed.length < filled * (1 - GAIN_MIN);

@@ -104,10 +104,12 @@ describe("QEMU's memory stream in frames", () => {
     const reader = pieces.frames();
     const frames: Uint8Array[] = [];
     let straightBytes = 0;
+    const abandonedBytes: number[] = [];
     for (let from = 0, count = 1; from < stream.length; count++) {
       const room = pieces.room();
       // The timer ends the frame, although the next read has its place in it already.
-      if (count % 23 === 0)
+      const endsEarly = count % 23 === 0 && (room?.byteOffset ?? 0) > 8192;
+      if (endsEarly)
         while ((pieces.room()?.byteOffset ?? 0) > 8192) {
           const frame: Uint8Array = (await reader.next()).value;
           frames.push(lasting(frame));
@@ -117,6 +119,7 @@ describe("QEMU's memory stream in frames", () => {
       const target = room ?? Buffer.alloc(130_000);
       const length = stream.copy(target, 0, from, from + (count % 31 === 0 ? 100 : 130_000));
       pieces.received(target, length);
+      if (endsEarly) abandonedBytes.push(target.length);
       from += length;
       if (room !== undefined) straightBytes += length;
     }
@@ -124,6 +127,8 @@ describe("QEMU's memory stream in frames", () => {
     for await (const frame of reader) frames.push(frame);
     expect(dataIn(Buffer.concat(frames)).equals(stream)).toBe(true);
     expect(straightBytes).toBeGreaterThan(8 << 20);
+    // The buffer of such a frame is freed after that read.
+    expect(new Set(abandonedBytes)).toEqual(new Set([0]));
   });
 
   it("a long later pass has long frames too", async () => {

@@ -89,7 +89,7 @@ test("memory is joined in the first pass, is resent from any offset, and never w
   const sentFrom = async (offset: number): Promise<Uint8Array[]> => {
     const sent: Uint8Array[] = [];
     const channel = { send: async (frame: Frame) => void sent.push(decoded(frame).data) };
-    void relay.sendOn(channel as unknown as Channel, offset, undefined, () => true);
+    void relay.sendOn(channel as unknown as Channel, offset, undefined, { hasLanes: true, wideLanes: 1 });
     await setImmediate();
     return sent;
   };
