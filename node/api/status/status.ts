@@ -108,7 +108,9 @@ export function statusOf(facts: StatusFacts): Status {
     migrations: migrations.filter(({ state }) => state === "running").length,
   };
   const urgent = wants.filter(({ isUrgent }) => isUrgent);
-  const sentences = [describeDomains(counts)];
+  // A silent host may only be cut off. An operator who takes its VM for stopped might start a second guest.
+  const mayMoreRun = domains.some(({ state, host }) => state === "running" && lost.has(host));
+  const sentences = [describeDomains(counts, mayMoreRun)];
   const [first] = urgent;
   if (first !== undefined) sentences.push(first.says);
   if (urgent.length > 1)
@@ -400,16 +402,17 @@ export function failureText({ name, toName, problem }: Migration): string {
   return `The migration of ${name} to ${toName} failed: ${problem?.message ?? "its cause is not known"}`;
 }
 
-function describeDomains(counts: Status["counts"]): string {
+function describeDomains(counts: Status["counts"], mayMoreRun: boolean): string {
   const { hosts, hostsAlive, domains, domainsRunning, domainsUnlisted } = counts;
   const alive =
     hosts === hostsAlive
       ? `${hosts} host${hosts === 1 ? " is" : "s are"} up`
       : `${hostsAlive} of ${hosts} hosts are up`;
+  if (domains === 1 && mayMoreRun) return `It is not known whether the only VM runs, and ${alive}`;
   if (domainsUnlisted !== undefined) return `At least ${domainsRunning} of ${domains} VMs run, and ${alive}`;
   if (domains === 0) return `There is no VM yet, and ${alive}`;
   if (domains === 1) return `The only VM ${domainsRunning === 1 ? "runs" : "does not run"}, and ${alive}`;
   const running =
     domainsRunning === domains ? `All ${domains} VMs run` : `${domainsRunning} of ${domains} VMs run`;
-  return `${running}, and ${alive}`;
+  return `${running}${mayMoreRun ? " for certain" : ""}, and ${alive}`;
 }

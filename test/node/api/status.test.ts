@@ -54,6 +54,15 @@ describe("when a user asks for the status", () => {
     expect(METHODS.status.result.parse(status)).toEqual(status);
   });
 
+  test("the VM of a silent host is not said to have stopped", () => {
+    const silent = { ...fine, members: [alpha, { ...beta, state: "dead" as const }] };
+    const sentenceOf = (...domains: DomainRow[]): string => statusOf({ ...silent, domains }).sentence;
+    const away = { ...domainRow, id: "mail-1", name: "mail", host: beta.host, hostName: "beta" };
+    expect(sentenceOf(away)).toMatch(/^It is not known whether the only VM runs,/);
+    expect(sentenceOf(away, domainRow)).toMatch(/^1 of 2 VMs run for certain,/);
+    expect(sentenceOf(shutoff)).toMatch(/^The only VM does not run,/);
+  });
+
   test("VMs of another host that are not listed here are counted, and their host is named", () => {
     const partial = [alpha, { ...members[1]!, unlisted: 5904 }];
     expect(statusOf({ ...fine, members: partial, domains: [domainRow] })).toMatchObject({
