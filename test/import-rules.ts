@@ -65,6 +65,7 @@ export const CLI_MAY_IMPORT = [
   "protocol/labels.ts",
   "node/config/socket-path.ts",
   "node/errors/control-errors.ts",
+  "node/errors/daemon-start.ts",
   "node/errors/errors.ts",
   "node/errors/told-errors.ts",
   "node/system/durations.ts",

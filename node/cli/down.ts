@@ -156,10 +156,11 @@ function exists(pid: number): boolean {
 function toText({ hostName, running, waiting, leased }: DownReport): string {
   const ended = `the daemon of ${hostName} has ended\n`;
   if (running.length === 0) return ended;
-  const waits = waiting.length === 0 ? "" : `; disk I/O of ${waiting.join(", ")} waits until \`sojourn up\``;
+  const waits =
+    waiting.length === 0 ? "" : `; disk I/O of ${waiting.join(", ")} waits until the daemon runs again`;
   const ends =
     leased === undefined
       ? ""
-      : `unless \`sojourn up\` follows within seconds, the fencing process powers off ${leased.join(", ")}, for a failover to another host\n`;
+      : `unless the daemon is started within seconds, the fencing process powers off ${leased.join(", ")}, for a failover to another host\n`;
   return `${ended}still running without it: ${running.join(", ")}${waits}\n${ends}`;
 }

@@ -8,6 +8,7 @@ import { isDeepStrictEqual } from "node:util";
 import type { Command } from "commander";
 import { configFile, keyFile } from "../config/data-folder.ts";
 import { dataFolder, defaultDataDir, tooLongForDomains } from "../config/socket-path.ts";
+import { FIRST_START } from "../errors/daemon-start.ts";
 import { addCommand } from "./command.ts";
 import { formatFields, printJson, printWarning, UsageError } from "./output.ts";
 
@@ -96,7 +97,8 @@ async function init(options: InitOptions): Promise<void> {
       ["key", `${key} (${keyCreated ? "new" : "was there, unchanged"})`],
       ["host", hostId],
       ["cluster", cluster],
-      ["other hosts", "`sojourn up` here, then `sojourn invite`, and `sojourn join` on the other one"],
+      ["next", FIRST_START],
+      ["other hosts", "`sojourn invite` here, and `sojourn join` on the other one"],
     ]),
   );
 }

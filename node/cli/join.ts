@@ -11,6 +11,7 @@ import { configFile } from "../config/data-folder.ts";
 import { findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
 import { ApiError } from "../errors/control-errors.ts";
+import { FIRST_START } from "../errors/daemon-start.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { readHandedText } from "../system/handed-text.ts";
 import { ownName } from "../system/own-user.ts";
@@ -27,7 +28,7 @@ type Done = {
   host: string;
   hostName: string;
   members: number;
-  /** Whether a daemon runs; if not, the user must run `sojourn up` next. */
+  /** Whether a daemon runs; if not, the user must start it next. */
   running: boolean;
 };
 /**
@@ -63,7 +64,7 @@ async function join(words: readonly string[], options: JoinOptions, command: Com
       formatFields([
         ["host", `${done.hostName} (${done.host})`],
         ["cluster", `${done.cluster}, now of ${formatCount(done.members, "host")}`],
-        ["next", done.running ? "`sojourn hosts` shows the others" : "`sojourn up` runs the daemon"],
+        ["next", done.running ? "`sojourn hosts` shows the others" : FIRST_START],
       ]),
     );
   }

@@ -33,7 +33,7 @@ function formatReport({ copy, domains, unreadable }: RepairReport): string {
   ];
   if (domains.length > 0) {
     lines.push(
-      "The repaired records may be out of date. After `sojourn up`, `sojourn list` shows which of these VMs another",
+      "The repaired records may be out of date. Once the daemon runs, `sojourn list` shows which of these VMs another",
       "host has. To run one that no other host has, type `sojourn recover VM --adopt --reason TEXT`.",
     );
   }

@@ -5,7 +5,7 @@ export function configText(settings: Record<string, unknown>, reference: string)
   const head = [
     "Settings of this host; a line that begins with // is a comment. An option that is not set here has its default.",
     "All options and their defaults are explained below. An option with a dot in its name lies in an object:",
-    'control.listen is { "control": { "listen": ... } }. Changes take effect at the next `sojourn up`.',
+    'control.listen is { "control": { "listen": ... } }. Changes take effect when the daemon next starts.',
   ];
   const comment = (line: string): string => `// ${line}`.trimEnd();
   const lines = [

@@ -5,6 +5,8 @@
  * So a caller handles "no such domain" and "no daemon" in the same way.
  */
 
+import { DAEMON_START } from "./daemon-start.ts";
+
 /**
  * An error as it is sent over the socket. Programs should compare `code`. `exitCode` tells where the VM is (see
  * error-entry.ts).
@@ -86,8 +88,7 @@ function explain(detail: ControlErrorDetail): Explanation {
     case "CONTROL_NO_DAEMON":
       return {
         message: `no daemon answers at ${detail.socketPath}`,
-        remedy:
-          "start it with `systemctl start sojourn` (without the service: `sojourn up`), or name another socket with --address or SOJOURN_ADDR",
+        remedy: `start it with ${DAEMON_START}, or name another socket with --address or SOJOURN_ADDR`,
       };
     case "CONTROL_NOT_PERMITTED":
       return {
@@ -131,11 +132,10 @@ function explain(detail: ControlErrorDetail): Explanation {
 function lost(method: string): Explanation {
   const message = `the daemon stopped before it had answered ${method}`;
   if (method !== "migrate")
-    return { message, remedy: "`sojourn up` starts it again; then `sojourn list` shows the VMs" };
+    return { message, remedy: `${DAEMON_START} starts it again; then \`sojourn list\` shows the VMs` };
   return {
     message,
-    remedy:
-      "`sojourn up` starts it again, and it resumes the migration from its journal; then `sojourn show` says where the VM is",
+    remedy: `${DAEMON_START} starts it again, and it resumes the migration from its journal; then \`sojourn show\` says where the VM is`,
     exitCode: 4,
   };
 }

@@ -1,6 +1,7 @@
 /** Errors about this host itself: its cluster, its stored data, its daemon. */
 
 import { toType } from "../../protocol/command-text.ts";
+import { DAEMON_START } from "./daemon-start.ts";
 import { entry } from "./error-entry.ts";
 
 /** Errors when joining a cluster, or when reading the file in which this host keeps its cluster. */
@@ -217,7 +218,7 @@ const OURSELVES = {
     1,
     "The daemon is being stopped.",
     () => "the daemon is being stopped",
-    () => "`sojourn up` starts it again; then repeat this",
+    () => `${DAEMON_START} starts it again; then repeat this`,
   ),
   INTERNAL: entry<{ reason: string }>(
     1,

@@ -1,6 +1,7 @@
 /** Errors of migrations that are refused or fail. */
 
 import { toType } from "../../protocol/command-text.ts";
+import { DAEMON_START } from "./daemon-start.ts";
 import { entry } from "./error-entry.ts";
 
 export const MIGRATION_ERRORS = {
@@ -63,7 +64,7 @@ export const MIGRATION_ERRORS = {
     ({ domain, host, to }) =>
       `the daemon of ${host} is stopping; ${domain} stays there, and its migration to ${to} begins after the daemon's next start`,
     ({ domain }) =>
-      `\`sojourn up\` starts the daemon; ${toType`sojourn cancel ${domain}`} then cancels the migration`,
+      `${DAEMON_START} starts the daemon; ${toType`sojourn cancel ${domain}`} then cancels the migration`,
   ),
   MIGRATION_REFUSED: entry<{ domain: string; host: string; to: string; cause: string; reason: string }>(
     1,

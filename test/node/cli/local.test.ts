@@ -36,6 +36,11 @@ describe("with `sojourn init`", () => {
     expect(stderr).toMatch(/is \d+ bytes long.*may have at most 51.*remedy: name a shorter folder/s);
   });
 
+  test("`init` says to start both units next, as the manual does", async () => {
+    const { stdout } = await runSojourn(["init", "--data-dir", join(folder, "data")]);
+    expect(stdout).toMatch(/next +`systemctl start sojourn sojourn-domains`/);
+  });
+
   test("`init` writes the settings of the command line, and a key that only its owner can read", async () => {
     const said = await initJson("--name", "alpha", "--listen", "127.0.0.1:4801");
     const dataDir = join(folder, "data");
