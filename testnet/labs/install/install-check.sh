@@ -30,7 +30,9 @@ install address URL "file://$ROOT"
 wait $!
 # An installation must not depend on what it was made from.
 rm -rf "$FOLDER/clone"
+version=$(node -p 'require("./package.json").version')
 for name in packed address; do
+  [[ $("$FOLDER/$name/bin/sojourn" --version) == *"$version"* ]] || { echo "$name does not print $version"; exit 1; }
   bash testnet/labs/install/quick-start.sh "$FOLDER/$name/bin/sojourn"
   echo "the session passes with what npm installs: $name"
 done

@@ -3,6 +3,7 @@
 #
 #   package-check.sh                    in a copy of this machine's Debian, from build to build
 #   package-check.sh bookworm trixie    in fresh roots of these releases, from the released version on; takes 10 minutes
+#   package-check.sh --from COMMIT…     in a copy of this machine's Debian, from the package of each of these releases
 #   package-check.sh --rpm              the rpm instead, in a copy of this machine's Debian; then with firewalld and ufw
 #
 # Each root is an overlay in memory, in namespaces of its own.
@@ -30,7 +31,7 @@ if [ "${1-}" = inside ]; then
   node "$FIRST/node/bin.ts" setup --xen --yes --root /mnt/root --program /opt/sojourn/bin/sojourn >/dev/null
   # No Node but the package's own.
   exec chroot /mnt/root env -i HOME=/root PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive \
-    bash "/packages/$STEPS"
+    VERSION="$(node -p 'require("./package.json").version')" bash "/packages/$STEPS"
 fi
 
 # What the first package is built from.
@@ -43,6 +44,13 @@ build() { # CHECKOUT NAME
   (cd "$1" && npm run -s package:deb -- --output "$PACKAGES/build" >/dev/null)
   mv "$PACKAGES"/build/*.deb "$PACKAGES/$2.deb"
   rmdir "$PACKAGES/build"
+}
+build_released() { # COMMIT
+  export FIRST=$PACKAGES/$1
+  mkdir "$FIRST"
+  git archive "$1" | tar -x -C "$FIRST"
+  ln -s "$PWD/node_modules" "$FIRST/node_modules"
+  build "$FIRST" first
 }
 # Makes the package $2 of the package $1, with another version.
 renumber() {
@@ -75,11 +83,15 @@ if [ $# = 0 ]; then
   exit
 fi
 
-mkdir "$PACKAGES/released"
-git archive "$RELEASED" | tar -x -C "$PACKAGES/released"
-ln -s "$PWD/node_modules" "$PACKAGES/released/node_modules"
-export FIRST=$PACKAGES/released
-build "$FIRST" first
+if [ "$1" = --from ]; then
+  for commit in "${2:?name a released commit}" "${@:3}"; do
+    build_released "$commit"
+    check / "this Debian, after $commit"
+  done
+  exit
+fi
+
+build_released "$RELEASED"
 for suite in "$@"; do
   debootstrap --variant=minbase "$suite" "$PACKAGES/$suite" >"$PACKAGES/log" || { tail "$PACKAGES/log"; exit 1; }
   check "$PACKAGES/$suite" "$suite"

@@ -48,6 +48,7 @@ sojourn create web --hypervisor wasm --memory 8MiB --vbd root=16MiB --workload w
 cp /usr/lib/systemd/system/sojourn.service $UNITS
 echo '# Mine' >>$UNITS/sojourn.service
 install second
+[[ $(sojourn --version) == *"$VERSION"* ]] || fail "the updated program does not print $VERSION"
 [ -e $UNITS/multi-user.target.wants/sojourn.service ] || fail "the update has switched the service off"
 grep -q '# Mine' $UNITS/sojourn.service || fail "the update has removed a unit that the administrator had changed"
 rm $UNITS/sojourn.service
