@@ -109,7 +109,7 @@ export function statusOf(facts: StatusFacts): Status {
   };
   const urgent = wants.filter(({ isUrgent }) => isUrgent);
   // A silent host may only be cut off. An operator who takes its VM for stopped might start a second guest.
-  const mayMoreRun = domains.some(({ state, host }) => state === "running" && lost.has(host));
+  const mayMoreRun = domains.some(({ state, host }) => state !== "gone" && lost.has(host));
   const sentences = [describeDomains(counts, mayMoreRun)];
   const [first] = urgent;
   if (first !== undefined) sentences.push(first.says);

@@ -59,6 +59,7 @@ describe("when a user asks for the status", () => {
     const sentenceOf = (...domains: DomainRow[]): string => statusOf({ ...silent, domains }).sentence;
     const away = { ...domainRow, id: "mail-1", name: "mail", host: beta.host, hostName: "beta" };
     expect(sentenceOf(away)).toMatch(/^It is not known whether the only VM runs,/);
+    expect(sentenceOf({ ...away, state: "unknown" })).toMatch(/^It is not known whether/);
     expect(sentenceOf(away, domainRow)).toMatch(/^1 of 2 VMs run for certain,/);
     expect(sentenceOf(shutoff)).toMatch(/^The only VM does not run,/);
   });
