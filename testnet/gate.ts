@@ -16,8 +16,8 @@ type Row = readonly [name: string, minutes: number, command: string, shows: stri
 type More = Partial<Pick<Step, "needs" | "seeds" | "setup" | "hosts">> & { isNested?: boolean };
 
 const LIMIT_FACTOR = { plain: 3, nested: 5 };
-/** A first run also downloads and builds what it uses. */
-const LIMIT_MINUTES_MIN = 20;
+/** A first run also downloads and builds what it uses. On slow cores, one move between nested hosts takes 11 minutes. */
+const LIMIT_MINUTES_MIN = { plain: 20, nested: 90 };
 
 const VITEST = "SOJOURN_NO_SKIPS=1 vitest run";
 const WITH_ALL: More = { needs: [ROOT, DEBIAN_12], setup: "npm run unpack -- all" };
@@ -30,7 +30,8 @@ const QUIET_XEN_GUEST =
   "--memory 120MiB --disk-size 32MiB --second-size 4MiB --pages-per-second 10 --blocks-per-second 1 --files-per-second 0";
 
 function step([name, minutes, command, shows]: Row, { needs = [], isNested, ...more }: More = {}): GateStep {
-  const limitMinutes = Math.max(LIMIT_MINUTES_MIN, minutes * LIMIT_FACTOR[isNested ? "nested" : "plain"]);
+  const kind = isNested ? "nested" : "plain";
+  const limitMinutes = Math.max(LIMIT_MINUTES_MIN[kind], minutes * LIMIT_FACTOR[kind]);
   return { name, shows, command, needs, minutes, limitMinutes, ...more };
 }
 
