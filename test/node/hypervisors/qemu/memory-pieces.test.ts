@@ -5,7 +5,7 @@ import { connect, createServer, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setImmediate } from "node:timers/promises";
-import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from "vitest";
 import { freeFrame, lasting } from "../../../../node/hypervisors/frame-buffers.ts";
 import { MemoryPieces } from "../../../../node/hypervisors/qemu/memory-pieces.ts";
 import { QemuExtents } from "../../../../node/hypervisors/qemu/stream-extents.ts";
@@ -129,6 +129,29 @@ describe("QEMU's memory stream in frames", () => {
     expect(straightBytes).toBeGreaterThan(8 << 20);
     // The buffer of such a frame is freed after that read.
     expect(new Set(abandonedBytes)).toEqual(new Set([0]));
+  });
+
+  it("a frame ends at a silence, but not if the next read has only waited for this process", async () => {
+    vi.useFakeTimers({ toFake: ["setTimeout"] });
+    onTestFinished(() => void vi.useRealTimers());
+    const page = Buffer.alloc(4096, 7);
+    const stream = qemuStreamOf(Array.from({ length: 3000 }, (_, number) => ({ number, page })));
+    const frames: Uint8Array[] = [];
+    void (async () => {
+      for await (const frame of pieces.frames()) frames.push(frame);
+    })();
+    let from = 0;
+    const read = () => pieces.received(stream.subarray(from, (from += 50_000)), 50_000);
+    while (pieces.room() === undefined) read();
+    await setImmediate();
+    const before = frames.length;
+    vi.runOnlyPendingTimers();
+    read();
+    await setImmediate();
+    expect(frames.length).toBe(before);
+    vi.runOnlyPendingTimers();
+    await setImmediate();
+    expect(frames.length).toBe(before + 1);
   });
 
   it("a long later pass has long frames too", async () => {
