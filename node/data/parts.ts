@@ -246,6 +246,7 @@ function buildDomains(host: HostDeps): DataParts {
   const migrations = new Migrations({
     ...shared,
     limits: config.migration,
+    markKnownDamage: (copy) => checks.markKnownDamage(copy),
     checkArrival: (...arrival) => checks.arrived(...arrival),
     mayRun: (domain) => control.mayRun(domain),
     restartBusy: (request) => control.restartBusy(request),

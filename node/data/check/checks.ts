@@ -31,6 +31,7 @@ import { resolveConflicts } from "./conflicts.ts";
 import { DoubtSharing } from "./doubt-sharing.ts";
 import { Doubts } from "./doubts.ts";
 import { copiesOnHost, layersCopy, liveDisksOf } from "./host-copies.ts";
+import { markKnownDamage, type SummedDisk } from "./known-damage.ts";
 import { acceptDamaged } from "./live-check.ts";
 import { fetchMatching } from "./matching-blocks.ts";
 import { findingsOfDoubts, openDoubts } from "./open-doubts.ts";
@@ -250,6 +251,10 @@ export class Checks implements CheckSide {
       comparison,
       this.#reach(comparison.domain.id, this.#stopping.signal),
     );
+  }
+
+  markKnownDamage(copy: SummedDisk): Promise<void> {
+    return markKnownDamage(this.#deps, copy);
   }
 
   /** See `DoubtSharing.introduce`. */

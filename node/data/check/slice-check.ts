@@ -364,25 +364,29 @@ export async function readAgainstSums(
   return { found, suspects: [...new Set(suspects)].sort((a, b) => a - b) };
 }
 
-/** Keeps the present bytes of the blocks aside, unless they are zero, and then writes the new ones. Does not flush. */
-export async function replaceBlocks(
+type DiskAt = { domain: string; disk: string; path: string };
+
+/** Keeps the present bytes of the blocks aside, unless they are zero. */
+export async function keepPresentBytes(
   deps: KeepingDeps,
-  {
-    path,
-    file,
-    ...names
-  }: { domain: string; disk: string; path: string; file: Pick<BlockStore, "sizeBytes" | "write"> },
-  blocks: ReadonlyMap<BlockIndex, Uint8Array>,
+  { path, ...names }: DiskAt,
+  blocks: Iterable<BlockIndex>,
 ): Promise<void> {
-  const present = [...(await readBlocks(path, blocks.keys()))].map(([block, contents]) => ({
-    block,
-    contents,
-  }));
+  const present = [...(await readBlocks(path, blocks))].map(([block, contents]) => ({ block, contents }));
   await keepBlocks(
     deps,
     { ...names, kind: "replaced" },
     present.filter(({ contents }) => sumOf(contents) !== SUM_ZERO),
   );
+}
+
+/** Keeps the present bytes of the blocks aside, and then writes the new ones. Does not flush. */
+export async function replaceBlocks(
+  deps: KeepingDeps,
+  { file, ...disk }: DiskAt & { file: Pick<BlockStore, "sizeBytes" | "write"> },
+  blocks: ReadonlyMap<BlockIndex, Uint8Array>,
+): Promise<void> {
+  await keepPresentBytes(deps, disk, blocks.keys());
   for (const [start, contents] of blocks) {
     const { offset, length } = byteRangeOf({ start, count: 1 }, file.sizeBytes);
     await file.write(offset, contents.subarray(0, length));

@@ -152,6 +152,7 @@ export class Host {
       room: new ReceptionRoom({ hostName: name, paths, limits: { freeBytesMin: 1, checkMemory: false } }),
       control: { doubtOfArrival: async () => undefined, isPointLost: async () => false },
       freezer: { refuseWithout: async () => undefined, around: () => Promise.reject(new Error("no agent")) },
+      markKnownDamage: async () => undefined,
       link: { stallTimeoutMs: 3_600_000 },
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
       nameOf: async (host: string) => host,

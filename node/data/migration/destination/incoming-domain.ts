@@ -29,6 +29,7 @@ import {
 import type { ArrivedBlocks, Attachment, Copies } from "../../attachment/attachment.ts";
 import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
+import type { SummedDisk } from "../../check/known-damage.ts";
 import type { DataDeps } from "../../deps.ts";
 import { enlarge } from "../../domains/changes/resize-vbd.ts";
 import { newFileOf, placeOf } from "../../domains/copies/arriving-places.ts";
@@ -59,6 +60,7 @@ export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> &
     hooks: Hooks;
     room: ReceptionRoom;
     keptMemory: KeptMemory;
+    markKnownDamage(copy: SummedDisk): Promise<void>;
   };
 
 export type IncomingDomain = {
@@ -185,6 +187,8 @@ export class DomainReception {
     this.trusted = vbds
       .map(({ path }, vbd) => ({ vbd, path, sums: this.#sumFiles[vbd]! }))
       .filter(({ vbd }) => choices[vbd]?.rung === "bitmaps");
+    for (const { vbd, ...copy } of this.trusted)
+      await this.#deps.markKnownDamage({ ...copy, domain: domain.id, disk: vbds[vbd]!.name });
     const { room } = this.#deps;
     const { migration } = this.#incoming;
     room.begin(

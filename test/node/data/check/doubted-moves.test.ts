@@ -1,6 +1,6 @@
 /** Tests what becomes of a block in doubt when its VM moves, is adopted or is backed up (CHECKS.md §24.9). */
 
-import { readFileSync, truncateSync, writeFileSync } from "node:fs";
+import { globSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { join } from "node:path";
 import { expect, test, vi } from "vitest";
@@ -44,6 +44,22 @@ test.each(["beta", "gamma"] as const)(
     expect([await byteOn(to), await isDoubtedOn(to)]).toEqual([SOUND, false]);
   },
 );
+
+test("the way back replaces a block that a check has found damaged, before the guest can read it", async () => {
+  const { alpha, beta, id, byteOn, isDoubtedOn } = await start();
+  await alpha.migrate(id, beta);
+  await beta.check(id);
+  flipBit(await beta.pathOf(id), OFFSET);
+  await beta.check(id);
+  await expect.poll(() => isDoubtedOn(alpha), { timeout: 20_000 }).toBe(true);
+  await beta.migrate(id, alpha);
+  expect([await byteOn(alpha), await byteOn(beta)]).toEqual([SOUND, DAMAGED]);
+  await alpha.migrate(id, beta);
+  expect([await byteOn(beta), await isDoubtedOn(beta)]).toEqual([SOUND, true]);
+  expect(JSON.stringify(await beta.check(id))).not.toContain("may have read");
+  const replaced = globSync(join(beta.parts.paths.dataDir, "vbds/kept-blocks", id, "*.replaced"));
+  expect(replaced.map((path) => readFileSync(path)[0])).toEqual([DAMAGED]);
+});
 
 test("a move names a doubt that was raised while it waited for its turn", async () => {
   const { alpha, gamma, id, damage } = await start({ settings: { migration: { atOnceMax: 1 } } });
