@@ -9,9 +9,8 @@
  */
 
 import { hash, randomUUID } from "node:crypto";
-import { closeSync, constants, lstatSync, openSync, readlinkSync, statSync } from "node:fs";
-import { type FileHandle, open, readdir, readFile, stat } from "node:fs/promises";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { closeSync, constants, openSync, statSync } from "node:fs";
+import { type FileHandle, open, readFile, stat } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { errnoOf, isUnreadable, StorageError, storageErrorOf } from "../errors.ts";
 import { allDone } from "../turns.ts";
@@ -22,6 +21,7 @@ import { statOrCached } from "./hanging-disks.ts";
 import { linuxCalls } from "./linux.ts";
 import { stateBelow } from "./lower-layers.ts";
 import { unlessMissing } from "./missing.ts";
+import { filesOpenForWriting } from "./open-files.ts";
 import { dropPageCache } from "./page-cache.ts";
 
 /** Number of blocks sampled besides the first and last. Detects a change of 1 % of the blocks half of the time. */
@@ -186,7 +186,7 @@ export async function findOpenElsewhere(path: string): Promise<Opener[]> {
   const nodes = new Set([nodeOf(info)]);
   for (const loop of loops) nodes.add(nodeOf(await stat(loop, { bigint: true })));
   const openers: Opener[] = loops.map((loop) => ({ pid: 0, command: loop }));
-  for await (const { pid, link } of filesOpenForWriting()) {
+  for (const { pid, link } of await filesOpenForWriting()) {
     if (openers.at(-1)?.pid === pid) continue;
     // The file may be on a file system that hangs. The call fails if the process has closed the file, or if the file
     // is on a broken file system, which ours is not.
@@ -322,39 +322,6 @@ async function loopDevicesOn(path: string): Promise<string[]> {
     if (info !== undefined && nodeOf(info) === target) loops.push(`/dev/${name}`);
   }
   return loops;
-}
-
-/** The scan of /proc yields to the event loop after this many processes and descriptors. */
-const STEPS_PER_TURN = 64;
-
-/**
- * Yields the links in /proc to the files that other processes have open for writing. A host has thousands of
- * descriptors, so they are read synchronously: /proc waits for no disk, and a call through Node's threads costs far more.
- */
-async function* filesOpenForWriting(): AsyncGenerator<{ pid: number; link: string }> {
-  let steps = 0;
-  for (const pid of (await readdir("/proc")).map(Number)) {
-    if (!Number.isInteger(pid) || pid === process.pid) continue;
-    if (++steps % STEPS_PER_TURN === 0) await nextTurn();
-    for (const fd of listSysfs(`/proc/${pid}/fd`)) {
-      const link = `/proc/${pid}/fd/${fd}`;
-      if (isWritableFile(link)) yield { pid, link };
-      if (++steps % STEPS_PER_TURN === 0) await nextTurn();
-    }
-  }
-}
-
-function isWritableFile(link: string): boolean {
-  try {
-    const target = readlinkSync(link);
-    // The link's own permissions show the mode in which the file was opened.
-    return (
-      target.startsWith("/") && target !== "/dev/null" && (lstatSync(link).mode & constants.S_IWUSR) !== 0
-    );
-  } catch {
-    // The process has closed the file, or denies us access.
-    return false;
-  }
 }
 
 async function commandOf(pid: number): Promise<string> {

@@ -1,20 +1,20 @@
 /**
- * Lets many callers share one disk flush.
+ * Lets many callers share one disk flush, or another operation that must begin after their call.
  *
  * A flush covers only writes made before it began. So callers that come during a flush need another one, but they can
  * all share that one. At most one flush runs and one waits.
  */
-export class SharedSync {
-  readonly #operation: () => Promise<void>;
-  #settled: Promise<void> = Promise.resolve();
-  #queued: Promise<void> | undefined;
+export class SharedSync<Result = void> {
+  readonly #operation: () => Promise<Result>;
+  #settled: Promise<unknown> = Promise.resolve();
+  #queued: Promise<Result> | undefined;
 
-  constructor(operation: () => Promise<void>) {
+  constructor(operation: () => Promise<Result>) {
     this.#operation = operation;
   }
 
   /** Runs the operation, together with other callers. Completes when a run has ended that began after this call. */
-  request(): Promise<void> {
+  request(): Promise<Result> {
     if (this.#queued !== undefined) return this.#queued;
     const run = this.#settled.then(() => {
       this.#queued = undefined;
@@ -27,7 +27,7 @@ export class SharedSync {
 
   /** Completes when no run is in progress or waiting, even if runs failed. */
   async idle(): Promise<void> {
-    let settled: Promise<void>;
+    let settled: Promise<unknown>;
     do {
       settled = this.#settled;
       await settled;
