@@ -68,7 +68,7 @@ export async function readBitmaps(
     // QEMU has only one NBD server. Stop it only if our exports are on it: if another program has started the server,
     // QEMU has refused our exports.
     const isOurs = maps.every(({ holder }) => exports.some((one) => one["node-name"] === holder));
-    // A killed process may have left such nodes too. QEMU takes no internal snapshot while it has one.
+    // A killed process may have left such nodes too.
     const nodes = await qmp.execute("query-named-block-nodes", { flat: true }).catch(() => []);
     const holders = nodes.map((node) => node["node-name"] ?? "").filter(isMapNode);
     await Promise.allSettled([
@@ -91,6 +91,8 @@ function merge(
       "node-name": holder,
       size: sizeBytes,
       "read-zeroes": true,
+      // Otherwise QEMU would refuse to take or load an internal snapshot, because this node cannot store one.
+      "read-only": true,
     }),
     qmp.execute("block-dirty-bitmap-add", { node: holder, name: MERGED, granularity, disabled: true }),
     qmp.execute("block-dirty-bitmap-merge", {
