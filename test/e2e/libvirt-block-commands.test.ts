@@ -361,6 +361,9 @@ describe.skipIf(LACK !== undefined)(
       await expect(backUp()).rejects.toThrow("a job of libvirt (backup-begin)");
       await vm.virsh(`domjobabort ${vm.name}`);
       await untilBackedUp(vm);
+      // The new daemon has yet to take the disks over, which locks them. Otherwise it would choose the moment.
+      await backUp();
+      await vm.untilRestored();
 
       const copy = newPath();
       await vm.virsh(`blockcopy ${vm.name} ${disk.name} ${copy} --transient-job --wait`);
