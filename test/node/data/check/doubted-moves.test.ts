@@ -45,8 +45,10 @@ test.each(["beta", "gamma"] as const)(
   },
 );
 
-test("the way back replaces a block that a check has found damaged, before the guest can read it", async () => {
-  const { alpha, beta, id, byteOn, isDoubtedOn } = await start();
+/** The VM is back on alpha, and has left a damaged block on beta, which a check has found. */
+async function startWithDamagedCopy() {
+  const started = await start();
+  const { alpha, beta, id, byteOn, isDoubtedOn } = started;
   await alpha.migrate(id, beta);
   await beta.check(id);
   flipBit(await beta.pathOf(id), OFFSET);
@@ -54,6 +56,22 @@ test("the way back replaces a block that a check has found damaged, before the g
   await expect.poll(() => isDoubtedOn(alpha), { timeout: 20_000 }).toBe(true);
   await beta.migrate(id, alpha);
   expect([await byteOn(alpha), await byteOn(beta)]).toEqual([SOUND, DAMAGED]);
+  return started;
+}
+
+test("a host without space for its damaged blocks says so, and takes the VM once it has space", async () => {
+  const { alpha, beta, id, byteOn } = await startWithDamagedCopy();
+  await beta.stop();
+  await beta.start({ settings: { migration: { freeBytesMin: 2 ** 50 } } });
+  await expect(alpha.migrate(id, beta)).rejects.toThrow(/beta has no spare disk space .* stays on alpha/);
+  expect(await byteOn(beta)).toBe(DAMAGED);
+  await beta.restart();
+  await alpha.migrate(id, beta);
+  expect(await byteOn(beta)).toBe(SOUND);
+});
+
+test("the way back replaces a block that a check has found damaged, before the guest can read it", async () => {
+  const { alpha, beta, id, byteOn, isDoubtedOn } = await startWithDamagedCopy();
   await alpha.migrate(id, beta);
   expect([await byteOn(beta), await isDoubtedOn(beta)]).toEqual([SOUND, true]);
   expect(JSON.stringify(await beta.check(id))).not.toContain("may have read");
