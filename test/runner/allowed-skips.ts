@@ -52,6 +52,22 @@ export const LEFT_TO_GATE: readonly { reason: string; titles: readonly string[] 
       "boots if its host was killed at destination-point-whole",
     ],
   },
+  {
+    reason: "CI runs it with a pipe, and moves, a thaw, a cancel and bad streams with a tunnel too",
+    titles: [
+      ...["a started", "starting", "a suspended", "suspending", "a destroyed", "a restarted", "a pause"],
+      ...["a domain can be shut", "a domain can be destroyed", "a domain whose", "a domain that was moved"],
+      ...["a running", "neither", "after a thaw", "the target accepts more memory even", "if a migration"],
+    ].map((start) => `a tunnel > every hypervisor adapter must pass this: libvirt > ${start}`),
+  },
+  {
+    reason: "it reopens the database 1000 times, and CI runs it on a disk with space",
+    titles: ["has space again > the newest records for forecasts"],
+  },
+  {
+    reason: "the gate runs it with eight seeds",
+    titles: ["a flipped bit, a zeroed sector or a lost end of any file is found, or harmless"],
+  },
   { reason: "CI runs it in light colours", titles: ["no accessibility problem, in dark colours"] },
   {
     reason: "it is a small lab",
