@@ -121,7 +121,7 @@ export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   await becomes(lost, "shut off");
   await rejects(stage.virsh(heir, "domstate"), "the other host has begun before the guest had ended");
   say(`${lost.name} has lost its daemon, and its fuse has ended the guest after ${seconds()} s`);
-  await rejects(stage.virsh(lost, "start"), /has automatic failover/);
+  await rejects(stage.virsh(lost, "start"), /`sojourn start web` starts it/);
   await becomes(heir, "running");
   say(`${heir.name} has booted the VM after ${seconds()} s`);
   stage.at = heir;
