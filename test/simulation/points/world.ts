@@ -509,6 +509,17 @@ export class World {
       if (largest > sizeBytes) await this.#resize({ vbd, sizeBytes: largest });
     }
     await this.#write(this.#owner);
+    await this.#catchUp();
+    if (this.#owner.guest === "running") return;
+    // A whole run between two points is too rare among the random steps.
+    await this.#stopOrStart();
+    await this.#write(this.#owner);
+    await this.#stopOrStart();
+    await this.#catchUp();
+  }
+
+  /** After one more point, each other host must have the owner's disks. */
+  async #catchUp(): Promise<void> {
     // The host of a domain that is off asks once an hour whether the copies still have its last point.
     this.#nowMs += 3_600_000;
     await this.#sendPoints();
