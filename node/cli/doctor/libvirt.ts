@@ -10,6 +10,7 @@ import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../hypervisors/libv
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { isRefusal, LibvirtError, unlessRefused } from "../../hypervisors/libvirt/libvirt-error.ts";
 import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
+import { RESTART } from "../../hypervisors/libvirt/rpc-connection.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { filesInUse } from "../../hypervisors/libvirt/used-files.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
@@ -30,17 +31,21 @@ const SETUP = "sojourn setup --libvirt --yes";
 /**
  * Checks libvirt and its VMs. Returns no findings on a host without libvirt. `root`: the folder with the host's files.
  */
-export async function examineLibvirt(options: Host, root = "/"): Promise<Finding[]> {
+export async function examineLibvirt(options: Host, root = "/", timeoutMs = TIMEOUT_MS): Promise<Finding[]> {
   if (!hasLibvirt(root)) return [];
   const libvirt = new Libvirt(options.socketFolder);
-  const timeout = AbortSignal.timeout(TIMEOUT_MS);
+  const timeout = AbortSignal.timeout(timeoutMs);
   try {
     return await untilAborted(examine(libvirt, options, root), timeout);
   } catch (error) {
     if (!(error instanceof LibvirtError) && !timeout.aborted) throw error;
-    const found =
-      error instanceof LibvirtError ? error.text : `libvirt has not answered for ${TIMEOUT_MS / 1000} s`;
-    const remedy = "start libvirt, and run the daemon as root";
+    const [found, remedy] =
+      error instanceof LibvirtError
+        ? [error.text, "start libvirt, and run the daemon as root"]
+        : [
+            `libvirt has not answered for ${timeoutMs / 1000} s`,
+            `try again, in case it was starting; else ${RESTART}`,
+          ];
     return [{ what: "libvirt", state: "missing", found, costs: "VMs of libvirt cannot move", remedy }];
   } finally {
     libvirt.close();

@@ -32,7 +32,7 @@ const OPEN_ENDED: readonly Procedure[] = [
 ];
 /** Every version of libvirt takes messages of a stream up to this size. */
 const STREAM_PIECE_BYTES = 262_120;
-const RESTART = "`systemctl restart libvirtd` (or virtqemud) restarts it, and its guests run on";
+export const RESTART = "`systemctl restart libvirtd` (or virtqemud) restarts it, and its guests run on";
 
 type Call = PromiseWithResolvers<xdr.XdrReader> & { procedure: Procedure; waitedMs: number };
 type Events = { event: [procedure: Procedure, body: xdr.XdrReader]; close: [] };

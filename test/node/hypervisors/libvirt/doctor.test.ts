@@ -1,9 +1,11 @@
 /** `sojourn doctor` on a host whose libvirt gives recorded answers. */
 
+import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
+import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, onTestFinished } from "vitest";
 import { examineLibvirt } from "../../../../node/cli/doctor/libvirt.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { MARK } from "../../../../node/system/marked-file.ts";
@@ -37,6 +39,16 @@ describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
     host.server.stop();
     expect(await troubles()).toEqual([
       expect.stringMatching(/^libvirt does not run on this host.*start libvirt/),
+    ]);
+  });
+
+  it("advises a restart, not a start, of a libvirt that is silent", async () => {
+    const silent = createServer((socket) => socket.resume()).listen(join(host.root, "libvirt-sock"));
+    onTestFinished(() => void silent.close());
+    await once(silent, "listening");
+    const options = { socketFolder: host.root, imageFolder: "/images", dataDir: "/data" };
+    expect(await examineLibvirt(options, host.root, 100)).toMatchObject([
+      { found: "libvirt has not answered for 0.1 s", remedy: expect.stringContaining("systemctl restart") },
     ]);
   });
 
