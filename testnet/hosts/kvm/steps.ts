@@ -151,6 +151,8 @@ async function formCluster(lab: Lab): Promise<void> {
   await insist(lab.say, () => enter(beta, `sojourn join ${token}`));
   await together([beta.must(start), alpha.must(probe)]);
   await lab.onBoth(async (host) => {
+    // An idle libvirtd exits after two minutes. Its start takes longer here than `doctor` waits.
+    await host.must(probe);
     const { code, output } = await host.run("sojourn doctor");
     lab.expect(`doctor on ${host.name}`, code === 0 && /with Sojourn's hook/.test(output), output);
   });
