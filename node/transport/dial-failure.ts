@@ -57,10 +57,16 @@ export function dialFailure(error: unknown, address: string): NetworkError {
   if (cause instanceof NetworkError) return cause;
   if (cause instanceof UpgradeFailure) {
     if (cause.wrongPeer) return new NetworkError({ code: "NETWORK_WRONG_PEER", address }, { cause });
-    return new NetworkError({ code: "NETWORK_REFUSED", address, reason: cause.message }, { cause });
+    const code = isSilence(cause.cause) ? "NETWORK_UNREACHABLE" : "NETWORK_REFUSED";
+    return new NetworkError({ code, address, reason: cause.message }, { cause });
   }
   const code = REFUSALS.has(nameOf(cause)) ? "NETWORK_REFUSED" : "NETWORK_UNREACHABLE";
   return new NetworkError({ code, address, reason: lackOf(address) ?? messageOf(cause) }, { cause });
+}
+
+/** Whether the kernel has ended a connection because the peer acknowledged nothing. */
+export function isSilence(error: unknown): boolean {
+  return error instanceof Error && "code" in error && error.code === "ETIMEDOUT";
 }
 
 /** Explains a failed dial if this host has no address of that IP version. The kernel would only say "no route". */

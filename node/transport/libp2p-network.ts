@@ -20,7 +20,7 @@ import { Admission, type AdmissionOptions } from "./admission.ts";
 import { boundedYamux, type YamuxBounds } from "./bounded-yamux.ts";
 import type { StreamChannelOptions } from "./channel.ts";
 import { countedTcp, knownSocketOf, socketOf } from "./counted-tcp.ts";
-import { dialFailure } from "./dial-failure.ts";
+import { dialFailure, isSilence } from "./dial-failure.ts";
 import { NetworkError, NOT_ADMITTED } from "./errors.ts";
 import { GOSSIP_ADMISSION, type Gossip } from "./gossip.ts";
 import { type GossipOptions, type GossipsubDeps, GossipsubGossip } from "./gossipsub.ts";
@@ -283,9 +283,10 @@ export class Libp2pNetwork implements KeyedNetwork {
     } catch (error) {
       if (signal?.aborted) throw signal.reason;
       if (error instanceof NetworkError) throw error;
+      // The handshake stalled, perhaps because large packets get lost. Dial again with small segments.
+      const mayShrink = !wasNarrow && this.#options.hasLargeSegments !== true;
+      if (mayShrink && this.#paths.isNarrow(ip)) return this.#dialOnce(target, signal);
       if (timeout.aborted) {
-        // The handshake stalled, perhaps because large packets get lost. Dial again with small segments.
-        if (!wasNarrow && this.#paths.isNarrow(ip)) return this.#dialOnce(target, signal);
         const reason = `no answer within ${this.#dialTimeoutMs} ms`;
         throw new NetworkError({ code: "NETWORK_UNREACHABLE", address, reason }, { cause: error });
       }
@@ -425,7 +426,8 @@ export class Libp2pNetwork implements KeyedNetwork {
       isNarrow: (address) => this.#isNarrow(ipOf(address)),
       onUpgradeFailed: (raw, error) => {
         const failure = this.#admission.outboundFailure(raw, error);
-        if (isAbort(failure.cause)) this.#paths.stalled(ipOf(raw.remoteAddr.toString()));
+        if (isAbort(failure.cause) || isSilence(failure.cause))
+          this.#paths.stalled(ipOf(raw.remoteAddr.toString()));
         return failure;
       },
       onInbound: (raw, socket) => {

@@ -3,6 +3,7 @@
  * in which the previous one ended.
  */
 
+import { execFileSync } from "node:child_process";
 import { readFile } from "node:fs/promises";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
@@ -136,5 +137,12 @@ describe.skipIf(!mayNamespaces())("a host's addresses change", () => {
       const { wants } = await alpha.call("status", {});
       return wants.some(({ code }) => code === "PATH_NARROW") ? true : undefined;
     });
+  });
+
+  test("a domain moves on that path also if the kernel gives the handshake up before the daemon does", async () => {
+    const [program, ...within] = networks.place("beta").within!;
+    execFileSync(program!, [...within, "sysctl", "-qw", "net.ipv4.tcp_retries2=4"]);
+    await beta.call("migrate", { domain: "web", to: "alpha" });
+    await expectUnharmed(alpha, "web");
   });
 });
