@@ -91,6 +91,16 @@ export class QmpAttachment extends WindowedAttachment {
     return this.isNative ? "qmp, native" : `qmp, in a window${this.obstacle}`;
   }
 
+  protected override async openWindow(): Promise<void> {
+    try {
+      await super.openWindow();
+    } catch (error) {
+      // A command may be the first to find out that QEMU has ended.
+      if (!this.isExpected(error) || (await this.connect()) !== undefined) throw error;
+      await super.openWindow();
+    }
+  }
+
   override async endWindow(): Promise<void> {
     // A VM that has just arrived stays on our exports while blocks are missing. Watch what libvirt does to its disks.
     if (this.#options.holding !== undefined) this.later(async () => void (await this.connect()));

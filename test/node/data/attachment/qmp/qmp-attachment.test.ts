@@ -194,6 +194,20 @@ describe.skipIf(!hasQemu)("if QEMU uses a vbd's file directly", () => {
     expect(attachment.startRounds()[0]?.written.population).toBe(blockCountOf(VBD_BYTES));
   });
 
+  test("a window opens, with an untrusted record, if QEMU dies while its guest is moved there", async () => {
+    await stage.io(0, "write -P 1 0 4096");
+    process.kill(stage.qemu!.pid, "SIGSTOP");
+    const opened = attachment.beginWindow();
+    opened.catch(() => undefined);
+    try {
+      await expect.poll(() => stage.folder.exports.names()).not.toEqual([]);
+    } finally {
+      await stage.qemu!.kill();
+    }
+    await opened;
+    expect(attachment.startRounds().map(({ untrusted }) => untrusted === undefined)).toEqual([false, false]);
+  });
+
   test("a vbd's record of written blocks is not trusted if QEMU died while no daemon ran", async () => {
     await stage.io(1, "write -P 1 0 4096");
     await attachment.close();
