@@ -33,6 +33,11 @@ const SETUP = "sojourn setup --libvirt --yes";
  */
 export async function examineLibvirt(options: Host, root = "/", timeoutMs = TIMEOUT_MS): Promise<Finding[]> {
   if (!hasLibvirt(root)) return [];
+  // LVM and ZFS have their own time limit, so that libvirt is not blamed if they hang.
+  return [...(await examineInTime(options, root, timeoutMs)), ...(await examineVolumes("libvirt", options))];
+}
+
+async function examineInTime(options: Host, root: string, timeoutMs: number): Promise<Finding[]> {
   const libvirt = new Libvirt(options.socketFolder);
   const timeout = AbortSignal.timeout(timeoutMs);
   try {
@@ -54,7 +59,7 @@ export async function examineLibvirt(options: Host, root = "/", timeoutMs = TIME
 
 async function examine(
   libvirt: Libvirt,
-  { imageFolder, dataDir, socketPath, ...options }: Host,
+  { imageFolder, dataDir, socketPath }: Host,
   root: string,
 ): Promise<Finding[]> {
   const what = "libvirt";
@@ -69,7 +74,6 @@ async function examine(
   return [
     hook,
     ...(await examineImageFolder(libvirt, { imageFolder, dataDir, socketPath }, root)),
-    ...(await examineVolumes("libvirt", options)),
     ...(await examineDomains(libvirt, qemu)),
   ];
 }

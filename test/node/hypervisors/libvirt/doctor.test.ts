@@ -50,6 +50,11 @@ describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
     expect(await examineLibvirt(options, host.root, 100)).toMatchObject([
       { found: "libvirt has not answered for 0.1 s", remedy: expect.stringContaining("systemctl restart") },
     ]);
+    // The volumes are examined outside libvirt's time limit.
+    expect(await examineLibvirt({ ...options, zfsDataset: "no/such" }, host.root, 100)).toMatchObject([
+      { what: "libvirt" },
+      { what: "libvirt's volumes", state: "missing" },
+    ]);
   });
 
   it("names the line that keeps a domain from moving, and the remedy", async () => {
