@@ -3,8 +3,7 @@
 import { homeAt } from "../../../protocol/labels.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, DomainRow, PlannedMove, PlannedMoves } from "../../contract/api.ts";
-import { TellsNothing } from "../../control/commands/far-reading.ts";
-import { HostRefusal } from "../../control/peers/request.ts";
+import { isUnknownThere } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
@@ -54,7 +53,7 @@ async function planOn(
   try {
     return await deps.reader.read(host, { method: "drain-plan", params }, PLAN_TIMEOUT_MS);
   } catch (error) {
-    if (!(error instanceof TellsNothing || (error as Error).cause instanceof HostRefusal)) throw error;
+    if (!isUnknownThere(error)) throw error;
     const reason = `${hostName} runs an earlier version, which makes no such plan; \`sojourn plan VM\` lists a VM's hosts`;
     throw new NodeError("USAGE", { reason });
   }

@@ -16,6 +16,9 @@ import { type HostOffer, type Offered, Offers } from "./offers.ts";
 import { ReturnRoom } from "./return-room.ts";
 import { VmsInUse } from "./vms-in-use.ts";
 
+const UNKNOWN_WORK =
+  "any backup, export or test boot of the VM there; that host has not said whether one runs";
+
 type Request = Omit<Api["drain-plan"]["params"], "host">;
 
 /** Watching a guest's writes takes a second. With more VMs than this, forecasts rest on earlier migrations alone. */
@@ -45,7 +48,10 @@ export async function planDrain(deps: ApiDeps, request: Request): Promise<Planne
     const planned = { ...moveOf(record, choice), ...(replicatesBack && { replicatesBack }) };
     // A rolling maintenance waits for such work instead.
     const ended =
-      planned.to && forecast && !isRoundTrip && (await inUse.endedByMove(planned, planned.to.host));
+      planned.to &&
+      forecast &&
+      !isRoundTrip &&
+      (await inUse.endedByMove(planned, planned.to.host).catch(() => UNKNOWN_WORK));
     const move = ended
       ? { ...planned, notes: [...planned.notes, `${planned.to?.hostName}: the move would end ${ended}`] }
       : planned;

@@ -1,5 +1,6 @@
 /** Finds the backups, exports and test boots that a migration would end: it ends those of its VM on both hosts. */
 
+import { isUnknownThere } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 
@@ -15,7 +16,10 @@ export class VmsInUse {
     this.#deps = deps;
   }
 
-  /** Names the work that a migration between this host and `other` would end; undefined if there is none. */
+  /**
+   * Names the work that a migration between this host and `other` would end; undefined if there is none. Throws like
+   * `FarReader.read` if `other` does not answer: it may answer the migration a moment later.
+   */
   async endedByMove(
     { domain, name }: { domain: string; name: string },
     other: string,
@@ -40,10 +44,12 @@ export class VmsInUse {
   async #ask(host: string): Promise<readonly string[]> {
     const { self, data, reader } = this.#deps;
     if (host === self) return (await data().status.transfers()).read;
-    // Version 0.5.0 does not say. A silent host fails the migration itself.
-    const answer = await reader
-      .read(host, { method: "vms-in-use", params: {} }, ANSWER_MS)
-      .catch(() => undefined);
-    return answer?.domains ?? [];
+    try {
+      return (await reader.read(host, { method: "vms-in-use", params: {} }, ANSWER_MS)).domains;
+    } catch (error) {
+      // Version 0.5.0 does not say.
+      if (isUnknownThere(error)) return [];
+      throw error;
+    }
   }
 }

@@ -95,9 +95,9 @@ export function drainedRisk(host: string): string {
 
 export async function waitsOfMoves(deps: ApiDeps, moves: readonly PlannedMove[]): Promise<Objection[]> {
   const inUse = new VmsInUse(deps);
-  return (
-    await Promise.all(moves.map((move) => (move.to ? readersOf(inUse, move, move.to.host) : [])))
-  ).flat();
+  // Ignore a silent host: it is asked again just before each move.
+  const waits = moves.map((move) => (move.to ? readersOf(inUse, move, move.to.host).catch(() => []) : []));
+  return (await Promise.all(waits)).flat();
 }
 
 /** Returns the work that a VM's move between this host and `other` has to wait for. */

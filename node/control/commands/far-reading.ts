@@ -15,7 +15,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../transport/network.ts";
 import { Allowance } from "../peers/allowance.ts";
 import type { Links } from "../peers/links.ts";
-import { answerOn, askHost } from "../peers/request.ts";
+import { answerOn, askHost, HostRefusal } from "../peers/request.ts";
 import { knownPart } from "./command-sender.ts";
 import { ErrorBody } from "./frames.ts";
 
@@ -67,6 +67,11 @@ export function isShort(row: unknown): boolean {
 /** Thrown if the other host runs an earlier version, which does not answer such requests. */
 export class TellsNothing extends Error {
   override readonly name = "TellsNothing";
+}
+
+/** Whether this error of `FarReader.read` means that the other host's version lacks the method. */
+export function isUnknownThere(error: unknown): boolean {
+  return error instanceof TellsNothing || (error as Error).cause instanceof HostRefusal;
 }
 
 /**

@@ -2,6 +2,7 @@
 
 import { expect, test } from "vitest";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
+import { VmsInUse } from "../../../../node/api/drain/vms-in-use.ts";
 import type { ApiHandlers, ReadableMethod } from "../../../../node/contract/api.ts";
 import { answerReading, FarReader, TellsNothing } from "../../../../node/control/commands/far-reading.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
@@ -28,7 +29,10 @@ async function askBeta(handlers: Partial<ApiHandlers>, { isOld = false } = {}) {
   });
   const read = (method: string, params = {}): Promise<unknown> =>
     reader.read("beta", { method: method as ReadableMethod, params }, TIMEOUT_MS);
-  return { read, audited };
+  const data = () => ({ status: { transfers: async () => ({ read: [] }) } });
+  const deps = { self: "alpha", reader, data, peers: { nameOf: String } };
+  const endedByMove = () => new VmsInUse(deps as never).endedByMove({ domain: "id-1", name: "web" }, "beta");
+  return { read, audited, connection, endedByMove };
 }
 
 test("the other host's answer or error arrives as it was given", async () => {
@@ -77,6 +81,18 @@ test("a host gets fewer plans than other answers, because all hosts are asked fo
 test("a host of an earlier version tells nothing, and that is no failure of the network", async () => {
   const { read } = await askBeta({}, { isOld: true });
   await expect(read("events")).rejects.toThrow(TellsNothing);
+});
+
+test("a lost answer does not mean that no backup runs there", async () => {
+  const { endedByMove, connection } = await askBeta({ "vms-in-use": () => ({ domains: ["id-1"] }) });
+  expect(await endedByMove()).toBe("a backup, export or test boot of web on beta");
+  await connection.close();
+  await expect(endedByMove()).rejects.toMatchObject({ code: "PEER_UNREACHABLE" });
+});
+
+test("a host that is too old to name its backups holds no move up", async () => {
+  const { endedByMove } = await askBeta({}, { isOld: true });
+  expect(await endedByMove()).toBeUndefined();
 });
 
 test("requests to 200 hosts dial only a few of them at a time", async () => {
