@@ -40,7 +40,7 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
   const waitsFor = (text: string): Promise<true> =>
     until(
       text,
-      async () => (await beta.host.call("maintenance-runs", {}))[0]!.says.includes(text) || undefined,
+      async () => (await beta.host.call("maintenance-runs", {}))[0]?.says.includes(text) || undefined,
     );
   const crash = async (host: ClusterHost, domain: string): Promise<void> => {
     process.kill((await host.call("show", { domain })).guest!.pid as number, "SIGKILL");
