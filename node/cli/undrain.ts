@@ -45,7 +45,7 @@ async function undrain(
   const home = await drainedHost(client, host);
   const { own, notes } = home;
   const call: Call = (method, params, how) => client.call(method, params, how);
-  const lasting = await endMaintenance(call, home);
+  const hindrance = (await endMaintenance(call, home)) ?? (await fetchOfRun(call, home));
   const crashed = own.filter(({ state }) => options.crashed === true && state === "crashed");
   const wanted = new Map<string, DrainNote>();
   const away = home.listed.filter((row) => row.home?.host === home.host && row.state !== "gone");
@@ -75,7 +75,7 @@ async function undrain(
     noteDue: ({ id, name, generation }) =>
       notes.add({ domain: id, name, generation: generation + 1 }).catch(() => undefined),
   };
-  const isFetching = options.back === true && lasting === undefined;
+  const isFetching = options.back === true && hindrance === undefined;
   if (isFetching)
     await tellingWhatGoesOn(
       () => "the migrations that have begun go on; the same `sojourn undrain --back` fetches the other VMs",
@@ -89,7 +89,7 @@ async function undrain(
   const hint = `\`sojourn undrain --back\` on ${home.hostName} fetches the ${formatCount(away.length, "VM")} that left it`;
   printRows(options, rows, {
     none: `no VM is to be started${isFetching ? " or fetched" : ""}\n`,
-    notes: lasting === undefined ? (away.length > 0 && !isFetching ? [hint] : []) : [lasting],
+    notes: hindrance === undefined ? (away.length > 0 && !isFetching ? [hint] : []) : [hindrance],
   });
 }
 
@@ -103,6 +103,22 @@ async function endMaintenance(call: Call, host: DrainedHost): Promise<string | u
     process.exitCode = 1;
     return `${stays}: ${nodeErrorOf(error).message}`;
   }
+}
+
+/**
+ * Returns a remark if a rolling maintenance is fetching the host's VMs, for which it has ended the host's maintenance.
+ * A second fetch would end the backups that the run waits for, and take the VMs that it leaves where they are.
+ */
+async function fetchOfRun(call: Call, { host, hostName }: DrainedHost): Promise<string | undefined> {
+  // Ignore the error: a daemon of an earlier version has no runs, and one that is gone fetches nothing either.
+  const runs = await call("maintenance-runs", {}).catch(() => []);
+  const isFetching = runs
+    .filter(({ state }) => state === "running" || state === "ending")
+    .flatMap(({ turns }) => turns)
+    .some((turn) => turn.host === host && turn.step === "returning");
+  return isFetching
+    ? `the rolling maintenance is fetching ${hostName}'s VMs: \`sojourn maintain --follow\` shows it`
+    : undefined;
 }
 
 /** Starts a VM that `drain` has shut down, and removes the note about it. `isNew`: the VM has crashed, and has no note. */

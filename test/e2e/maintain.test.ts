@@ -234,6 +234,8 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     const endSecond = await backUp(beta, "web");
     alpha.set("hold", false);
     await waitsFor("of web on beta is not over");
+    // The unit runs this after the boot, and may be slower than the turn.
+    expect(await lab.type("alpha", "undrain --crashed --back", 1)).toContain("is fetching alpha's VMs");
     await endSecond();
     const verdict = /done on alpha; let stays on beta.*; dies had crashed, and was started again/;
     expect(await lab.type("beta", "maintain --follow")).toMatch(verdict);
