@@ -7,7 +7,10 @@ import type { VbdRecord } from "./records.ts";
 /** Archives and some file systems round a file's times by up to this much. */
 const ROUNDING_NS = 2_000_000_000n;
 
-/** Whether the disk's contents changed since it was closed. A larger size does not count: operators enlarge disks. */
+/**
+ * Whether the disk has become older since it was closed, or its sampled blocks have changed. A larger size does not
+ * count: operators enlarge disks.
+ */
 export async function isReplaced({ path, identity }: VbdRecord): Promise<boolean> {
   // Without a stored fingerprint there is nothing to compare. The disks of running and of crashed VMs have none.
   if (identity === undefined) return false;
